@@ -83,7 +83,7 @@ def full_cluster(nodes: int, waiting: int, quotas: bool = True) -> ClusterView:
         add(JobState.PENDING, dice.choice(PROJECTS), spec(*size, dice.choice((40, 50, 60))))
     machines = tuple(Node(f"n{number}", f"n{number}", "", NodeState.READY, 96, 8, 1024, 95, 0, 1022) for number in range(nodes))
     projects = {name: Project(name, {ANY_TYPE: 8 * nodes // len(PROJECTS)}) for name in PROJECTS if quotas}
-    return ClusterView(tuple(jobs), attempts, groups, machines, rules=SchedulerConfig(projects=projects))
+    return ClusterView(tuple(jobs), attempts, groups, machines, scheduler_config=SchedulerConfig(projects=projects))
 
 
 def timed(function: Callable[..., T], seconds: list[float]) -> Callable[..., T]:
@@ -105,7 +105,7 @@ def measure(nodes: int, waiting: int, passes: int, quotas: bool = True) -> dict[
         with mock.patch.object(queue, "schedule_jobs", timed(schedule_jobs, in_scheduler)):
             decided = timed(partial(plan_jobs, resting=resting), in_all)(world, NOW + number, build_storage_layout("/storage"))
         assert not decided.broken, decided.broken
-        saved = {step.job.id: step.job for step in decided.steps}
+        saved = {step.job.id: step.job for step in decided.updates}
         world = replace(world, jobs=tuple(saved.get(job.id, job) for job in world.jobs))
     claims = sum(job.turn.claim is not None for job in world.jobs)
     medians = {"scheduler_s": statistics.median(in_scheduler), "all_rules_s": statistics.median(in_all)}
@@ -161,7 +161,7 @@ def save_world(engine: Engine, world: ClusterView) -> None:
         | {"set_id": job.member_of}
         for number, job in enumerate(job for job in world.jobs if job.member_of)
     ]
-    records = {JOBS: world.jobs, ATTEMPTS: world.attempts.values(), PROJECT_TABLE: world.rules.projects.values()}
+    records = {JOBS: world.jobs, ATTEMPTS: world.attempts.values(), PROJECT_TABLE: world.scheduler_config.projects.values()}
     tables = {table: [encode_row(table, record) for record in found] for table, found in records.items()} | {MEMBERS: members}
     for table, rows in tables.items():
         for first in range(0, len(rows), 1000):

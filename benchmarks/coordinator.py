@@ -194,11 +194,11 @@ class Agent:
             {},
             {},
             at=now,
-            silent=dict.fromkeys(numbers, 0.1),
-            idle=dict.fromkeys(numbers, 0.1),
-            fenced=self.fenced,
-            lineup=self.job.spec.active_nodes_hash if stopped else None,
-            inbox=PeerAddress(address, 4001, f"{index:032x}"),
+            seconds_since_report=dict.fromkeys(numbers, 0.1),
+            seconds_since_progress=dict.fromkeys(numbers, 0.1),
+            fenced_generation=self.fenced,
+            active_nodes_hash=self.job.spec.active_nodes_hash if stopped else None,
+            peer_address=PeerAddress(address, 4001, f"{index:032x}"),
             addresses=(address,),
             parity=tuple(HeldParity(at, self.job.spec.world_size, covers) for at in kept),
             fetch=self.fetch,
@@ -288,7 +288,7 @@ class Job:
     async def resume(self) -> Cost:
         """Return the cost from the end of ``restart`` to the first new step."""
         self.count()
-        await self.until(lambda: self.coordinator.group.generation.training)
+        await self.until(lambda: self.coordinator.group.generation.has_progressed)
         return self.cost()
 
 
@@ -319,7 +319,7 @@ async def _training(nodes: int, machine: Machine) -> AsyncIterator[Job]:
         ):
             job.lead()
             try:
-                await job.until(lambda: job.coordinator.group.generation.training)
+                await job.until(lambda: job.coordinator.group.generation.has_progressed)
                 yield job
             finally:
                 job.kill()

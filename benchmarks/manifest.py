@@ -140,7 +140,7 @@ def restore(shm: Path, rank: int, ranks: int) -> int:
     """Read and check a new rank's rows of all arrays. Return the number of descriptions that this took."""
     described: list[None] = []
     state = open_copies(shm, "old", rank, ranks - PER_NODE, ranks, lambda: described.append(None))
-    parts = resize_stages(state, rank, ranks - PER_NODE)[0][0].own.parts
+    parts = resize_stages(state, rank, ranks - PER_NODE)[0][0].rank_local.parts
     moments = parts["optimizer"]["state"].values()
     nodes = [*parts["model"].values(), *(entry[key] for entry in moments for key in ("exp_avg", "exp_avg_sq"))]
     boxes = [box_of(tuple(node[SHARDED]), rank, ranks - PER_NODE) for node in nodes]

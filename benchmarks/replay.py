@@ -134,9 +134,9 @@ class Replay:
 
     def _give(self, job: Job, nodes: Sequence[str]) -> None:
         request = job.request
-        assert self._pool.take(request.need, len(nodes), among=self._pool.nodes_with_capacity(request.need) & self._pool.mask(nodes)), (
-            "no room"
-        )
+        assert self._pool.take(
+            request.requirements, len(nodes), among=self._pool.nodes_with_capacity(request.requirements) & self._pool.mask(nodes)
+        ), "no room"
         asks, job.asks, job.claim = job.asks, None, None
         self.asking.pop(request.id, None)
         if job.holder is not None:
@@ -147,10 +147,11 @@ class Replay:
         job.attempts, job.waited_s, job.since = job.attempts + 1, job.waited_s + self.now - job.since, self.now
         job.first_start_at = self.now if job.first_start_at is None else job.first_start_at
         job.holder = RunningJob(
-            id=request.id, need=request.need, project=request.project, priority=request.priority, created_at=request.created_at,
+            id=request.id, requirements=request.requirements, project=request.project, priority=request.priority,
+            created_at=request.created_at,
             **self._standing(job), preemptible=request.preemptible,
-            nodes=tuple(nodes), attempt=job.attempts, switch_s=self.switch_s, moves=request.preemptible,
-            fewest=request.fewest if request.fewest < request.nodes else None, ends_at=self.now + request.longest_run_s,
+            nodes=tuple(nodes), attempt=job.attempts, switch_s=self.switch_s, can_move=request.preemptible,
+            min_nodes=request.min_nodes if request.min_nodes < request.nodes else None, ends_at=self.now + request.longest_run_s,
             labels=tuple(self._pool.node(node).labels for node in nodes),
         )  # fmt: skip
         self.running[request.id] = job
@@ -159,17 +160,21 @@ class Replay:
     def _train(self, job: Job, restore_s: float) -> None:
         assert job.holder is not None
         request, size = job.request, len(job.holder.nodes)
-        self.wasted_gpu_s += restore_s * request.need.gpus * size
+        self.wasted_gpu_s += restore_s * request.requirements.gpus * size
         job.switching, job.trains_from = False, self.now + restore_s
         ends_at = job.ends_at = job.trains_from + (job.duration_s - job.done_s) * request.nodes / size
-        holder = job.holder = replace(job.holder, stays=False, protected_until=job.trains_from + self.rules.min_run_for(self.switch_s))
+        holder = job.holder = replace(
+            job.holder, cannot_yield=False, protected_until=job.trains_from + self.rules.min_run_for(self.switch_s)
+        )
         self._at(ends_at, lambda: job.ends_at == ends_at and self._end(job))
         for edge_s in LEVELS_S if self.rules.order == "least_run_time" else ():
             if self.now < (moment := job.since + edge_s - job.run_s + 0.001) < ends_at:
                 self._at(moment, lambda: self._age(job))
         if size < request.nodes:
-            need = request.need.with_selector(request.need.selector.agreeing_with(holder.labels))
-            self._queue(job, replace(request, need=need, nodes=request.nodes - size, fewest=1, barred=frozenset(holder.nodes)))
+            need = request.requirements.with_selector(request.requirements.selector.agreeing_with(holder.labels))
+            self._queue(
+                job, replace(request, requirements=need, nodes=request.nodes - size, min_nodes=1, barred_nodes=frozenset(holder.nodes))
+            )
 
     def _evict(self, eviction: PlannedEviction) -> None:
         job = self.running.get(eviction.job_id)
@@ -183,9 +188,9 @@ class Replay:
         """Stop training, save, and then leave these nodes."""
         assert job.holder is not None
         job.done_s = job.duration_s - (job.ends_at - max(self.now, job.trains_from)) * self._speed(job)
-        job.switching, job.ends_at, job.asks, job.holder = True, math.inf, None, replace(job.holder, stays=True)
+        job.switching, job.ends_at, job.asks, job.holder = True, math.inf, None, replace(job.holder, cannot_yield=True)
         self.asking.pop(job.request.id, None)
-        self.wasted_gpu_s += self.switch_s / 3 * job.request.need.gpus * len(job.holder.nodes)
+        self.wasted_gpu_s += self.switch_s / 3 * job.request.requirements.gpus * len(job.holder.nodes)
         self._at(self.now + self.switch_s / 3, lambda: self._leave(job, leaving))
 
     def _speed(self, job: Job) -> float:
@@ -194,7 +199,7 @@ class Replay:
     def _leave(self, job: Job, leaving: Sequence[str]) -> bool:
         holder = job.holder
         assert holder is not None
-        self._pool.give_back((holder.need, node) for node in leaving)
+        self._pool.give_back((holder.requirements, node) for node in leaving)
         if rest := tuple(node for node in holder.nodes if node not in leaving):
             job.holder = replace(holder, nodes=rest)
             self._train(job, self.switch_s * 2 / 3)
@@ -206,7 +211,7 @@ class Replay:
     def _end(self, job: Job) -> bool:
         holder = job.holder
         assert holder is not None
-        self._pool.give_back((holder.need, node) for node in holder.nodes)
+        self._pool.give_back((holder.requirements, node) for node in holder.nodes)
         job.ended_at, job.holder, job.asks = job.ends_at, None, None
         del self.running[holder.id]
         self.asking.pop(holder.id, None)

@@ -70,7 +70,13 @@ def replay(rows: Sequence[Row], nodes: int, rules: SchedulerConfig, switch_s: fl
         need = node_requirements(Resources(gpus_per_node=math.ceil(row.gpus / row.nodes)))
         project = row.team if rules.projects else DEFAULT_PROJECT
         request = PlacementRequest(
-            id=f"{number:07}", need=need, project=project, created_at=row.submit_s, nodes=row.nodes, fewest=row.nodes, preemptible=True
+            id=f"{number:07}",
+            requirements=need,
+            project=project,
+            created_at=row.submit_s,
+            nodes=row.nodes,
+            min_nodes=row.nodes,
+            preemptible=True,
         )
         jobs.append(Job(request, row.duration_s))
     size = make_capacity(96, NODE_GPUS, 1024)
@@ -83,7 +89,7 @@ def replay(rows: Sequence[Row], nodes: int, rules: SchedulerConfig, switch_s: fl
 def figures(jobs: Sequence[Job], cluster: Replay) -> dict[str, Any]:
     """``waste``: the share of all GPU time in jobs that went into switches."""
     waits = np.array([job.wait_s for job in jobs]) / HOUR
-    useful_s = sum(job.duration_s * job.request.need.gpus * job.request.nodes for job in jobs)
+    useful_s = sum(job.duration_s * job.request.requirements.gpus * job.request.nodes for job in jobs)
     return {
         "jobs": len(jobs),
         "mean_wait_h": float(waits.mean()),

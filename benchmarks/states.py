@@ -53,7 +53,7 @@ def snapshots_of(state: State, shm: Path) -> Iterator[Run]:
     StatusPage.create(shm / "board-0", generation=0, pid=0)
     environment = read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1"})
     os.environ[BACKGROUND_VARIABLE] = "never"  # so that ``run.step`` takes as long as the copy
-    run = Run(environment, TorchAdapter(environment.place, launched=False))
+    run = Run(environment, TorchAdapter(environment.position, launched=False))
     run.restore(model=state.model, optimizer=state.optimizer)
     while run._session.snapshots.newest_step < 3:  # a state that never changes would count as frozen
         state.update()

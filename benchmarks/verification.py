@@ -71,7 +71,7 @@ def start_run(shm: Path, step: int = 0, every: str = "1") -> Run:
     if step:
         variables |= {"KEEPSTEP_GENERATION": "1", "KEEPSTEP_RESTORE": json.dumps({"step": step, "source": "memory"})}
     environment = read_environment(variables)
-    return Run(environment, TorchAdapter(environment.place, launched=False))
+    return Run(environment, TorchAdapter(environment.position, launched=False))
 
 
 class Training:

@@ -100,10 +100,10 @@ class Checkpoint:
                 f"rank: this checkpoint has ranks 0 to {self.world_size - 1}, not {rank}"
             )
         self._stage_by_rank = [stages[self.stage - 1] for stages, _ in by_rank]
-        # A part is either equal on all ranks (``shared``) or belongs to one rank (``own``).
+        # A part is either equal on all ranks (``shared``) or belongs to one rank (``rank_local``).
         part_names: list[str] = []
         for saved in self._stage_by_rank:
-            part_names += [*saved.shared, *saved.own.parts]
+            part_names += [*saved.shared, *saved.rank_local.parts]
         self.parts = tuple(dict.fromkeys(part_names))
 
     @_refuse_malformed()
@@ -131,7 +131,7 @@ class Checkpoint:
         target = resolve_export_path(Path(path), part, format)
         tree = self._join_part_as_dict(part)
         if format == "peft":
-            adapter = extract_lora_adapter(tree, self._stage_by_rank[0].own.lora.get(part))
+            adapter = extract_lora_adapter(tree, self._stage_by_rank[0].rank_local.lora.get(part))
             export_tree(adapter, self._files.read, target, format)
         else:
             export_tree(tree, self._files.read, target, format)

@@ -89,13 +89,13 @@ class Batches:
         rank: int | None = None,
         world_size: int | None = None,
     ) -> None:
-        environment = read_environment()
-        place = environment.place
-        self.rank = place.rank if rank is None else rank
+        config = read_environment()
+        position = config.position
+        self.rank = position.rank if rank is None else rank
         if world_size is None:
-            self.world_size = place.world_size
+            self.world_size = position.world_size
             # A job that has shrunk drops the same last batch as with all its ranks.
-            self._min_last_batch_size = max(place.world_size, environment.full_world_size)
+            self._min_last_batch_size = max(position.world_size, config.full_world_size)
         else:
             self.world_size = world_size
             self._min_last_batch_size = world_size

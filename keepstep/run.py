@@ -67,14 +67,14 @@ class Run:
     (3, [7.0, 14.0])
     """
 
-    def __init__(self, environment: RankConfig, framework: FrameworkAdapter) -> None:
-        place = environment.place
-        self.rank = place.rank
-        self.world_size = place.world_size
-        self.local_rank = place.local_rank
+    def __init__(self, config: RankConfig, framework: FrameworkAdapter) -> None:
+        position = config.position
+        self.rank = position.rank
+        self.world_size = position.world_size
+        self.local_rank = position.local_rank
         self.device = framework.device
         self.strategy = framework.strategy
-        self._session = RankSession(environment, framework)
+        self._session = RankSession(config, framework)
         self._step_seconds = 0.0
 
     @property
@@ -155,7 +155,7 @@ class Run:
                 f"restore: a part cannot be named {reserved_names[0]!r}, "
                 "because the result uses that name. Choose another name"
             )
-        _warn_about_versions(session.environment)  # DeepSpeed starts after keepstep.start()
+        _warn_about_versions(session.config)  # DeepSpeed starts after keepstep.start()
         # Track the data position of each loader from Accelerate that we do not follow yet.
         for part in parts.values():
             if isinstance_by_name(part, *ACCELERATE_LOADERS) and not find_loader_position(part):
@@ -235,15 +235,13 @@ class TrialRun(Run):
     trial's last step.
     """
 
-    def __init__(
-        self, environment: RankConfig, framework: FrameworkAdapter, may_seed: bool
-    ) -> None:
-        super().__init__(environment, framework)
-        trial = environment.trial
+    def __init__(self, config: RankConfig, framework: FrameworkAdapter, may_seed: bool) -> None:
+        super().__init__(config, framework)
+        trial = config.trial
         assert trial is not None
         self._trial = trial
         self._checks_fp32 = trial.fp32 and self.rank == 0
-        generation = environment.place.generation
+        generation = config.position.generation
         self._pause_after = trial.pauses[generation] if generation < len(trial.pauses) else None
         self._has_paused = False
         # Seeding again after a restart would hide that the script sets no seed.
@@ -297,14 +295,14 @@ class TrialRun(Run):
         if stage.restored:
             # Take what a snapshot would hold: the replicated parts, this rank's own parts, its
             # random state, and the extra state that KeepStep or a trainer has attached.
-            shared, own = self._session.framework.capture(stage.parts)
+            shared, rank_local = self._session.framework.capture(stage.parts)
             attached = {
                 name: state() for name, state in stage.attached.items() if name != PREFETCHING
             }
             trees = [
                 *shared.items(),
-                *own.parts.items(),
-                ("random", own.random),
+                *rank_local.parts.items(),
+                ("random", rank_local.random),
                 ("attached", attached),
             ]
         numbers = {
@@ -371,42 +369,42 @@ def _start(
     if _started is not None:
         _started._session.end_stage()
         return _started
-    environment = read_environment()
+    config = read_environment()
     # Only one process of a rank gets snapshots. Any other gets a report that says why not, and
     # announces its lower protection.
-    no_snapshots_report = claim_rank(environment)
+    no_snapshots_report = claim_rank(config)
     if no_snapshots_report:
         # A concurrent training has the rank. Keep it that way after a restart.
         if no_snapshots_report is RIVAL:
             mark_secondary_training()
         step_down(no_snapshots_report)
         # From here on, behave as if there were no job.
-        environment = read_environment(
+        config = read_environment(
             {name: value for name, value in os.environ.items() if not name.startswith("KEEPSTEP_")}
         )
     # The script works with only one strategy, so the job spec must name the same.
     if strategy is not None:
         framework = framework_of_strategy(strategy)
-        strategies = {environment.strategy, strategy}
-        is_same = environment.strategy == strategy or strategies == {"auto", "ddp"}
-        if environment.shm and not is_same:
+        strategies = {config.strategy, strategy}
+        is_same = config.strategy == strategy or strategies == {"auto", "ddp"}
+        if config.shm and not is_same:
             raise RuntimeError(
                 f"keepstep.start: this script needs `framework: {framework}` and `strategy: "
                 f"{strategy}` in the job spec"
             )
-        environment = replace(environment, strategy=strategy)
+        config = replace(config, strategy=strategy)
     if adapter is None:
-        adapter = load_adapter_class(framework or environment.framework, environment.strategy)
-    _warn_about_versions(environment)  # before the first call that such a version may break
+        adapter = load_adapter_class(framework or config.framework, config.strategy)
+    _warn_about_versions(config)  # before the first call that such a version may break
     # A serving rank, such as a parameter server, only works for the others and never returns.
-    if is_serving_role(environment.role):
-        server = adapter.serve(environment)  # it runs as long as this reference exists
+    if is_serving_role(config.role):
+        server = adapter.serve(config)  # it runs as long as this reference exists
         if server is not None:
-            _serve(environment)
-    if environment.trial:
-        _started = TrialRun(environment, adapter.join(environment), may_seed)
+            _serve(config)
+    if config.trial:
+        _started = TrialRun(config, adapter.join(config), may_seed)
     else:
-        _started = Run(environment, adapter.join(environment))
+        _started = Run(config, adapter.join(config))
     _started._session.install_handlers()
     # The step counter hooks PyTorch's optimizers, for scripts that report no steps.
     step_counter = sys.modules.get(STEP_COUNTER_MODULE)
@@ -416,15 +414,15 @@ def _start(
     return _started
 
 
-def _warn_about_versions(environment: RankConfig) -> None:
+def _warn_about_versions(config: RankConfig) -> None:
     """On rank 0, warn once about each loaded library whose version KeepStep is not tested with."""
-    if environment.place.rank != 0:
+    if config.position.rank != 0:
         return
     for text in sorted(set(find_untested_libraries()) - _printed_version_warnings):
         _printed_version_warnings.add(text)
         print(f"keepstep: {text}", file=sys.stderr, flush=True)
-        if environment.shm:
-            leave_note(environment.shm, 0, EventReason.UNTESTED_VERSION, text, text)
+        if config.shm:
+            leave_note(config.shm, 0, EventReason.UNTESTED_VERSION, text, text)
 
 
 def _forget_in_child() -> None:
@@ -432,10 +430,10 @@ def _forget_in_child() -> None:
     _started = None  # so that ``start`` in a child explains why it is refused
 
 
-def _serve(environment: RankConfig) -> NoReturn:
+def _serve(config: RankConfig) -> NoReturn:
     """Serve the training ranks until KeepStep ends this process."""
-    assert environment.shm is not None
-    status_page = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
+    assert config.shm is not None
+    status_page = StatusPage.open(NodeFiles(config.shm).status_page(config.position.rank))
     status_page.attach()
     status_page.phase(RankPhase.SERVE)
     while True:
@@ -459,7 +457,7 @@ def current_or_start(framework: str, adapter: type[FrameworkAdapter] | None = No
     if run._session.is_unasked and run._session.reporter.status_page:
         run._session.reporter.status_page.mark_unasked()
     # The script may have imported the trainer after keepstep.start().
-    _warn_about_versions(run._session.environment)
+    _warn_about_versions(run._session.config)
     return run
 
 

@@ -111,7 +111,7 @@ class ControlPlane:
     leases: LeaseStore
     store: SqlStore
     bundles: BundleStore
-    roots: StorageLayout
+    layout: StorageLayout
     clock: WallClock
     costs: CostService
     profiles: ProfileService
@@ -120,7 +120,7 @@ class ControlPlane:
     projects: ProjectService
     reports: ReportService
     set_loop: ExperimentLoop
-    targets: ReceiverService
+    receivers: ReceiverService
     # Why this server is not connected to Ray; None: it is.
     cluster_problem: Callable[[], str | None] = lambda: None
     _leader_clock: RemoteClock = field(default_factory=RemoteClock)
@@ -134,7 +134,7 @@ class ControlPlane:
         service = self.service.acting_for(principal)
         return UseCases(
             principal=principal,
-            service=service,
+            jobs=service,
             validator=self.validator.acting_for(principal),
             submission=self.submission.acting_for(principal),
             planner=self.planner.acting_for(principal),
@@ -147,17 +147,17 @@ class ControlPlane:
             costs=self.costs.acting_for(principal),
             profiles=self.profiles.acting_for(principal),
             bundles=self.bundles,
-            roots=self.roots,
+            layout=self.layout,
             clock=self.clock,
-            status=self,
+            health=self,
             use_ticket=self.store.use_ticket,
-            live=LiveJobService(service, self.groups, self.clock),
+            inspection=LiveJobService(service, self.groups, self.clock),
             users=self.users.acting_for(principal),
             projects=self.projects.acting_for(principal),
             ownership=OwnershipService(self.store.projects).acting_for(principal),
             audit=self.store.audit.page,
             reports=self.reports,
-            targets=self.targets.acting_for(principal),
+            receivers=self.receivers.acting_for(principal),
             storage_quota=StorageQuota(self.store.stored_bytes, self.user_limits, principal),
         )
 
@@ -206,7 +206,7 @@ def assemble_control_plane(
     warm_ups: WarmUpBackend | None = None,
     warm_frameworks: Sequence[str] = (),
     costs: CostService | None = None,
-    rules: SchedulerConfig | None = None,
+    config: SchedulerConfig | None = None,
     user_limits: UserLimits | None = None,
     closed: Sequence[str] = (),
     webhook_url: str | None = None,
@@ -260,7 +260,7 @@ def assemble_control_plane(
         choose_user=unix_users.choose_user,
     )
     observer = ClusterObserver(
-        store, groups, nodes, secrets, rules or SchedulerConfig(), clock, folder_of
+        store, groups, nodes, secrets, config or SchedulerConfig(), clock, folder_of
     )
     drills = DrillService(service, references, store, clock, groups, wake)
     leadership = LeaderElector(
@@ -287,7 +287,7 @@ def assemble_control_plane(
         inventory.refresh_after_attempt,
         ranks_may_outlive_ray=ranks_may_outlive_ray,
         node_pass=NodePass(store.nodes, monitors, clock, wake, proofs=proofs),
-        rules=rules,
+        config=config,
         with_user=unix_users.with_user,
         cost_pass=CostPass(store.limits, costs),
         member_ended=set_loop.hurry,
@@ -310,7 +310,7 @@ def assemble_control_plane(
         leases=leases,
         store=store,
         bundles=bundles,
-        roots=layout,
+        layout=layout,
         clock=clock,
         costs=costs,
         profiles=ProfileService(groups, clock, folder_of),
@@ -319,7 +319,7 @@ def assemble_control_plane(
         projects=projects,
         reports=ReportService(store, costs, measurements),
         set_loop=set_loop,
-        targets=ReceiverService(store.outbox, FernetVault(keys), clock, webhook_url),
+        receivers=ReceiverService(store.outbox, FernetVault(keys), clock, webhook_url),
     )
 
 
@@ -399,7 +399,7 @@ def run_control_plane(
         stack.enter_context(listen_for_wakeups(engine, wake))
         stack.enter_context(run_control_loops(control, settings.keep_days))
         dispatcher = NotificationDispatcher(
-            store.outbox, control.targets, clock, lambda: control.leadership.fence
+            store.outbox, control.receivers, clock, lambda: control.leadership.fence
         )
         stack.enter_context(dispatcher.sending())
         yield control
@@ -452,7 +452,7 @@ def _assemble_for_ray(
         monitors=make_monitor_client(cluster, settings),
         proofs=NodeProofs(settings.storage, cluster.prove_storage, is_embedded, wake.set),
         costs=CostService(store, clock, settings.prices, settings.currency),
-        rules=settings.rules,
+        config=settings.scheduler_config,
         uids=settings.uids,
         user_limits=settings.user_limits,
         isolate_admins=settings.isolate_admins,
@@ -481,7 +481,7 @@ def run_control_loops(control: ControlPlane, keep_days: float | None) -> Iterato
             control.references,
             control.store,
             control.bundles,
-            UploadStore(control.roots.uploads),
+            UploadStore(control.layout.uploads),
             control.clock,
             leads,
             keep_days,

@@ -323,7 +323,7 @@ class JobStore(Protocol):
     @property
     def sets(self) -> ExperimentStore: ...
 
-    def save_step(self, step: JobUpdate, fence: int) -> Job:
+    def save_update(self, update: JobUpdate, fence: int) -> Job:
         """Save one decision with all its records, and return the job with its new version.
 
         Raises VersionConflictError, LeaseLost.

@@ -159,7 +159,7 @@ class ServerSettings(BaseSettings):
     )
 
     @property
-    def rules(self) -> SchedulerConfig:
+    def scheduler_config(self) -> SchedulerConfig:
         return SchedulerConfig(self.queue_order, self.min_run_s, self.max_wait_hours * HOUR)
 
     user_connections: int = Field(

@@ -66,7 +66,7 @@ class UseCases:
     """
 
     principal: Principal
-    service: JobService
+    jobs: JobService
     validator: SpecValidator
     submission: SubmissionService
     planner: JobPlanner
@@ -79,11 +79,11 @@ class UseCases:
     costs: CostService
     profiles: ProfileService
     bundles: BundleStore
-    roots: StorageLayout
+    layout: StorageLayout
     clock: WallClock
-    status: ServerHealth
+    health: ServerHealth
     use_ticket: Callable[[str, float], bool]
-    live: LiveJobService
+    inspection: LiveJobService
     users: UserService
     projects: ProjectService
     ownership: OwnershipService
@@ -91,16 +91,16 @@ class UseCases:
         [Mapping[str, str], float | None, int, str | None], tuple[list[AuditRecord], str | None]
     ]
     reports: ReportService
-    targets: ReceiverService
+    receivers: ReceiverService
     storage_quota: StorageQuota
 
     @property
     def uploads(self) -> UploadStore:
-        return UploadStore(self.roots.uploads)
+        return UploadStore(self.layout.uploads)
 
     def folder_of(self, job: Job) -> str:
         """Return the URL of the job's folder; for a sweep, that of its best member."""
-        return storage_url(job.results_id, job.spec, self.roots)
+        return storage_url(job.results_id, job.spec, self.layout)
 
     def metrics_of(self, job: Job) -> MetricHistory:
         return MetricHistory(self.folder_of(job))

@@ -90,7 +90,11 @@ def _check_versions(_: ServerSettings) -> str:
     if not has_framework:
         # ``BASES`` has a row for each framework. Suggest those whose state KeepStep can save.
         extras = format_choices(
-            [f"keepstep[{row.extra}]" for row in BASES.values() if row.extra and row.adapter]
+            [
+                f"keepstep[{framework_spec.extra}]"
+                for framework_spec in BASES.values()
+                if framework_spec.extra and framework_spec.adapter
+            ]
         )
         raise AdmissionError(f"{text}: no framework", f"install {extras} on every node that trains")
     return text

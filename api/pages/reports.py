@@ -15,7 +15,7 @@ from api.http import threads
 from api.http.errors import error_responses
 from api.pages.charts.lines import MAX_MARKED_POINTS, ChartAxis, ChartPoint, ChartSeries, LineChart
 from api.pages.rendering import TEMPLATES
-from api.rest.dependencies import JobRefParam, ServerContext
+from api.rest.dependencies import InjectedUseCases, JobRefParam
 from api.rest.routes.reports import MemberLimitParam
 from keepstep import schemas
 
@@ -126,11 +126,13 @@ router = APIRouter(
         }
     },
 )
-def report_page(here: ServerContext, ref: JobRefParam, limit: MemberLimitParam = 100) -> Response:
+def report_page(
+    use_cases: InjectedUseCases, ref: JobRefParam, limit: MemberLimitParam = 100
+) -> Response:
     """The page has no script and no link to the server, so you can send it on."""
-    job = here.service.job(ref)
-    report = here.reports.report(job, limit)
-    page = render_standalone_report(report, at=job.ended_at or here.clock.now())
+    job = use_cases.jobs.job(ref)
+    report = use_cases.reports.report(job, limit)
+    page = render_standalone_report(report, at=job.ended_at or use_cases.clock.now())
     return Response(
         page.encode(errors="replace"),
         media_type="text/html",

@@ -26,7 +26,7 @@ async def _status(request: Request) -> ServerHealth:
     return cast(ControlPlane, request.app.state.control)
 
 
-ServerContext = Annotated[UseCases, Depends(_use_cases)]
+InjectedUseCases = Annotated[UseCases, Depends(_use_cases)]
 ServerStatus = Annotated[ServerHealth, Depends(_status)]
 JobRefParam = Annotated[
     str,

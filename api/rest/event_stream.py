@@ -53,7 +53,7 @@ async def stream_job_events(use_cases: UseCases, job_id: str, since: int) -> Asy
 def _read_new_events(use_cases: UseCases, job_id: str, since: int) -> tuple[Job, int, bytes]:
     """Return the job, the id of the last new event, and the new events as they are sent."""
     # Read the job before its events: if it has ended by now, no later event can be missed.
-    job = use_cases.service.job(job_id)
+    job = use_cases.jobs.job(job_id)
     events = [
         serialize_event(event) for event in use_cases.queries.events_after(job_id, since, PAGE)
     ]

@@ -162,13 +162,13 @@ def _format_job_event(kind: str, job: Job, plain: PlainTextFormat | None) -> byt
 
 async def stream_logs(
     logs: LogStore,
-    wanted: LogSelection,
+    selection: LogSelection,
     job: Job,
     reload_job: Callable[[], Job],
     since: LogStreamCursor | None,
     plain: PlainTextFormat | None,
 ) -> AsyncGenerator[bytes]:
-    """Yield the ``wanted`` output of the newest attempt, or of the requested generation.
+    """Yield the ``selection`` output of the newest attempt, or of the requested generation.
 
     With ``follow``, this ends when the job is final or the requested generation is over.
     ``since``: where an earlier stream broke off. Without ``plain``, it yields events: ``log`` for
@@ -186,14 +186,19 @@ async def stream_logs(
     start_cursors = {}
     if not since:
         start_cursors = await pool.run_with_timeout(
-            _find_start_cursors, logs, wanted, attempt, wanted.tail, job.spec.resources.world_size
+            _find_start_cursors,
+            logs,
+            selection,
+            attempt,
+            selection.tail,
+            job.spec.resources.world_size,
         )
     cursor = since or _oldest_cursor(start_cursors)
     yield _format_job_event("job", job, plain)
     # Each pass sends the new output of the cursor's generation. If there is none, it moves on to
     # the next generation, ends the stream, or waits.
     while True:
-        expects_more = wanted.follow and not job.state.final
+        expects_more = selection.follow and not job.state.final
         if expects_more and time.monotonic() - reloaded_at >= JOB_INTERVAL_S:
             previous_job = job
             job = await threads.STREAMS.run(reload_job)
@@ -204,7 +209,7 @@ async def stream_logs(
         if cursor is None:  # the job had no logs so far
             cursor = _oldest_cursor(
                 await pool.run_with_timeout(
-                    _find_start_cursors, logs, wanted, attempt, tail=None, world_size=0
+                    _find_start_cursors, logs, selection, attempt, tail=None, world_size=0
                 )
             )
         later_generations = await pool.run_with_timeout(_list_later_generations, logs, cursor)
@@ -214,7 +219,7 @@ async def stream_logs(
         has_sent = False
         if cursor is not None:
             async for data in pool.iterate(
-                _read_new_output(logs, wanted.rank, cursor, flush, plain)
+                _read_new_output(logs, selection.rank, cursor, flush, plain)
             ):
                 has_sent = True
                 yield data
@@ -222,7 +227,7 @@ async def stream_logs(
             sent_at = time.monotonic()
             continue
         generation_is_over = flush and bool(later_generations)
-        if generation_is_over and wanted.generation is None:
+        if generation_is_over and selection.generation is None:
             next_generation = later_generations[0]
             cursor = start_cursors.get(next_generation) or LogStreamCursor(*next_generation)
             has_waited_for_late_output = False
@@ -261,7 +266,7 @@ async def prefetch_first_chunk(source: AsyncGenerator[bytes]) -> AsyncGenerator[
 
 
 def _find_start_cursors(
-    logs: LogStore, wanted: LogSelection, attempt: int, tail: int | None, world_size: int
+    logs: LogStore, selection: LogSelection, attempt: int, tail: int | None, world_size: int
 ) -> dict[tuple[int, int], LogStreamCursor]:
     """Return where a stream starts, by (attempt, generation), oldest first.
 
@@ -269,11 +274,11 @@ def _find_start_cursors(
     rank, which may span several generations.
     """
     generations = logs.generations()  # each is (attempt, generation), oldest first
-    if wanted.generation is not None:
+    if selection.generation is not None:
         generations = [
             (number, generation)
             for number, generation in generations
-            if generation == wanted.generation
+            if generation == selection.generation
         ]
     elif tail is None and generations:
         # If ``attempt`` has no logs yet, show the newest attempt that has some.
@@ -287,14 +292,14 @@ def _find_start_cursors(
     if tail is None:
         return {generations[0]: LogStreamCursor(*generations[0])}
     # For a tail, go back from the newest generation until each rank has enough lines.
-    ranks = range(world_size) if wanted.rank is None else [wanted.rank]
+    ranks = range(world_size) if selection.rank is None else [selection.rank]
     missing_lines = dict.fromkeys(ranks, tail)
     cursors: dict[tuple[int, int], LogStreamCursor] = {}
     for key in reversed(generations[-TAIL_GENERATIONS:]):
         cursor = LogStreamCursor(*key)
         cursors[key] = cursor
-        for rank, parts in logs.ranks(*key, wanted.rank).items():
-            position, found_lines = find_tail(parts, missing_lines.get(rank, 0), TAIL_BYTES)
+        for rank, log_files in logs.ranks(*key, selection.rank).items():
+            position, found_lines = find_tail(log_files, missing_lines.get(rank, 0), TAIL_BYTES)
             if position is not None:
                 cursor.positions[rank] = position
             missing_lines[rank] = missing_lines.get(rank, 0) - found_lines
@@ -329,8 +334,8 @@ def _read_new_output(
     share_bytes = ROUND_BYTES // max(1, len(ranks))
     block_bytes = min(max(SMALLEST_BLOCK, share_bytes), LARGEST_BLOCK)
     lines_of_ranks = [
-        _read_rank_lines(logs, rank, parts, cursor, flush, block_bytes)
-        for rank, parts in ranks.items()
+        _read_rank_lines(logs, rank, log_files, cursor, flush, block_bytes)
+        for rank, log_files in ranks.items()
     ]
     format_line = plain.line if plain else _format_log_event
     batch = []
@@ -356,21 +361,21 @@ def _read_new_output(
 def _read_rank_lines(
     logs: LogStore,
     rank: int,
-    parts: list[LogFile],
+    log_files: list[LogFile],
     cursor: LogStreamCursor,
     flush: bool,
     block_bytes: int,
 ) -> Iterator[tuple[int, int, str, LogChunk, int]]:
     """Yield a rank's new lines as (time, rank, text, chunk, the line's end in the chunk).
 
-    ``parts``: the files of the rank's log, which rotates. The cursor moves after each chunk.
+    ``log_files``: the files of the rank's log, which rotates. The cursor moves after each chunk.
     """
     read_bytes = block_bytes
-    while parts:
-        chunk = read_log(parts, cursor.positions.get(rank), read_bytes)
+    while log_files:
+        chunk = read_log(log_files, cursor.positions.get(rank), read_bytes)
         line_ends, texts = _split_lines(chunk, flush)
         if line_ends:
-            line_times = read_line_times(parts, [chunk.start + end for end in line_ends])
+            line_times = read_line_times(log_files, [chunk.start + end for end in line_ends])
             # Rotation has deleted the output between the cursor and this chunk.
             if chunk.skipped:
                 yield line_times[0], rank, SKIPPED_NOTE, chunk, 0
@@ -381,9 +386,11 @@ def _read_rank_lines(
             return
         # A short read before the end means that rotation has renamed the parts, so list them again.
         if len(chunk.data) < read_bytes:
-            previous_parts = parts
-            parts = logs.ranks(cursor.attempt, cursor.generation, rank).get(rank, [])
-            if [part.file for part in parts] == [part.file for part in previous_parts]:
+            previous_files = log_files
+            log_files = logs.ranks(cursor.attempt, cursor.generation, rank).get(rank, [])
+            if [log_file.file for log_file in log_files] == [
+                log_file.file for log_file in previous_files
+            ]:
                 return
         # If the chunk had no whole line, that line is longer than the read, so read more.
         read_bytes = block_bytes if line_ends else min(2 * read_bytes, LARGEST_BLOCK)

@@ -514,11 +514,13 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
         ``command``: empty for a shell. ``terminal``: rows and columns.
         """
-        server = self._server
+        transport = self._server
         path = _job_path(job, "execs")
         terminal_size = dict(terminal) if terminal else terminal
-        opened = server.post(path, {"rank": rank, "command": [*command], "terminal": terminal_size})
-        return ExecHandle(server, _job_path(opened["job_id"], "execs", opened["id"]))
+        opened = transport.post(
+            path, {"rank": rank, "command": [*command], "terminal": terminal_size}
+        )
+        return ExecHandle(transport, _job_path(opened["job_id"], "execs", opened["id"]))
 
     # Checkpoints
 
@@ -721,7 +723,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         # link there, so only the parent counts as the user's choice.
         trusted_folder = folder.parent if folder.name == job_id else folder
         downloader = FileDownloader(
-            server=lambda: self._server,
+            transport=lambda: self._server,
             route=_job_path(job_id, "files"),
             progress=lambda done_bytes: progress(done_bytes, total_bytes),
             trusted_folder=trusted_folder,

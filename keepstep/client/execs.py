@@ -34,8 +34,8 @@ class ExecHandle:
     thread may write while another reads. ``interrupt`` and ``resize`` also work in signal handlers.
     """
 
-    def __init__(self, server: HttpTransport, path: str) -> None:
-        self._server = server
+    def __init__(self, transport: HttpTransport, path: str) -> None:
+        self._transport = transport
         self._path = path
         self._accepted_bytes = 0
         # The background thread sends these interrupts and resizes. None ends the thread.
@@ -51,13 +51,13 @@ class ExecHandle:
         self._control_messages.put(None)
         # If this request fails, the node still kills the command once its client stays silent.
         with contextlib.suppress(ClientError):
-            self._server.delete(self._path, timeout=3.0)
+            self._transport.delete(self._path, timeout=3.0)
 
     def output(self) -> Iterator[ExecOutput]:
         """Yield the output piece by piece. The last piece has the exit code."""
         for number in itertools.count():
             piece: ExecOutput = _retry_during_outage(
-                self._server.get, f"{self._path}/output", number=number
+                self._transport.get, f"{self._path}/output", number=number
             )
             if piece["stdout"] or piece["stderr"] or piece["exit_code"] is not None:
                 yield piece
@@ -87,7 +87,9 @@ class ExecHandle:
 
     def _post_input(self, body: dict[str, Any]) -> int:
         """Send a message, and return how many bytes of input the command has accepted in all."""
-        return int(_retry_during_outage(self._server.post, f"{self._path}/input", body)["accepted"])
+        return int(
+            _retry_during_outage(self._transport.post, f"{self._path}/input", body)["accepted"]
+        )
 
     def _send_controls_and_heartbeats(self) -> None:
         """Send the queued interrupts and resizes, and a heartbeat whenever there are none.

@@ -31,10 +31,10 @@ class ProtectionTooLow(Exception):
     """The job demands more protection than this training gets."""
 
 
-def open_status_page(environment: RankConfig) -> contextlib.closing[StatusPage]:
-    assert environment.shm is not None
+def open_status_page(config: RankConfig) -> contextlib.closing[StatusPage]:
+    assert config.shm is not None
     return contextlib.closing(
-        StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
+        StatusPage.open(NodeFiles(config.shm).status_page(config.position.rank))
     )
 
 
@@ -43,27 +43,27 @@ def is_reporting(status: StatusView) -> bool:
     return status.reports_steps and status.phase is not RankPhase.DONE
 
 
-def publish_protection(environment: RankConfig, report: ProtectionReport) -> None:
+def publish_protection(config: RankConfig, report: ProtectionReport) -> None:
     """Write the rank's protection report to shared memory, where its agent reads it.
 
     Raises ProtectionTooLow if the level is below the job's minimum. The job then ends even if the
     script catches that.
     """
-    assert environment.shm is not None
+    assert config.shm is not None
     with contextlib.suppress(OSError):  # full shared memory must not end training
         write_atomically(
-            NodeFiles(environment.shm).protection(environment.place.rank),
+            NodeFiles(config.shm).protection(config.position.rank),
             json.dumps(asdict(report)).encode(),
         )
-    if report.level.is_below(environment.min_protection):
-        raise ProtectionTooLow(report.describe_refusal(environment.min_protection))
+    if report.level.is_below(config.min_protection):
+        raise ProtectionTooLow(report.describe_refusal(config.min_protection))
 
 
-def withdraw_protection(environment: RankConfig) -> bool:
+def withdraw_protection(config: RankConfig) -> bool:
     """Take back the last report, because snapshots begin. Return whether there was one."""
-    assert environment.shm is not None
+    assert config.shm is not None
     try:
-        NodeFiles(environment.shm).protection(environment.place.rank).unlink()
+        NodeFiles(config.shm).protection(config.position.rank).unlink()
     except OSError:
         return False
     return True
@@ -75,13 +75,13 @@ def require_protection(report: ProtectionReport) -> None:
     That is a training that has neither called ``run.restore`` nor reported a lower level.
     ``report`` describes the level that it gets. Raises ProtectionTooLow.
     """
-    environment = read_environment()
+    config = read_environment()
     # There is no minimum outside a job, and the listed threads have already been checked.
-    if environment.shm is None or threading.get_native_id() in unprotected_thread_ids:
+    if config.shm is None or threading.get_native_id() in unprotected_thread_ids:
         return
-    files = NodeFiles(environment.shm)
-    rank = environment.place.rank
-    with contextlib.suppress(OSError, ValueError), open_status_page(environment) as status_page:
+    files = NodeFiles(config.shm)
+    rank = config.position.rank
+    with contextlib.suppress(OSError, ValueError), open_status_page(config) as status_page:
         status = status_page.read()
         has_reported_level = files.protection(rank).exists()
         has_restored = is_reporting(status) and status.restored_at
@@ -93,5 +93,5 @@ def require_protection(report: ProtectionReport) -> None:
         follows_training = status.has_left_trainer or status.phase is RankPhase.DONE
         if follows_training:
             status_page.detach()
-        if follows_training or report.level.is_below(environment.min_protection):
-            publish_protection(environment, report)
+        if follows_training or report.level.is_below(config.min_protection):
+            publish_protection(config, report)

@@ -45,12 +45,12 @@ class CallSurroundings(NamedTuple):
     loops: list[StageLoop]
 
 
-def read_surroundings(call: UserFrame) -> CallSurroundings:
+def read_surroundings(user_frame: UserFrame) -> CallSurroundings:
     """Describe the place of a call that begins a stage (one of a job's trainings).
 
     A loop that counts from ``run.steps`` makes no stages.
     """
-    source, enclosing = _read_statement_path(call)
+    source, enclosing = _read_statement_path(user_frame)
     branch_lines = [
         node.lineno
         for node in enclosing
@@ -59,12 +59,12 @@ def read_surroundings(call: UserFrame) -> CallSurroundings:
     ]
     loops = []
     for loop in enclosing:
-        if isinstance(loop, ast.For) and not reads_steps(loop.iter, call.variables):
+        if isinstance(loop, ast.For) and not reads_steps(loop.iter, user_frame.variables):
             names = [node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)]
             attributes = {node.attr for node in _uncalled_attributes(loop.iter)}
             loops.append(StageLoop(loop.lineno, names, attributes))
     # A restart may take another branch, so the outermost branching statement stands for the call.
-    line = branch_lines[0] if branch_lines else call.line
+    line = branch_lines[0] if branch_lines else user_frame.line
     return CallSurroundings(source, line, loops)
 
 
@@ -90,32 +90,34 @@ class StepLoop(NamedTuple):
 
 
 def find_step_loops(
-    calls: Sequence[UserFrame], parts: Collection[Any], over_stages: Collection[tuple[str, int]]
+    user_frames: Sequence[UserFrame],
+    parts: Collection[Any],
+    over_stages: Collection[tuple[str, int]],
 ) -> list[StepLoop]:
     """Return the script's loops around a call of ``run.step``, innermost first.
 
-    ``calls`` is the user's call stack, innermost first. ``parts`` are the objects that are
+    ``user_frames`` is the user's call stack, innermost first. ``parts`` are the objects that are
     restored. The search ends at a loop in ``over_stages``, which has the (file, line) of the loops
     that begin a new stage in each iteration.
     """
     loops: list[StepLoop] = []
     work_places: list[str] = []  # after the step, or after the last loop that was found
-    for call in calls:
-        source, enclosing = _read_statement_path(call)
-        file_name = os.path.basename(call.file)
+    for user_frame in user_frames:
+        source, enclosing = _read_statement_path(user_frame)
+        file_name = os.path.basename(user_frame.file)
         # Walk outward from the call. At each level, collect the work that follows it in the same
         # block, because a restart from this step would skip that work. Each loop gets the first.
         for parent, child in reversed(list(pairwise(enclosing))):
             for statement in _siblings_after(parent, child):
                 for node in ast.walk(statement):
-                    if isinstance(node, ast.stmt) and _is_work(node, call.variables, parts):
+                    if isinstance(node, ast.stmt) and _is_work(node, user_frame.variables, parts):
                         work_places.append(f"{file_name}:{node.lineno}")
             if not isinstance(parent, ast.For | ast.While):
                 continue
-            if (call.file, parent.lineno) in over_stages:
+            if (user_frame.file, parent.lineno) in over_stages:
                 return loops
             is_fixed = isinstance(parent, ast.For) and _has_fixed_length(
-                parent, _parse(source or ""), call.variables, parts
+                parent, _parse(source or ""), user_frame.variables, parts
             )
             loops.append(
                 StepLoop(
@@ -263,14 +265,14 @@ def _uncalled_attributes(code: ast.AST) -> list[ast.Attribute]:
     ]
 
 
-def _read_statement_path(call: UserFrame) -> tuple[str | None, list[ast.AST]]:
+def _read_statement_path(user_frame: UserFrame) -> tuple[str | None, list[ast.AST]]:
     """Return the source of a call's file, and the nodes from its function down to its statement."""
     try:
-        source = Path(call.file).read_text(errors="replace")
+        source = Path(user_frame.file).read_text(errors="replace")
         path: list[ast.AST] = [_parse(source)]
     except (OSError, ValueError, SyntaxError, RecursionError):
         return None, []
-    while inner := _find_child_at_line(path[-1], call.line):
+    while inner := _find_child_at_line(path[-1], user_frame.line):
         if isinstance(inner, ast.FunctionDef | ast.AsyncFunctionDef):
             path = [inner]  # a loop around a definition does not repeat its body
         else:

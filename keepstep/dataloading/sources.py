@@ -289,9 +289,9 @@ class _StateAfterBatch(NamedTuple):
 class _BatchesPosition(LoaderPosition):
     """The position of a ``Batches``, which counts its batches itself."""
 
-    def __init__(self, batches: Any, feed: BatchTracker) -> None:
+    def __init__(self, batches: Any, tracker: BatchTracker) -> None:
         self._batches = batches
-        self.tracker = feed
+        self.tracker = tracker
 
     def is_between_epochs(self) -> bool:
         """Return whether the next sample is the first of an epoch."""
@@ -309,10 +309,10 @@ class _LoaderStates(LoaderPosition):
     training has used.
     """
 
-    def __init__(self, loader: Any, feed: BatchTracker) -> None:
+    def __init__(self, loader: Any, tracker: BatchTracker) -> None:
         if loader._iterator is not None:
-            _follow_iterator_class(loader._iterator, feed.warn)
-        self.tracker = feed
+            _follow_iterator_class(loader._iterator, tracker.warn)
+        self.tracker = tracker
         self._loader = weakref.ref(loader)
         # By the tracker's batch number, for the batches that training may not have passed yet.
         self._state_by_batch: dict[int, _StateAfterBatch] = {}

@@ -1,8 +1,8 @@
 """Words the warnings about state that is not saved. PURE.
 
 A *part* is an object that the script passes to ``run.restore``. A *candidate* is an object that may
-be state. Its ``place`` has its ``path``, such as "model.layers[0].scale", and its ``holder``: the
-start of that path that the user could pass as a part. ``place.variable`` names the script's
+be state. Its ``location`` has its ``path``, such as "model.layers[0].scale", and its ``holder``:
+the start of that path that the user could pass as a part. ``location.variable`` names the script's
 variable at which the path starts, and is empty if the path starts at a part.
 """
 
@@ -62,21 +62,21 @@ def build_warnings(
     ``lost`` has the objects that a restart would lose. The key identifies the warning.
     """
     for key, (first, *others) in _group_by_holder(lost).items():
-        place = first.place
-        facts = {"path": place.path, "type": type(first.value).__name__, "step": step}
+        location = first.location
+        facts = {"path": location.path, "type": type(first.value).__name__, "step": step}
         if first.kind is CandidateKind.OPTIMIZER:
             problem = UNSAVED_OPTIMIZER.format(**facts)
             # An optimizer inside a part that trains plain tensors has master weights. Passing only
             # the optimizer would not save those.
-            can_be_passed = place.variable or _has_only_parameters(first.value)
+            can_be_passed = location.variable or _has_only_parameters(first.value)
             remedy = PASS_OPTIMIZER if can_be_passed else COVER_MASTER_WEIGHTS
         elif first.kind is CandidateKind.DATA:
             problem = UNSAVED_POSITION.format(**facts)
             remedy = PASS_DATA if hasattr(first.value, "state_dict") else USE_STATEFUL_LOADER
         else:
-            subject = place.path
+            subject = location.path
             if others:
-                subject += f" (and {len(others)} more in {place.holder})"
+                subject += f" (and {len(others)} more in {location.holder})"
             problem = UNSAVED_VALUE.format(what=subject)
             remedy = _suggest_remedy(first, parts)
         yield key, problem + remedy
@@ -87,7 +87,10 @@ def _group_by_holder(lost: Iterable[StateCandidate]) -> dict[str, list[StateCand
 
     def priority(candidate: StateCandidate) -> tuple[bool, bool]:
         """Put optimizers first, and paths that lead through an optimizer's groups last."""
-        return candidate.kind is not CandidateKind.OPTIMIZER, "param_groups" in candidate.place.path
+        return (
+            candidate.kind is not CandidateKind.OPTIMIZER,
+            "param_groups" in candidate.location.path,
+        )
 
     groups: dict[str, list[StateCandidate]] = {}
     listed_ids: set[int] = set()
@@ -96,7 +99,7 @@ def _group_by_holder(lost: Iterable[StateCandidate]) -> dict[str, list[StateCand
         if candidate.kind is CandidateKind.NUMBER or id(candidate.value) not in listed_ids:
             listed_ids.add(id(candidate.value))
             # All layers of a model may have the same problem, so drop the indices.
-            holder = re.sub(r"\[\d+\]", "[]", candidate.place.holder)
+            holder = re.sub(r"\[\d+\]", "[]", candidate.location.holder)
             groups.setdefault(holder, []).append(candidate)
     return groups
 
@@ -107,17 +110,17 @@ def _suggest_remedy(candidate: StateCandidate, parts: dict[str, Any]) -> str:
     The remedy depends on where the object is: inside a part, in a plain variable, or in an
     attribute of an object that is not a part.
     """
-    place = candidate.place
+    location = candidate.location
     if candidate.kind in (CandidateKind.GENERATOR, CandidateKind.STATEFUL):
         return PASS_AS_PART
 
-    root_name = re.split(r"[.\[]", place.path)[0]  # "model" in "model.layers[0].scale"
-    is_inside_part = not place.variable and root_name in parts and not is_tree(parts[root_name])
+    root_name = re.split(r"[.\[]", location.path)[0]  # "model" in "model.layers[0].scale"
+    is_inside_part = not location.variable and root_name in parts and not is_tree(parts[root_name])
     if is_inside_part:
         is_master_weight = (
-            place.is_from_library
+            location.is_from_library
             and candidate.kind is CandidateKind.WEIGHT
-            and "optimizer" in place.path
+            and "optimizer" in location.path
         )
         if is_master_weight:
             return COVER_MASTER_WEIGHTS
@@ -125,15 +128,15 @@ def _suggest_remedy(candidate: StateCandidate, parts: dict[str, Any]) -> str:
 
     # A variable that holds the value itself, or in lists and dicts, can be passed as a plain tree.
     # Remove the subscripts first, because a key may contain a dot.
-    path_has_attribute = "." in re.sub(r"\[.*?\]", "", place.path)
-    if place.holder == root_name and not path_has_attribute:
+    path_has_attribute = "." in re.sub(r"\[.*?\]", "", location.path)
+    if location.holder == root_name and not path_has_attribute:
         remedy = RESTORE_TREE.format(name=root_name)
         if isinstance(candidate.value, int):
             remedy += OR_USE_RUN_STEPS
         return remedy
 
-    if place.holder != place.path:
-        return f"Pass {place.holder} to run.restore or to the KeepStep callback"
+    if location.holder != location.path:
+        return f"Pass {location.holder} to run.restore or to the KeepStep callback"
     return WRAP_IN_OBJECT
 
 

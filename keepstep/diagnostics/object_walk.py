@@ -71,7 +71,7 @@ class StateCandidate(NamedTuple):
     """An object that could be training state."""
 
     kind: CandidateKind
-    place: CandidateLocation
+    location: CandidateLocation
     value: Any
     owner: Any  # if this is another object at the next look, then the value was replaced
 
@@ -147,38 +147,38 @@ class ObjectWalker:
             )
             if is_scratch:
                 continue
-            place = CandidateLocation(path=name, holder=name, keys=(name,), variable=name)
+            location = CandidateLocation(path=name, holder=name, keys=(name,), variable=name)
             limit = min(MAX_OBJECTS_PER_VARIABLE, self._variables_budget)
             # Once the budget is spent, each variable still gets a short look.
             limit = max(ITEMS_OF_LONG_CONTAINER, limit)
-            self._variables_budget -= self._walk(place, value, limit)
+            self._variables_budget -= self._walk(location, value, limit)
 
     def _walk(self, start: CandidateLocation, root: Any, limit: int) -> int:
         """Visit up to ``limit`` objects from ``root``, breadth first. Return how many we met."""
         queue = deque([(start, root)])
         met = 1
         while queue:
-            place, value = queue.popleft()
+            location, value = queue.popleft()
             self._visited.append(value)
             # ``_visit`` is a generator, and adds its candidate only when it is iterated. So ask for
             # one child more than fits: then it runs even after the limit is reached.
             max_children = max(0, limit - met) + 1
-            for child in islice(self._visit(place, value), max_children):
+            for child in islice(self._visit(location, value), max_children):
                 if met < limit:
                     queue.append(child)
                 met += 1
         return met
 
     def _add_candidate(
-        self, kind: CandidateKind, place: CandidateLocation, value: Any, owner: Any = None
+        self, kind: CandidateKind, location: CandidateLocation, value: Any, owner: Any = None
     ) -> None:
         if id(value) not in self._ids_saved_with_owners:
             self.candidates.append(
-                StateCandidate(kind, place, value, value if owner is None else owner)
+                StateCandidate(kind, location, value, value if owner is None else owner)
             )
 
     def _visit(
-        self, place: CandidateLocation, value: Any
+        self, location: CandidateLocation, value: Any
     ) -> Iterator[tuple[CandidateLocation, Any]]:
         """Add the value as a candidate if it could be state, and yield what it holds.
 
@@ -188,42 +188,44 @@ class ObjectWalker:
         if issubclass(type(value), _STATELESS_TYPES):
             return
         if arrays.is_number(value):
-            is_carried = not self._script.carried.isdisjoint(place.keys)
+            is_carried = not self._script.carried.isdisjoint(location.keys)
             if is_carried:
-                self._add_candidate(CandidateKind.NUMBER, place, value)
+                self._add_candidate(CandidateKind.NUMBER, location, value)
         elif arrays.is_array(value):
             is_weight = arrays.is_variable(value) or (
                 isinstance_by_name(value, "torch.Tensor") and value.requires_grad and value.is_leaf
             )
             kind = CandidateKind.WEIGHT if is_weight else CandidateKind.ARRAY
-            self._add_candidate(kind, place, value)
+            self._add_candidate(kind, location, value)
         elif isinstance_by_name(value, *_GENERATORS):
             # SystemRandom has no state.
-            if not place.is_from_library and not isinstance_by_name(value, "random.SystemRandom"):
-                self._add_candidate(CandidateKind.GENERATOR, place, value)
+            if not location.is_from_library and not isinstance_by_name(
+                value, "random.SystemRandom"
+            ):
+                self._add_candidate(CandidateKind.GENERATOR, location, value)
         else:
-            if not place.is_from_library and (
+            if not location.is_from_library and (
                 is_data_source(value)
                 or isinstance_by_name(value, "torch.utils.data.dataloader._BaseDataLoaderIter")
             ):
-                self._add_candidate(CandidateKind.DATA, place, value)
+                self._add_candidate(CandidateKind.DATA, location, value)
             if id(value) not in self._entered_ids:
                 self._entered_ids.add(id(value))
-                yield from self._list_contents(place, value)
+                yield from self._list_contents(location, value)
 
     def _list_contents(
-        self, place: CandidateLocation, value: Any
+        self, location: CandidateLocation, value: Any
     ) -> Iterator[tuple[CandidateLocation, Any]]:
         """Yield the items or attributes of a value that we should visit, with their places."""
         cls = type(value)
         if issubclass(cls, dict):
             for key, item in islice(dict.items(value), _limit_items(value)):
-                keys = (*place.keys, f".{key}") if isinstance(key, str) else place.keys
+                keys = (*location.keys, f".{key}") if isinstance(key, str) else location.keys
                 subscript = repr(key) if isinstance(key, str | int) else "..."
-                yield place._replace(path=f"{place.path}[{subscript}]", keys=keys), item
+                yield location._replace(path=f"{location.path}[{subscript}]", keys=keys), item
         elif issubclass(cls, list | tuple | deque):
             for index, item in enumerate(islice(value, _limit_items(value))):
-                yield place._replace(path=f"{place.path}[{index}]"), item
+                yield location._replace(path=f"{location.path}[{index}]"), item
         elif cls is FunctionType:
             # A function holds no state, but its source shows how the script uses its variables.
             for file in user_files(value):
@@ -232,17 +234,17 @@ class ObjectWalker:
             # One of Python's iterators, such as a generator, may read a loader.
             for item in _list_referents(value):
                 if is_data_source(item) or hasattr(type(item), "__next__"):
-                    yield place, item
+                    yield location, item
         elif cls.__module__.startswith("keepstep."):
             return
         elif isinstance_by_name(value, *arrays.NNX_CLASSES) or (
             cls.__module__.startswith("flax.") and "jax" in sys.modules
         ):
-            self._visit_flax_object(place, value)
+            self._visit_flax_object(location, value)
         else:
-            yield from self._visit_object(place, value)
+            yield from self._visit_object(location, value)
 
-    def _visit_flax_object(self, place: CandidateLocation, value: Any) -> None:
+    def _visit_flax_object(self, location: CandidateLocation, value: Any) -> None:
         """Add the arrays of a Flax object as candidates. Those of an NNX object are weights."""
         is_nnx = isinstance_by_name(value, *arrays.NNX_CLASSES)
         kind = CandidateKind.WEIGHT if is_nnx else CandidateKind.ARRAY
@@ -253,13 +255,13 @@ class ObjectWalker:
         tree = sys.modules["flax.nnx"].state(value) if is_opaque else value
         jax = sys.modules["jax"]
         for key_path, leaf in jax.tree.leaves_with_path(tree):
-            leaf_place = place._replace(path=place.path + jax.tree_util.keystr(key_path))
+            leaf_location = location._replace(path=location.path + jax.tree_util.keystr(key_path))
             self._visited.append(leaf)
             if arrays.is_array(leaf):
-                self._add_candidate(kind, leaf_place, leaf, owner=value)
+                self._add_candidate(kind, leaf_location, leaf, owner=value)
 
     def _visit_object(
-        self, place: CandidateLocation, value: Any
+        self, location: CandidateLocation, value: Any
     ) -> Iterator[tuple[CandidateLocation, Any]]:
         """Add an optimizer or another stateful object as a candidate, and yield its attributes.
 
@@ -277,13 +279,13 @@ class ObjectWalker:
         if class_names & {"Metric", "_BaseDataLoaderIter"}:
             return
         # The training loop may run over a library's wrapper of a loader, such as a progress bar.
-        if place.path in self._script.iterated and not (user_sources or is_data_source(value)):
-            yield from ((place, item) for item in fields.values() if is_data_source(item))
+        if location.path in self._script.iterated and not (user_sources or is_data_source(value)):
+            yield from ((location, item) for item in fields.values() if is_data_source(item))
 
         if isinstance_by_name(value, "torch.nn.Module"):
-            yield from self._visit_module(place, fields)
+            yield from self._visit_module(location, fields)
         elif _is_optimizer(value):
-            self._add_candidate(CandidateKind.OPTIMIZER, place, value)
+            self._add_candidate(CandidateKind.OPTIMIZER, location, value)
             # Follow a wrapped optimizer, the weights, and what the user's subclass has added.
             fields = {
                 name: item
@@ -302,10 +304,10 @@ class ObjectWalker:
         elif is_data_source(value):
             fields = self._enter_loader(value, fields)
         elif "LRScheduler" in class_names or (
-            hasattr(cls, "state_dict") and not user_sources and not place.is_from_library
+            hasattr(cls, "state_dict") and not user_sources and not location.is_from_library
         ):
-            self._add_candidate(CandidateKind.STATEFUL, place, value)
-        yield from _locate_fields(place, value, fields, class_names)
+            self._add_candidate(CandidateKind.STATEFUL, location, value)
+        yield from _locate_fields(location, value, fields, class_names)
 
     def _enter_loader(self, loader: Any, fields: dict[str, Any]) -> dict[str, Any]:
         """Return the only field of a loader that the walk follows: its dataset.
@@ -327,7 +329,7 @@ class ObjectWalker:
         return {"dataset": fields.get("dataset")}
 
     def _visit_module(
-        self, place: CandidateLocation, fields: dict[str, Any]
+        self, location: CandidateLocation, fields: dict[str, Any]
     ) -> Iterator[tuple[CandidateLocation, Any]]:
         """Add a torch module's parameters and buffers as candidates, and yield its submodules.
 
@@ -335,23 +337,23 @@ class ObjectWalker:
         """
         for registry in _MODULE_FIELDS:
             for name, item in fields.get(registry, {}).items():
-                path = f"{place.path}[{name}]" if name.isdigit() else f"{place.path}.{name}"
-                item_place = place._replace(path=path, keys=(f".{name}",))
+                path = f"{location.path}[{name}]" if name.isdigit() else f"{location.path}.{name}"
+                item_location = location._replace(path=path, keys=(f".{name}",))
                 if registry == "_modules":
-                    yield item_place, item
+                    yield item_location, item
                 elif item is not None:
                     # Warnings are grouped by holder. So inside a part, each tensor gets its own.
-                    if not place.variable:
-                        item_place = item_place._replace(holder=path)
+                    if not location.variable:
+                        item_location = item_location._replace(holder=path)
                     kind = (
                         CandidateKind.WEIGHT if registry == "_parameters" else CandidateKind.ARRAY
                     )
                     self._visited.append(item)
-                    self._add_candidate(kind, item_place, item)
+                    self._add_candidate(kind, item_location, item)
 
 
 def _locate_fields(
-    place: CandidateLocation, value: Any, fields: dict[str, Any], class_names: set[str]
+    location: CandidateLocation, value: Any, fields: dict[str, Any], class_names: set[str]
 ) -> Iterator[tuple[CandidateLocation, Any]]:
     """Yield the ``fields`` of an object with their places, or nothing if we do not enter it.
 
@@ -372,13 +374,13 @@ def _locate_fields(
     for name, item in islice(fields.items(), LONG_CONTAINER):
         if type(item) in _STATELESS_TYPES or _is_internal_field(name):
             continue
-        path = f"{place.path}.{name}"
+        path = f"{location.path}.{name}"
         # If the user could pass the object as a part, it stays the holder of its fields. Otherwise
         # each field is its own holder.
-        holder = place.holder if can_be_part and place.variable else path
+        holder = location.holder if can_be_part and location.variable else path
         keys = (f".{name}",)
         yield (
-            place._replace(path=path, holder=holder, keys=keys, is_from_library=is_from_library),
+            location._replace(path=path, holder=holder, keys=keys, is_from_library=is_from_library),
             item,
         )
 

@@ -5,10 +5,10 @@ later, such as a best score or an average of weights. In doubt we stay silent, b
 teach users to ignore the true ones.
 
 A *part* is an object that the script passes to ``run.restore``, and a *plain tree* is a part
-without methods for its state, such as a dict. A *candidate* (``found``) is an object that may be
-state. Its ``place.variable`` is the script's variable that leads to it, or empty if a part leads to
-it. Its ``place.keys`` are its names in the sets of ``ScriptAnalysis``, which say how the source
-uses each name. A *mark* is a sample of a candidate, taken at one look.
+without methods for its state, such as a dict. A *candidate* is an object that may be
+state. Its ``location.variable`` is the script's variable that leads to it, or empty if a part leads
+to it. Its ``location.keys`` are its names in the sets of ``ScriptAnalysis``, which say how the
+source uses each name. A *mark* is a sample of a candidate, taken at one look.
 
 An *index* tells whether a snapshot holds a value. The *handmade* index covers only the state that
 the user's code or ours puts together, because a framework's ``state_dict`` holds no copies of
@@ -88,15 +88,17 @@ class StateInspection:
         self._saved_variable_ids = saved_variable_ids
         self._replicated, self._rank_local = trees or ({}, RankLocalState())
         self._part_ids = {id(part) for part in parts.values()}
-        weights = (found.value for found in walk.candidates if self._is_weight_of_part(found))
+        weights = (
+            candidate.value for candidate in walk.candidates if self._is_weight_of_part(candidate)
+        )
         self._weight_shapes = {tuple(weight.shape) for weight in weights if not _is_lazy(weight)}
 
-    def _is_weight_of_part(self, found: StateCandidate) -> bool:
+    def _is_weight_of_part(self, candidate: StateCandidate) -> bool:
         """Whether this is a weight inside a part, or an array of a part that is a plain tree."""
-        if found.place.variable:
+        if candidate.location.variable:
             return False
-        return found.kind is CandidateKind.WEIGHT or (
-            found.kind is CandidateKind.ARRAY and found.place.holder in self._parts
+        return candidate.kind is CandidateKind.WEIGHT or (
+            candidate.kind is CandidateKind.ARRAY and candidate.location.holder in self._parts
         )
 
     @cached_property
@@ -117,9 +119,9 @@ class StateInspection:
         """The ids of the weights that any optimizer of the walk updates."""
         return {
             id(weight)
-            for found in self._walk.candidates
-            if found.kind is CandidateKind.OPTIMIZER
-            for weight in _weights_of(found.value)
+            for candidate in self._walk.candidates
+            if candidate.kind is CandidateKind.OPTIMIZER
+            for weight in _weights_of(candidate.value)
         }
 
     def _build_index(self, part_names: Iterable[str]) -> SavedStateIndex:
@@ -139,117 +141,119 @@ class StateInspection:
     def candidates(self) -> Iterator[StateCandidate]:
         """Yield what may be state and is not obviously saved."""
         arrays_by_variable: Counter[str] = Counter()  # all parts share the key ""
-        for found in self._walk.candidates:
-            value = found.value
+        for candidate in self._walk.candidates:
+            value = candidate.value
             if id(value) in self._saved_variable_ids:
                 continue
             # A part is restored in place. But a plain tree is lost if the script ignores the
             # restored one.
             if id(value) in self._part_ids and not advice.is_tree(value):
                 continue
-            if found.kind in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
-                if not self._is_worth_reading(found):
+            if candidate.kind in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
+                if not self._is_worth_reading(candidate):
                     continue
                 # Each read may wait for a device, so limit the number of arrays.
-                variable = found.place.variable
+                variable = candidate.location.variable
                 limit = MAX_ARRAYS_PER_VARIABLE if variable else MAX_ARRAYS_IN_PARTS
                 arrays_by_variable[variable] += 1
                 if arrays_by_variable[variable] > limit:
                     continue
-            yield found
+            yield candidate
 
-    def _is_worth_reading(self, found: StateCandidate) -> bool:
+    def _is_worth_reading(self, candidate: StateCandidate) -> bool:
         """Whether an array may be unsaved state. Reading its values would wait for its device."""
-        array = found.value
-        if found.kind is CandidateKind.ARRAY and self._is_in_restored_tree(found):
+        array = candidate.value
+        if candidate.kind is CandidateKind.ARRAY and self._is_in_restored_tree(candidate):
             return False
-        if _is_lazy(array) or _is_padding(array) or not self._may_be_state(found):
+        if _is_lazy(array) or _is_padding(array) or not self._may_be_state(candidate):
             return False
         if self._saved_index.shares_memory(array):
             return False
         # Leave out the JAX arrays of parts. The adapter for JAX has its own report for a part that
         # is never passed to run.step.
         is_in_jax_part = arrays.is_jax_array(array) and (
-            id(array) in self._walk.ids_reached_by_parts or found.place.variable in self._parts
+            id(array) in self._walk.ids_reached_by_parts
+            or candidate.location.variable in self._parts
         )
         return not is_in_jax_part
 
-    def _is_in_restored_tree(self, found: StateCandidate) -> bool:
+    def _is_in_restored_tree(self, candidate: StateCandidate) -> bool:
         """Whether the array lies in a part that is a plain tree, and that the script gets back."""
-        name = found.place.holder
+        name = candidate.location.holder
         return (
-            not found.place.variable
+            not candidate.location.variable
             and name in self._parts
             and name not in self._ignored_parts
             and advice.is_tree(self._parts[name])
         )
 
-    def _may_be_state(self, found: StateCandidate) -> bool:
+    def _may_be_state(self, candidate: StateCandidate) -> bool:
         """Whether an array looks like state, by its kind, its shape and the script's use of it."""
         # An average or a copy of a weight has its shape.
         has_weight_shape = (
-            not found.place.is_from_library and tuple(found.value.shape) in self._weight_shapes
+            not candidate.location.is_from_library
+            and tuple(candidate.value.shape) in self._weight_shapes
         )
-        is_like_weight = found.kind is CandidateKind.WEIGHT or has_weight_shape
-        if self._is_carried(found):
-            return is_like_weight or self._steers_training(found)
-        is_overwritten = not self._script.overwritten.isdisjoint(found.place.keys)
+        is_like_weight = candidate.kind is CandidateKind.WEIGHT or has_weight_shape
+        if self._is_carried(candidate):
+            return is_like_weight or self._steers_training(candidate)
+        is_overwritten = not self._script.overwritten.isdisjoint(candidate.location.keys)
         return is_like_weight and not is_overwritten
 
-    def _steers_training(self, found: StateCandidate) -> bool:
+    def _steers_training(self, candidate: StateCandidate) -> bool:
         """Whether a condition of the script compares the object, or it decays with ``*=``."""
-        innermost_key = found.place.keys[-1:]
+        innermost_key = candidate.location.keys[-1:]
         return not self._script.steering.isdisjoint(innermost_key)
 
-    def _is_carried(self, found: StateCandidate) -> bool:
+    def _is_carried(self, candidate: StateCandidate) -> bool:
         """Whether the script computes the object's next value from its last one."""
         carried = self._script.carried - self._script.overwritten
-        return not carried.isdisjoint((*found.place.keys, found.place.variable))
+        return not carried.isdisjoint((*candidate.location.keys, candidate.location.variable))
 
-    def is_looped_over(self, found: StateCandidate) -> bool:
+    def is_looped_over(self, candidate: StateCandidate) -> bool:
         """Whether the training loop is a ``for`` over this data.
 
         Only the source tells us that, because we cannot see the iterator of a running loop.
         """
-        innermost_key = found.place.keys[-1:]
-        return found.kind is CandidateKind.DATA and not self._script.iterated.isdisjoint(
+        innermost_key = candidate.location.keys[-1:]
+        return candidate.kind is CandidateKind.DATA and not self._script.iterated.isdisjoint(
             innermost_key
         )
 
     def has_changed(
-        self, found: StateCandidate, before: ObjectMark, now: ObjectMark, steps: int
+        self, candidate: StateCandidate, before: ObjectMark, now: ObjectMark, steps: int
     ) -> bool:
         """Whether training has carried the object on to another value.
 
         ``steps`` is the number of steps between the two marks.
         """
-        if found.kind is CandidateKind.NUMBER:
-            return self._has_number_changed(found, before, now, steps)
-        if found.kind in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
-            return self._has_array_changed(found, before, now)
+        if candidate.kind is CandidateKind.NUMBER:
+            return self._has_number_changed(candidate, before, now, steps)
+        if candidate.kind in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
+            return self._has_array_changed(candidate, before, now)
         # The other kinds count only if the same object has changed. A new object at this path has
         # carried nothing over.
-        was_replaced = before.owner() is not found.owner
+        was_replaced = before.owner() is not candidate.owner
         if was_replaced or trees_equal(before.sample, now.sample):
             return False
         # A generator that each step seeds again carries nothing.
-        is_overwritten = not self._script.overwritten.isdisjoint(found.place.keys)
-        return not (found.kind is CandidateKind.GENERATOR and is_overwritten)
+        is_overwritten = not self._script.overwritten.isdisjoint(candidate.location.keys)
+        return not (candidate.kind is CandidateKind.GENERATOR and is_overwritten)
 
     def _has_number_changed(
-        self, found: StateCandidate, before: ObjectMark, now: ObjectMark, steps: int
+        self, candidate: StateCandidate, before: ObjectMark, now: ObjectMark, steps: int
     ) -> bool:
         """Whether a number has changed that counts the steps or steers the training.
 
         Other numbers that change, such as timestamps and the sums and counts of a mean, only feed
         logs. Losing them needs no warning.
         """
-        if not self._is_carried(found) or before.sample == now.sample:
+        if not self._is_carried(candidate) or before.sample == now.sample:
             return False
         is_nan = now.sample != now.sample
         if is_nan or _is_timestamp(now.sample, since=before.marked_at):
             return False
-        keys = found.place.keys
+        keys = candidate.location.keys
         # A counter of steps grows by one per step, and no loop sets it back to a constant.
         counts_steps = (
             isinstance(now.sample, int)
@@ -257,68 +261,70 @@ class StateInspection:
             and self._script.reset.isdisjoint(keys)
         )
         is_divisor = not self._script.divisors.isdisjoint(keys)  # then it belongs to a mean
-        return (counts_steps or self._steers_training(found)) and not is_divisor
+        return (counts_steps or self._steers_training(candidate)) and not is_divisor
 
     def _has_array_changed(
-        self, found: StateCandidate, before: ObjectMark, now: ObjectMark
+        self, candidate: StateCandidate, before: ObjectMark, now: ObjectMark
     ) -> bool:
         """Whether an array has changed as state does, and not as a scratch buffer.
 
         Three kinds of change count: a weight has changed in place, the source computes the array
         from its last value, or the array has changed in place by only a little.
         """
-        if arrays.is_jax_array(found.value):
+        if arrays.is_jax_array(candidate.value):
             # It is immutable, so its mark is a reference instead of values.
-            differs = before.sample() is not found.value
+            differs = before.sample() is not candidate.value
         else:
             are_readable = before.sample is not None and now.sample is not None
             differs = are_readable and not arrays.samples_equal(before.sample, now.sample)
         if not differs:
             return False
-        is_same_object = before.owner() is found.owner
-        if found.kind is CandidateKind.WEIGHT and is_same_object:
+        is_same_object = before.owner() is candidate.owner
+        if candidate.kind is CandidateKind.WEIGHT and is_same_object:
             return True
-        if self._is_carried(found):
+        if self._is_carried(candidate):
             # As with a number, a scalar counts only if it steers the training.
-            return arrays.local_size(found.value) > 1 or self._steers_training(found)
-        if not is_same_object or arrays.local_size(found.value) <= 1:
+            return arrays.local_size(candidate.value) > 1 or self._steers_training(candidate)
+        if not is_same_object or arrays.local_size(candidate.value) <= 1:
             return False
         # An average of weights moves slowly, but a scratch buffer of the same shape jumps.
         distance = abs(now.sample - before.sample).sum()
         return bool(distance < abs(before.sample).sum() / 2)
 
-    def is_saved(self, found: StateCandidate, before: ObjectMark | None, now: ObjectMark) -> bool:
+    def is_saved(
+        self, candidate: StateCandidate, before: ObjectMark | None, now: ObjectMark
+    ) -> bool:
         """Whether a restart gets the object back.
 
         First we ask the source: the script may compute the object from ``run.steps``, or save it in
         its own ``state_dict``. Otherwise we look for its value in the snapshot, in a way that
         depends on its kind.
         """
-        value = found.value
-        place = found.place
-        if found.kind is CandidateKind.NUMBER:
-            is_in_part = not place.variable  # equal numbers can share an id
+        value = candidate.value
+        location = candidate.location
+        if candidate.kind is CandidateKind.NUMBER:
+            is_in_part = not location.variable  # equal numbers can share an id
         else:
             is_in_part = id(value) in self._walk.ids_reached_by_parts
         # An object that no part reaches can only be saved as a copy, in handmade state.
         index = self._saved_index if is_in_part else self._handmade_index
 
-        if found.kind is CandidateKind.OPTIMIZER:
+        if candidate.kind is CandidateKind.OPTIMIZER:
             return self._is_optimizer_saved(value, index)
-        is_from_steps = not self._script.from_steps.isdisjoint((*place.keys, place.variable))
-        if is_from_steps and found.kind is not CandidateKind.WEIGHT:
+        is_from_steps = not self._script.from_steps.isdisjoint((*location.keys, location.variable))
+        if is_from_steps and candidate.kind is not CandidateKind.WEIGHT:
             return True
         # A state_dict of the script mentions this attribute, and may save it in any form.
-        if is_in_part and not self._script.in_state_dict.isdisjoint(place.keys[:1]):
+        if is_in_part and not self._script.in_state_dict.isdisjoint(location.keys[:1]):
             return True
 
-        if found.kind is CandidateKind.NUMBER:
+        if candidate.kind is CandidateKind.NUMBER:
             # Handmade state may hold the number under any key, which "" stands for.
             if self._handmade_index.has_number("", value):
                 return True
             # The last key is the number's name, after a dot.
-            return is_in_part and index.has_number(place.keys[-1][1:], value)
-        if found.kind is CandidateKind.GENERATOR:
+            return is_in_part and index.has_number(location.keys[-1][1:], value)
+        if candidate.kind is CandidateKind.GENERATOR:
             # Each snapshot holds the global generators. If a loader is saved, we assume that a
             # generator inside a part is saved with it.
             return (
@@ -326,12 +332,12 @@ class StateInspection:
                 or (is_in_part and self._is_loader_among_parts())
                 or index.has_tree(get_part_state(value))
             )
-        if found.kind is CandidateKind.DATA:
-            return self._has_position(found)
-        if found.kind is CandidateKind.STATEFUL:
+        if candidate.kind is CandidateKind.DATA:
+            return self._has_position(candidate)
+        if candidate.kind is CandidateKind.STATEFUL:
             assert before is not None
             return self._is_changed_field_saved(value, before, now, index)
-        return self._is_array_saved(found)
+        return self._is_array_saved(candidate)
 
     def _is_optimizer_saved(self, optimizer: Any, index: SavedStateIndex) -> bool:
         if not isinstance_by_name(optimizer, "torch.optim.Optimizer"):
@@ -353,16 +359,16 @@ class StateInspection:
         }
         return any(self._is_in_index(index, name, value) for name, value in changed_fields.items())
 
-    def _is_array_saved(self, found: StateCandidate) -> bool:
+    def _is_array_saved(self, candidate: StateCandidate) -> bool:
         """Whether a saved array with the same values can stand in for this one."""
         # If the array equals saved weights, we assume that it is a copy that the script makes again
         # after a restart. That does not hold for weights that an optimizer updates, or for a
         # carried array: only handmade state counts for these.
-        may_be_copy = id(found.value) not in self._trained_weight_ids and (
-            found.kind is CandidateKind.WEIGHT or not self._is_carried(found)
+        may_be_copy = id(candidate.value) not in self._trained_weight_ids and (
+            candidate.kind is CandidateKind.WEIGHT or not self._is_carried(candidate)
         )
         index = self._saved_index if may_be_copy else self._handmade_index
-        return index.has_values(found.value)
+        return index.has_values(candidate.value)
 
     def _is_in_index(self, index: SavedStateIndex, key: str, value: Any) -> bool:
         """Whether an array or a number is saved. A number must stand under ``key``, if any."""
@@ -372,23 +378,25 @@ class StateInspection:
 
     def _is_loader_among_parts(self) -> bool:
         return any(
-            found.kind is CandidateKind.DATA
-            and not found.place.variable
-            and is_data_source(found.value)
-            for found in self._walk.candidates
+            candidate.kind is CandidateKind.DATA
+            and not candidate.location.variable
+            and is_data_source(candidate.value)
+            for candidate in self._walk.candidates
         )
 
-    def _has_position(self, found: StateCandidate) -> bool:
+    def _has_position(self, candidate: StateCandidate) -> bool:
         """Whether a restart resumes this loader, or this iterator of a loader, at its position.
 
         That holds if our callback for a trainer saves the position, if the script builds the data
         from the result of ``run.restore``, or if a part saves the loader, its sampler or its
         dataset.
         """
-        data = found.value
-        place = found.place
+        data = candidate.value
+        location = candidate.location
         fields = fields_of(data)
-        is_from_restore = not self._script.from_restore.isdisjoint((*place.keys, place.variable))
+        is_from_restore = not self._script.from_restore.isdisjoint(
+            (*location.keys, location.variable)
+        )
         if self._walk.in_trainer or is_from_restore:
             return True
         if isinstance_by_name(data, "keepstep.data.Batches"):
@@ -418,26 +426,26 @@ class StateInspection:
         return type(batch_sampler).__module__.startswith("keepstep.")
 
 
-def mark_object(found: StateCandidate) -> ObjectMark:
-    return ObjectMark(_make_reference(found.owner), _sample_object(found), time.monotonic())
+def mark_object(candidate: StateCandidate) -> ObjectMark:
+    return ObjectMark(_make_reference(candidate.owner), _sample_object(candidate), time.monotonic())
 
 
-def _sample_object(found: StateCandidate) -> Any:
+def _sample_object(candidate: StateCandidate) -> Any:
     """Return a small value that changes with the object."""
-    value = found.value
-    if found.kind in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
+    value = candidate.value
+    if candidate.kind in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
         # A JAX array is immutable, so its identity is enough.
         return _make_reference(value) if arrays.is_jax_array(value) else arrays.sample_values(value)
-    if found.kind is CandidateKind.GENERATOR:
+    if candidate.kind is CandidateKind.GENERATOR:
         return copy_tree(get_part_state(value))
-    if found.kind is CandidateKind.STATEFUL:
+    if candidate.kind is CandidateKind.STATEFUL:
         return {
             name: arrays.sample_values(field) if arrays.is_array(field) else field
             for name, field in _read_state_fields(value).items()
         }
-    if found.kind is CandidateKind.OPTIMIZER:
+    if candidate.kind is CandidateKind.OPTIMIZER:
         return [arrays.sample_values(moment) for moment in _moments_of(value)[:2]]
-    if found.kind is CandidateKind.DATA:
+    if candidate.kind is CandidateKind.DATA:
         # The count of batches, in the iterator of a DataLoader or in a ``Batches``.
         return fields_of(value).get("_num_yielded", fields_of(value).get("_batch"))
     return value

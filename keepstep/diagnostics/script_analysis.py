@@ -60,18 +60,22 @@ class ScriptAnalysis:
         self._files: set[str] = set()
         self._has_innermost_loop = False
 
-    def read(self, file: str, calls: Sequence[UserFrame] = ()) -> None:
+    def read(self, file: str, user_frames: Sequence[UserFrame] = ()) -> None:
         """Analyze a file, unless we have done so or have reached a limit.
 
-        ``calls`` are its running lines that have led to ``run.step``, innermost first.
+        ``user_frames`` are its running lines that have led to ``run.step``, innermost first.
         """
         if file in self._files or len(self._files) >= MAX_FILES:
             return
         self._files.add(file)
         source = "".join(linecache.getlines(file))
         if len(source) < MAX_FILE_CHARS:
-            variables = {name: value for call in calls for name, value in call.variables.items()}
-            self.add(source, [call.line for call in calls], variables)
+            variables = {
+                name: value
+                for user_frame in user_frames
+                for name, value in user_frame.variables.items()
+            }
+            self.add(source, [user_frame.line for user_frame in user_frames], variables)
 
     def add(self, source: str, lines: Collection[int], variables: Mapping[str, Any]) -> None:
         """Analyze the source of one file, and add its keys to the sets.

@@ -6,8 +6,8 @@ a warning.
 
 A *look* walks the objects that may be state, and takes a *mark* of each: a small sample to compare
 at the next look. ``trees`` is the state in the current step's snapshot. An object's
-``place.variable`` is the script's variable that leads to it, or empty if a part of ``run.restore``
-leads to it.
+``location.variable`` is the script's variable that leads to it, or empty if a part of
+``run.restore`` leads to it.
 """
 
 from __future__ import annotations
@@ -118,11 +118,13 @@ class UnsavedStateWatch:
 
     def _read_variables(self) -> list[tuple[str, Any]]:
         """Return the local and global variables of the user's running code."""
-        calls = find_calls()
-        for call in calls:
-            self._script.read(call.file, [other for other in calls if other.file == call.file])
-        scopes = [call.local_variables or {} for call in calls]
-        scopes += [call.global_variables for call in calls]
+        user_frames = find_calls()
+        for user_frame in user_frames:
+            self._script.read(
+                user_frame.file, [other for other in user_frames if other.file == user_frame.file]
+            )
+        scopes = [user_frame.local_variables or {} for user_frame in user_frames]
+        scopes += [user_frame.global_variables for user_frame in user_frames]
         unique = {
             (name, id(value)): (name, value)
             for scope in scopes
@@ -148,12 +150,12 @@ class UnsavedStateWatch:
         earlier_marks = self._marks
         self._marks = {}
         lost = []
-        for found in inspection.candidates():
-            before = earlier_marks.get(found.place.path)
-            now = mark_object(found)
-            self._marks[found.place.path] = now
-            if trees is not None and self._is_lost(inspection, found, before, now, step):
-                lost.append(found)
+        for candidate in inspection.candidates():
+            before = earlier_marks.get(candidate.location.path)
+            now = mark_object(candidate)
+            self._marks[candidate.location.path] = now
+            if trees is not None and self._is_lost(inspection, candidate, before, now, step):
+                lost.append(candidate)
         # Only a look with a snapshot can judge a new optimizer, so the extra look is now done.
         if trees is not None:
             self._has_new_optimizer = False
@@ -169,7 +171,7 @@ class UnsavedStateWatch:
         walk = ObjectWalker(self._script, in_trainer=self.owners is not None)
         walk.walk_parts(parts, self.owners or ())
         walk.walk_variables(variables)
-        found_ids = {id(found.value) for found in walk.candidates}
+        found_ids = {id(candidate.value) for candidate in walk.candidates}
         # The adapter knows each optimizer that has made a step. Add those that the walk has missed,
         # but only if they already trained at the last look: a script may create a new one at every
         # step.
@@ -187,7 +189,7 @@ class UnsavedStateWatch:
     def _is_lost(
         self,
         inspection: StateInspection,
-        found: StateCandidate,
+        candidate: StateCandidate,
         before: ObjectMark | None,
         now: ObjectMark,
         step: int,
@@ -196,36 +198,39 @@ class UnsavedStateWatch:
 
         ``before`` is None if the last look found nothing at its path.
         """
-        if found.kind is CandidateKind.OPTIMIZER and found.value in self._first_step_by_optimizer:
-            return self._is_optimizer_lost(inspection, found, before, now)
+        if (
+            candidate.kind is CandidateKind.OPTIMIZER
+            and candidate.value in self._first_step_by_optimizer
+        ):
+            return self._is_optimizer_lost(inspection, candidate, before, now)
         steps_since_look = step - self._last_look_step
         # A loader that the training loop runs over has moved on, although its mark cannot show
         # that.
-        has_changed = inspection.is_looped_over(found) or (
-            before is not None and inspection.has_changed(found, before, now, steps_since_look)
+        has_changed = inspection.is_looped_over(candidate) or (
+            before is not None and inspection.has_changed(candidate, before, now, steps_since_look)
         )
-        return has_changed and not inspection.is_saved(found, before, now)
+        return has_changed and not inspection.is_saved(candidate, before, now)
 
     def _is_optimizer_lost(
         self,
         inspection: StateInspection,
-        found: StateCandidate,
+        candidate: StateCandidate,
         before: ObjectMark | None,
         now: ObjectMark,
     ) -> bool:
         """Whether a restart would not get back an optimizer that we have seen train."""
-        place = found.place
-        is_new = before is None or before.owner() is not found.value
-        is_attribute = place.path != place.variable and not place.is_from_library
+        location = candidate.location
+        is_new = before is None or before.owner() is not candidate.value
+        is_attribute = location.path != location.variable and not location.is_from_library
         # A method may put a new optimizer into an attribute at each step, or the loop may assign a
         # new one. Such an optimizer carries nothing to the next step.
-        if (is_new and is_attribute) or not self._script.overwritten.isdisjoint(place.keys):
+        if (is_new and is_attribute) or not self._script.overwritten.isdisjoint(location.keys):
             return False
         first_watched_step = self._restored_step + 2  # ``step_finished`` ignores the first step
-        first_step = self._first_step_by_optimizer[found.value]
+        first_step = self._first_step_by_optimizer[candidate.value]
         began_late = is_new and first_step > max(self._last_look_step, first_watched_step)
         # If the script has switched to this optimizer late, a restart would come up with the one
         # that it replaced. Then it is lost even if it has no state.
-        if began_late and place.variable:
+        if began_late and location.variable:
             return True
-        return not inspection.is_saved(found, before, now)
+        return not inspection.is_saved(candidate, before, now)

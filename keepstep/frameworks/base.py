@@ -41,14 +41,14 @@ class FrameworkAdapter(ABC):
 
     @classmethod
     @abstractmethod
-    def join(cls, environment: RankConfig) -> FrameworkAdapter:
+    def join(cls, config: RankConfig) -> FrameworkAdapter:
         """Join the group of ranks, and return the adapter. ``keepstep.start`` calls it.
 
         With more than one rank, MASTER_ADDR and MASTER_PORT say where rank 0 meets the others.
         """
 
     @classmethod
-    def serve(cls, environment: RankConfig) -> object | None:
+    def serve(cls, config: RankConfig) -> object | None:
         """Start a server in other threads, and return it. Return None if the strategy has no roles.
 
         A serving rank calls it instead of ``join``.
@@ -77,12 +77,12 @@ class FrameworkAdapter(ABC):
 
     @abstractmethod
     def apply(
-        self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState
+        self, parts: dict[str, Any], shared: dict[str, Any], rank_local: RankLocalState
     ) -> dict[str, Any]:
         """Put the states that ``capture`` returned into the parts, and return the parts.
 
         Return a new object for a part that cannot change in place. In ``shared`` and
-        ``own.parts``, each array is a ``SavedArray``. Read it before you return.
+        ``rank_local.parts``, each array is a ``SavedArray``. Read it before you return.
         Raises StateError naming a part that the state does not fit.
         """
 

@@ -75,7 +75,7 @@ def _keep_innermost(operations: Sequence[TraceEvent]) -> list[TraceEvent]:
     They last as long as the collectives inside them, and would count as computing.
     """
     # In this order, an operation that contains others comes right before the first of them.
-    ordered = sorted(operations, key=lambda each: (each.lane, each.start, -each.end))
+    ordered = sorted(operations, key=lambda event: (event.lane, event.start, -event.end))
     innermost = []
     for operation, following in pairwise(ordered):
         contains_following = operation.lane == following.lane and following.end <= operation.end
@@ -88,7 +88,9 @@ def _keep_innermost(operations: Sequence[TraceEvent]) -> list[TraceEvent]:
 def _clip_to_steps(steps: Sequence[TraceSpan], operations: Sequence[TraceEvent]) -> list[TraceSpan]:
     """Return the parts of the operations' time spans that lie inside a step."""
     overlaps = (
-        (max(start, each.start), min(end, each.end)) for start, end in steps for each in operations
+        (max(start, event.start), min(end, event.end))
+        for start, end in steps
+        for event in operations
     )
     return [(start, end) for start, end in overlaps if start < end]
 

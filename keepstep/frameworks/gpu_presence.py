@@ -115,10 +115,14 @@ def _trains_with(title: str) -> bool:
     ``title`` is the framework's name in a sentence, such as "PyTorch". A trainer counts as the
     framework that it runs on. Starting a run imports the module of the framework's adapter.
     """
-    name, row = next((name, row) for name, row in BASES.items() if row.title == title)
+    name, framework_spec = next(
+        (name, framework_spec)
+        for name, framework_spec in BASES.items()
+        if framework_spec.title == title
+    )
     return (
         base_framework(os.environ.get("KEEPSTEP_FRAMEWORK") or name) == name
-        or str(row.adapter).partition(":")[0] in sys.modules
+        or str(framework_spec.adapter).partition(":")[0] in sys.modules
     )
 
 

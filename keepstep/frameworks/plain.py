@@ -35,7 +35,7 @@ class PlainAdapter(FrameworkAdapter):
     from_node: NodeConverter = staticmethod(identity)
 
     @classmethod
-    def join(cls, environment: RankConfig) -> PlainAdapter:
+    def join(cls, config: RankConfig) -> PlainAdapter:
         return cls()
 
     def begin(self, parts: dict[str, Any]) -> None:
@@ -50,18 +50,18 @@ class PlainAdapter(FrameworkAdapter):
         )
 
     def apply(
-        self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState
+        self, parts: dict[str, Any], shared: dict[str, Any], rank_local: RankLocalState
     ) -> dict[str, Any]:
         """Restore the state and return the parts. A plain tree is replaced by the saved one."""
         restored = {}
         for name, part in parts.items():
-            state = own.parts[name]
+            state = rank_local.parts[name]
             if is_tree(part):
                 # Read into the script's own arrays, except at the paths where training had put
                 # other arrays. Something may still use the original ones there.
-                state = fill_in_place(state, part, own.replaced.get(name, ()))
+                state = fill_in_place(state, part, rank_local.replaced.get(name, ()))
             restored[name] = restore_part(part, state, self.from_node)
-        set_random_state(own.random)
+        set_random_state(rank_local.random)
         return restored
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:

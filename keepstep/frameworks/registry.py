@@ -355,11 +355,17 @@ def load_adapter_class(name: str | None, strategy: str | None) -> type[Framework
     Raises ValueError for another name.
     """
     frameworks = {
-        framework: row for framework, row in FRAMEWORKS.items() if row.adapter is not None
+        framework: framework_spec
+        for framework, framework_spec in FRAMEWORKS.items()
+        if framework_spec.adapter is not None
     }
     # A plain job may run a script of any framework, so it gets that framework's adapter too.
     if name in (None, "plain"):
-        imported = [framework for framework, row in frameworks.items() if row.module in sys.modules]
+        imported = [
+            framework
+            for framework, framework_spec in frameworks.items()
+            if framework_spec.module in sys.modules
+        ]
         name = imported[0] if imported else "plain"
     if name not in frameworks:
         raise ValueError(f"framework: {name!r} is not known; use {format_choices(frameworks)}")
@@ -372,7 +378,10 @@ def load_adapter_class(name: str | None, strategy: str | None) -> type[Framework
 def framework_of_strategy(strategy: str) -> str:
     """Return the framework that has this strategy. Raises ValueError if none does."""
     owners = {
-        each.name: name for name, row in BASES.items() for each in row.strategies if each.name
+        each.name: name
+        for name, framework_spec in BASES.items()
+        for each in framework_spec.strategies
+        if each.name
     }
     if strategy not in owners:
         raise ValueError(f"strategy: {strategy!r} is not known; use {format_choices(owners)}")

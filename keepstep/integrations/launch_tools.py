@@ -106,10 +106,10 @@ def _check_size(launch: LaunchCommand) -> None:
     """
     config = read_environment()
     assignment = read_gpu_assignment()
-    per_node = config.place.local_world_size
+    per_node = config.position.local_world_size
     gpus = assignment.gpus if assignment else 0
     try:
-        launch.check(config.place.world_size // per_node, per_node, gpus)
+        launch.check(config.position.world_size // per_node, per_node, gpus)
     except BadCommand:
         launch.check(config.full_world_size // per_node, per_node, gpus)
 
@@ -134,7 +134,7 @@ def _match_ranks(parse: Callable[[], LaunchCommand | None]) -> LaunchCommand | N
 def _require_single_rank(problem: BadCommand) -> None:
     """Refuse the tool because of ``problem``, unless this rank is the only one on its node."""
     config = read_environment()
-    if config.place.local_world_size > 1:
+    if config.position.local_world_size > 1:
         refuse_launcher(
             config,
             f"{problem}. Or set resources.processes_per_node to 1: then the tool runs as it is, "
@@ -165,7 +165,7 @@ def _launch_agent(
     # None means that torchrun asks for other ranks than the job's, and may start them itself.
     if _match_ranks(lambda: asked) is None:
         return _launch_all(api, config, partial(original, config, entrypoint, args, **options))
-    rank = read_environment().place.rank
+    rank = read_environment().position.rank
     if rank == 0:  # torchrun keeps these options private, so we cannot tell whether they are set
         print(_NO_LOG_FILES, file=sys.stderr, flush=True)
     # ``elastic_launch`` may pass a function instead of a program. Call it in this process.
@@ -218,7 +218,7 @@ def _launch_one_process(
         original(args)
         return
     command, env = launch.prepare_simple_launcher_cmd_env(args)
-    if read_environment().place.world_size > 1:
+    if read_environment().position.world_size > 1:
         env |= _job_variables()
         if "ACCELERATE_USE_CPU" in os.environ:
             env["ACCELERATE_USE_CPU"] = os.environ["ACCELERATE_USE_CPU"]

@@ -66,13 +66,15 @@ def exclusive_launch() -> Iterator[None]:
     import fcntl  # Windows lacks it, and only jobs get here
 
     config = read_environment()
-    if config.place.world_size == 1:
+    if config.position.world_size == 1:
         yield
         return
     # A launched process may run a tool itself. That one needs another lock than the outer launch,
     # which still holds its own.
     outer_launch = os.environ.get(LAUNCH_VARIABLE, "none")
-    path = _node_files(config).launch_lock(config.place.rank, config.place.generation, outer_launch)
+    path = _node_files(config).launch_lock(
+        config.position.rank, config.position.generation, outer_launch
+    )
     with open(path, "a") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -91,11 +93,11 @@ def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
     Raises SystemExit if it fails, and NestedLauncher.
     """
     config = read_environment()
-    if config.place.rank == 0 and config.place.local_world_size > 1:
+    if config.position.rank == 0 and config.position.local_world_size > 1:
         print(_EACH_RANK, file=sys.stderr, flush=True)
     # This count is equal on all ranks, and tells the launch from earlier ones. The process gets it,
     # so that it uses other keys in the job's store.
-    earlier_barriers = _read_arrival(config, config.place.rank).barriers
+    earlier_barriers = _read_arrival(config, config.position.rank).barriers
     requested_command = command
     # Wait at the first barrier, and take the first rank's command. The ranks' own may differ, as
     # with --output_dir out/$(date +%s). Warn only if they differ in more than times, ids and ports.
@@ -104,18 +106,20 @@ def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
         print(f"keepstep: {_OTHER_ARGUMENTS}", file=sys.stderr, flush=True)
         leave_note(
             _node_files(config).shm,
-            config.place.rank,
+            config.position.rank,
             EventReason.VARIABLE_IGNORED,
             _OTHER_ARGUMENTS,
             _OTHER_ARGUMENTS,
         )
-    own_command = [word.replace("${local_rank}", str(config.place.local_rank)) for word in command]
+    own_command = [
+        word.replace("${local_rank}", str(config.position.local_rank)) for word in command
+    ]
     exit_code = subprocess.call(own_command, env={**env, LAUNCH_VARIABLE: str(earlier_barriers)})
     # Kill the whole rank too, or the shell around us would report an error of the script.
     if exit_code == -signal.SIGKILL:
         kill_rank()
     if exit_code:
-        if config.place.world_size > 1:
+        if config.position.world_size > 1:
             # Pass the barrier without waiting: the others may wait for us in a collective.
             _arrive(config, command)
         # A negative code is a signal. Report it as a shell does.
@@ -129,7 +133,7 @@ def kill_rank() -> None:
     The programs around it would report a user error, or go on as if it had finished.
     """
     config = read_environment()
-    pid = _find_pid(config, config.place.rank)
+    pid = _find_pid(config, config.position.rank)
     if pid:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(pid, signal.SIGKILL)
@@ -140,11 +144,11 @@ def _wait_for_node(config: RankConfig, command: list[str]) -> list[str]:
 
     Return the command of the first one.
     """
-    if config.place.world_size == 1:  # it may run several tools at once
+    if config.position.world_size == 1:  # it may run several tools at once
         return command
     barriers = _arrive(config, command)
-    first_rank = config.place.rank - config.place.local_rank
-    for rank in range(first_rank, first_rank + config.place.local_world_size):
+    first_rank = config.position.rank - config.position.local_rank
+    for rank in range(first_rank, first_rank + config.position.local_world_size):
         while not _has_ended(config, rank) and _read_arrival(config, rank).barriers < barriers:
             time.sleep(POLL_S)
         # Read again, because the rank may have arrived just before it ended.
@@ -159,9 +163,9 @@ def _wait_for_node(config: RankConfig, command: list[str]) -> list[str]:
 
 def _arrive(config: RankConfig, command: list[str]) -> int:
     """Show the other ranks that this one has reached the next barrier. Return its number."""
-    rank = config.place.rank
+    rank = config.position.rank
     arrival = _BarrierArrival(
-        config.place.generation, _read_arrival(config, rank).barriers + 1, command
+        config.position.generation, _read_arrival(config, rank).barriers + 1, command
     )
     write_atomically(_node_files(config).launch(rank), json.dumps(asdict(arrival)).encode())
     return arrival.barriers
@@ -171,9 +175,9 @@ def _read_arrival(config: RankConfig, rank: int) -> _BarrierArrival:
     """Return the newest barrier that a rank has reached in this generation. It may be number 0."""
     with contextlib.suppress(FileNotFoundError):
         arrival = _BarrierArrival(**json.loads(_node_files(config).launch(rank).read_text()))
-        if arrival.generation == config.place.generation:
+        if arrival.generation == config.position.generation:
             return arrival
-    return _BarrierArrival(config.place.generation, barriers=0, command=[])
+    return _BarrierArrival(config.position.generation, barriers=0, command=[])
 
 
 def _has_ended(config: RankConfig, rank: int) -> bool:
@@ -191,7 +195,7 @@ def _find_pid(config: RankConfig, rank: int) -> int | None:
         contextlib.closing(StatusPage.open(_node_files(config).status_page(rank))) as page,
     ):
         status = page.read()
-        if status.generation == config.place.generation:
+        if status.generation == config.position.generation:
             return status.pid
     return None
 

@@ -16,9 +16,9 @@ from keepstep.system.free_memory import free_bytes
 
 def main() -> None:
     """Measure files, shared memory and the network, and log one probe for each node."""
-    environment = read_environment()
+    config = read_environment()
     run = keepstep.start()
-    free_shm_bytes = free_bytes(environment.shm or Path("/dev/shm"))
+    free_shm_bytes = free_bytes(config.shm or Path("/dev/shm"))
     all_reduce = run._session.framework.open_all_reduce() if run.world_size > 1 else None
     # Only rank 0 measures the files, but all ranks must take part in the all-reduces.
     probe = measure_files(Path.cwd()) if run.rank == 0 else PreflightProbe()

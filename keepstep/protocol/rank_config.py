@@ -67,7 +67,7 @@ class RankConfig:
     None: no periodic checkpoints.
     """
 
-    place: RankPosition
+    position: RankPosition
     framework: str | None
     strategy: str | None
     devices: int | None
@@ -90,11 +90,13 @@ class RankConfig:
     @property
     def launched(self) -> bool:
         """Whether a launcher started this process, so that other ranks may exist."""
-        return self.shm is not None or self.place.world_size > 1
+        return self.shm is not None or self.position.world_size > 1
 
     def variables(self) -> dict[str, str]:
         """Return this config, except ``master``, as variables for ``read_environment``."""
-        env = {f"KEEPSTEP_{name.upper()}": str(value) for name, value in asdict(self.place).items()}
+        env = {
+            f"KEEPSTEP_{name.upper()}": str(value) for name, value in asdict(self.position).items()
+        }
         # ``_VARIABLES`` describes the variable of each other field. ``for_none`` is its text for
         # None. Without such a text, the variable is left out.
         for name, variable in _VARIABLES.items():
@@ -114,23 +116,25 @@ def read_environment(env: Mapping[str, str] = os.environ) -> RankConfig:
     """Return the rank's settings from ``env``. Raises BadEnvironment naming the variable."""
     is_under_keepstep = bool(env.get(_VARIABLES["shm"].name))
     prefix = "KEEPSTEP_" if is_under_keepstep else ""  # otherwise, read torchrun's variables
-    place = RankPosition(
+    position = RankPosition(
         rank=_read_number(env, f"{prefix}RANK", 0),
         world_size=_read_number(env, f"{prefix}WORLD_SIZE", 1),
         local_rank=_read_number(env, f"{prefix}LOCAL_RANK", 0),
         local_world_size=_read_number(env, f"{prefix}LOCAL_WORLD_SIZE", 1),
         generation=_read_number(env, "KEEPSTEP_GENERATION", 0),
     )
-    if place.rank >= max(1, place.world_size):
+    if position.rank >= max(1, position.world_size):
         raise BadEnvironment(
-            f"{prefix}RANK is {place.rank}, but must be below {prefix}WORLD_SIZE, "
-            f"which is {place.world_size}"
+            f"{prefix}RANK is {position.rank}, but must be below {prefix}WORLD_SIZE, "
+            f"which is {position.world_size}"
         )
     master = None
     if is_under_keepstep and "MASTER_ADDR" in env:
         master = (env["MASTER_ADDR"], _read_number(env, "MASTER_PORT", 0))
     return RankConfig(
-        place, master=master, **{name: variable.read(env) for name, variable in _VARIABLES.items()}
+        position,
+        master=master,
+        **{name: variable.read(env) for name, variable in _VARIABLES.items()},
     )
 
 

@@ -4,7 +4,7 @@
 their own processes. Each one inherits the rank number that KeepStep set, so they train without
 snapshots. A single process is fine: the job's command may be a shell script.
 
-A process "claims" the rank by locking a byte of a file in shared memory (``environment.shm``, which
+A process "claims" the rank by locking a byte of a file in shared memory (``config.shm``, which
 is None outside a job). A "trainer" is the training loop of Keras, Lightning or Transformers.
 """
 
@@ -56,47 +56,47 @@ _claim_holder_pid: int | None = None  # a fork inherits the file, but not the lo
 _has_started = False
 
 
-def claim_rank(environment: RankConfig) -> ProtectionReport | None:
+def claim_rank(config: RankConfig) -> ProtectionReport | None:
     """Claim the rank's saved state for this process, because the script has asked for it.
 
     Return None if that works, or a report on why this process trains without snapshots. Raises
     NestedLauncher if another script has claimed the rank in the same way.
     """
     global _has_started, _claim_holder_pid
-    if environment.shm is None:
+    if config.shm is None:
         return None
     _has_started = True
     # A mismatch shows that another launcher, such as ``mp.spawn``, has started this process.
-    mismatch = find_rank_mismatch(environment.place, os.environ, _torch_rank_and_size())
+    mismatch = find_rank_mismatch(config.position, os.environ, _torch_rank_and_size())
     # The processes of another launcher get no snapshots, so they may all share the lock.
-    if _try_lock(environment, _RANK_LOCK, is_shared=mismatch is not None):
+    if _try_lock(config, _RANK_LOCK, is_shared=mismatch is not None):
         _claim_holder_pid = os.getpid()
         return mismatch
     # Another process has the rank. If that one also holds the trainer lock, its script has not
     # asked for snapshots, and this process just trains without them. Otherwise two scripts want the
     # same saved state, which is an error.
-    is_held_by_trainer = not _try_lock(environment, _TRAINER_LOCK, is_shared=True)
+    is_held_by_trainer = not _try_lock(config, _TRAINER_LOCK, is_shared=True)
     if not is_held_by_trainer:
-        refuse_launcher(environment, _SECOND_PROCESS.format(environment.place.rank))
+        refuse_launcher(config, _SECOND_PROCESS.format(config.position.rank))
     return RIVAL
 
 
-def claim_unasked(environment: RankConfig) -> bool:
+def claim_unasked(config: RankConfig) -> bool:
     """Claim the rank for a trainer whose script makes no KeepStep calls.
 
     Return False if another process has it.
     """
     global _claim_holder_pid
-    if _try_lock(environment, _RANK_LOCK):
+    if _try_lock(config, _RANK_LOCK):
         # This second lock tells ``claim_rank`` in other processes that a trainer has the rank.
-        _try_lock(environment, _TRAINER_LOCK)
+        _try_lock(config, _TRAINER_LOCK)
         _claim_holder_pid = os.getpid()
     return holds_claim()
 
 
-def claim_command(environment: RankConfig, command: str) -> bool:
+def claim_command(config: RankConfig, command: str) -> bool:
     """Claim a command's hash. Return False if another running process of this rank has it."""
-    return _try_lock(environment, _FIRST_COMMAND_LOCK + int(command[:_COMMAND_DIGITS], 16))
+    return _try_lock(config, _FIRST_COMMAND_LOCK + int(command[:_COMMAND_DIGITS], 16))
 
 
 def holds_claim() -> bool:
@@ -109,14 +109,14 @@ def is_worker() -> bool:
     return is_child and not holds_claim() and _torch_rank_and_size() is None
 
 
-def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
+def find_other_launcher(config: RankConfig) -> ProtectionReport | None:
     """Return why a trainer in this process must not claim the rank, or None if it may.
 
     It must not if another launcher, multiprocessing or another training has started this process.
     """
-    if environment.shm is None:
+    if config.shm is None:
         return None
-    mismatch = find_rank_mismatch(environment.place, os.environ, _torch_rank_and_size())
+    mismatch = find_rank_mismatch(config.position, os.environ, _torch_rank_and_size())
     if mismatch:
         return mismatch
     if holds_claim():
@@ -130,7 +130,7 @@ def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
         )
     # The rank's status page names the thread that trains, if one does. If this process descends
     # from that thread's process, the other training has started it.
-    path = NodeFiles(environment.shm).status_page(environment.place.rank)
+    path = NodeFiles(config.shm).status_page(config.position.rank)
     with contextlib.suppress(OSError), contextlib.closing(StatusPage.open(path)) as page:
         training_thread = page.read().thread
         if os.getpid() in list_descendants(training_thread):
@@ -142,22 +142,22 @@ def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
     return None
 
 
-def refuse_launcher(environment: RankConfig, message: str) -> NoReturn:
+def refuse_launcher(config: RankConfig, message: str) -> NoReturn:
     """Raise NestedLauncher.
 
     Also report it to the agent, because the programs in between may hide it or wait for their other
     processes.
     """
-    assert environment.shm is not None
-    files = NodeFiles(environment.shm)
+    assert config.shm is not None
+    files = NodeFiles(config.shm)
     with contextlib.suppress(OSError, ValueError):
-        status_page = StatusPage.open(files.status_page(environment.place.rank))
+        status_page = StatusPage.open(files.status_page(config.position.rank))
         # Keep the rank's first error.
         if status_page.read().failed_at is None:
             report = ErrorReport(
                 NestedLauncher.__name__, message, message, os.path.basename(sys.argv[0])
             )
-            write_error(files.error(environment.place.rank), report)
+            write_error(files.error(config.position.rank), report)
             status_page.failed()
     raise NestedLauncher(message)
 
@@ -170,7 +170,7 @@ def has_joined() -> bool:
 
 
 def find_rank_mismatch(
-    place: RankPosition, env: Mapping[str, str], group: tuple[int, int] | None
+    position: RankPosition, env: Mapping[str, str], group: tuple[int, int] | None
 ) -> ProtectionReport | None:
     """Return a report if this process assumes another rank than KeepStep gave it, else None.
 
@@ -180,15 +180,19 @@ def find_rank_mismatch(
     if group:
         rank, world_size = group
     else:
-        rank = _read_number(env, "RANK", place.rank)
-        world_size = _read_number(env, "WORLD_SIZE", place.world_size)
-    per_node = _read_number(env, "LOCAL_WORLD_SIZE", place.local_world_size)
-    if (rank, world_size, per_node) == (place.rank, place.world_size, place.local_world_size):
+        rank = _read_number(env, "RANK", position.rank)
+        world_size = _read_number(env, "WORLD_SIZE", position.world_size)
+    per_node = _read_number(env, "LOCAL_WORLD_SIZE", position.local_world_size)
+    if (rank, world_size, per_node) == (
+        position.rank,
+        position.world_size,
+        position.local_world_size,
+    ):
         return None
     # If only the group's size differs, derive from it how many ranks per node to suggest.
-    if per_node == place.local_world_size:
-        per_node = max(1, world_size * place.local_world_size // place.world_size)
-    ranks = "1 rank" if place.world_size == 1 else f"{place.world_size} ranks"
+    if per_node == position.local_world_size:
+        per_node = max(1, world_size * position.local_world_size // position.world_size)
+    ranks = "1 rank" if position.world_size == 1 else f"{position.world_size} ranks"
     remedy = f"Set resources.processes_per_node to {per_node}"
     if multiprocessing.parent_process() is not None:
         remedy += ", and call your training function directly"
@@ -212,17 +216,17 @@ def _read_number(env: Mapping[str, str], name: str, default: int) -> int:
     return int(text) if re.fullmatch(r"\d+", text) else default
 
 
-def _try_lock(environment: RankConfig, number: int, is_shared: bool = False) -> bool:
+def _try_lock(config: RankConfig, number: int, is_shared: bool = False) -> bool:
     """Take a lock that lasts until this process ends.
 
     Return False if another running process of this rank and generation has it.
     """
     import fcntl  # Windows lacks it, and only jobs get here
 
-    assert environment.shm is not None
-    file = _open_once(NodeFiles(environment.shm).claim(environment.place.rank))
+    assert config.shm is not None
+    file = _open_once(NodeFiles(config.shm).claim(config.position.rank))
     # Each lock ``number`` has its own byte for each generation (start of all ranks).
-    offset = (number << _GENERATION_BITS) + environment.place.generation
+    offset = (number << _GENERATION_BITS) + config.position.generation
     mode = fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX
     try:
         fcntl.lockf(file, mode | fcntl.LOCK_NB, 1, offset)  # it locks one byte

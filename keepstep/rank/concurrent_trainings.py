@@ -33,38 +33,38 @@ _RIVAL = "rival"
 _TWIN = "twin"
 
 
-def claim_for_trainer(environment: RankConfig) -> bool:
+def claim_for_trainer(config: RankConfig) -> bool:
     """Claim the rank's snapshots for a trainer in this process. Return False for a rival.
 
     A rival is a concurrent training that goes without snapshots. A process that has a saved state
     waits for its turn instead.
     """
-    if environment.shm is None or holds_claim():
+    if config.shm is None or holds_claim():
         return True
     key = find_caller().key
-    if not claim_command(environment, key.command):  # another process runs the same command
+    if not claim_command(config, key.command):  # another process runs the same command
         _leave_mark(_TWIN, key.command)
-    if _wait_for_rank_if_state_saved(environment, key):
+    if _wait_for_rank_if_state_saved(config, key):
         return True
-    has_pending_stages = bool(_read_pending_stages(environment))
+    has_pending_stages = bool(_read_pending_stages(config))
     # The saved stages may belong to a concurrent training that has not asked for them yet.
     is_reserved = has_pending_stages and (has_secondary_trainings() or _runs_beside_same_program())
     # A command that has been a rival stays one, because it may have its own checkpoints.
-    if is_reserved or is_secondary_training() or not claim_unasked(environment):
+    if is_reserved or is_secondary_training() or not claim_unasked(config):
         mark_secondary_training()
         return False
     return True
 
 
-def _wait_for_rank_if_state_saved(environment: RankConfig, key: StageKey) -> bool:
+def _wait_for_rank_if_state_saved(config: RankConfig, key: StageKey) -> bool:
     """If a saved stage belongs to this process, wait until the rank is free, and claim it.
 
     Return whether we have claimed it. Return False as soon as no such stage is waiting to be
     restored.
     """
     is_announced = False
-    while any(_is_own_saved_stage(key, saved) for saved in _read_pending_stages(environment)):
-        if claim_unasked(environment):
+    while any(_is_own_saved_stage(key, saved) for saved in _read_pending_stages(config)):
+        if claim_unasked(config):
             return True
         if not is_announced:
             print(
@@ -87,15 +87,15 @@ def _is_own_saved_stage(key: StageKey, saved: StageKey) -> bool:
     return key.details == saved.details or not _has_mark(_TWIN, key.command)
 
 
-def _read_pending_stages(environment: RankConfig) -> list[StageKey]:
+def _read_pending_stages(config: RankConfig) -> list[StageKey]:
     """Return the keys of the saved stages that still wait to be restored.
 
     With several ranks, return none, because each rank would decide for itself.
     """
-    if environment.place.world_size > 1:
+    if config.position.world_size > 1:
         return []
     try:
-        return read_pending_keys(environment)
+        return read_pending_keys(config)
     except StateError:  # the restore reports it
         return []
 

@@ -66,25 +66,25 @@ class RankSession:
     ``snapshots``, so don't keep them. To "step down" is to train on without snapshots.
     """
 
-    def __init__(self, environment: RankConfig, framework: FrameworkAdapter) -> None:
-        place = environment.place
-        self.environment = environment
+    def __init__(self, config: RankConfig, framework: FrameworkAdapter) -> None:
+        position = config.position
+        self.config = config
         self.framework = framework
-        reporter = RankReporter(environment)
+        reporter = RankReporter(config)
         self.reporter = reporter
         self.warn = reporter.warn
         started_at = reporter.earlier_status.started_at if reporter.earlier_status else 0.0
         self.stages = StageSequence.take_over_or_exit(
-            environment, started_at, framework.store, self.warn
+            config, started_at, framework.store, self.warn
         )
         self.agreement = RankAgreement(
             framework.store,
-            place.rank,
-            place.world_size,
-            f"{environment.store_secret}/{place.generation}",
+            position.rank,
+            position.world_size,
+            f"{config.store_secret}/{position.generation}",
         )
         self.stop = StopHandler(
-            self.agreement, is_alone=place.world_size == 1 or framework.store is None
+            self.agreement, is_alone=position.world_size == 1 or framework.store is None
         )
         # True if a trainer's callback started the run, and the script never called keepstep.start.
         self.is_unasked = False
@@ -100,7 +100,7 @@ class RankSession:
     def _new_stage(self, job_steps: int) -> None:
         self.stage = TrainingStage(self.framework, self.stages, self.reporter, job_steps)
         self.snapshots = StageSnapshotter(
-            self.environment, self.framework, self.stages, self.stage, self.agreement, self.reporter
+            self.config, self.framework, self.stages, self.stage, self.agreement, self.reporter
         )
 
     def begin_stage(self, parts: dict[str, Any], elastic: bool) -> str:
@@ -111,24 +111,22 @@ class RankSession:
         self.end_stage()
         self.reattach_script()
         stage = self.stage
-        environment = self.environment
+        config = self.config
         stage.begin(parts)
         with self.reporter.phase(RankPhase.RESTORE):
-            saved = stage.load(parts, elastic, environment.place.rank)
+            saved = stage.load(parts, elastic, config.position.rank)
             # Outside a job, there is no shared memory, and so no snapshot to prepare.
-            if environment.shm:
+            if config.shm:
                 self.snapshots.open_writer(is_resumed=saved is not None)
                 # If the script has not asked for snapshots, it may train on when none fits into
                 # memory. That does not hold for a resume, a study's trial, or a job with several
                 # stages.
-                needs_snapshots = (
-                    environment.restore or environment.trial or self.stages.has_other_stages
-                )
+                needs_snapshots = config.restore or config.trial or self.stages.has_other_stages
                 self.snapshots.is_optional = self.is_unasked and not needs_snapshots
-                stage.watch_script(environment.place.world_size)
-                self.snapshots.verifier.begin(saved.own if saved else None)
+                stage.watch_script(config.position.world_size)
+                self.snapshots.verifier.begin(saved.rank_local if saved else None)
                 if saved:
-                    self.snapshots.resume(saved.own)
+                    self.snapshots.resume(saved.rank_local)
         # The script allows another number of ranks, but one of its parts may rule that out.
         if self.reporter.status_page and stage.elastic:
             refusal = self._find_resize_refusal()
@@ -142,10 +140,10 @@ class RankSession:
         # A training without snapshots has published its lower protection level. Withdraw that
         # level, unless the training runs concurrently ("secondary"). In both cases, mark this
         # stage's snapshots, so that a restart knows that they do not belong to that training.
-        if environment.shm and (has_secondary_trainings() or withdraw_protection(environment)):
+        if config.shm and (has_secondary_trainings() or withdraw_protection(config)):
             stage.attach(FOLLOWS_STEP_DOWN, lambda: True)
         stage.last_step_ended_at = time.perf_counter()
-        return environment.restore.source if saved and environment.restore else Source.NONE
+        return config.restore.source if saved and config.restore else Source.NONE
 
     def _find_resize_refusal(self) -> str | None:
         """Return why the stage cannot resume with another number of ranks. None if it can."""
@@ -183,7 +181,7 @@ class RankSession:
             # Training starts from scratch and saves nothing. This raises if the job demands more.
             require_protection(NEVER_RESTORES)
             stage.steps_of_other_stages = stage.job_steps
-        stage.check_loops(self.environment.place.generation)
+        stage.check_loops(self.config.position.generation)
 
     def release_staged(self) -> None:
         """Free the checkpoint that was copied into shared memory ("staged") for the restore.
@@ -192,8 +190,8 @@ class RankSession:
         saved, so for a trainer, first check that this step can be saved. If not, raise and keep the
         checkpoint, because the next stage needs it.
         """
-        shm = self.environment.shm
-        restore = self.environment.restore
+        shm = self.config.shm
+        restore = self.config.restore
         if not (shm and restore and restore.staged):
             return
         if self.snapshots.steps_down_on_error and not self.stage.delays_snapshot:
@@ -308,7 +306,7 @@ class RankSession:
         # rank now trains without snapshots and reports no steps itself.
         self._expects_plain_loop = False
         self.release_script()
-        publish_protection(self.environment, LATER_LOOP)
+        publish_protection(self.config, LATER_LOOP)
         self.reporter.status_page.detach()
 
     def reattach_script(self) -> None:
@@ -336,7 +334,7 @@ class RankSession:
             return False
         # A study's trial that has restored or saved a state must fail, so that the study shows the
         # error.
-        if self.environment.trial and (self.environment.restore or self.snapshots.newest_step):
+        if self.config.trial and (self.config.restore or self.snapshots.newest_step):
             return False
         has_saved_state = bool(self.stages.restored_steps)
         return self.stage.restored or not has_saved_state
@@ -428,7 +426,7 @@ class RankSession:
             if has_open_window and stage.job_steps < requested_step + LONGEST_WINDOW:
                 return
             # Pin a snapshot of this step, which keeps it from being overwritten.
-            if writer.newest < stage.job_steps:
+            if writer.newest_step < stage.job_steps:
                 self.snapshots.take(pin=True)
             else:
                 self.snapshots.pin_newest()
@@ -453,7 +451,7 @@ class RankSession:
         # stop.
         if stage.delays_snapshot and (is_regular or self.stop.requested):
             return
-        is_unsaved = writer is not None and writer.newest < stage.job_steps
+        is_unsaved = writer is not None and writer.newest_step < stage.job_steps
         if is_unsaved and not self.stages.is_replayed and self._is_between_steps():
             with self.reporter.phase(RankPhase.SAVE):
                 self._take_last_snapshot(is_regular)
@@ -496,7 +494,7 @@ class RankSession:
             self.snapshots.background.close()
             # ``is_automatic``: neither the script nor the job has asked for snapshots. So our
             # snapshots must not keep the job's shell script from starting another training.
-            is_only_rank = self.environment.place.world_size == 1
+            is_only_rank = self.config.position.world_size == 1
             if self.stages.is_automatic and self.stage.restored and is_only_rank:
                 self._leave_failed_trial()
             return
@@ -508,7 +506,7 @@ class RankSession:
             # A pinned snapshot stays until the agent has stored it as a checkpoint.
             snapshots.pin_newest()
             is_last_step_saved = (
-                snapshots.writer.newest >= self.stage.job_steps or self.stages.is_replayed
+                snapshots.writer.newest_step >= self.stage.job_steps or self.stages.is_replayed
             )
         self._record_stage_end()
         # After a stop request, the phase "done" would wrongly say that the last step is saved.
@@ -524,7 +522,7 @@ class RankSession:
         """
         if self.snapshots.writer is None:
             return
-        newest_step = self.snapshots.writer.newest
+        newest_step = self.snapshots.writer.newest_step
         self.stages.note_failure()
         # ``stages.job_steps`` is the step at which this stage began, or was resumed.
         is_from_this_stage = newest_step > self.stages.job_steps
@@ -551,7 +549,7 @@ class RankSession:
             hook(*error)
 
         sys.excepthook = mark_failed
-        if self.environment.launched and threading.current_thread() is threading.main_thread():
+        if self.config.launched and threading.current_thread() is threading.main_thread():
             self.stop.handle_sigterm(self._prepare_termination)
         call_after_fork(self._forget_in_child)
 

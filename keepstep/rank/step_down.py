@@ -46,17 +46,17 @@ def step_down(report: ProtectionReport, has_abandoned: bool = False) -> None:
     and has given them up. Raises ProtectionTooLow. Raises StateError if any other training would
     ignore a state that KeepStep has saved for it.
     """
-    environment = read_environment()
+    config = read_environment()
     session = _find_session()
     # If another process may take this rank's snapshots, leave the status page to that process.
-    if session is None and _detect_and_mark_concurrent(environment):
+    if session is None and _detect_and_mark_concurrent(config):
         step_aside(report)
         return
     if session is not None:
         # End the current stage, and let the script train as if it had never called KeepStep.
         session.release_script()
     with contextlib.suppress(OSError):  # the job's files are gone
-        _stop_reporting(environment, report, has_abandoned)
+        _stop_reporting(config, report, has_abandoned)
     _print_unless_repeated(f"keepstep: Protection: {report.level}. {report.text}")
 
 
@@ -74,28 +74,28 @@ def step_aside(report: ProtectionReport) -> None:
     """
     from keepstep.rank.concurrent_trainings import mark_secondary_training
 
-    environment = read_environment()
-    if environment.shm is None:
+    config = read_environment()
+    if config.shm is None:
         return
-    if report.level.is_below(environment.min_protection):
+    if report.level.is_below(config.min_protection):
         # The report below ends the job. Without this mark, the other training would withdraw that
         # report when its snapshots begin.
         mark_secondary_training()
-    publish_protection(environment, report)
+    publish_protection(config, report)
     # This keeps ``require_protection`` from checking this thread's training again.
     unprotected_thread_ids.add(threading.get_native_id())
     text = f"A training has no snapshots, and its protection is {report.level}. {report.text}"
-    leave_note(environment.shm, environment.place.rank, EventReason.SNAPSHOTS_DEGRADED, text, text)
+    leave_note(config.shm, config.position.rank, EventReason.SNAPSHOTS_DEGRADED, text, text)
     # After a restart, this training may have started over. The coordinator cannot notice that,
     # because it sees only the other training's steps.
-    if report.level is ProtectionLevel.NONE and environment.restore:
+    if report.level is ProtectionLevel.NONE and config.restore:
         text = f"A training got no saved state, so it may have started over. {report.text}"
-        key = str(environment.place.generation)
-        leave_note(environment.shm, environment.place.rank, EventReason.STARTED_OVER, key, text)
+        key = str(config.position.generation)
+        leave_note(config.shm, config.position.rank, EventReason.STARTED_OVER, key, text)
     print(f"keepstep: Protection: {report.level}. {report.text}", file=sys.stderr, flush=True)
 
 
-def _detect_and_mark_concurrent(environment: RankConfig) -> bool:
+def _detect_and_mark_concurrent(config: RankConfig) -> bool:
     """Return whether another process may take this rank's snapshots while this one trains.
 
     If one trains right now, mark this command as a secondary training for later restarts too.
@@ -103,22 +103,22 @@ def _detect_and_mark_concurrent(environment: RankConfig) -> bool:
     from keepstep.rank.claim import is_worker
     from keepstep.rank.concurrent_trainings import is_secondary_training, mark_secondary_training
 
-    if environment.shm is None:
+    if config.shm is None:
         return False
     # Marks are kept by command. A worker of multiprocessing has the command of its parent, so a
     # mark would take the snapshots from the parent too.
     if is_worker():
         return True
     with contextlib.suppress(OSError):
-        status = _read_status(environment)
+        status = _read_status(config)
         if is_reporting(status) and not status.has_left_trainer:
             mark_secondary_training()
             return True
     return is_secondary_training()
 
 
-def _read_status(environment: RankConfig) -> StatusView:
-    with open_status_page(environment) as status_page:
+def _read_status(config: RankConfig) -> StatusView:
+    with open_status_page(config) as status_page:
         return status_page.read()
 
 
@@ -149,12 +149,12 @@ def note_termination() -> None:
             status_page.mark_terminated()
 
 
-def _end_step_down(environment: RankConfig) -> None:
+def _end_step_down(config: RankConfig) -> None:
     """Note that a trainer without snapshots has returned.
 
     A plain loop that follows must then not inherit its protection level.
     """
-    with open_status_page(environment) as status_page:
+    with open_status_page(config) as status_page:
         # If a training reports its steps, it has not stepped down.
         if status_page.read().reports_steps:
             return
@@ -166,23 +166,21 @@ def _end_step_down(environment: RankConfig) -> None:
         step_counter.check_next_update()
 
 
-def _stop_reporting(environment: RankConfig, report: ProtectionReport, has_abandoned: bool) -> None:
+def _stop_reporting(config: RankConfig, report: ProtectionReport, has_abandoned: bool) -> None:
     """Publish the lower protection level, and show that this rank no longer reports steps.
 
     Raises StateError if the training would ignore a saved state, and ProtectionTooLow.
     """
-    if environment.shm is None:
+    if config.shm is None:
         return
-    with open_status_page(environment) as status_page:
+    with open_status_page(config) as status_page:
         status = status_page.read()
         # If the agent has offered a state to restore and no training has loaded it, this training
         # must not silently start over.
         has_used_state = status.restored_at or has_abandoned
-        if environment.restore and not has_used_state and _has_saved_state_for_next_training():
-            raise StateError(
-                STATE_IGNORED.format(step=environment.restore.step, reason=report.reason)
-            )
-        publish_protection(environment, report)
+        if config.restore and not has_used_state and _has_saved_state_for_next_training():
+            raise StateError(STATE_IGNORED.format(step=config.restore.step, reason=report.reason))
+        publish_protection(config, report)
         status_page.detach()
 
 
@@ -201,9 +199,9 @@ def open_stages() -> StageSequence:
     if session:
         session.end_stage()
         return session.stages
-    environment = read_environment()
+    config = read_environment()
     return StageSequence.take_over_or_exit(
-        environment, _read_status(environment).started_at, store=None, warn=lambda *_: None
+        config, _read_status(config).started_at, store=None, warn=lambda *_: None
     )
 
 
@@ -212,4 +210,4 @@ def _has_saved_state_for_next_training() -> bool:
     stages = open_stages().read_unfinished()
     # A stage with this mark began after a training without snapshots, such as the one that begins
     # now.
-    return bool(stages) and FOLLOWS_STEP_DOWN not in stages[0].own.attached
+    return bool(stages) and FOLLOWS_STEP_DOWN not in stages[0].rank_local.attached

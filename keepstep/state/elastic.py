@@ -39,9 +39,9 @@ def adapt_local_state(
     copied_fields = [name for name, rule in ON_RESIZE.items() if rule == "copy"]
     adapted = RankLocalState(**{name: copy_tree(getattr(base, name)) for name in copied_fields})
 
-    part_names = dict.fromkeys(name for own in owns.values() for name in own.parts)
+    part_names = dict.fromkeys(name for rank_local in owns.values() for name in rank_local.parts)
     for name in part_names:
-        states = [own.parts.get(name) for own in owns.values()]
+        states = [rank_local.parts.get(name) for rank_local in owns.values()]
         # ``lead`` names the parts whose buffers the next forward pass copies from rank 0 to all
         # ranks. So only rank 0's state matters.
         if 0 in owns and name in owns[0].lead and name in owns[0].parts:
@@ -58,7 +58,7 @@ def adapt_local_state(
         adapted.random[name] = copy_tree(state)
         # A global generator that was equal on all ranks stays so.
         was_shared = saved_by > 1 and all(
-            trees_equal(state, own.random.get(name)) for own in owns.values()
+            trees_equal(state, rank_local.random.get(name)) for rank_local in owns.values()
         )
         if is_new_rank and not was_shared:
             reseed.append(name)

@@ -221,22 +221,22 @@ class OriginalArrays:
             paths_by_part[name] = paths
         return paths_by_part
 
-    def put_back(self, parts: dict[str, Any], own: RankLocalState | None) -> dict[str, Any]:
+    def put_back(self, parts: dict[str, Any], rank_local: RankLocalState | None) -> dict[str, Any]:
         """Copy the arrays of the restored parts into the originals, and put these in their place.
 
-        ``own`` is the restored state, or None if there is none. Return the parts.
+        ``rank_local`` is the restored state, or None if there is none. Return the parts.
         """
         # Drop our strong references in any case, so that training can free these arrays.
         arrays_by_part = self._arrays_by_part
         self._arrays_by_part = {}
         parts = dict(parts)
-        if own is None:
+        if rank_local is None:
             return parts
         for name, arrays in arrays_by_part.items():
             # This view has the part's own containers, so setting a leaf changes the part.
             contents = _view_as_tree(parts[name])
             # The snapshot lists the originals that we must not overwrite.
-            replaced = set(own.replaced[name])
+            replaced = set(rank_local.replaced[name])
             for path, original in arrays:
                 restored = leaf_at(contents, path)
                 if restored is None:
@@ -245,7 +245,7 @@ class OriginalArrays:
                     original,
                     restored,
                     is_replaced=format_path(path) in replaced,
-                    knows_devices=name in own.on_device,
+                    knows_devices=name in rank_local.on_device,
                 )
                 contents = _set_leaf(contents, path, chosen)
             if is_tree(parts[name]):  # a tuple or a single array may be a new object now

@@ -36,26 +36,26 @@ class SavedStage:
     steps: int
     generators: list[str]
     shared: Any
-    own: RankLocalState
+    rank_local: RankLocalState
     finished: bool = False  # the script went on to another stage after this step
     # Random generators that need a new seed, because this rank is new; not saved.
     reseed: tuple[str, ...] = ()
 
     def split(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return its trees as they are saved: (shared, own)."""
-        if self.own.has_own_replica:
-            return {}, self.own.tree() | {REPLICA: self.shared}
-        return self.shared, self.own.tree()
+        if self.rank_local.has_own_replica:
+            return {}, self.rank_local.tree() | {REPLICA: self.shared}
+        return self.shared, self.rank_local.tree()
 
     def loaded(self, parts: bool = True) -> SavedStage:
         """Return a copy whose saved arrays are read. Raises StateUnavailable.
 
         With ``parts=False``, the arrays of the parts stay unread.
         """
-        own_fields = load_tree(vars(self.own) | {"parts": {}})
-        own_fields["parts"] = load_tree(self.own.parts) if parts else self.own.parts
+        own_fields = load_tree(vars(self.rank_local) | {"parts": {}})
+        own_fields["parts"] = load_tree(self.rank_local.parts) if parts else self.rank_local.parts
         shared = load_tree(self.shared) if parts else self.shared
-        return replace(self, shared=shared, own=RankLocalState(**own_fields))
+        return replace(self, shared=shared, rank_local=RankLocalState(**own_fields))
 
 
 def pack_stages(
@@ -115,7 +115,9 @@ def _complete_key(stage: SavedStage) -> SavedStage:
     """Put the hyperparameters, which are saved as attached state, back into the stage's key."""
     return replace(
         stage,
-        key=replace(stage.key, hyperparameters=str(stage.own.attached.get(HYPERPARAMETERS, ""))),
+        key=replace(
+            stage.key, hyperparameters=str(stage.rank_local.attached.get(HYPERPARAMETERS, ""))
+        ),
     )
 
 
@@ -124,4 +126,4 @@ def list_local_states(own: dict[str, Any]) -> list[tuple[list[str], RankLocalSta
     stage_count = len(own.get(STAGES) or [None])
     empty_shared = {STAGES: [None] * stage_count}
     stages, _ = unpack_stages(0, empty_shared, own)
-    return [(stage.generators, stage.own) for stage in stages]
+    return [(stage.generators, stage.rank_local) for stage in stages]

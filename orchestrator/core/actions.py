@@ -1,4 +1,4 @@
-"""A plan: for each job one step that is saved atomically, followed by idempotent actions.
+"""A plan: for each job one update that is saved atomically, followed by idempotent actions.
 
 PURE values.
 """
@@ -102,7 +102,7 @@ class JobUpdate:
 class ReconcilePlan:
     """What one pass of the reconciler saves and does."""
 
-    steps: tuple[JobUpdate, ...]
+    updates: tuple[JobUpdate, ...]
     look_again_at: float | None  # Unix seconds; None: only when something changes
     stray_removals: tuple[RemoveGroup, ...] = ()  # stray groups to remove
     # Job id -> log message about a decision or booking that failed.

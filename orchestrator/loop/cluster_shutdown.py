@@ -47,7 +47,7 @@ def stop_jobs(
     groups: GroupBackend,
     fence: int,
     clock: WallClock,
-    roots: StorageLayout,
+    layout: StorageLayout,
     save: bool,
     sleep: Callable[[float], None],
 ) -> bool:
@@ -68,7 +68,7 @@ def stop_jobs(
     deadline = last_response_at + (grace_s + FINAL_SAVE_S + END_MARGIN_S if save else RESPONSE_S)
     # Give up at the deadline, or once no group has responded for RESPONSE_S.
     while clock.now() < min(deadline, last_response_at + RESPONSE_S):
-        awaited_presences = _decide_once(store, groups, fence, clock.now(), roots, save)
+        awaited_presences = _decide_once(store, groups, fence, clock.now(), layout, save)
         if not awaited_presences:
             return True
         if GroupPresence.PRESENT in awaited_presences:
@@ -78,7 +78,7 @@ def stop_jobs(
 
 
 def _decide_once(
-    store: JobStore, groups: GroupBackend, fence: int, now: float, roots: StorageLayout, save: bool
+    store: JobStore, groups: GroupBackend, fence: int, now: float, layout: StorageLayout, save: bool
 ) -> set[GroupPresence]:
     """Make one pass of the control loop that starts nothing, and only ends groups.
 
@@ -91,28 +91,28 @@ def _decide_once(
     except Unavailable:
         return {GroupPresence.UNKNOWN}
     # Reports come from the jobs, so check them before the rules use them.
-    views = validate_views(views, jobs, attempts, roots.folder_of, now)
-    world = ClusterView(jobs, attempts, views, nodes=None)  # without nodes, no job is placed
+    views = validate_views(views, jobs, attempts, layout.folder_of, now)
+    cluster = ClusterView(jobs, attempts, views, nodes=None)  # without nodes, no job is placed
     # ``book_all`` saves the time of each attempt to the ledger now, because no later pass may come.
-    steps = plan_jobs(world, now, roots, book_all=True).steps
+    updates = plan_jobs(cluster, now, layout, book_all=True).updates
     try:
-        for step in steps:
-            store.save_step(step, fence)
+        for update in updates:
+            store.save_update(update, fence)
     except VersionConflictError:  # a user has just changed the job
         return {GroupPresence.UNKNOWN}
     awaited_presences = set()
-    for step in steps:
-        for action in step.actions:
+    for update in updates:
+        for action in update.actions:
             if save and isinstance(action, EndGroup):
                 with suppress(Unavailable):  # the next pass asks again
                     groups.end(action.job_id, action.attempt, action.grace_s, action.save, fence)
-        view = views[step.job.id, step.job.attempt]
-        if _is_awaited(step, view, save):
+        view = views[update.job.id, update.job.attempt]
+        if _is_awaited(update, view, save):
             awaited_presences.add(view.presence)
     return awaited_presences
 
 
-def _is_awaited(step: JobUpdate, view: GroupView, save: bool) -> bool:
+def _is_awaited(update: JobUpdate, view: GroupView, save: bool) -> bool:
     """Return whether the shutdown should wait for another report of this group.
 
     ``save``: all groups were told to save their state and end. Otherwise we wait only for a group
@@ -120,24 +120,26 @@ def _is_awaited(step: JobUpdate, view: GroupView, save: bool) -> bool:
     """
     if (
         view.presence is GroupPresence.ABSENT
-        or step.attempt is None
-        or step.attempt.state is AttemptState.REMOVING
+        or update.attempt is None
+        or update.attempt.state is AttemptState.REMOVING
     ):
         return False
-    return save or step.job.unreachable_since is not None or step.attempt.have_all_ranks_succeeded
+    return (
+        save or update.job.unreachable_since is not None or update.attempt.have_all_ranks_succeeded
+    )
 
 
 def mark_taken_down(store: JobStore, fence: int, clock: WallClock) -> list[Job]:
     """Mark all jobs that have not finished as taken down, and return them. Raises Unavailable."""
     jobs, attempts = store.open_jobs()
-    steps = [record_takedown(job, attempts.get(job.id), clock.now()) for job in jobs]
-    return _save_updates(store, fence, steps)
+    updates = [record_takedown(job, attempts.get(job.id), clock.now()) for job in jobs]
+    return _save_updates(store, fence, updates)
 
 
-def _save_updates(store: JobStore, fence: int, steps: list[JobUpdate | None]) -> list[Job]:
+def _save_updates(store: JobStore, fence: int, updates: list[JobUpdate | None]) -> list[Job]:
     """Save the updates that are not None, and return the jobs that were saved."""
     saved = []
-    for step in filter(None, steps):
+    for update in filter(None, updates):
         with suppress(VersionConflictError):  # a user has just cancelled it
-            saved.append(store.save_step(step, fence))
+            saved.append(store.save_update(update, fence))
     return saved

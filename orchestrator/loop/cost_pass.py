@@ -53,24 +53,24 @@ class CostPass:
         self._costs = costs
         self._cached_spending: dict[tuple[str, CostLimit], _CachedSpending] = {}
 
-    def run(self, world: ClusterView, fence: int, now: float) -> ClusterView:
+    def run(self, cluster: ClusterView, fence: int, now: float) -> ClusterView:
         """Check each limit, save those that change, and return the world with the new limits.
 
         Raises Unavailable, LeaseLost.
         """
-        projects = world.rules.projects
+        projects = cluster.scheduler_config.projects
         previous_spending = self._cached_spending
         self._cached_spending = {}  # keeps only the entries that this pass uses
         if not any(
             owner.cost_limit
-            for owners in (world.jobs, world.sets.values(), projects.values())
+            for owners in (cluster.jobs, cluster.experiments.values(), projects.values())
             for owner in owners
         ):
-            return world
+            return cluster
         # The attempts that hold nodes, by job, set and project.
         running_attempts: defaultdict[str, list[Attempt]] = defaultdict(list)
-        for job in world.jobs:
-            attempt = world.attempts.get(job.id)
+        for job in cluster.jobs:
+            attempt = cluster.attempts.get(job.id)
             if attempt is not None and attempt.state in BILLED_STATES:
                 for key in (job.id, job.member_of, f"project {job.project}"):
                     running_attempts[key].append(attempt)
@@ -97,11 +97,11 @@ class CostPass:
             return self._update_limit(owner, limit, spending, fence, now)
 
         return replace(
-            world,
-            jobs=tuple(check_limit(job.id, job) if job.cost_limit else job for job in world.jobs),
-            sets={key: check_limit(key, one) for key, one in world.sets.items()},
-            rules=replace(
-                world.rules,
+            cluster,
+            jobs=tuple(check_limit(job.id, job) if job.cost_limit else job for job in cluster.jobs),
+            experiments={key: check_limit(key, one) for key, one in cluster.experiments.items()},
+            scheduler_config=replace(
+                cluster.scheduler_config,
                 projects={
                     name: check_limit(f"project {name}", one) for name, one in projects.items()
                 },
@@ -111,7 +111,7 @@ class CostPass:
     def _measure_spending(
         self,
         owner_key: str,
-        selection: LedgerQuery,
+        query: LedgerQuery,
         limit: CostLimit,
         running: Sequence[Attempt],
         cached: _CachedSpending | None,
@@ -136,7 +136,7 @@ class CostPass:
             valid_until = cached.valid_until
         else:
             began = time.perf_counter()
-            booked = self._costs.sum(selection).cost() or 0.0
+            booked = self._costs.sum(query).cost() or 0.0
             spent = booked + sum(
                 (rate.hourly or 0.0) * unposted_s(attempt, now) / HOUR for attempt, rate in rates
             )

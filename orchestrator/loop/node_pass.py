@@ -6,8 +6,8 @@
   them again.
 
 A node's monitor reports its conditions (faults). A "check" runs active tests there, and a "clear"
-ends conditions on request. An incident is a failure of a job, which may blame a node. ``world`` is
-all that the reconciler has observed in this pass.
+ends conditions on request. An incident is a failure of a job, which may blame a node. ``cluster``
+is all that the reconciler has observed in this pass.
 """
 
 from __future__ import annotations
@@ -90,16 +90,16 @@ class NodePass:
         """The monitors' reports from the last pass, by node name."""
         return self._reports
 
-    def run(self, world: ClusterView, fence: int) -> ClusterView:
-        """Apply the node rules, and return ``world`` with their result.
+    def run(self, cluster: ClusterView, fence: int) -> ClusterView:
+        """Apply the node rules, and return ``cluster`` with their result.
 
         Raises VersionConflictError, LeaseLost, Unavailable.
         """
-        if world.nodes is None:  # Ray did not list them
-            return world
+        if cluster.nodes is None:  # Ray did not list them
+            return cluster
         records = self._store.records()
         now = self._clock.now()
-        observed = self._observe(world, world.nodes, records, now)
+        observed = self._observe(cluster, cluster.nodes, records, now)
 
         plan = plan_nodes(observed, now)
         self._save(plan, fence)
@@ -111,22 +111,22 @@ class NodePass:
 
         self._start_calls(records, observed.busy)
         # Show the scheduler which nodes may take jobs.
-        world = apply_cordons(
-            world, records, now, monitored=self._monitors is not None, proofs=observed.proofs
+        cluster = apply_cordons(
+            cluster, records, now, monitored=self._monitors is not None, proofs=observed.proofs
         )
         # The rest is bookkeeping: the cluster's GPU time, and the use of memory and GPUs.
-        self._capacity.update(world, fence, now)
+        self._capacity.update(cluster, fence, now)
         memory_percent = {
             name: report.usage.memory_percent
             for name, report in self._reports.items()
             if report.usage.memory_percent
         }
-        idle_gpus = self._usage.update(world, records, self._reports, fence, now)
-        return replace(world, memory_percent=memory_percent, idle_gpus=idle_gpus)
+        idle_gpus = self._usage.update(cluster, records, self._reports, fence, now)
+        return replace(cluster, memory_percent=memory_percent, idle_gpus=idle_gpus)
 
     def _observe(
         self,
-        world: ClusterView,
+        cluster: ClusterView,
         nodes: Sequence[Node],
         records: Mapping[str, NodeRecord],
         now: float,
@@ -134,7 +134,7 @@ class NodePass:
         """Collect the input of the node rules from the monitors and the database."""
         busy_node_ids = {
             place.node_id
-            for attempt in world.attempts.values()
+            for attempt in cluster.attempts.values()
             if attempt.state is not AttemptState.ENDED
             for place in attempt.nodes
         }
@@ -160,9 +160,9 @@ class NodePass:
             incidents=incidents,
             checked=check_results,
             cleared=reports_after_clear,
-            bundles={job.id: job.spec.bundle for job in world.jobs},
+            bundles={job.id: job.spec.bundle for job in cluster.jobs},
             submitters=submitters,
-            jobs=world.jobs,
+            jobs=cluster.jobs,
             proofs=self._read_proofs(nodes, records),
         )
 
@@ -347,7 +347,7 @@ class CapacityMeter:
         self._counted_at = 0.0
         self._saved_at = 0.0
 
-    def update(self, world: ClusterView, fence: int, now: float) -> None:
+    def update(self, cluster: ClusterView, fence: int, now: float) -> None:
         """Count the GPUs and save their time, when due. Raises LeaseLost, Unavailable."""
         if fence != self._fence:  # another server may have recorded the time since the last look
             self._fence = fence
@@ -357,7 +357,7 @@ class CapacityMeter:
             return
         # The previous count stands for the time since it was made.
         self._unsaved = add_capacity_time(self._unsaved, self._gpus, self._counted_at, now)
-        self._gpus = count_gpus(world.nodes or (), world.attempts.values())
+        self._gpus = count_gpus(cluster.nodes or (), cluster.attempts.values())
         self._counted_at = now
         if self._unsaved and abs(now - self._saved_at) >= SAVE_INTERVAL_S:
             # Clear the time before the write. One that fails may still have been committed, so a

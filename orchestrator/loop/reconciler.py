@@ -6,7 +6,7 @@
 - One bad job or slow call does not hold up the others.
 - A pass may crash anywhere. The next one continues from the saved and observed state.
 
-``world`` is all that a pass has observed, and a "step" is the decision about one job. A "group" is
+``observe`` is all that a pass has observed. A "group" is
 the Ray actors of one attempt. The "fence" is the number of this server's lease, by which the
 database and the coordinators refuse a former leader.
 """
@@ -86,7 +86,7 @@ class Reconciler:
         groups: GroupBackend,
         nodes: NodeBackend,
         clock: WallClock,
-        roots: StorageLayout,
+        layout: StorageLayout,
         wake: threading.Event,
         lease: LeaderElector,
         secrets: JobSecrets,
@@ -96,7 +96,7 @@ class Reconciler:
         ranks_may_outlive_ray: bool = False,
         monotonic: Callable[[], float] = time.monotonic,
         node_pass: NodePass | None = None,
-        rules: SchedulerConfig | None = None,
+        config: SchedulerConfig | None = None,
         with_user: UserAssigner = lambda spec: spec,
         cost_pass: CostPass | None = None,
         warm_up_pass: WarmUpPass | None = None,
@@ -110,7 +110,7 @@ class Reconciler:
         """
         self._store = store
         self._clock = clock
-        self._roots = roots
+        self._layout = layout
         self._wake = wake
         self._lease = lease
         self._pool = ThreadPoolExecutor(ACTION_THREADS, "keepstep-do")
@@ -119,9 +119,9 @@ class Reconciler:
             groups,
             nodes,
             secrets,
-            rules or SchedulerConfig(),
+            config or SchedulerConfig(),
             clock,
-            roots.folder_of,
+            layout.folder_of,
             ranks_may_outlive_ray=ranks_may_outlive_ray,
             monotonic=monotonic,
         )
@@ -204,14 +204,14 @@ class Reconciler:
         """Observe, decide, save and act once. Return the pause until the next pass in seconds."""
         # Observe. Removals from earlier passes run in threads, and report here.
         removed_groups, removal_problems = self._executor.collect()
-        world = self._observer.world(fence, removed_groups, removal_problems)
-        world = self._judge_nodes(self._without_failed_reports(world), fence)
+        cluster = self._observer.observe(fence, removed_groups, removal_problems)
+        cluster = self._judge_nodes(self._without_failed_reports(cluster), fence)
         if self._warm_up_pass is not None:
-            world = replace(world, warm_nodes=self._warm_up_pass.warm_nodes)
+            cluster = replace(cluster, warm_nodes=self._warm_up_pass.warm_nodes)
         now = self._clock.now()
-        world = self._judge_costs(world, fence, now)
+        cluster = self._judge_costs(cluster, fence, now)
         # Decide. ``_resting`` remembers unchanged jobs, which the plan can skip.
-        plan = plan_jobs(world, now, self._roots, resting=self._resting)
+        plan = plan_jobs(cluster, now, self._layout, resting=self._resting)
         # A job is "broken" if deciding about it raised an error. The next pass ignores its report,
         # which may be the cause. If the job broke even without its report, we read it again.
         self._failed_job_ids = plan.broken.keys() - self._failed_job_ids
@@ -219,23 +219,24 @@ class Reconciler:
             self._errors += 1
             _log.error("%s", error, extra={"job": job_id})
         # Save, then act. Stray groups have no live attempt, so their removal needs nothing saved.
-        saved_steps, conflicts = self._save(plan, fence)
+        saved_updates, conflicts = self._save(plan, fence)
         self.last_pass_at = self._clock.now()
-        actions = [action for step in saved_steps for action in step.actions]
+        actions = [action for update in saved_updates for action in update.actions]
         self._executor.start([*actions, *plan.stray_removals])
-        if world.nodes is not None:
+        if cluster.nodes is not None:
             self._autoscaling.ask_for(plan.demand, now)
-        self._warm_free_nodes(world, now)
+        self._warm_free_nodes(cluster, now)
         # After a change of state or a dropped decision, there is probably more to do at once.
-        jobs_before = {job.id: job for job in world.jobs}
+        jobs_before = {job.id: job for job in cluster.jobs}
         if conflicts or any(
-            _has_state_changed(step, jobs_before[step.job.id], world) for step in saved_steps
+            _has_state_changed(update, jobs_before[update.job.id], cluster)
+            for update in saved_updates
         ):
             return SOON_S
         longest_pause_s = IDLE_S if self._node_pass is None else NODES_S
-        return min(_choose_pause_s(plan, world, now), longest_pause_s)
+        return min(_choose_pause_s(plan, cluster, now), longest_pause_s)
 
-    def _without_failed_reports(self, world: ClusterView) -> ClusterView:
+    def _without_failed_reports(self, cluster: ClusterView) -> ClusterView:
         """Ignore the reports of jobs for which the last pass could not make or save a decision.
 
         A report that the server cannot process would otherwise fail each pass. It would block the
@@ -244,17 +245,17 @@ class Reconciler:
         problem = "the server could not process it, and its log says why"
         refused = {
             (job_id, attempt): refuse_report(view, problem)
-            for (job_id, attempt), view in world.groups.items()
+            for (job_id, attempt), view in cluster.groups.items()
             if job_id in self._failed_job_ids
         }
-        return replace(world, groups=world.groups | refused)
+        return replace(cluster, groups=cluster.groups | refused)
 
-    def _judge_nodes(self, world: ClusterView, fence: int) -> ClusterView:
+    def _judge_nodes(self, cluster: ClusterView, fence: int) -> ClusterView:
         """Apply the node rules. If they fail, jobs go on with the saved cordons."""
         if self._node_pass is None:
-            return world
+            return cluster
         try:
-            return self._node_pass.run(world, fence)
+            return self._node_pass.run(cluster, fence)
         except VersionConflictError:
             self._wake.set()  # someone has just changed a node, so decide again at once
         except (Unavailable, LeaseLost):
@@ -262,24 +263,24 @@ class Reconciler:
         except Exception:
             self._errors += 1
             _log.exception("KeepStep cannot decide about the nodes and leaves them as they are")
-        return apply_cordons(world, self._store.nodes.records(), self._clock.now())
+        return apply_cordons(cluster, self._store.nodes.records(), self._clock.now())
 
-    def _judge_costs(self, world: ClusterView, fence: int, now: float) -> ClusterView:
+    def _judge_costs(self, cluster: ClusterView, fence: int, now: float) -> ClusterView:
         """Check the cost limits. If that fails, jobs go on with the limits as they are saved."""
         try:
-            return world if self._cost_pass is None else self._cost_pass.run(world, fence, now)
+            return cluster if self._cost_pass is None else self._cost_pass.run(cluster, fence, now)
         except (Unavailable, LeaseLost):
             raise
         except Exception:
             self._errors += 1
             _log.exception("KeepStep cannot check the cost limits")
-            return world
+            return cluster
 
-    def _warm_free_nodes(self, world: ClusterView, now: float) -> None:
+    def _warm_free_nodes(self, cluster: ClusterView, now: float) -> None:
         try:
             if self._warm_up_pass is not None:
                 reports = self._node_pass.reports if self._node_pass else {}
-                self._warm_up_pass.run(world, reports, now)
+                self._warm_up_pass.run(cluster, reports, now)
         except Exception:
             self._errors += 1
             _log.exception("KeepStep cannot warm free nodes, so they may take over more slowly")
@@ -288,35 +289,35 @@ class Reconciler:
         """Save the decisions. Return those whose actions may start, and the number of conflicts.
 
         A conflict means that the job has changed since it was read, so its decision is dropped.
-        Steps that only change why a job waits are saved together at the end.
+        Updates that only change why a job waits are saved together at the end.
         """
-        saved_steps = []
+        saved_updates = []
         conflicts = 0
-        for step in plan.steps:
+        for update in plan.updates:
             try:
-                if step.changed and not step.explanation_only:
-                    self._store.save_step(step, fence)
-                    log_events(*step.events)
-                    if step.job.member_of and step.job.state.final:
+                if update.changed and not update.explanation_only:
+                    self._store.save_update(update, fence)
+                    log_events(*update.events)
+                    if update.job.member_of and update.job.state.final:
                         # Its sweep or study may now start the next member.
                         self._member_ended()
-                saved_steps.append(step)
+                saved_updates.append(update)
             except VersionConflictError:
                 conflicts += 1
             except (Unavailable, LeaseLost):
                 raise
             except Exception:
                 self._errors += 1
-                self._failed_job_ids.add(step.job.id)  # the next pass ignores its report
+                self._failed_job_ids.add(update.job.id)  # the next pass ignores its report
                 _log.exception(
                     "a decision about this job cannot be saved; the next pass tries again",
-                    extra={"job": step.job.id},
+                    extra={"job": update.job.id},
                 )
         # One transaction for all, because the whole queue may have a new reason to wait.
         self._store.save_explanations(
-            [step.job for step in saved_steps if step.explanation_only], fence
+            [update.job for update in saved_updates if update.explanation_only], fence
         )
-        return saved_steps, conflicts
+        return saved_updates, conflicts
 
     def _run(self) -> None:
         while not self._stopping.is_set():
@@ -339,36 +340,36 @@ class Reconciler:
             self._wake.wait(pause_s)
 
 
-def _has_state_changed(step: JobUpdate, before: Job, world: ClusterView) -> bool:
+def _has_state_changed(update: JobUpdate, before: Job, cluster: ClusterView) -> bool:
     """Return whether a state changed, so that the next pass should follow at once."""
-    if not step.changed:
+    if not update.changed:
         return False
-    if before.state is not step.job.state:
+    if before.state is not update.job.state:
         return True
-    old = world.attempts.get(step.job.id)
-    return step.attempt is not None and (old is None or old.state is not step.attempt.state)
+    old = cluster.attempts.get(update.job.id)
+    return update.attempt is not None and (old is None or old.state is not update.attempt.state)
 
 
-def _choose_pause_s(plan: ReconcilePlan, world: ClusterView, now: float) -> float:
+def _choose_pause_s(plan: ReconcilePlan, cluster: ClusterView, now: float) -> float:
     """Return the pause until the next pass. It is short while groups start, recover or end."""
-    live_steps = [
-        step
-        for step in plan.steps
-        if step.attempt is not None and step.attempt.state is not AttemptState.ENDED
+    live_updates = [
+        update
+        for update in plan.updates
+        if update.attempt is not None and update.attempt.state is not AttemptState.ENDED
     ]
     are_all_training = all(
-        step.job.state is JobState.RUNNING
-        and step.attempt
-        and step.attempt.state is AttemptState.ACTIVE
-        for step in live_steps
+        update.job.state is JobState.RUNNING
+        and update.attempt
+        and update.attempt.state is AttemptState.ACTIVE
+        for update in live_updates
     )
-    if not live_steps:
+    if not live_updates:
         pause_s = IDLE_S
     elif are_all_training:
         pause_s = SETTLED_S
     else:
         pause_s = UNSETTLED_S
-    if any(job.state is JobState.PENDING for job in world.jobs):
+    if any(job.state is JobState.PENDING for job in cluster.jobs):
         pause_s = min(pause_s, SETTLED_S)
     # The rules may have a deadline of their own, such as the end of a backoff.
     if plan.look_again_at is None:

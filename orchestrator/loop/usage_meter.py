@@ -36,7 +36,7 @@ class UsageMeter:
 
     def update(
         self,
-        world: ClusterView,
+        cluster: ClusterView,
         records: Mapping[str, NodeRecord],
         reports: Mapping[str, HealthReport],
         fence: int,
@@ -70,8 +70,8 @@ class UsageMeter:
             for node_id, report in parts
         }
         # Label each GPU with the job whose ranks run on it, and note since when it has been unused.
-        usage = assign_jobs(usage_by_node_id, world)
-        self._unused_since = track_unused_gpus(self._unused_since, usage, world, now)
+        usage = assign_jobs(usage_by_node_id, cluster)
+        self._unused_since = track_unused_gpus(self._unused_since, usage, cluster, now)
         self._idle = find_idle_gpus(self._unused_since, now)
         if usage and is_sample_due:
             samples = {

@@ -54,14 +54,14 @@ class WarmUpPass:
         self,
         warm_ups: WarmUpBackend,
         frameworks: Collection[str],
-        roots: StorageLayout,
+        layout: StorageLayout,
         secrets: JobSecrets,
         with_user: UserAssigner,
         submit: Callable[[Callable[[], Any]], Future[Any]] = start_thread,
     ) -> None:
         self._warm_ups = warm_ups
         self._frameworks = frameworks
-        self._roots = roots
+        self._layout = layout
         self._secrets = secrets
         self._with_user = with_user
         self._submit = submit
@@ -73,33 +73,33 @@ class WarmUpPass:
         self._looked_at = -math.inf
         self.warm_nodes: dict[str, list[str]] = {}
 
-    def run(self, world: ClusterView, reports: Mapping[str, HealthReport], now: float) -> None:
+    def run(self, cluster: ClusterView, reports: Mapping[str, HealthReport], now: float) -> None:
         """Start and end warm-ups, and update ``warm_nodes``, without waiting for any node.
 
         ``reports``: the monitors' health reports, by node name.
         """
-        if world.nodes is None:
+        if cluster.nodes is None:
             return
-        interval_s = max(LOOK_INTERVAL_S, len(world.nodes) / NODES_PER_S)
+        interval_s = max(LOOK_INTERVAL_S, len(cluster.nodes) / NODES_PER_S)
         # While a warm-up runs, look in every pass, because it may have to give way to a job.
         if not self._calls and abs(now - self._looked_at) < interval_s:
             return
         self._looked_at = now
-        free_nodes = find_free_nodes(world)
-        jobs = find_jobs(world, self._frameworks, now) if free_nodes or self._calls else []
+        free_nodes = find_free_nodes(cluster)
+        jobs = find_jobs(cluster, self._frameworks, now) if free_nodes or self._calls else []
         workloads = {job.id: warm_up_key(job) for job in jobs}
         self._notice_lost_launchers(free_nodes, reports, now)
         self._collect_results(now)
-        self._drop_unwanted(world, free_nodes, workloads)
-        self._give_way_to_checks(world, now)
+        self._drop_unwanted(cluster, free_nodes, workloads)
+        self._give_way_to_checks(cluster, now)
         # A node that has just become free may be about to get the next job.
         lastingly_free = [
             node
             for node in free_nodes.values()
-            if node.id in self._previously_free_ids and node.id not in world.in_check
+            if node.id in self._previously_free_ids and node.id not in cluster.nodes_in_check
         ]
         self._previously_free_ids = free_nodes.keys()
-        self._start_warm_ups(world, jobs, lastingly_free, now)
+        self._start_warm_ups(cluster, jobs, lastingly_free, now)
         nodes_by_workload: dict[WarmUpKey, list[str]] = {}
         for site, warm_up in self._states.items():
             if warm_up.is_warm:
@@ -141,7 +141,7 @@ class WarmUpPass:
             self._states[site] = warm_up.succeed(now) if has_succeeded else warm_up.fail(now)
 
     def _drop_unwanted(
-        self, world: ClusterView, free_ids: Collection[str], workloads: Mapping[str, WarmUpKey]
+        self, cluster: ClusterView, free_ids: Collection[str], workloads: Mapping[str, WarmUpKey]
     ) -> None:
         """Forget or end the warm-ups on nodes that were taken, and those for jobs that have ended.
 
@@ -160,27 +160,27 @@ class WarmUpPass:
                 place.node_id == site.node_id
                 for job_id, workload in workloads.items()
                 if workload == site.workload
-                for place in world.attempts[job_id].nodes
+                for place in cluster.attempts[job_id].nodes
             )
             if not is_taken_by_own_job:
                 self._submit(partial(self._warm_ups.end_warm_up, site.node_id))
 
-    def _give_way_to_checks(self, world: ClusterView, now: float) -> None:
+    def _give_way_to_checks(self, cluster: ClusterView, now: float) -> None:
         """Interrupt the warm-ups on nodes that are being checked.
 
         A check that fails on a node without jobs counts as proof of a fault, so no build may
         disturb it.
         """
         for site in self._calls:
-            if site.node_id in world.in_check:
+            if site.node_id in cluster.nodes_in_check:
                 self._states[site] = self._states[site].interrupt(now)
                 self._submit(partial(self._warm_ups.end_warm_up, site.node_id))
 
     def _start_warm_ups(
-        self, world: ClusterView, jobs: list[Job], nodes: list[Node], now: float
+        self, cluster: ClusterView, jobs: list[Job], nodes: list[Node], now: float
     ) -> None:
         """Choose which of the free ``nodes`` to warm for ``jobs``, and start that in threads."""
-        requests = list_requests(jobs, world)
+        requests = list_requests(jobs, cluster)
         # The rule also depends on the time. Listing the due sites makes that part of its input.
         due = [site for site, warm_up in self._states.items() if warm_up.due_at <= now]
         rule_input = requests, nodes, due, dict(self._states)
@@ -193,7 +193,7 @@ class WarmUpPass:
         for site, job_id in choose_warm_ups(requests, nodes, self._states, now).items():
             # Describe the warm-up as the job's attempt with this one node.
             attempt = replace(
-                world.attempts[job_id],
+                cluster.attempts[job_id],
                 nodes=(NodePlace(0, site.node_id, node_names[site.node_id]),),
             )
             self._calls[site] = self._submit(partial(self._warm_up, jobs_by_id[job_id], attempt))
@@ -213,7 +213,7 @@ class WarmUpPass:
                 else Secrets(dict.fromkeys(secret_names, ""))
             )
             problem = self._warm_ups.warm_up(
-                self._with_user(build_group_spec(job, attempt, self._roots)), secrets
+                self._with_user(build_group_spec(job, attempt, self._layout)), secrets
             )
         except Exception as error:
             problem = f"{type(error).__name__}: {error}"

@@ -52,7 +52,7 @@ class ClusterObserver:
         groups: GroupBackend,
         nodes: NodeBackend,
         secrets: JobSecrets,
-        rules: SchedulerConfig,
+        config: SchedulerConfig,
         clock: WallClock,
         folder_of: Callable[[Job], str],
         *,
@@ -65,12 +65,12 @@ class ClusterObserver:
         self._groups = groups
         self._nodes = nodes
         self._secrets = secrets
-        self._rules = rules
+        self._scheduler_config = config
         self._clock = clock
         self._folder_of = folder_of
         self._last_reports = LastReports()
 
-    def world(
+    def observe(
         self,
         fence: int | None,
         removed: frozenset[AttemptKey] = frozenset(),
@@ -112,22 +112,22 @@ class ClusterObserver:
         locked = self._secrets.find_locked_jobs(
             [job for job in jobs if job.state is JobState.PENDING]
         )
-        rules = self._rules
+        config = self._scheduler_config
         if jobs or sets:  # an idle server need not read the projects
             sets_run_s = {job.id: job.set_state.run_s for job in sets.values() if job.set_state}
-            rules = replace(rules, projects=self._store.projects.all(), sets_run_s=sets_run_s)
+            config = replace(config, projects=self._store.projects.all(), sets_run_s=sets_run_s)
         return ClusterView(
             tuple(jobs),
             attempts,
             views,
             nodes,
-            removed=removed,
+            removed_groups=removed,
             removal_problems=problems or {},
-            locked=locked,
+            secret_problems=locked,
             orphaned_groups=orphaned_groups,
-            rules=rules,
-            sets=sets,
-            parents=self._store.sets.parents(jobs),
+            scheduler_config=config,
+            experiments=sets,
+            awaited_jobs=self._store.sets.parents(jobs),
         )
 
     def _observe_groups(

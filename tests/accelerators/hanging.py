@@ -22,9 +22,9 @@ async def prove_hang(home: Path, env: dict[str, str], command: str = "python cas
                 stacks = {s.rank: s for s in await asyncio.to_thread(take_stacks, one.ranks.pids(), one.shm)}
                 proved = is_hang_proven(one.context.spec, one.ranks.reports(), stacks)
                 assert certain or not proved
-                if stacks[0].pending and stacks[1].own.frames and proved is certain:
+                if stacks[0].pending_collective and stacks[1].main_process.frames and proved is certain:
                     break
             assert judge_hang(one.ranks.reports(), stacks, GroupSilence(9, 0, 600, "timeouts.hang_s"), certain).rank == 1
             (one.work / "stuck").touch()
             await one.until(lambda: "stuck\n" in one.log(1))
-    return stacks[0].pending
+    return stacks[0].pending_collective

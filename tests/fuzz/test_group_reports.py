@@ -64,7 +64,7 @@ def decide(job: Job, attempt: Attempt, report: Any) -> JobUpdate:
     views = validate_views({(JOB, 1): GroupView(GroupPresence.PRESENT, report, watched_s=100)}, jobs, attempts, make.ROOTS.folder_of, NOW)
     decided = plan_jobs(ClusterView(jobs, attempts, views, NODES), NOW, make.ROOTS)
     assert not decided.broken
-    return decided.steps[0]
+    return decided.updates[0]
 
 
 def encode_answers(step: JobUpdate) -> bytes:
@@ -89,14 +89,14 @@ def test_reports(server: Running, visitor: Visitor, count: int) -> None:  # noqa
     job, attempt = store.job(JOB), store.attempt(JOB, 1)
     step = decide(job, attempt, honest[0])
     assert not step.attempt.intake.problems
-    job = replace(job, version=store.save_step(step, fence).version)
+    job = replace(job, version=store.save_update(step, fence).version)
     for seed in range(count):
         with seeded(seed) as rng:
             step = decide(job, attempt, mutate_report(rng.choice(honest), rng))
             _require_readable(step)
             encode_answers(step)
             if seed % max(4, count // 2000) == 0:
-                job = replace(job, version=store.save_step(step, fence).version)
+                job = replace(job, version=store.save_update(step, fence).version)
                 path = rng.choice(PATHS)
                 client = server.http if path.startswith(("/api", "/metrics")) else visitor
                 assert client.get(path).status_code == 200, path

@@ -66,7 +66,9 @@ class Node:
 
     def status(self, **changes: Any) -> AgentStatus:
         held = tuple(list_snapshots(self.shm, self.ranks, self.verifies))
-        return status(self.index, holdings=held, copies=list_copies(self.shm), inbox=self.port, fetch=self.fetch.status, **changes)
+        return status(
+            self.index, own_snapshots=held, copies=list_copies(self.shm), peer_address=self.port, fetch=self.fetch.status, **changes
+        )
 
     def slot(self, rank: int, step: int) -> tuple[Path, SlotHeader]:
         found = [(slot_path(self.shm, rank, n), read_header(slot_path(self.shm, rank, n))) for n in range(3)]
@@ -129,7 +131,7 @@ def send_own(nodes: Sequence[Node], step: int) -> None:
 
 def seen_in(nodes: Sequence[Node], state: Group) -> GroupObservation:
     agents = {node.index: AgentObservation(node.index, node.status()) for node in nodes}
-    return look(*map(agents.pop, state.spec.active_indexes), others=tuple(agents.values()))
+    return look(*map(agents.pop, state.spec.active_indexes), inactive_agents=tuple(agents.values()))
 
 
 async def fetch(nodes: Sequence[Node], state: Group) -> list[str]:
@@ -153,6 +155,6 @@ def recover(nodes: Sequence[Node], state: Group | None = None) -> tuple[RestoreO
     while (restore := find_state_in_memory(state, seen_in(nodes, state))) and restore.pending:
         if not (failed := asyncio.run(fetch(nodes, replace(state, restore=restore)))):
             break
-        assert restore.step not in state.unfetched
-        state, problems = replace(state, unfetched=(*state.unfetched, restore.step)), problems + failed
+        assert restore.step not in state.unfetchable_steps
+        state, problems = replace(state, unfetchable_steps=(*state.unfetchable_steps, restore.step)), problems + failed
     return restore, problems

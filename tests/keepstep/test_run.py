@@ -248,7 +248,7 @@ def test_bad_environment_is_named(variables: dict[str, str], words: str) -> None
 
 def test_torchruns_variables_place_a_rank_without_keepstep() -> None:
     found = read_environment({"RANK": "3", "WORLD_SIZE": "4", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"})
-    assert (found.place.rank, found.place.world_size, found.place.local_rank, found.shm) == (3, 4, 1, None)
+    assert (found.position.rank, found.position.world_size, found.position.local_rank, found.shm) == (3, 4, 1, None)
 
 
 @pytest.mark.slow
@@ -314,7 +314,7 @@ def test_a_torch_step_that_never_ended_is_not_kept(shm: Path, end: str) -> None:
         StatusPage.create(shm / "board-0", 0, 0)
         variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "2"}
         environment = read_environment(variables)
-        run = Run(environment, TorchAdapter(environment.place, launched=False))
+        run = Run(environment, TorchAdapter(environment.position, launched=False))
         run.restore(model=model, optimizer=optimizer, loader=loader)
         batches = iter(loader)
         for _ in range(3):

@@ -362,7 +362,7 @@ class SimAgent:
             generation=self.generation,
             stopped=stopped,
             ranks=tuple(self._report(rank) for rank in self.ranks),
-            holdings=tuple(self._holding(rank, step) for rank in self.numbers for step in self.steps),
+            own_snapshots=tuple(self._holding(rank, step) for rank in self.numbers for step in self.steps),
             sketches=(self.sketch,) if self.sketch and self.sketch.base_step in self.steps else (),
             verdict=self.verdict if self.ranks else None,
             replicas=tuple((digest, self.numbers) for digest in self.digests.values()),
@@ -372,19 +372,19 @@ class SimAgent:
             pinned={} if self.pinned is None else dict.fromkeys(self.numbers, self.pinned),
             metrics={},
             rise=self.rise if self.ranks else None,
-            fenced=self.fenced,
+            fenced_generation=self.fenced,
             copies=tuple(self.copies),
             parity=(self.parity,) if self.parity else (),
             lineage=self.lineage,
-            lineup=self.spec.active_nodes_hash if stopped else None,
-            inbox=self.inbox,
+            active_nodes_hash=self.spec.active_nodes_hash if stopped else None,
+            peer_address=self.inbox,
             broken_links=self._broken(now),
             network_s=self.network_s,
-            severed=self.severed,
+            severed_link=self.severed,
             fetch=self.fetching,
             at=now,
-            silent={rank.rank: now - (rank.step_at or rank.started_at) for rank in self.ranks},
-            stacks_of=self.stacks_of,
+            seconds_since_report={rank.rank: now - (rank.step_at or rank.started_at) for rank in self.ranks},
+            stacks_asked_at=self.stacks_of,
             stacks=tuple(_stacks(rank) for rank in self.ranks if rank.ended_at is None) if self.stacks_of is not None else (),
         )
 
@@ -470,5 +470,5 @@ def _has(holders: tuple[LocalStateSource, ...], step: int, agents: Mapping[int, 
 
 def _stacks(rank: SimRank) -> RankStacks:
     frames = STUCK if rank.hung else WAITS
-    own = ProcessStack(100 + rank.rank, "S", frames, frames[-1], works=False, waits_for=KernelWait.LOCK)
+    own = ProcessStack(100 + rank.rank, "S", frames, frames[-1], is_active=False, waits_for=KernelWait.LOCK)
     return RankStacks(rank.rank, own, (), "\n".join(frames))

@@ -72,7 +72,7 @@ class CheckedStore:
             raise Violation(f"who lost the lease writes nothing: {fence} wrote, {newest} leads")
         return saved
 
-    def save_step(self, step: JobUpdate, fence: int) -> Job:
+    def save_update(self, step: JobUpdate, fence: int) -> Job:
         if step.attempt and (step.attempt.intake.problems or (step.attempt.meter and step.attempt.meter.was_overruled)):
             raise Violation(f"the server believes an honest group: {step.attempt.intake.problems or step.attempt.meter}")
         if self._dice.fault(0.01):
@@ -81,7 +81,7 @@ class CheckedStore:
         if self._dice.fault(0.01) or crash == "before":
             raise Crash("before the save")
         before = self._store.job(step.job.id)
-        saved: Job = self._check_fence(fence, lambda: self._store.save_step(step, fence))
+        saved: Job = self._check_fence(fence, lambda: self._store.save_update(step, fence))
         check_job(before, saved, self._storage)
         if saved.state.final and self._left_of(saved.id):
             raise Violation(f"nothing is left behind a final job: {saved.state}, and {self._left_of(saved.id)} exists")

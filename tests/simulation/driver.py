@@ -133,7 +133,7 @@ class Run:
         reconciler = Reconciler(
             self.store, self.cluster, self.cluster, self.clocks[which], ROOTS, self.wake, lease, self.secrets,
             self.inventory.refresh_after_attempt, submit=at_once,
-            ranks_may_outlive_ray=self.cluster.cuts_off, monotonic=self.clock.now, node_pass=node_pass, rules=self.rules,
+            ranks_may_outlive_ray=self.cluster.cuts_off, monotonic=self.clock.now, node_pass=node_pass, config=self.rules,
         )  # fmt: skip
         return lease, reconciler
 

@@ -238,7 +238,7 @@ class SimGroup:
     def _check_prune(self, urls: tuple[str, ...]) -> None:
         good = self.storage.list_good(self.spec.job_id, self.group.protection.rollbacks)
         needed = good[:1]
-        if (rise := self.agents[-1].rise) and self.group.log.last_rise == (rise.generation, rise.bad_step):
+        if (rise := self.agents[-1].rise) and self.group.event_log.last_rise == (rise.generation, rise.bad_step):
             needed += [c for c in good if c.step <= rise.good_step][:1]
         self.violations += [f"the last good state is never deleted: {c.url}" for c in needed if c.url in urls]
 
@@ -253,7 +253,7 @@ class SimGroup:
             return
         for _ in range(4):
             self._finish_saving()
-            seen, stage = replace(self._seen(now), results=self.tasks.results()), self.group.stage
+            seen, stage = replace(self._seen(now), task_results=self.tasks.results()), self.group.stage
             if not self.agents and self.shell.end_request is None:
                 return  # its placement group has no room yet
             seen = replace(seen, last_step=self.storage.logs.last_step(self.group), past_generation=self.past_generation)
@@ -425,7 +425,7 @@ class SimGroup:
             <= len(spec.nodes),
             "a script that needs all nodes saves nothing on fewer": self.elastic
             or len(spec.nodes) == resources.nodes
-            or not self.group.stored.checkpoints,
+            or not self.group.inventory.checkpoints,
             "the newest state is held for a repeat": bool(launch.restore.url)
             or launch.restore.newest_step in (None, launch.restore.held_step),
             "a job never grows beyond its spec": len(spec.nodes) <= resources.nodes,
@@ -434,11 +434,11 @@ class SimGroup:
 
     def _check_skipped_error(self) -> None:
         is_past = self.broken_step is not None and (self.group.progress.best_step or 0) > self.broken_step
-        if is_past and not any(event.reason == "WorkSkipped" for event in self.group.log.events):
+        if is_past and not any(event.reason == "WorkSkipped" for event in self.group.event_log.events):
             self.violations.append(f"no error is skipped in silence: {self.key}")
 
     def _check_outage(self) -> None:
-        end = self.group.end
+        end = self.group.end_request
         if AWAY in (self.group.result.unsaved or "") and (end is None or end.will_resume):
             self.violations.append(f"storage that is away costs no state: {self.key}")
 
@@ -447,7 +447,7 @@ class SimGroup:
         if held is None or held not in steps or held != agent.pinned or not agent.living:
             return
         differs = any(other.verdict and other.verdict.worst.verification is Verification.DIFFERS for other in self.agents)
-        was_written = held in (self.group.checkpointing.failed[1], *(c.step for c in self.group.stored.checkpoints))
+        was_written = held in (self.group.checkpointing.failed[1], *(c.step for c in self.group.inventory.checkpoints))
         if (agent.verdict is None or differs) and not was_written:
             self.violations.append(f"the newest state stays until its resume has passed: node {agent.index} of {self.key}, {agent.restore}")
 
@@ -475,7 +475,7 @@ class SimGroup:
         released = frozenset(index for index, agent in self.everyone.items() if agent.released)
         tasks, stored = frozenset(self.tasks.running), OutputsResult(self.group.generation.number)
         return GroupObservation(
-            agents, self.catalog, tasks=tasks, others=others, released=released, outputs=stored, shutdowns=self.shutdowns
+            agents, self.catalog, tasks=tasks, inactive_agents=others, released=released, outputs=stored, shutdowns=self.shutdowns
         )
 
     def _publish(self, seen: GroupObservation, now: float) -> None:

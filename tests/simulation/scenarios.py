@@ -47,4 +47,4 @@ def training(run: Run, script: str = "replicated", **resources: Any) -> SimGroup
 
 def trains_again(run: Run, group: SimGroup) -> None:
     generation = group.group.generation.number
-    until(run, lambda: group.group.generation.number > generation and group.group.generation.training)
+    until(run, lambda: group.group.generation.number > generation and group.group.generation.has_progressed)

@@ -35,10 +35,10 @@ def checked_plan(world: ClusterView, now: float, roots: StorageLayout, resting: 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(grants, "_is_undisturbed", lambda *_: False)
         full = plan_jobs(world, now, roots)
-    decided = {step.job.id for step in short.steps}
-    full = replace(full, steps=tuple(step for step in full.steps if step.job.id in decided or step.changed or step.actions))
+    decided = {step.job.id for step in short.updates}
+    full = replace(full, updates=tuple(step for step in full.updates if step.job.id in decided or step.changed or step.actions))
     if short != full:
-        raise Violation(f"shortcuts decide as the full rules do: {[step for step in full.steps if step not in short.steps] or short}")
+        raise Violation(f"shortcuts decide as the full rules do: {[step for step in full.updates if step not in short.updates] or short}")
     return short
 
 

@@ -65,7 +65,7 @@ class Led:
         self.spec = given
         self.agents = [Agent(given, node, "127.0.0.1", adopts=False, secrets=secrets, owner="tests") for node in given.nodes]
         self.group: Group = change_group(
-            new_group(given, time.time()), stage=CoordinatorState.TRAINING, training=True, started_at=time.time()
+            new_group(given, time.time()), stage=CoordinatorState.TRAINING, has_progressed=True, started_at=time.time()
         )
         each = [partial(agent.apply, 1) for agent in self.agents]
         self.tasks = CheckpointTasks(given, self.call, lambda: each, lambda: sum_save_progress(self.seen().agents), time.time, lambda: None)
@@ -93,7 +93,7 @@ class Led:
 
     async def look(self) -> None:
         """One turn of the coordinator's loop, as far as checkpoints go."""
-        seen = replace(self.seen(), results=self.tasks.results())
+        seen = replace(self.seen(), task_results=self.tasks.results())
         group, found = apply_task_results(replace(self.group, ranks=list_rank_reports(self.group, seen)), seen, time.time())
         self.group, following = decide_checkpointing(group, seen, time.time())
         await self._act(*found, *following)
@@ -108,7 +108,7 @@ class Led:
 
     async def save_last(self) -> str | None:
         """Return why the newest state of the ended ranks is not in storage, or None if it is."""
-        self.group = replace(self.group, stage=CoordinatorState.FINISHING, since=time.time())
+        self.group = replace(self.group, stage=CoordinatorState.FINISHING, stage_since=time.time())
         while isinstance(last := save_final_checkpoint(self.group, self.seen(), time.time()), tuple):
             await self._act(*last)
             await asyncio.sleep(0.01)
@@ -125,7 +125,7 @@ class Led:
             await asyncio.sleep(0.01)
 
     def events(self) -> list[tuple[str, str]]:
-        return [(e.reason, e.message) for e in self.group.log.events]
+        return [(e.reason, e.message) for e in self.group.event_log.events]
 
     def heard(self, reason: str, part: str = "") -> list[str]:
         return [message for found, message in self.events() if found == reason and part in message]
@@ -136,7 +136,7 @@ class Led:
         self.generation += 1
         self.group = self.group.with_generation(number=self.generation)
         order = LaunchOrder(self.generation, restore, restore.step + 1, "127.0.0.1", 1, False)
-        orders = build_launch_orders(order, self.spec, [agent.parts.port.address for agent in self.agents])
+        orders = build_launch_orders(order, self.spec, [agent.parts.peer_server.address for agent in self.agents])
         for agent, own in zip(self.agents, orders, strict=True):
             await agent.apply(1, LaunchRanks(own), SavedGroup(1, self.generation, self.group))
 

@@ -69,7 +69,7 @@ def change_group(before: Group, **changes: Any) -> Group:
     if "generation" in changes:
         changes["number"] = changes.pop("generation")
     parts = {}
-    for name in ("generation", "progress", "history", "stored", "log", "result"):
+    for name in ("generation", "progress", "history", "inventory", "event_log", "result"):
         part = getattr(before, name)
         own = [field.name for field in dataclasses.fields(part) if field.name in changes]
         parts[name] = replace(part, **{field: changes.pop(field) for field in own})
@@ -140,13 +140,13 @@ def status(index: int, *ranks: RankReport, **changes: Any) -> AgentStatus:
         "problem": None,
         "generation": GENERATION,
         "stopped": not running,
-        "holdings": (),
+        "own_snapshots": (),
         "staged": {},
         "pinned": {},
         "metrics": {},
-        "silent": ages,
-        "inbox": PeerAddress("127.0.0.1", 5000 + index, "token"),
-        "fenced": GENERATION - bool(ranks),
+        "seconds_since_report": ages,
+        "peer_address": PeerAddress("127.0.0.1", 5000 + index, "token"),
+        "fenced_generation": GENERATION - bool(ranks),
     }
     return AgentStatus(index=index, ranks=ranks, **fields | changes)
 
@@ -162,13 +162,13 @@ def ranks_seen(*ranks: RankReport, **changes: Any) -> GroupObservation:
 
 def idle(**changes: Any) -> GroupObservation:
     """Both nodes answer and run nothing."""
-    each = {name: changes.pop(name) for name in ("ready", "stopped", "staged", "stuck", "fenced") if name in changes}
+    each = {name: changes.pop(name) for name in ("ready", "stopped", "staged", "stuck_pids", "fenced_generation") if name in changes}
     return look(status(0, **each), status(1, **each), **changes)
 
 
 def with_memory(*steps_of_each: tuple[int, ...], **changes: Any) -> GroupObservation:
     """One tuple of snapshot steps per rank."""
-    return look(*(status(i, holdings=tuple(held(i, s) for s in steps)) for i, steps in enumerate(steps_of_each)), **changes)
+    return look(*(status(i, own_snapshots=tuple(held(i, s) for s in steps)) for i, steps in enumerate(steps_of_each)), **changes)
 
 
 def unfit(text: str, why: RestoreRejection = RestoreRejection.DAMAGED) -> CheckpointProblem:
@@ -207,20 +207,20 @@ def short(decision: GroupDecision) -> tuple[Any, ...]:
 
 
 def said(decision: GroupDecision) -> list[str]:
-    return [e.reason for e in decision.group.log.events]
+    return [e.reason for e in decision.group.event_log.events]
 
 
 STOP, TERMINATE, SAVE = (StopRanks(GENERATION),), (TerminateRanks(GENERATION),), (SaveCheckpoint(GENERATION, 40, last=True),)
-TRAINS = group(CoordinatorState.TRAINING, training=True, started_at=NOW - 15)
+TRAINS = group(CoordinatorState.TRAINING, has_progressed=True, started_at=NOW - 15)
 STARTS = group(CoordinatorState.TRAINING)
 VICTIM = ended(0, 1, NOW - 0.1, error=error("RuntimeError", PEER_GONE))
 RAISED = ended(1, 1, error=error("ValueError", "bad sample"))
 KILLED = ended(1, -9)
 DIED = AgentObservation(1, status(1, rank(1)), NOW - 0.05, died=True)
 LEFT = replace(DIED, node_lost=True)
-STUCK = status(1, rank(1, signaled_by_us=True), stuck=(101,))
+STUCK = status(1, rank(1, signaled_by_us=True), stuck_pids=(101,))
 LATE = NOW - AGENT_RETURN_S - 1
-LEFT_40 = (status(0, holdings=(held(0, 40),)), status(1, holdings=(held(1, 40),)))  # ranks that were ended
+LEFT_40 = (status(0, own_snapshots=(held(0, 40),)), status(1, own_snapshots=(held(1, 40),)))  # ranks that were ended
 MEMORY_40 = RestoreOrder(Source.MEMORY, 40)
 STORAGE_30 = RestoreOrder(Source.STORAGE, 30, found(30).url)
 NEXT = GENERATION + 1

@@ -98,7 +98,7 @@ def agents_of(group: Group) -> list[Agent]:
 
 
 def messages(group: Group, reason: EventReason) -> list[str]:
-    return [event.message for event in group.coordinator.group.log.events if event.reason == reason]
+    return [event.message for event in group.coordinator.group.event_log.events if event.reason == reason]
 
 
 async def train(group: Group, step: int) -> None:
@@ -230,7 +230,7 @@ def test_a_job_leaves_a_folder_that_a_stranger_has_taken(tmp_path: Path, monkeyp
         os.chown(tmp_path / "shm", STRANGER, STRANGER)  # so its snapshots are perfect forgeries
         await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED, WAIT_S)
         ended = group.coordinator.group
-        assert (ended.result.outcome, ended.stored.checkpoints) == ("LOST", ())
+        assert (ended.result.outcome, ended.inventory.checkpoints) == ("LOST", ())
         assert f"belongs to user {STRANGER}" in ended.result.message
 
     run(tmp_path / "storage", monkeypatch, story)

@@ -115,10 +115,10 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
         async with coordinated(led_spec(tmp_path, nodes, processes_per_node=ranks // nodes, **fields), monkeypatch, SCRIPT) as local:
             await local.until(lambda: local.coordinator.group.stage is CoordinatorState.ENDED, 240)
             group = local.coordinator.group
-        assert (group.result.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 20), [event.message for event in group.log.events]
+        assert (group.result.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 20), [event.message for event in group.event_log.events]
         assert read_format(group) == (3 if case in ("inner", "no_sync", "late", "post_local") else 2)
         for rank in range(ranks):
-            saved = keepstep.load(group.stored.checkpoints[-1].url, rank=rank).read()
+            saved = keepstep.load(group.inventory.checkpoints[-1].url, rank=rank).read()
             assert all(saved[name].equal(weight) for name, weight in torch.load(tmp_path / "work" / f"undisturbed-{rank}").items())
         return group
 
@@ -126,11 +126,11 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
 
 
 def read_format(group: Group) -> int:
-    return parse_manifest(Path(group.stored.checkpoints[-1].url, MANIFEST).read_bytes()).format
+    return parse_manifest(Path(group.inventory.checkpoints[-1].url, MANIFEST).read_bytes()).format
 
 
 def list_alarms(group: Group) -> list[str]:
-    return [event.message for event in group.log.events if event.reason == EventReason.REPLICAS_DIFFER]
+    return [event.message for event in group.event_log.events if event.reason == EventReason.REPLICAS_DIFFER]
 
 
 @pytest.mark.parametrize(("nodes", "ranks", "blamed"), [(2, 2, None), (1, 3, 1)])
@@ -143,7 +143,7 @@ def test_a_flipped_bit_is_repaired(train: Train, nodes: int, ranks: int, blamed:
 
 @pytest.mark.parametrize("nodes", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
 def test_a_restart_says_if_it_could_hide_a_flipped_bit(train: Train, nodes: int) -> None:
-    (message,) = [event.message for event in train("kill", nodes).log.events if event.reason == EventReason.RECOVERED]
+    (message,) = [event.message for event in train("kill", nodes).event_log.events if event.reason == EventReason.RECOVERED]
     assert ("not compared in full" in message) == (nodes == 1)
 
 
@@ -152,7 +152,7 @@ def test_a_script_that_bypasses_ddp_is_named_and_resumes_exactly(train: Train, t
     (alarm,) = list_alarms(group)
     assert all(words in alarm for words in ("at step 3", "model/0.weight", "python train.py"))
     assert [(i.cause, i.restored_from) for i in group.history.incidents] == [("signal", "memory")]
-    url = group.stored.checkpoints[-1].url
+    url = group.inventory.checkpoints[-1].url
     with pytest.warns(CheckpointWarning, match="differ between the ranks"):
         exported = keepstep.load(url).export(tmp_path / "any.safetensors").read_bytes()
     by_rank = [keepstep.load(url, rank=rank).export(tmp_path / f"{rank}.safetensors").read_bytes() for rank in (0, 1)]
@@ -173,7 +173,7 @@ def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monk
     from tests.workers.local_group import coordinated
 
     source = train(case)
-    origin = Origin(source.spec.job_id, source.stored.checkpoints[-1].url, 20)
+    origin = Origin(source.spec.job_id, source.inventory.checkpoints[-1].url, 20)
     fields: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "origin": origin, "env": {"CASE": case}}
 
     async def main() -> Group:
@@ -183,7 +183,7 @@ def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monk
 
     group = asyncio.run(main())
     assert (group.result.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 21), group.result.message
-    assert any("replicas of the ranks from 1 on" in event.message for event in group.log.events) == (ranks == 1)
+    assert any("replicas of the ranks from 1 on" in event.message for event in group.event_log.events) == (ranks == 1)
 
 
 @pytest.mark.parametrize(
@@ -192,7 +192,7 @@ def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monk
 def test_state_that_differs_on_purpose_gives_no_alarm(train: Train, case: str) -> None:
     group = train(case)
     assert (list_alarms(group), group.history.incidents) == ([], ())
-    assert any(event.reason == EventReason.RESIZE_REFUSED for event in group.log.events) == (case == "subgroups")
+    assert any(event.reason == EventReason.RESIZE_REFUSED for event in group.event_log.events) == (case == "subgroups")
 
 
 def test_a_difference_at_the_end_of_a_stage_costs_a_sharded_one_no_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,5 +205,5 @@ def test_a_difference_at_the_end_of_a_stage_costs_a_sharded_one_no_checkpoint(tm
             return local.coordinator.group
 
     group = asyncio.run(main())
-    assert (group.result.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 5), [event.message for event in group.log.events]
+    assert (group.result.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 5), [event.message for event in group.event_log.events]
     assert [incident.cause for incident in group.history.incidents] == ["replicas_unsaved"]

@@ -84,8 +84,8 @@ def test_no_alarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str, ra
 
     group = asyncio.run(train())
     assert (group.result.outcome, group.history.incidents) == (Outcome.SUCCEEDED, ())
-    assert [event.message for event in group.log.events if event.reason in {*RECURRING, "NonFinite"}] == []
-    assert not any(checkpoint.ruined for checkpoint in group.stored.checkpoints)
+    assert [event.message for event in group.event_log.events if event.reason in {*RECURRING, "NonFinite"}] == []
+    assert not any(checkpoint.ruined for checkpoint in group.inventory.checkpoints)
     assert [rank.finite_step for rank in group.ranks] == [STEPS] * ranks  # the checks have run
     assert len(JobMetricReader(str(tmp_path)).overview((), 0, STEPS, 999)["loss"]) == STEPS
     if case == "float16":

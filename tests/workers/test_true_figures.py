@@ -61,7 +61,7 @@ def test_ranks_train_unseen_and_are_lost_with_their_agent(tmp_path: Path, allow:
             await local.until(lambda: local.coordinator.listing.last_step, WAIT_S)
             allow("36")
             await local.until(
-                lambda: local.coordinator.group.progress.best_step == 36 and local.coordinator.group.generation.training, WAIT_S
+                lambda: local.coordinator.group.progress.best_step == 36 and local.coordinator.group.generation.has_progressed, WAIT_S
             )
             (incident,) = local.coordinator.group.history.incidents
         log = (tmp_path / "work" / "log").read_text().splitlines()

@@ -97,10 +97,10 @@ class Job:
         return [(i.resumed_step, i.lost_steps, i.verification_steps, i.verification) for i in self.group.history.incidents]
 
     def events(self, reason: EventReason) -> str:
-        return "\n".join(event.message for event in self.group.log.events if event.reason == reason)
+        return "\n".join(event.message for event in self.group.event_log.events if event.reason == reason)
 
     def saved_weights(self) -> dict[int, float]:
-        files = {c.step: load_file(f"{c.url}/{rank_file(0)}") for c in self.group.stored.checkpoints}
+        files = {c.step: load_file(f"{c.url}/{rank_file(0)}") for c in self.group.inventory.checkpoints}
         return {step: array[0] for step, arrays in files.items() for array in arrays.values() if array.size == 100}
 
 
@@ -131,7 +131,7 @@ def test_only_the_first_recovery_repeats_a_step_and_no_checkpoint_is_missed(play
         job.local.lead()
         await job.until(lambda: job.group.ranks)
         await job.train(5)
-        await job.until(lambda: job.group.stored.checkpoints)
+        await job.until(lambda: job.group.inventory.checkpoints)
         assert await job.kill() == 5
         await job.train(6)
         assert job.outcomes() == [(2, 0, 1, "exact"), (5, 0, 0, "unverified")]
@@ -150,12 +150,14 @@ def test_a_resume_that_differs_saves_the_state_from_before(play: Play, steps: in
         job.allow(6)
         await job.until(
             lambda: (
-                job.group.stored.checkpoints and job.group.generation.training and (steps > 6 or job.group.stage is CoordinatorState.ENDED)
+                job.group.inventory.checkpoints
+                and job.group.generation.has_progressed
+                and (steps > 6 or job.group.stage is CoordinatorState.ENDED)
             )
         )
         assert job.outcomes() == [(2, 0, 1, "differs")]
         assert job.saved_weights() == ({3: 6} if steps > 6 else {3: 6, 6: 13})
-        assert job.group.stored.kept_step == 3
+        assert job.group.inventory.kept_step == 3
         assert "lost" not in job.events(EventReason.RECOVERED)
 
     play(story, env={"FORGETS": "1", "STEPS": str(steps)})
@@ -168,7 +170,7 @@ def test_steps_that_are_repeated_anyway_keep_the_restored_state(play: Play) -> N
         await job.until(lambda: job.group.progress.best_step == 7)
         assert await job.kill() == 6
         await job.train(20)
-        await job.until(lambda: job.group.stored.checkpoints)
+        await job.until(lambda: job.group.inventory.checkpoints)
         assert (job.outcomes(), job.saved_weights()) == ([(6, 1, 0, "differs")], {6: 21})
 
     play(story, env={"FORGETS": "1"}, snapshot_every_steps=2)
@@ -204,7 +206,7 @@ def test_a_sketch_moves_with_the_only_node(play: Play) -> None:
     async def story(job: Job) -> None:
         job.allow(10**6)
         await job.local.coordinator.grant(Grant((NodePlace(1, "n1"),), draining=frozenset({0})), 1)
-        await job.until(lambda: job.group.generation.number == 1 and job.group.generation.training)
+        await job.until(lambda: job.group.generation.number == 1 and job.group.generation.has_progressed)
         assert [(each.verification, each.verification_steps) for each in job.group.verification.resumes] == [("exact", 1)]
         assert "0 steps lost" in job.events(EventReason.RESTORING)
 

@@ -166,7 +166,7 @@ class CopyHolder:
             generation=-1,
             stopped=True,
             ranks=(),
-            holdings=(),
+            own_snapshots=(),
             staged={},
             pinned={},
             metrics={},
@@ -177,8 +177,10 @@ class CopyHolder:
             saving=self._shares.progress,
             # A wrong hash makes the coordinator send ``AdoptActiveNodes`` before it uses the
             # copies.
-            lineup=self.spec.active_nodes_hash if self._adoption else NO_ACTIVE_NODES_HASH,
-            inbox=self.port.address,
+            active_nodes_hash=self.spec.active_nodes_hash
+            if self._adoption
+            else NO_ACTIVE_NODES_HASH,
+            peer_address=self.port.address,
             copy=CopyStatus(
                 max(steps, default=0),
                 problem=self.store.shortage,

@@ -77,7 +77,7 @@ class AgentParts:
     recorder: MetricRecorder
     # Other nodes
     network: PeerNetwork
-    port: PeerServer
+    peer_server: PeerServer
 
     async def close(self, keep_snapshots: bool) -> list[int]:
         """Close all parts, and return the pids that did not end. It is safe to repeat.
@@ -178,10 +178,10 @@ def open_parts(
 
     # Listen for the other nodes.
     inbox = SnapshotInbox(context.shm)
-    port = PeerServer(address, inbox.receive)
+    peer_server = PeerServer(address, inbox.receive)
     redundancy = RedundancyManager(context, ranks, inbox, notify_from_thread)
     snapshots = NodeSnapshots(context, inheritance, inbox, redundancy)
-    snapshots.serve_peers(port)
+    snapshots.serve_peers(peer_server)
 
     return AgentParts(
         context=context,
@@ -201,7 +201,7 @@ def open_parts(
         kernels=CompiledKernels(context, ranks),
         recorder=recorder,
         network=PeerNetwork(context, address, addresses, folders.create),
-        port=port,
+        peer_server=peer_server,
     )
 
 

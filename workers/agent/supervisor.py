@@ -60,7 +60,7 @@ class AgentSupervisor:
             tasks.start(self._watch_ports())
         if spec.resources.nodes > 1:
             tasks.start(self._watch_links())
-        tasks.start(self._parts.port.serve())
+        tasks.start(self._parts.peer_server.serve())
 
     async def _watch_ranks(self) -> None:
         """Read the ranks' progress, and do the chores that are due."""

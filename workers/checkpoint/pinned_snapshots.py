@@ -99,8 +99,10 @@ def _open_parts(slot: SlotView, shm: Path, rank: int, step: int) -> dict[Section
     for _, _, _, header in iter_headers(shm, [rank]):
         if header.complete and header.step == step:
             return {
-                part: PinnedPart(slot.part(part), header.checksum(part), shm, rank, step)
-                for part in SectionKind
+                section_kind: PinnedPart(
+                    slot.section(section_kind), header.checksum(section_kind), shm, rank, step
+                )
+                for section_kind in SectionKind
             }
     raise StateError(f"the {slot.own.name} was overwritten while it was read")
 

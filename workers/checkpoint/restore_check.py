@@ -69,25 +69,25 @@ def try_restoring_share(
     parts += [(rank, SectionKind.OWN) for rank in ranks]
     # If a snapshot is unusable, the block ends early, and the check below takes over.
     with suppress(UnusableSnapshot), open_pinned(shm, ranks, step) as slots:
-        for rank, part in parts:
-            _compare_with_snapshot(contents, rank, part, slots, abandoned)
+        for rank, section_kind in parts:
+            _compare_with_snapshot(contents, rank, section_kind, slots, abandoned)
         return True
     # The snapshots are gone or damaged. Reading the files still verifies their checksums.
-    for rank, part in parts:
+    for rank, section_kind in parts:
         for _ in _stream_array_pieces(
-            contents, _list_arrays_to_test(contents, rank, part), abandoned
+            contents, _list_arrays_to_test(contents, rank, section_kind), abandoned
         ):
             pass
     return False
 
 
 def _list_arrays_to_test(
-    contents: CheckpointContents, rank: int, part: SectionKind
+    contents: CheckpointContents, rank: int, section_kind: SectionKind
 ) -> dict[str, FileExtent]:
     """Return the arrays of a part that the node of ``rank`` must test."""
-    extents = contents.extents(rank, part)
+    extents = contents.extents(rank, section_kind)
     manifest = contents.manifest
-    if part is SectionKind.OWN:
+    if section_kind is SectionKind.OWN:
         return extents
     # The nodes split the replicated arrays, and each tests the files that it has written.
     node = next((index for index, ranks in enumerate(manifest.nodes) if rank in ranks), None)
@@ -98,7 +98,7 @@ def _list_arrays_to_test(
 def _compare_with_snapshot(
     contents: CheckpointContents,
     rank: int,
-    part: SectionKind,
+    section_kind: SectionKind,
     slots: PinnedSlots,
     abandoned: threading.Event,
 ) -> None:
@@ -109,14 +109,15 @@ def _compare_with_snapshot(
             f"rank {rank}: {what} differs from the snapshot of step {contents.manifest.step}"
         )
 
-    if contents.tree(rank, part) != slots[rank][part].slot.tree:
-        raise build_error(f"the description of its {part} state")
-    if part is SectionKind.SHARED:  # its arrays are spread over the slots of the node's ranks
-        pinned_parts = [parts[part] for parts in slots.values()]
+    if contents.tree(rank, section_kind) != slots[rank][section_kind].slot.tree:
+        raise build_error(f"the description of its {section_kind} state")
+    # Its arrays are spread over the slots of the node's ranks.
+    if section_kind is SectionKind.SHARED:
+        pinned_parts = [parts[section_kind] for parts in slots.values()]
     else:
-        pinned_parts = [slots[rank][part]]
+        pinned_parts = [slots[rank][section_kind]]
     part_by_path = {path: pinned for pinned in pinned_parts for path in pinned.slot.arrays}
-    arrays = _list_arrays_to_test(contents, rank, part)
+    arrays = _list_arrays_to_test(contents, rank, section_kind)
     for path, offset, block, start, end in _stream_array_pieces(contents, arrays, abandoned):
         slot = part_by_path[path].slot
         # ``startswith`` compares without a copy.

@@ -48,7 +48,9 @@ def assign_old_ranks(ranks: Sequence[int], world_size: int, old_world_size: int)
 def size_of_share(contents: CheckpointContents, old_ranks: Sequence[int]) -> int:
     """Return about how many bytes ``write_staged`` takes. Raises StateError and OSError."""
     return sum(
-        file.bytes for rank, part in _list_parts(old_ranks) for file in contents.files(rank, part)
+        file.bytes
+        for rank, section_kind in _list_parts(old_ranks)
+        for file in contents.files(rank, section_kind)
     )
 
 
@@ -65,14 +67,18 @@ def write_staged(
     set.
     """
     manifest = contents.manifest
-    for rank, part in _list_parts(old_ranks):
-        tree = contents.tree(rank, part)
+    for rank, section_kind in _list_parts(old_ranks):
+        tree = contents.tree(rank, section_kind)
         checksums = RunningChecksums()
         # A running rank has several slots, but a staged one needs only the first.
-        path = folder / SHARED_FILE if part is SectionKind.SHARED else slot_path(folder, rank, 0)
+        path = (
+            folder / SHARED_FILE
+            if section_kind is SectionKind.SHARED
+            else slot_path(folder, rank, 0)
+        )
         with open(path, "wb") as out:
             out.seek(HEADER)  # the header comes last, because it needs the sizes
-            for chunk in _stream_image(contents, rank, part):
+            for chunk in _stream_image(contents, rank, section_kind):
                 if abandoned is not None and abandoned.is_set():
                     raise InterruptedError("the copy was canceled")
                 checksums.add(chunk)
@@ -89,7 +95,7 @@ def write_staged(
             checksum = xxhash.xxh3_64_intdigest(text)
             # Only a COMPLETE slot counts as having a shared part, so that file gets this state,
             # although it has no own part.
-            if part is SectionKind.SHARED:
+            if section_kind is SectionKind.SHARED:
                 header = replace(
                     header,
                     state=COMPLETE,
@@ -115,7 +121,7 @@ def _list_parts(old_ranks: Sequence[int]) -> list[tuple[int, SectionKind]]:
 
 
 def _stream_image(
-    contents: CheckpointContents, rank: int, part: SectionKind
+    contents: CheckpointContents, rank: int, section_kind: SectionKind
 ) -> Iterator[bytes | memoryview]:
     """Yield the image of a part: a JSON header with each array's offsets, then the files' data.
 
@@ -123,7 +129,7 @@ def _stream_image(
     """
     data_extents = [  # each file without the index at its end
         FileExtent(file.name, 0, file.bytes - file.index_bytes)
-        for file in contents.files(rank, part)
+        for file in contents.files(rank, section_kind)
     ]
     start_by_file = {}
     next_start = 0
@@ -132,7 +138,7 @@ def _stream_image(
         padding = -extent.size % ALIGN
         next_start += extent.size + padding
     arrays = {}
-    for path, extent in contents.extents(rank, part).items():
+    for path, extent in contents.extents(rank, section_kind).items():
         start = start_by_file[extent.file] + extent.start
         arrays[path] = {"data_offsets": [start, start + extent.size]}
     header = json.dumps(arrays).encode()

@@ -37,9 +37,10 @@ class ProcessStack:
     os_state: Identifier | None  # R, S, D, T or Z in /proc
     frames: tuple[Identifier, ...]
     place: Identifier | None  # innermost frame of the user's own code
-    works: bool | None = None  # it used CPU time or moved data; None: unknown
+    is_active: bool | None = None  # it used CPU time or moved data; None: unknown
     waits_for: KernelWait = KernelWait.UNKNOWN  # what its main thread waited for all the time
-    helper: Identifier | None = None  # where another thread is busy with work that may end
+    # Where another thread is busy with work that may end.
+    busy_thread_place: Identifier | None = None
     # The user's line waits inside a function that the framework has compiled.
     in_compiled_call: bool = False
 
@@ -69,10 +70,11 @@ class RankStacks:
     """
 
     rank: int
-    own: ProcessStack
+    main_process: ProcessStack
     children: tuple[ProcessStack, ...]
     text: str
-    pending: CollectiveWait | None = None  # the oldest one, from PyTorch's flight recorder
+    # The oldest one, from PyTorch's flight recorder.
+    pending_collective: CollectiveWait | None = None
     # By process group: the number of the rank's last collective.
     entered: dict[Identifier, int] = field(default_factory=dict)
 
@@ -268,22 +270,23 @@ class AgentStatus:
     generation: int  # newest generation launched here, -1 before
     stopped: bool  # no rank runs here
     ranks: tuple[RankReport, ...]
-    holdings: tuple[StoredSnapshot, ...]  # snapshots in memory, from a stop until ranks may restore
+    # Snapshots in memory, from a stop until ranks may restore.
+    own_snapshots: tuple[StoredSnapshot, ...]
     # Checkpoint URL -> problem; None: ready to restore.
     staged: dict[Identifier, CheckpointProblem | None]
     pinned: dict[int, int]  # rank -> step of its pinned snapshot
     metrics: dict[str, float]
-    stuck: tuple[int, ...] = ()  # pids that survive SIGKILL
+    stuck_pids: tuple[int, ...] = ()  # pids that survive SIGKILL
     at: float | None = None  # Unix time on this node's clock
     # Rank -> seconds since its last step or phase.
-    silent: dict[int, float] = field(default_factory=dict)
+    seconds_since_report: dict[int, float] = field(default_factory=dict)
     # The same, but batches and output of its training thread count too.
-    idle: dict[int, float] = field(default_factory=dict)
+    seconds_since_progress: dict[int, float] = field(default_factory=dict)
     # Rank -> seconds without log output and CPU time, if silence_s is set.
-    quiet: dict[int, float] = field(default_factory=dict)
+    seconds_since_activity: dict[int, float] = field(default_factory=dict)
     # Missing ``success.files``, once all ranks here exited with code 0.
     missing_files: tuple[Identifier, ...] | None = None
-    stacks_of: float | None = None  # the request that ``stacks`` answers
+    stacks_asked_at: float | None = None  # the request that ``stacks`` answers
     stacks: tuple[RankStacks, ...] = ()
     # Events as (rank, reason, message), oldest first.
     notes: tuple[tuple[int, EventReason, str], ...] = ()
@@ -291,7 +294,7 @@ class AgentStatus:
     # Resumes at which a curve jumped, as (the generation before, message), oldest first.
     jumps: tuple[tuple[int, str], ...] = ()
     rise: LossRise | None = None  # the newest
-    copies: tuple[SnapshotCopy, ...] = ()  # reported as long as ``holdings``
+    copies: tuple[SnapshotCopy, ...] = ()  # reported as long as ``own_snapshots``
     parity: tuple[HeldParity, ...] = ()  # the same
     sketches: tuple[SketchHeader, ...] = ()  # the same
     copy: CopyStatus = CopyStatus()
@@ -304,13 +307,14 @@ class AgentStatus:
     saving: SaveProgress | None = None  # this node's share of a checkpoint
     # Who is to blame for ``problem``, as far as one node can tell.
     problem_kind: FailureClass = FailureClass.UNKNOWN
-    fenced: int = -1  # generations up to this one were stopped and never start again
+    fenced_generation: int = -1  # generations up to this one were stopped and never start again
     # ``active_nodes_hash`` of the one by which it has sorted its snapshots; None while ranks run.
-    lineup: int | None = None
-    inbox: PeerAddress = field(kw_only=True)  # this agent's port
+    active_nodes_hash: int | None = None
+    peer_address: PeerAddress = field(kw_only=True)  # this agent's port
     broken_links: tuple[BrokenLink, ...] = ()
     network_s: float = math.inf  # it ends its ranks when a link is silent for this long
-    severed: BrokenLink | None = None  # the link for which it ended the ranks of this generation
+    # The link for which it ended the ranks of this generation.
+    severed_link: BrokenLink | None = None
     addresses: tuple[Identifier, ...] = ()  # from which its ranks may connect to other nodes
     # The long work that it does before it can get ready, or at which ``problem`` arose.
     preparing: str = ""

@@ -206,10 +206,11 @@ class Coordinator:
         version_before = self.core.version
         observation = replace(
             self._observation(),
-            results=self.checkpoints.results(),
-            notes=tuple(self._notes),
+            task_results=self.checkpoints.results(),
+            agent_events=tuple(self._notes),
             lapse_s=self._lapse_s,
         )
+        # Clear these first. If one of them makes the policy raise, it must not do so forever.
         self._notes = []
         self._lapse_s = 0.0
         decision, must_save = self.core.decide(observation, self.clock.now())
@@ -249,11 +250,11 @@ class Coordinator:
             self.listing.problem,
             past_generation=self.listing.past_generation,
             after_rollbacks=self.listing.after_rollbacks,
-            refused=self.listing.refused,
+            folder_refusal=self.listing.refused,
             run_ended=self.listing.run_ended,
             tasks=frozenset(self.checkpoints.running),
             storage_hangs=self.checkpoints.storage_hangs,
-            others=members[active_count:],
+            inactive_agents=members[active_count:],
             outputs=self._outputs,
             last_step=self.listing.last_step,
             released=frozenset(self.agents.released),
@@ -263,16 +264,16 @@ class Coordinator:
     def _save_progress(self) -> SaveProgress | None:
         """Return how much of the current checkpoint all nodes have written, or None."""
         observation = self._observation()
-        return sum_save_progress((*observation.agents, *observation.others))
+        return sum_save_progress((*observation.agents, *observation.inactive_agents))
 
     # agents
 
     async def _take_over(self) -> None:
         """Find or create the agents, restore the newest state, and lead with a higher term."""
-        answers = await self.agents.find(lambda: self.core.end_request is not None)
+        responses = await self.agents.find(lambda: self.core.end_request is not None)
         # The deadlines in the saved state use the previous coordinator's clock, so move ours
         # forward to it.
-        continue_at = self.core.take_over(answers.values(), self.clock.now())
+        continue_at = self.core.take_over(responses.values(), self.clock.now())
         self.clock.reach(continue_at)
         # The attempt cannot run if this process could not be isolated as the job demands.
         if self._isolation.problem and self.group.result.outcome is None:
@@ -280,7 +281,7 @@ class Coordinator:
             self.core.group = self.group.close(
                 self.clock.now(), outcome, Reason.CANNOT_START, self._isolation.problem
             )
-        await self.agents.lead(self.core.term, answers)
+        await self.agents.lead(self.core.term, responses)
 
     # orders
 
@@ -377,8 +378,10 @@ class Coordinator:
         order = LaunchOrder(action.generation, action.restore, action.await_step, *rendezvous)
         order = replace(order, peers=peers, arguments=resume_arguments)
         # Each node gets the addresses of the agents with which it exchanges snapshots and parity.
-        ports = [agent.status.inbox for agent in self._observation().agents if agent.status]
-        orders = build_launch_orders(order, spec, ports)
+        addresses = [
+            agent.status.peer_address for agent in self._observation().agents if agent.status
+        ]
+        orders = build_launch_orders(order, spec, addresses)
         await self._send_launches(dict(zip(spec.active_indexes, orders, strict=True)), hosts)
 
     async def _send_launches(
@@ -495,7 +498,7 @@ class Coordinator:
         Raises ValueError if that is not possible now.
         """
         if fault == "corrupt_checkpoint":
-            return await self.checkpoints.corrupt_newest(self.group.stored.damaged_urls)
+            return await self.checkpoints.corrupt_newest(self.group.inventory.damaged_urls)
         try:
             index, (message, status) = await self._ask_agent_of(rank, InjectFault(fault, rank))
         except RayActorError:

@@ -131,9 +131,9 @@ class AgentPool:
         limit_s = FIND_S
         while missing and not self.closed and time.monotonic() - started < limit_s:
             responses = await asyncio.gather(*(self._find_agent(i) for i in missing))
-            for index, answer in zip(missing, responses, strict=True):
-                if answer is not None:
-                    answers[index] = answer
+            for index, response in zip(missing, responses, strict=True):
+                if response is not None:
+                    answers[index] = response
             missing = [
                 i for i in missing if i not in answers and not self.observations[i].node_lost
             ]
@@ -147,7 +147,7 @@ class AgentPool:
                     self._agents[index].follow.remote(0)
                 await asyncio.sleep(0.4 * self._heartbeat_s)
         # If nodes are missing and no other has the saved state, a copy holder may have it.
-        has_state = any(answer.state for answer in answers.values())
+        has_state = any(response.state for response in answers.values())
         if len(answers) < len(self.observations) and not has_state:
             answers |= await self._find_holders()
         return answers
@@ -180,10 +180,10 @@ class AgentPool:
         """Return the agent's answer; None if it does not respond yet or its node is lost."""
         try:
             self._agents[index] = await asyncio.to_thread(self._get_or_create_agent, index)
-            answer: FollowResponse = await asyncio.wait_for(
+            response: FollowResponse = await asyncio.wait_for(
                 self._agents[index].follow.remote(0), FOLLOW_S
             )
-            return answer
+            return response
         except NodeGone:
             await self._mark_node_lost(index)
             return None
@@ -191,13 +191,13 @@ class AgentPool:
             _log.warning("agent %s does not respond yet: %s", index, error)
             return None
 
-    async def lead(self, term: int, answers: Mapping[int, FollowResponse]) -> None:
+    async def lead(self, term: int, responses: Mapping[int, FollowResponse]) -> None:
         """Make the agents follow ``term`` from now on."""
         self.term = term
-        for index, answer in answers.items():
-            self.record_status(index, answer.status)
+        for index, response in responses.items():
+            self.record_status(index, response.status)
         await asyncio.gather(
-            *(asyncio.wait_for(self._agents[i].follow.remote(term), FOLLOW_S) for i in answers),
+            *(asyncio.wait_for(self._agents[i].follow.remote(term), FOLLOW_S) for i in responses),
             return_exceptions=True,
         )
 

@@ -110,8 +110,8 @@ class CatalogReader:
             )
             self._last_step_reads = {generation: read}
         # This is the step from before a resume that did not reproduce the original run.
-        if group.stored.kept_step is not None:
-            self._start_writing_mark(mark_kept, group.stored.kept_step)
+        if group.inventory.kept_step is not None:
+            self._start_writing_mark(mark_kept, group.inventory.kept_step)
         for rollback in group.protection.rollbacks:
             self._start_writing_mark(mark_abandoned, rollback)
 
@@ -171,7 +171,7 @@ class CatalogReader:
             if self.group().storage_is_untried and self.spec.origin is None:
                 refused = explain_refusal(self.spec.storage_url, error)
         group = self.group()
-        if group.stage is CoordinatorState.LOCATING and group.since == asked_at:
+        if group.stage is CoordinatorState.LOCATING and group.stage_since == asked_at:
             self.entries = entries
             self.refused = refused
             self.problem = problem

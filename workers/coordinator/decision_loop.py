@@ -62,38 +62,40 @@ FollowsState = StopRanks | LaunchGeneration | AllowRestore | ChangeActiveNodes |
 
 
 def _find_newest_state(
-    answers: Collection[FollowResponse], max_keepers: int
+    responses: Collection[FollowResponse], max_keepers: int
 ) -> tuple[SavedGroup | None, bool]:
     """Return the newest state among the agents' answers, and whether it may be outdated.
 
     It is outdated if an order may have followed from a newer state, whose keepers are gone.
     """
-    states = (answer.state for answer in answers if answer.state is not None)
+    states = (response.state for response in responses if response.state is not None)
     newest = max(states, key=lambda state: state.stamp, default=None)
     # In a large group, only some members are keepers, and those that have answered may have been
     # replaced as keepers since. A spare misses most orders, whose stamps would show a newer state.
     # So at least one active node must have answered with a stamp.
     if newest and len(newest.group.members) > max_keepers:
-        nodes_with_stamp = {answer.status.index for answer in answers if answer.stamp > _NO_STAMP}
+        nodes_with_stamp = {
+            response.status.index for response in responses if response.stamp > _NO_STAMP
+        }
         if nodes_with_stamp.isdisjoint(newest.group.spec.active_indexes):
             return newest, True
     newest_stamp = newest.stamp if newest else _NO_STAMP
-    has_seen_newer = any(answer.stamp > newest_stamp for answer in answers)
+    has_seen_newer = any(response.stamp > newest_stamp for response in responses)
     return newest, has_seen_newer
 
 
 def takeover_timeout_s(
-    answers: Collection[FollowResponse],
+    responses: Collection[FollowResponse],
     missing: Collection[int],
     ending: bool,
     keepers: int = KEEPERS,
 ) -> float:
     """Return how many seconds a takeover waits for the ``missing`` agents.
 
-    It waits longer while one of them may have a newer state than the ``answers`` so far, unless the
-    group is ``ending``.
+    It waits longer while one of them may have a newer state than the ``responses`` so far, unless
+    the group is ``ending``.
     """
-    state, is_outdated = _find_newest_state(answers, keepers)
+    state, is_outdated = _find_newest_state(responses, keepers)
     if ending:
         return TAKE_OVER_S
     if state is None or is_outdated:
@@ -118,7 +120,9 @@ def _with_progress_of(saved: Group, group: Group) -> Group:
 
 def _strip_for_saving(group: Group) -> Group:
     """Return the group without what a successor can ask the agents for."""
-    return replace(group, ranks=(), serving=(), time_account=replace(group.time_account, times={}))
+    return replace(
+        group, ranks=(), serving_ranks=(), time_account=replace(group.time_account, times={})
+    )
 
 
 class CoordinatorCore:
@@ -146,18 +150,18 @@ class CoordinatorCore:
         self._ranks_reported_in: tuple[GroupPhase, int] | None = None
         self._ranks_reported_at = now
 
-    def take_over(self, answers: Collection[FollowResponse], now: float) -> float:
+    def take_over(self, responses: Collection[FollowResponse], now: float) -> float:
         """Continue from the newest state that the agents have, with a higher term.
 
         If a newer state was lost, end the attempt. Returns the time to which the clock must
         advance, because the deadlines in that state use the clock of the previous coordinator.
         """
-        state, is_outdated = _find_newest_state(answers, self._max_keepers)
+        state, is_outdated = _find_newest_state(responses, self._max_keepers)
         self._takeover_generation = state.group.generation.number if state else None
         highest_term = 0
-        for answer in answers:
-            stamp_term, _ = answer.stamp
-            highest_term = max(highest_term, answer.term, stamp_term)
+        for response in responses:
+            stamp_term, _ = response.stamp
+            highest_term = max(highest_term, response.term, stamp_term)
         # The clock keeps terms growing even if no agent remembers them.
         self.term = max(highest_term + 1, int(now))
         group = state.group if state else self.group
@@ -167,7 +171,7 @@ class CoordinatorCore:
         if is_outdated and group.result.outcome is None:
             # The agents may have launched a generation that the outdated state does not know. Take
             # its number, so that the order to stop covers its ranks.
-            launched = (answer.status.generation for answer in answers)
+            launched = (response.status.generation for response in responses)
             newest_generation = max(group.generation.number, *launched)
             group = group.with_generation(number=newest_generation).with_result(is_outdated=True)
             group = group.close(now, Outcome.LOST, Reason.NODE_LOST, STATE_LOST)
@@ -186,13 +190,13 @@ class CoordinatorCore:
         before = self.group
         decision = decide_group(
             before,
-            replace(observation, end=self.end_request, grant=self.grant, fence=self._fence),
+            replace(observation, end_request=self.end_request, grant=self.grant, fence=self._fence),
             now,
         )
         self.group = decision.group
         if self.group != before:
             self.version += 1
-        keepers = self._choose_keepers((*observation.agents, *observation.others))
+        keepers = self._choose_keepers((*observation.agents, *observation.inactive_agents))
         # A new keeper, or one that has restarted, lacks the state even if that has not changed.
         if keepers == self.keepers and self._is_saved(self.group):
             return decision, False
@@ -305,7 +309,7 @@ class CoordinatorCore:
 
     def end(self, grace_s: float, save: bool, now: float, will_resume: bool = False) -> None:
         """Record a request to end the group, or merge it with an earlier one."""
-        earlier = self.end_request or self.group.end
+        earlier = self.end_request or self.group.end_request
         if earlier:
             self.end_request = earlier.merge(grace_s, save, will_resume)
         else:
@@ -362,11 +366,11 @@ class CoordinatorCore:
             metrics=_merge_metrics(observation.agents),
             failures=group.history.failures,
             incidents=group.history.incidents,
-            events=group.log.events,
-            checkpoints=group.stored.checkpoints,
-            pruned=group.stored.pruned,
-            checks=group.stored.checks,
-            saving=sum_save_progress((*observation.agents, *observation.others)),
+            events=group.event_log.events,
+            checkpoints=group.inventory.checkpoints,
+            pruned=group.inventory.pruned,
+            checks=group.inventory.checks,
+            saving=sum_save_progress((*observation.agents, *observation.inactive_agents)),
             started_at=group.started_at,
             resumed_step=_find_resumed_step(group, ranks),
             restored_from=group.restore.source if group.restore else Source.NONE,
@@ -390,7 +394,7 @@ class CoordinatorCore:
 
 def _list_reported_ranks(group: Group, ranks: Sequence[RankReport]) -> tuple[RankReport, ...]:
     """Return the training and serving ranks for a report: ``ranks``, or else the last known."""
-    listed = (*(ranks or group.ranks), *group.serving)
+    listed = (*(ranks or group.ranks), *group.serving_ranks)
     # In a large job, the ranks' last log lines add up to megabytes that the server does not use.
     if group.spec.processes > RANKS_PER_SECOND:
         return tuple(replace(rank, tail="") if rank.tail else rank for rank in listed)

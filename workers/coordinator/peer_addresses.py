@@ -17,31 +17,32 @@ from workers.replication.round_rules import children_of, parent_of
 
 
 def build_launch_orders(
-    order: LaunchOrder, spec: GroupSpec, ports: Sequence[PeerAddress]
+    order: LaunchOrder, spec: GroupSpec, addresses: Sequence[PeerAddress]
 ) -> list[LaunchOrder]:
     """Return a copy of ``order`` for each active node, with the ports that this node needs.
 
-    ``ports`` are those of the active nodes, in their order. Raises ValueError if one is missing.
+    ``addresses`` are those of the active nodes, in their order. Raises ValueError if one is
+    missing.
     """
     node_count = len(spec.nodes)
     if node_count == 1:
         return [order]
-    if len(ports) != node_count:
-        raise ValueError(f"only {len(ports)} of {node_count} agents have reported their port")
+    if len(addresses) != node_count:
+        raise ValueError(f"only {len(addresses)} of {node_count} agents have reported their port")
     # A restore has a ``world_size`` only after a resize. Each node then keeps some of the old
     # ranks' state, so all must be reachable.
     is_resize = bool(order.restore.world_size)
-    order = replace(order, holders=tuple(ports) if is_resize else ())
+    order = replace(order, holders=tuple(addresses) if is_resize else ())
     orders = []
-    for position, parity_group in enumerate(covered_members(spec, ports)):
+    for position, parity_group in enumerate(covered_members(spec, addresses)):
         index = spec.active_indexes[position]
         neighbors = (spec.neighbor(index, side=1), spec.neighbor(index, side=-1))
         node_order = replace(
             order,
-            neighbors=tuple(ports[spec.positions[neighbor]] for neighbor in neighbors),
+            neighbors=tuple(addresses[spec.positions[neighbor]] for neighbor in neighbors),
             parity_group=parity_group,
-            parent=ports[parent_of(position)] if position else None,
-            children=tuple(ports[child] for child in children_of(position, node_count)),
+            parent=addresses[parent_of(position)] if position else None,
+            children=tuple(addresses[child] for child in children_of(position, node_count)),
         )
         orders.append(node_order)
     return orders

@@ -272,11 +272,11 @@ def _build_process_stack(pid: int, observed: _ProcessObservation) -> ProcessStac
         os_state=read_process_state(pid),
         frames=tuple(map(_format_frame, _list_frames(main))) if main is not None else (),
         place=_find_user_frame(main) if main is not None else None,
-        works=was_busy(pid, observed.before, observed.after),
+        is_active=was_busy(pid, observed.before, observed.after),
         waits_for=_discount_native_lock(
             pid, main, classify_wait(pid, pid, observed.before, observed.after)
         ),
-        helper=_find_busy_helper(pid, observed.threads, main),
+        busy_thread_place=_find_busy_helper(pid, observed.threads, main),
         in_compiled_call=waits_for_native_thread(pid, _RUNTIMES)
         and _may_be_in_extension(pid, main),
     )

@@ -164,13 +164,14 @@ class NodeMonitor:
 
     def _answer(self, now: float, polled: bool = True) -> Answer:
         """Build the report from the current state. ``polled``: we have just read the devices."""
-        memory = self._memory
+        monitor_state = self._memory
         rules = self._config.rules
         devices = [device for device in (self._real, self._recorded) if device is not None]
         # The report is ``settled`` if its lack of conditions can be trusted: every probe has had
         # its chance, and no bad signal is about to become a condition that takes the node out.
         has_pending_fault = any(
-            tracking.has_pending_fault(state, rules) for state in (memory.real, memory.recorded)
+            tracking.has_pending_fault(state, rules)
+            for state in (monitor_state.real, monitor_state.recorded)
         )
         settled = polled and not has_pending_fault and all(device.is_complete for device in devices)
         # The recorded device comes last, so its signals replace the real ones.
@@ -184,8 +185,8 @@ class NodeMonitor:
             _usage(reading), warm_launchers=self._warming.latest if self._warming else ()
         )
         report = HealthReport(
-            list_all_conditions(memory, rules),
-            dump_monitor_state(memory),
+            list_all_conditions(monitor_state, rules),
+            dump_monitor_state(monitor_state),
             now,
             usage,
             settled,

@@ -22,10 +22,13 @@ class MonitorState:
     playing_since: float = 0.0  # Unix seconds
 
 
-def dump_monitor_state(memory: MonitorState) -> str:
+def dump_monitor_state(monitor_state: MonitorState) -> str:
     """Return the state as JSON."""
-    encoded = {"real": _encode_state(memory.real), "recorded": _encode_state(memory.recorded)}
-    return json.dumps(vars(memory) | encoded, sort_keys=True)
+    encoded = {
+        "real": _encode_state(monitor_state.real),
+        "recorded": _encode_state(monitor_state.recorded),
+    }
+    return json.dumps(vars(monitor_state) | encoded, sort_keys=True)
 
 
 def load_monitor_state(text: str) -> MonitorState:

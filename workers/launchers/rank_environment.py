@@ -198,7 +198,7 @@ def _rank_config(
         restore.step, str(restore.source), staged, restore.world_size, folders, restore.newest_step
     )
     return RankConfig(
-        place=RankPosition(
+        position=RankPosition(
             rank, world_size, local_rank, min(per_node, world_size), order.generation
         ),
         framework=spec.framework,

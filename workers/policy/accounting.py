@@ -85,7 +85,7 @@ def _book_training(group: Group, account: TimeAccount, now: float) -> TimeAccoun
     is_ending = group.stage is CoordinatorState.ENDING
     # After SIGTERM, no step may follow that would report the time of an evaluation.
     if is_ending and any(rank.phase is RankPhase.EVAL for rank in group.ranks):
-        account = _settle(account, group.since, now, {Bucket.BETWEEN_STEPS: 1.0})
+        account = _settle(account, group.stage_since, now, {Bucket.BETWEEN_STEPS: 1.0})
     return account
 
 
@@ -228,7 +228,9 @@ def _book_unmeasured(group: Group, account: TimeAccount, now: float) -> TimeAcco
     if group.progress.reports_steps and (account.best_step or was_cut_short):
         return account
     # The generation has worked until its failure, or else until its last rank ended.
-    incidents = [each for each in _list_interruptions(group) if each.generation == generation]
+    incidents = [
+        incident for incident in _list_interruptions(group) if incident.generation == generation
+    ]
     ended_at = incidents[0].at if incidents else max(rank.ended_at or now for rank in ranks)
     return replace(_settle(account, ended_at, now, {Bucket.UNMEASURED: 1.0}), generation=generation)
 

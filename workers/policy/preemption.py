@@ -5,8 +5,8 @@
 If the state is not in storage after SAVING, STOPPING follows, and the ranks restart in place.
 So the code after the script's loop never runs, and a preemption never costs a step.
 
-``membership.vacate`` is the request to give up nodes, and ``refusal`` why the group does not follow
-it. A rung is the step at which a sweep stops its jobs to compare them.
+``membership.vacate`` is the request to give up nodes, and ``vacate_refusal`` why the group does not
+follow it. A rung is the step at which a sweep stops its jobs to compare them.
 """
 
 from __future__ import annotations
@@ -64,7 +64,9 @@ def _refuse(group: Group, now: float, why: str) -> Group:
         f"{group.membership.vacate.why}, but the job cannot save its state, so it keeps running: "
         f"{why}"
     )
-    return group.with_membership(refusal=why).with_event(now, EventReason.NODES_CHANGING, text)
+    return group.with_membership(vacate_refusal=why).with_event(
+        now, EventReason.NODES_CHANGING, text
+    )
 
 
 def save_and_vacate(group: Group, observation: GroupObservation, now: float) -> Transition:
@@ -78,8 +80,8 @@ def save_and_vacate(group: Group, observation: GroupObservation, now: float) -> 
     if isinstance(save_result, tuple):
         return GroupDecision(group, save_result, "WritingFinalCheckpoint", now + REPEAT_S)
     problem = save_result
-    checkpoints = group.stored.checkpoints
-    if problem is None and checkpoints and checkpoints[-1].url in group.stored.damaged_urls:
+    checkpoints = group.inventory.checkpoints
+    if problem is None and checkpoints and checkpoints[-1].url in group.inventory.damaged_urls:
         problem = "its checkpoint was damaged when it was read back"
     # At a rung, end even without a checkpoint. The ranks would only pause again after each step.
     if is_at_rung(group):

@@ -5,10 +5,11 @@ idempotent and repeated until their effect is visible. A generation, which is on
 ranks, begins only when no process of an earlier one is left on any node. An outcome never changes.
 
 ``group.stage`` is what the coordinator is doing, and each stage has a handler. A handler returns a
-``GroupDecision``, or a ``Group`` in its next state, which is handled at once. ``group.since`` is
-when the stage began, ``group.recovery`` the open incident, and ``group.end`` the server's request
-to end. A verdict says what has failed and who is to blame. To vacate is to save and end, so that
-the nodes become free. ``lose_group`` ends only this attempt, and the server then starts another.
+``GroupDecision``, or a ``Group`` in its next state, which is handled at once. ``group.stage_since``
+is when the stage began, ``group.recovery`` the open incident, and ``group.end`` the server's
+request to end. A verdict says what has failed and who is to blame. To vacate is to save and end, so
+that the nodes become free. ``lose_group`` ends only this attempt, and the server then starts
+another.
 """
 
 from __future__ import annotations
@@ -192,10 +193,12 @@ def _decide_transition(group: Group, observation: GroupObservation, now: float) 
 
     Returns a decision, or the group in its next state, for which the caller asks again.
     """
-    has_new_request = observation.end is not None and group.end != observation.end
+    has_new_request = (
+        observation.end_request is not None and group.end_request != observation.end_request
+    )
     is_closed = group.stage in (CoordinatorState.CLOSING, CoordinatorState.ENDED)
     if has_new_request and not is_closed and not _end_must_wait(group, observation, now):
-        group = replace(group, end=observation.end)
+        group = replace(group, end_request=observation.end_request)
     # NaN in the weights or a lasting rise of the loss may call for a rollback.
     divergence_result = handle_divergence(group, observation, now)
     if divergence_result is not None:
@@ -207,7 +210,7 @@ def _decide_transition(group: Group, observation: GroupObservation, now: float) 
         if repair is not None:
             return repair
     # Ranks that have not begun to train need no SIGTERM and no grace period.
-    if group.end is not None and (
+    if group.end_request is not None and (
         group.stage in _ENDS_AT_ONCE or is_awaiting_state(group, observation)
     ):
         group = end_idle_group(group, now)
@@ -249,7 +252,7 @@ def _end_must_wait(group: Group, observation: GroupObservation, now: float) -> b
     Right after a change of nodes, the new ones have no snapshots to write as a checkpoint. The
     request waits for at most SETTLE_S.
     """
-    request = observation.end
+    request = observation.end_request
     if request is None:
         return False
     membership = group.membership
@@ -272,13 +275,17 @@ def is_known_cleaning(group: Group, note: AgentEvent, now: float) -> bool:
     """
     if note.reason != EventReason.FOLDERS_CLEANED:
         return False
-    recent_reasons = (event.reason for event in group.log.events if now - event.at < ONE_CLEANING_S)
+    recent_reasons = (
+        event.reason for event in group.event_log.events if now - event.at < ONE_CLEANING_S
+    )
     return note.reason in recent_reasons
 
 
 def _is_recorded(group: Group, note: AgentEvent) -> bool:
     content = (note.reason, note.text, note.rank)
-    return any((event.reason, event.message, event.rank) == content for event in group.log.events)
+    return any(
+        (event.reason, event.message, event.rank) == content for event in group.event_log.events
+    )
 
 
 def _record_observation(group: Group, observation: GroupObservation, now: float) -> Group:
@@ -288,9 +295,11 @@ def _record_observation(group: Group, observation: GroupObservation, now: float)
     """
     # A stall of the coordinator must not use up the stage's time limits.
     group = replace(
-        group, since=group.since + observation.lapse_s, fence=max(group.fence, observation.fence)
+        group,
+        stage_since=group.stage_since + observation.lapse_s,
+        fence=max(group.fence, observation.fence),
     )
-    for note in observation.notes:
+    for note in observation.agent_events:
         # Skip a suspicious jump of a metric at a resume that has been verified since, and removed
         # files that another node has just reported.
         if is_needless_jump(group, note) or is_known_cleaning(group, note, now):
@@ -306,7 +315,7 @@ def _record_observation(group: Group, observation: GroupObservation, now: float)
     if group.spec.roles:
         reports = list_rank_reports(group, observation, serving=True)
         serving = tuple(mark_ended_if_raised(rank, now) for rank in reports)
-        group = replace(group, serving=serving or group.serving)
+        group = replace(group, serving_ranks=serving or group.serving_ranks)
     return _record_training_ranks(group, observation, now)
 
 
@@ -372,11 +381,11 @@ def _decide_placing(group: Group, observation: GroupObservation, now: float) -> 
     ]
     if not silent:
         return group.enter_stage(CoordinatorState.WARMING, now)
-    if now - group.since > PLACING_S:
+    if now - group.stage_since > PLACING_S:
         names = format_node_names(group, silent)
         text = f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: {names}"
         return lose_group(group, now, Reason.START_TIMEOUT, text)
-    return GroupDecision(group, (), "WaitingForAgents", group.since + PLACING_S)
+    return GroupDecision(group, (), "WaitingForAgents", group.stage_since + PLACING_S)
 
 
 def _decide_warming(group: Group, observation: GroupObservation, now: float) -> Transition:
@@ -386,7 +395,7 @@ def _decide_warming(group: Group, observation: GroupObservation, now: float) -> 
     """
     lost_agents = list_lost_agents(observation, now)
     # A lost agent gets AGENT_RETURN_S to be replaced.
-    if lost_agents and now - group.since > AGENT_RETURN_S:
+    if lost_agents and now - group.stage_since > AGENT_RETURN_S:
         text = f"the agent on node {group.place(lost_agents[0].index).label} was lost"
         return lose_group(group, now, Reason.NODE_LOST, text)
     verdict = judge_start_problem(group, observation, now)
@@ -394,7 +403,7 @@ def _decide_warming(group: Group, observation: GroupObservation, now: float) -> 
         agent.status is not None and (agent.status.ready or agent.status.problem)
         for agent in observation.agents
     )
-    is_late = now - group.since > PROBLEM_REPORTS_S
+    is_late = now - group.stage_since > PROBLEM_REPORTS_S
     # Whether the other nodes fail too decides who is to blame, so wait a while for their reports.
     if verdict is not None and (all_reported or verdict.kind == FailureClass.USER or is_late):
         return handle_unready_nodes(group, observation, now, verdict)
@@ -402,7 +411,7 @@ def _decide_warming(group: Group, observation: GroupObservation, now: float) -> 
         agent.status is not None and agent.status.ready for agent in observation.agents
     ):
         return _start_generation(group, observation, now)
-    if not lost_agents and now - group.since > group.spec.ready_s:
+    if not lost_agents and now - group.stage_since > group.spec.ready_s:
         return handle_unready_nodes(group, observation, now, start_timeout_verdict(group, now))
     return GroupDecision(group, (), "Warming", now + REPEAT_S)
 
@@ -433,7 +442,7 @@ def _decide_launching(group: Group, observation: GroupObservation, now: float) -
         return handle_failure(group, now, start_failure)
     # Nodes that still copy the script's files get more time.
     copying_s = group.spec.timeouts.prepare_s if is_copying_files(observation) else 0.0
-    if now - group.since > LAUNCH_S + copying_s:
+    if now - group.stage_since > LAUNCH_S + copying_s:
         return handle_failure(group, now, launch_timeout_verdict(now))
     # The ranks report when they finish ``first_new_step``, which no earlier generation has reached.
     # That ends the recovery. ``counted_step`` stands in for a script that reports no steps.
@@ -446,7 +455,7 @@ def _decide_launching(group: Group, observation: GroupObservation, now: float) -
 def _decide_training(group: Group, observation: GroupObservation, now: float) -> Transition:
     """Decide while ranks run: follow a request to end or move, and react to any failure."""
     ranks = tuple(mark_ended_if_raised(rank, now) for rank in list_rank_reports(group, observation))
-    end = group.end
+    end = group.end_request
     if end is not None and any(rank.ended_at is None for rank in ranks):
         text = f"sent SIGTERM to all ranks; SIGKILL follows after {end.grace_s:.0f} s"
         group = group.with_event(now, EventReason.ENDING, text).enter_stage(
@@ -507,7 +516,7 @@ def _decide_without_failure(
     if all_exited:
         return _handle_clean_exit(group, observation, ranks, now)
     # Some ranks have never appeared in a report.
-    if len(ranks) < group.spec.world_size and now - group.since > LAUNCH_S:
+    if len(ranks) < group.spec.world_size and now - group.stage_since > LAUNCH_S:
         return handle_failure(group, now, launch_timeout_verdict(now))
     return await_state(group, observation, now) or _watch_progress(group, observation, ranks, now)
 
@@ -532,7 +541,7 @@ def _watch_progress(
     if has_staged and can_unstage(group, ranks):
         actions = (UnstageCheckpoints(), *actions)
     # The generation counts as training from its first new step on, which closes the open incident.
-    if not group.generation.training:
+    if not group.generation.has_progressed:
         training_at = find_training_start(group, ranks, now)
         if training_at is not None and training_at <= now:
             group = mark_training(group, ranks, now)
@@ -592,7 +601,7 @@ def _handle_clean_exit(
     if incomplete_verdict is not None:
         return handle_failure(group, now, incomplete_verdict)
     # The script has ended before we saw it train, so close the open incident now.
-    if not group.generation.training:
+    if not group.generation.has_progressed:
         group = mark_training(group, ranks, now)
     return await_outputs(group, observation, now) or group.enter_stage(
         CoordinatorState.FINISHING, now
@@ -605,7 +614,7 @@ def _decide_stopping(group: Group, observation: GroupObservation, now: float) ->
     Then start the next generation.
     """
     lost_agents = list_lost_agents(observation, now)
-    if lost_agents and now - group.since > AGENT_RETURN_S:
+    if lost_agents and now - group.stage_since > AGENT_RETURN_S:
         node = group.place(lost_agents[0].index).label
         text = (
             f"the agent on node {node} was lost and could not be replaced within "
@@ -614,9 +623,9 @@ def _decide_stopping(group: Group, observation: GroupObservation, now: float) ->
         return lose_group(group, now, Reason.NODE_LOST, text)
     if lost_agents or not are_all_ranks_stopped(observation):
         stuck_pids = [
-            pid for agent in observation.agents if agent.status for pid in agent.status.stuck
+            pid for agent in observation.agents if agent.status for pid in agent.status.stuck_pids
         ]
-        if stuck_pids and now - group.since > AGENT_RETURN_S:
+        if stuck_pids and now - group.stage_since > AGENT_RETURN_S:
             text = f"processes {stuck_pids} survived SIGKILL. Restart their node"
             return lose_group(group, now, Reason.PROCESSES_STUCK, text)
         return stop_ranks(group, observation, now)
@@ -624,7 +633,7 @@ def _decide_stopping(group: Group, observation: GroupObservation, now: float) ->
     if is_copying_files(observation) or would_strand_files(group, observation):
         return GroupDecision(group, (), "CopyingFiles", now + REPEAT_S)
     # Don't restart over a broken link. It heals, or one of its nodes soon counts as lost.
-    if list_link_failures(observation, now) and now - group.since < AGENT_RETURN_S:
+    if list_link_failures(observation, now) and now - group.stage_since < AGENT_RETURN_S:
         return GroupDecision(group, (), "WaitingForNetwork", now + REPEAT_S)
     # Other nodes should train now, as when one is draining or has a fault.
     if needs_node_change(group, now):
@@ -635,7 +644,7 @@ def _decide_stopping(group: Group, observation: GroupObservation, now: float) ->
     if group.history.not_before is not None and now < group.history.not_before:
         # This is the backoff after repeated failures. Time limits count from ``since``, so move it:
         # the pause must not use up the time in which a lost agent may return.
-        group = replace(group, since=group.history.not_before)
+        group = replace(group, stage_since=group.history.not_before)
         return GroupDecision(group, (), "BackingOff", group.history.not_before)
     if not all(agent.status and agent.status.ready for agent in observation.agents):
         return group.enter_stage(CoordinatorState.WARMING, now)
@@ -649,7 +658,7 @@ def _decide_saving_stage(group: Group, observation: GroupObservation, now: float
     group gives up its nodes. It does the last for a preemption, or at a rung, the step where a
     sweep compares its jobs.
     """
-    if group.end is not None or group.result.outcome is not None:
+    if group.end_request is not None or group.result.outcome is not None:
         return decide_saving(group, observation, now)
     if group.depends_on_holder and not (group.membership.should_vacate or is_at_rung(group)):
         return save_copy(group, observation, now)

@@ -3,9 +3,9 @@
 Every ending saves the newest snapshot, unless a request forbids it. An outcome never changes.
 A group is ENDED only when none of its ranks runs on a reachable node.
 
-``group.end`` is the server's request to end, and ``group.since`` when the current stage began.
-``save_final_checkpoint`` returns a tuple of actions while it works, a text if it has failed, and
-None once the state is stored.
+``group.end_request`` is the server's request to end, and ``group.stage_since`` when the current
+stage began. ``save_final_checkpoint`` returns a tuple of actions while it works, a text if it has
+failed, and None once the state is stored.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def _finish_unsaved(group: Group, now: float, why: str) -> GroupDecision:
     # The group was still waiting for its storage when the save was given up. That is no success:
     # the last steps must run again, so the attempt ends as stopped if that was requested, else as
     # lost.
-    if group.end:
+    if group.end_request:
         return close_group(group, now, Outcome.STOPPED, Reason.STOPPED, message)
     return close_group(group, now, Outcome.LOST, Reason.STORAGE_UNAVAILABLE, message)
 
@@ -92,7 +92,7 @@ def _warn_of_missing_steps(group: Group, now: float) -> Group:
         return group.with_event(now, EventReason.STATE_NOT_SAVED, NO_TRAINER.format(spec.framework))
     has_steps = progress.best_step is not None or progress.counted_step is not None
     checks_results = spec.success.steps or spec.success.files or spec.outputs
-    if not (has_steps or group.stored.checkpoints or checks_results):
+    if not (has_steps or group.inventory.checkpoints or checks_results):
         text = (
             "all ranks exited with code 0, but the job reported no step and wrote no checkpoint. "
             "Set `outputs` in the spec to check results"
@@ -143,8 +143,8 @@ def end_idle_group(group: Group, now: float) -> Group:
 
     Save the snapshots of the last generation if requested, unless the group was rolling back.
     """
-    assert group.end is not None
-    if group.end.save and group.may_hold_state:
+    assert group.end_request is not None
+    if group.end_request.save and group.may_hold_state:
         text = "the job was not training; its newest state is being saved"
         return group.with_event(now, EventReason.ENDING, text).enter_stage(
             CoordinatorState.SAVING, now
@@ -157,7 +157,7 @@ def end_idle_group(group: Group, now: float) -> Group:
 
 def decide_saving(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
     """Save the newest snapshots, unless the request forbids it, then close the group."""
-    if group.end is None or group.end.save:
+    if group.end_request is None or group.end_request.save:
         save_result = save_final_checkpoint(group, observation, now)
         if isinstance(save_result, tuple):  # the actions of a save that is in progress
             return GroupDecision(group, save_result, "WritingFinalCheckpoint", now + REPEAT_S)
@@ -186,12 +186,12 @@ def end_after_failure(
 
 def decide_ending(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
     """Give the ranks their grace period after SIGTERM, then save if requested, and close."""
-    request = group.end
+    request = group.end_request
     assert request is not None
     ranks = list_rank_reports(group, observation)
     is_running = any(rank.ended_at is None for rank in ranks)
     all_ended = len(ranks) == group.spec.world_size and not is_running
-    deadline = group.since + request.grace_s
+    deadline = group.stage_since + request.grace_s
     if not all_ended and now < deadline:
         terminate = TerminateRanks(group.generation.number)
         return GroupDecision(group, (terminate,), "GraceRunning", min(now + REPEAT_S, deadline))
@@ -282,7 +282,7 @@ def _must_await_upload(group: Group, observation: GroupObservation, now: float) 
     It stays while a responding node retries an upload. A canceled job does not wait. Neither does
     one whose nodes go away in any case, unless a shutdown still leaves time.
     """
-    request = observation.end or group.end
+    request = observation.end_request or group.end_request
     is_canceled = request is not None and not request.will_resume
     must_free_nodes = group.membership.vacate is not None and group.membership.vacate.urgent
     has_time = any(now < shutdown.deadline for shutdown in observation.shutdowns.values())
@@ -302,7 +302,7 @@ def decide_closing(group: Group, observation: GroupObservation, now: float) -> G
         waiting = group if problem is None else group.with_storage_wait(now, problem)
         return GroupDecision(waiting, stop_actions, "WaitingForStorage", now + REPEAT_S)
     group = replace(group, storage_wait=None)
-    waited_s = now - group.since
+    waited_s = now - group.stage_since
     if is_copying_files(observation) and waited_s <= FINAL_SAVE_S:
         return GroupDecision(group, stop_actions, "CopyingFiles", now + REPEAT_S)
     lost_nodes = {agent.index for agent in list_lost_agents(observation, now)}
@@ -311,10 +311,12 @@ def decide_closing(group: Group, observation: GroupObservation, now: float) -> G
         for agent in observation.agents
         if agent.status and agent.index not in lost_nodes
     ]
-    # ``stuck`` processes have survived SIGKILL. Ignore them after AGENT_RETURN_S, or at once after
-    # a failed final checkpoint, which has waited for them already.
+    # ``stuck_pids`` processes have survived SIGKILL. Ignore them after AGENT_RETURN_S, or at once
+    # after a failed final checkpoint, which has waited for them already.
     ignores_stuck = waited_s > AGENT_RETURN_S or group.result.unsaved is not None
-    all_stopped = all(status.stopped or (status.stuck and ignores_stuck) for status in statuses)
+    all_stopped = all(
+        status.stopped or (status.stuck_pids and ignores_stuck) for status in statuses
+    )
     if all_stopped or waited_s > STOP_LIMIT_S:
         assert group.result.outcome is not None
         ended_at = group.result.ended_at or _find_end_time(group, now)

@@ -61,14 +61,14 @@ def collect_requirements(
 
     ``code``: a copy of the job's code. Raises CannotPrepare.
     """
-    wanted = JobRequirements(lines=list(runtime.packages))
+    requirements = JobRequirements(lines=list(runtime.packages))
     if runtime.project is not None:
-        wanted.lines += _export_project(uv, code, runtime.project)
+        requirements.lines += _export_project(uv, code, runtime.project)
     # uv's lock lacks some facts of these lines, such as their hashes, so we note them ourselves.
-    for line in wanted.lines:
-        wanted.note(line)
+    for line in requirements.lines:
+        requirements.note(line)
     if runtime.project is not None:
-        _add_project(wanted, code / runtime.project, interpreter)
+        _add_project(requirements, code / runtime.project, interpreter)
     if runtime.requirements is not None:
         file = code / runtime.requirements
         if not file.is_file():
@@ -76,12 +76,12 @@ def collect_requirements(
                 f"runtime.requirements: {runtime.requirements} is not among the uploaded files; "
                 "give a path below working_dir"
             )
-        wanted.lines.append(f"-r {runtime.requirements}")
-        _note_file(wanted, file, visited=set())
-    return wanted
+        requirements.lines.append(f"-r {runtime.requirements}")
+        _note_file(requirements, file, visited=set())
+    return requirements
 
 
-def _note_file(wanted: JobRequirements, file: Path, visited: set[Path]) -> None:
+def _note_file(requirements: JobRequirements, file: Path, visited: set[Path]) -> None:
     """Note each line of a requirements file, and of the files that it includes."""
     if not file.is_file() or file.resolve() in visited:
         return
@@ -90,9 +90,9 @@ def _note_file(wanted: JobRequirements, file: Path, visited: set[Path]) -> None:
     for line in text.splitlines():
         include = re.match(r"\s*(?:-r|--requirement)[= ]?\s*(\S+)", line)
         if include:
-            _note_file(wanted, file.parent / include.group(1), visited)
+            _note_file(requirements, file.parent / include.group(1), visited)
         without_comment = line.partition(" #")[0]
-        wanted.note(without_comment)
+        requirements.note(without_comment)
 
 
 def _export_project(uv: UvRunner, code: Path, project: str) -> list[str]:
@@ -129,7 +129,9 @@ def _export_project(uv: UvRunner, code: Path, project: str) -> list[str]:
     ]
 
 
-def _add_project(wanted: JobRequirements, project: Path, interpreter: BaseInterpreter) -> None:
+def _add_project(
+    requirements: JobRequirements, project: Path, interpreter: BaseInterpreter
+) -> None:
     """Check a uv project's lock, and take over its hashes and its indexes."""
     locked = tomllib.loads((project / "uv.lock").read_text())
     needed = locked.get("requires-python", "")
@@ -148,16 +150,16 @@ def _add_project(wanted: JobRequirements, project: Path, interpreter: BaseInterp
             if file.get("hash", "").startswith("sha256:")
         }
         if hashes:
-            wanted.hashes.setdefault(package["name"], set()).update(hashes)
+            requirements.hashes.setdefault(package["name"], set()).update(hashes)
     # Let uv search the other indexes and local folders from which the project has packages.
     registries = {package["source"].get("registry", _PYPI) for package in packages}
     for url in sorted(registries - {_PYPI}):
-        wanted.lines.append(
+        requirements.lines.append(
             f"--extra-index-url {url}" if "://" in url else f"--find-links {project / url}"
         )
         # By default, uv uses only the first index that has a package, which may lack the locked
         # version. Searching all is safe here, because we check the hashes.
-        wanted.env["UV_INDEX_STRATEGY"] = "unsafe-best-match"
+        requirements.env["UV_INDEX_STRATEGY"] = "unsafe-best-match"
 
 
 def _check_lock_is_current(project: dict[str, Any], packages: list[dict[str, Any]]) -> None:

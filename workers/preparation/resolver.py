@@ -171,7 +171,7 @@ def _resolve(
     code.mkdir()
     end_search_at(scratch)  # uv must not take settings from the folders above
     bundle.unpack_bundle(spec.bundle_url if runtime.reads_code else None, code)
-    wanted = collect_requirements(runtime, uv, interpreter, code)
+    requirements = collect_requirements(runtime, uv, interpreter, code)
 
     # Show uv what the job inherits. It cannot see installed packages, so each gets a stand-in: a
     # wheel with only its metadata. uv must not install KeepStep, which ranks get from the node, nor
@@ -180,8 +180,8 @@ def _resolve(
     frameworks: list[str] = []
     if runtime.inherits:
         frameworks = [canonicalize_name(module) for module in interpreter.frameworks]
-    wanted.lines += _list_missing_frameworks(spec.framework, wanted.names, frameworks)
-    without_metadata = set(frameworks) - installed.keys() - wanted.names
+    requirements.lines += _list_missing_frameworks(spec.framework, requirements.names, frameworks)
+    without_metadata = set(frameworks) - installed.keys() - requirements.names
     (scratch / EXCLUDED).write_text("\n".join(["keepstep", "keepstep-server", *without_metadata]))
     write_stand_ins(interpreter, installed, scratch / STAND_INS)
     available = {name: str(Version(package.version)) for name, package in installed.items()}
@@ -189,16 +189,16 @@ def _resolve(
     # Resolve, and keep each installed framework, unless the parent had another version of it.
     preferred = available | (parent_lock.versions if parent_lock else {})
     kept = [name for name in frameworks if name in available and preferred[name] == available[name]]
-    resolve = partial(_compile_lock, uv, wanted, interpreter, available, parent_lock, code)
+    resolve = partial(_compile_lock, uv, requirements, interpreter, available, parent_lock, code)
     job_lock, kept = _keep_installed(kept, resolve, preparation.log)
     # Warn if keeping the frameworks gives the job older versions of what it has asked for.
-    warnings = _find_held_back(job_lock, wanted, resolve) if kept else []
+    warnings = _find_held_back(job_lock, requirements, resolve) if kept else []
 
     # Resolve again if inherited packages would break the job's own.
-    with_indexes = replace(job_lock, indexes=wanted.indexes)
+    with_indexes = replace(job_lock, indexes=requirements.indexes)
     extra_requirements = _fit_leftovers(uv, with_indexes, interpreter, installed, code)
     if extra_requirements:
-        wanted.lines += extra_requirements
+        requirements.lines += extra_requirements
         try:
             job_lock = resolve(kept)
         except UnusableJob:
@@ -208,15 +208,15 @@ def _resolve(
             )
     warnings += conflicts.describe_broken(job_lock, installed)
 
-    _apply_hashes(job_lock, wanted)
+    _apply_hashes(job_lock, requirements)
     job_lock = _add_sources(job_lock, runtime, code, spec.bundle_url)
-    job_lock = replace(job_lock, indexes=wanted.indexes, warnings=warnings)
+    job_lock = replace(job_lock, indexes=requirements.indexes, warnings=warnings)
     return lock.without_secrets(job_lock, uv.secrets)
 
 
-def _apply_hashes(job_lock: PackageLock, wanted: JobRequirements) -> None:
+def _apply_hashes(job_lock: PackageLock, requirements: JobRequirements) -> None:
     """Remove the files that the user's hashes rule out. Raises UnusableJob if none is left."""
-    name = lock.keep_allowed_files(job_lock, wanted.hashes)
+    name = lock.keep_allowed_files(job_lock, requirements.hashes)
     if name:
         raise UnusableJob(
             f"runtime: the index has no file of {name} with a hash that your requirements allow; "
@@ -277,10 +277,12 @@ def _keep_installed(
 
 
 def _find_held_back(
-    job_lock: PackageLock, wanted: JobRequirements, resolve: Callable[[list[str]], PackageLock]
+    job_lock: PackageLock,
+    requirements: JobRequirements,
+    resolve: Callable[[list[str]], PackageLock],
 ) -> list[str]:
     """Return a warning for each requested package that the installed frameworks keep older."""
-    asked = wanted.names & {package["name"] for package in job_lock.packages}
+    asked = requirements.names & {package["name"] for package in job_lock.packages}
     if asked:
         with contextlib.suppress(UnusableJob):
             return conflicts.describe_held_back(job_lock, resolve([]), asked)
@@ -319,7 +321,7 @@ def _fit_leftovers(
 
 def _compile_lock(
     uv: UvRunner,
-    wanted: JobRequirements,
+    requirements: JobRequirements,
     interpreter: BaseInterpreter,
     available: dict[str, str],
     parent_lock: PackageLock | None,
@@ -339,7 +341,7 @@ def _compile_lock(
     # Hide the job's own uv.toml, which would count only if its code happens to be unpacked.
     (code / "uv.toml").write_text("")
     (code / ".keepstep.in").write_text(
-        "\n".join([*wanted.lines, *RANK_REQUIREMENTS, "-c .keepstep.kept"])
+        "\n".join([*requirements.lines, *RANK_REQUIREMENTS, "-c .keepstep.kept"])
     )
     if parent_lock:
         parent_lock = lock.with_secrets(parent_lock, uv.secrets)
@@ -347,7 +349,7 @@ def _compile_lock(
     (code / lock.NAME).write_text(lock.format_preferences(tested | available, parent_lock))
     # The stand-ins are wheels with only the metadata of the installed packages.
     find_links = filter(None, (stand_ins.as_uri(), uv.variables.get("UV_FIND_LINKS")))
-    env = wanted.env | {"UV_FIND_LINKS": ",".join(find_links)}
+    env = requirements.env | {"UV_FIND_LINKS": ",".join(find_links)}
     options = (
         "--quiet",
         "--python",

@@ -115,9 +115,9 @@ class CopyStore:
         self._is_sealed = False
         self.shortage: str | None = None
 
-    def serve(self, port: PeerServer) -> None:
-        port.handle(CopyOffer, self._answer_offer)
-        port.handle(SketchTransfer, self._receive_sketches)
+    def serve(self, peer_server: PeerServer) -> None:
+        peer_server.handle(CopyOffer, self._answer_offer)
+        peer_server.handle(SketchTransfer, self._receive_sketches)
 
     def list_steps(self) -> list[int]:
         """Return the steps of which it has all ranks, oldest first."""

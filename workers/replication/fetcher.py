@@ -76,8 +76,8 @@ class FetchRequest:
     own: Sequence[SnapshotSource]
     shared: Sequence[SnapshotSource] | None
 
-    def address(self, part: SectionKind) -> SectionAddress:
-        return SectionAddress(self.step, self.world_size, self.rank, part)
+    def address(self, section_kind: SectionKind) -> SectionAddress:
+        return SectionAddress(self.step, self.world_size, self.rank, section_kind)
 
     def matches_header(self, header: SlotHeader) -> bool:
         """Return whether a file with this header has at least the own part of the snapshot."""
@@ -114,12 +114,12 @@ class SnapshotFetcher:
             with file.lock:  # wait for a write that is in progress
                 pass
 
-    def complete_slot(self, wanted: FetchRequest, is_older: bool = False) -> bool:
+    def complete_slot(self, request: FetchRequest, is_older: bool = False) -> bool:
         """Complete the slot that has the wanted step, or else overwrite the least valuable one.
 
         ``is_older``: another slot has the rank's newest state, so this one must not look newer.
         """
-        existing = {slot: header for _, slot, _, header in iter_headers(self._shm, [wanted.rank])}
+        existing = {slot: header for _, slot, _, header in iter_headers(self._shm, [request.rank])}
         headers = {0: NOTHING, 1: NOTHING} | existing  # the first two slots may be created
 
         def overwrite_order(slot: int) -> tuple[bool, bool, bool, int]:
@@ -130,9 +130,9 @@ class SnapshotFetcher:
             """
             header = headers[slot]
             return (
-                not wanted.matches_header(header),
+                not request.matches_header(header),
                 header.complete,
-                header.step < wanted.step,
+                header.step < request.step,
                 header.sequence,
             )
 
@@ -140,40 +140,40 @@ class SnapshotFetcher:
         if not is_older:
             sequences = [header.sequence for header in existing.values() if header.valid]
             sequence = max(sequences, default=0) + 1
-        path = slot_path(self._shm, wanted.rank, min(headers, key=overwrite_order))
-        return self._complete_file(path, wanted, sequence)
+        path = slot_path(self._shm, request.rank, min(headers, key=overwrite_order))
+        return self._complete_file(path, request, sequence)
 
-    def complete_copy(self, wanted: FetchRequest) -> bool:
+    def complete_copy(self, request: FetchRequest) -> bool:
         """Complete the snapshot as a copy, which lies outside the slots of this node's ranks."""
-        path = copy_path(self._shm, wanted.rank, wanted.step)
-        return self._complete_file(path, wanted, sequence=0)
+        path = copy_path(self._shm, request.rank, request.step)
+        return self._complete_file(path, request, sequence=0)
 
-    def overwrite(self, path: Path, wanted: FetchRequest) -> None:
+    def overwrite(self, path: Path, request: FetchRequest) -> None:
         """Write the wanted snapshot to ``path``, which may hold a verified copy of another step.
 
         Blocks whose checksum has not changed stay, and are not fetched.
         """
         previous_header = read_header(path) or NOTHING
-        header = self._fetch_header(wanted, sequence=0)
+        header = self._fetch_header(request, sequence=0)
         file = _CancellableFile(self._cancelled, self._on_write)
         self._files.append(file)
         with file.opened(path, header):
-            own_part = _PartInFile(file, header, wanted.address(SectionKind.OWN))
-            shared_part = _PartInFile(file, header, wanted.address(SectionKind.SHARED))
+            own_part = _PartInFile(file, header, request.address(SectionKind.OWN))
+            shared_part = _PartInFile(file, header, request.address(SectionKind.SHARED))
             # Read both old descriptions before anything is written, because new data may overwrite
             # them.
             own_part.inherit(previous_header)
             shared_part.inherit(previous_header)
-            self._complete_part(own_part, wanted.own)
-            self._complete_part(shared_part, wanted.shared or ())
+            self._complete_part(own_part, request.own)
+            self._complete_part(shared_part, request.shared or ())
             file.write(replace(header, state=COMPLETE).pack(), 0)
 
-    def _fetch_header(self, wanted: FetchRequest, sequence: int) -> SlotHeader:
+    def _fetch_header(self, request: FetchRequest, sequence: int) -> SlotHeader:
         """Get the snapshot's header from a source, and mark it as being written."""
-        address = wanted.address(SectionKind.OWN)
-        header = self._try_sources(wanted.own, address, lambda source: source.header(address))
-        if not wanted.matches_header(header):
-            raise StateError(f"the header of rank {wanted.rank} was damaged during the transfer")
+        address = request.address(SectionKind.OWN)
+        header = self._try_sources(request.own, address, lambda source: source.header(address))
+        if not request.matches_header(header):
+            raise StateError(f"the header of rank {request.rank} was damaged during the transfer")
         return replace(header, state=WRITING, pinned=False, sequence=sequence)
 
     def _make_room(self, path: Path, size: int) -> None:
@@ -189,31 +189,31 @@ class SnapshotFetcher:
                 missing_bytes += max(0, final_size - allocated_bytes)
             reclaim_memory(self._shm, MARGIN * missing_bytes)
 
-    def _complete_file(self, path: Path, wanted: FetchRequest, sequence: int) -> bool:
+    def _complete_file(self, path: Path, request: FetchRequest, sequence: int) -> bool:
         """Make the file hold the wanted snapshot, verified. Return whether that needed a source.
 
         If it holds another snapshot, it is overwritten, and gets the number ``sequence``.
         """
         header = read_header(path) or NOTHING
-        if not wanted.matches_header(header):
-            header = self._fetch_header(wanted, sequence)
+        if not request.matches_header(header):
+            header = self._fetch_header(request, sequence)
         if not header.complete:
-            self._make_room(path, header.own_bytes if wanted.shared is None else header.end)
+            self._make_room(path, header.own_bytes if request.shared is None else header.end)
         file = _CancellableFile(self._cancelled, self._on_write)
         # ``cancel`` waits for the writes to the files in this list.
         self._files.append(file)
         with file.opened(path, header):
             fetched_own = self._complete_part(
-                _PartInFile(file, header, wanted.address(SectionKind.OWN)), wanted.own
+                _PartInFile(file, header, request.address(SectionKind.OWN)), request.own
             )
             fetched_shared = False
             # Without sources for the shared part, only the own part is wanted.
-            if wanted.shared is not None:
+            if request.shared is not None:
                 fetched_shared = self._complete_part(
-                    _PartInFile(file, header, wanted.address(SectionKind.SHARED)), wanted.shared
+                    _PartInFile(file, header, request.address(SectionKind.SHARED)), request.shared
                 )
             if not header.complete:  # only this makes the file usable
-                state = OWN_ONLY if wanted.shared is None else COMPLETE
+                state = OWN_ONLY if request.shared is None else COMPLETE
                 file.write(replace(header, state=state).pack(), 0)
         return fetched_own or fetched_shared
 
@@ -383,11 +383,11 @@ class _PartInFile:
 
         Raises StateError if something is still missing afterward, and whatever the source raises.
         """
-        part = self.address.part
+        section_kind = self.address.part
         # The source must have the very same part, or its blocks would not fit ours.
-        if _get_checksum_and_sizes(source.header(self.address), part) != _get_checksum_and_sizes(
-            self._header, part
-        ):
+        if _get_checksum_and_sizes(
+            source.header(self.address), section_kind
+        ) != _get_checksum_and_sizes(self._header, section_kind):
             raise StateError("it differs between the nodes")
         if not self._has_description:
             # In a source, the description follows the image. It comes first, because it has the
@@ -477,8 +477,8 @@ def _group_adjacent_blocks(offsets: Iterable[int]) -> list[list[int]]:
     return runs
 
 
-def _get_checksum_and_sizes(header: SlotHeader, part: SectionKind) -> tuple[int, ...]:
+def _get_checksum_and_sizes(header: SlotHeader, section_kind: SectionKind) -> tuple[int, ...]:
     return (
-        header.checksum(part),
-        *(section.stop - section.start for section in header.sections(part)),
+        header.checksum(section_kind),
+        *(section.stop - section.start for section in header.sections(section_kind)),
     )

@@ -45,10 +45,10 @@ def open_lifeline(holder: PeerAddress, incarnation: str) -> threading.Event:
 class LifelineWatch:
     """The copy holder's end of a lifeline. A thread calls ``changed`` when an agent has ended."""
 
-    def __init__(self, port: PeerServer, changed: Callable[[], object]) -> None:
+    def __init__(self, peer_server: PeerServer, changed: Callable[[], object]) -> None:
         self._changed = changed
         self._ended: tuple[str, float] | None = None  # the incarnation, and a monotonic time
-        port.handle(LifelineRequest, self._watch)
+        peer_server.handle(LifelineRequest, self._watch)
 
     def find_end(self) -> AgentEnd | None:
         """Return which agent process has ended last and how long ago, or None if none has."""

@@ -132,7 +132,7 @@ def _ask_description(holder: PeerAddress, address: SectionAddress) -> tuple[Slot
         return header, channel.receive_bytes(header.own_text)
 
 
-def serve_parity(port: PeerServer, shm: Path) -> None:
+def serve_parity(peer_server: PeerServer, shm: Path) -> None:
     """Let other nodes rebuild the ranks that the parity in ``shm`` covers."""
 
     def send_description(request: ReadDescription, channel: PeerChannel) -> None:
@@ -171,8 +171,8 @@ def serve_parity(port: PeerServer, shm: Path) -> None:
             channel.send(SnapshotFound(lost_stripe.header))
             _send_rebuilt_blocks(file, spans, other_channels, channel)
 
-    port.handle(ReadDescription, send_description)
-    port.handle(RebuildStripe, send_rebuilt_stripe)
+    peer_server.handle(ReadDescription, send_description)
+    peer_server.handle(RebuildStripe, send_rebuilt_stripe)
 
 
 @contextlib.contextmanager

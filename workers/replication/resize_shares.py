@@ -85,7 +85,7 @@ class ReadPieces:
     pieces: tuple[PieceRange, ...]
 
 
-def serve_pieces(port: PeerServer, shm: Path) -> None:
+def serve_pieces(peer_server: PeerServer, shm: Path) -> None:
     """Let other nodes read what this one keeps."""
 
     def index_files(copies: ReshardCopies) -> dict[int, tuple[Path, SlotHeader]]:
@@ -99,10 +99,10 @@ def serve_pieces(port: PeerServer, shm: Path) -> None:
         except (StateError, FileNotFoundError) as error:
             channel.send_bytes(_build_error_frame(error))
 
-    port.handle(
+    peer_server.handle(
         ReshardCopies, lambda copies, channel: channel.send(HeldRanks(tuple(index_files(copies))))
     )
-    port.handle(ReadPieces, answer)
+    peer_server.handle(ReadPieces, answer)
 
 
 def _read_verified_pieces(

@@ -104,7 +104,7 @@ def collect_steps(
     # In a generation's first round, ``next`` equals ``safe``, the restored step. The round may
     # choose that step, because it may lack parity. Only ``large`` snapshots take part in rounds.
     may_choose_restored = verdict.next == verdict.safe
-    answers = []
+    responses = []
     for headers in ranks:
         steps = {
             header.step
@@ -120,19 +120,19 @@ def collect_steps(
         usable = frozenset(step for step in steps if step >= oldest)
         # A rank with only unusable steps does not wait. Its empty answer makes the root aim further
         # ahead.
-        answers.append(RoundResponse(waiting=not steps, steps=usable))
-    return merge_responses(answers)
+        responses.append(RoundResponse(waiting=not steps, steps=usable))
+    return merge_responses(responses)
 
 
-def merge_responses(answers: Sequence[RoundResponse]) -> RoundResponse:
+def merge_responses(responses: Sequence[RoundResponse]) -> RoundResponse:
     """Combine the answers of several ranks or nodes. Only the steps that all have remain."""
-    steps = [answer.steps for answer in answers if answer.steps is not None]
+    steps = [response.steps for response in responses if response.steps is not None]
     return RoundResponse(
-        waiting=any(answer.waiting for answer in answers),
+        waiting=any(response.waiting for response in responses),
         steps=frozenset.intersection(*steps) if steps else None,
-        progress=max((answer.progress for answer in answers), default=0),
-        problem=next((answer.problem for answer in answers if answer.problem), None),
-        damaged=any(answer.damaged for answer in answers),
+        progress=max((response.progress for response in responses), default=0),
+        problem=next((response.problem for response in responses if response.problem), None),
+        damaged=any(response.damaged for response in responses),
     )
 
 
@@ -157,7 +157,7 @@ class RoundState:
         return cls(RoundRequest(generation, number=1, verdict=verdict))
 
 
-def decide_round(root: RoundState, answer: RoundResponse, now: float) -> RoundState:
+def decide_round(root: RoundState, response: RoundResponse, now: float) -> RoundState:
     """Return the root's state, with its next request, after all nodes have answered the last.
 
     While it collects, there are four cases: some rank has no step to offer yet, all ranks have a
@@ -167,16 +167,16 @@ def decide_round(root: RoundState, answer: RoundResponse, now: float) -> RoundSt
     verdict = root.request.verdict
     is_protecting = root.request.attempt > 0
     if is_protecting:
-        return _decide_protecting(root, answer, now)
-    if answer.waiting:
+        return _decide_protecting(root, response, now)
+    if response.waiting:
         return root
     # All ranks have these steps. Agree on the newest, and ask for its parity.
-    if answer.steps:
-        agreed_verdict = replace(verdict, agreed=max(answer.steps))
+    if response.steps:
+        agreed_verdict = replace(verdict, agreed=max(response.steps))
         root = _with_next_request(replace(root, since=now), verdict=agreed_verdict, attempt=1)
         # After parity has failed, steps become safe without it until ``retry_at``.
         is_parity_paused = now < root.retry_at
-        return _mark_safe(root, answer, protected=False) if is_parity_paused else root
+        return _mark_safe(root, response, protected=False) if is_parity_paused else root
     # ``next`` equals ``safe`` only in a generation's first round, which may pick the restored step.
     # No step is common, so some rank cannot offer that one. Wait for a new step instead.
     if verdict.next == verdict.safe:
@@ -184,43 +184,43 @@ def decide_round(root: RoundState, answer: RoundResponse, now: float) -> RoundSt
     # The ranks hold different steps, so aim at one that all of them have yet to reach.
     root = replace(root, misses=min(MAX_MISSES, root.misses + 1))
     return _with_next_request(
-        root, verdict=replace(verdict, next=_choose_future_step(root, answer))
+        root, verdict=replace(verdict, next=_choose_future_step(root, response))
     )
 
 
-def _decide_protecting(root: RoundState, answer: RoundResponse, now: float) -> RoundState:
+def _decide_protecting(root: RoundState, response: RoundResponse, now: float) -> RoundState:
     """Decide while the nodes compute the agreed step's parity: finish, wait, retry or give up."""
     # All nodes have written their parity.
-    if not answer.waiting and answer.problem is None:
-        return _mark_safe(replace(root, problem=None, pause_s=0.0), answer, protected=True)
-    if answer.waiting and now - root.since <= PATIENCE_S:
+    if not response.waiting and response.problem is None:
+        return _mark_safe(replace(root, problem=None, pause_s=0.0), response, protected=True)
+    if response.waiting and now - root.since <= PATIENCE_S:
         return root
     # Some node has failed, so try again.
-    if not answer.waiting and root.request.attempt < TRIES:
+    if not response.waiting and root.request.attempt < TRIES:
         return _with_next_request(root, attempt=root.request.attempt + 1)
-    problem = answer.problem or (
+    problem = response.problem or (
         f"the parity of one step took more than {PATIENCE_S:.0f} s. "
         "Check the network between the nodes"
     )
     verdict = root.request.verdict
     # If a snapshot is damaged, drop the step and collect a later one. Do so only once in a row, or
     # a bad slot would freeze the safe step.
-    if answer.damaged and root.problem is None and verdict.agreed > verdict.safe:
+    if response.damaged and root.problem is None and verdict.agreed > verdict.safe:
         return _with_next_request(
             replace(root, problem=problem),
-            verdict=replace(verdict, agreed=verdict.safe, next=_choose_future_step(root, answer)),
+            verdict=replace(verdict, agreed=verdict.safe, next=_choose_future_step(root, response)),
             attempt=0,
         )
     # The step becomes safe without parity. Unless damage was the cause, so do the next for a while.
-    pause_s = 0.0 if answer.damaged else min(RETRY_MAX_S, max(RETRY_S, 2 * root.pause_s))
+    pause_s = 0.0 if response.damaged else min(RETRY_MAX_S, max(RETRY_S, 2 * root.pause_s))
     return _mark_safe(
         replace(root, problem=problem, pause_s=pause_s, retry_at=now + pause_s),
-        answer,
+        response,
         protected=False,
     )
 
 
-def _mark_safe(root: RoundState, answer: RoundResponse, protected: bool) -> RoundState:
+def _mark_safe(root: RoundState, response: RoundResponse, protected: bool) -> RoundState:
     """Make the agreed step the safe one, and begin to collect the next.
 
     ``protected`` says whether it has parity.
@@ -231,17 +231,17 @@ def _mark_safe(root: RoundState, answer: RoundResponse, protected: bool) -> Roun
     root = replace(root, misses=max(0.0, root.misses - FORGIVEN))
     # After the restored step, any new one may follow. Otherwise skip those that ranks may have
     # passed.
-    next_step = step + 1 if is_restored_step else _choose_future_step(root, answer)
+    next_step = step + 1 if is_restored_step else _choose_future_step(root, response)
     verdict = RoundVerdict(safe=step, agreed=step, next=next_step)
     return _with_next_request(root, verdict=verdict, attempt=0, protected=step if protected else 0)
 
 
-def _choose_future_step(root: RoundState, answer: RoundResponse) -> int:
+def _choose_future_step(root: RoundState, response: RoundResponse) -> int:
     """Return a step that no rank should finish before it sees the new verdict.
 
     The margin is 0 at first. From the second recent round without a common step on, it doubles.
     """
-    newest = max(answer.progress, root.request.verdict.next, root.request.verdict.agreed)
+    newest = max(response.progress, root.request.verdict.next, root.request.verdict.agreed)
     margin = int(2**root.misses / 4)
     return newest + 1 + margin
 

@@ -112,7 +112,7 @@ class RoundRunner:
         self._answering = threading.Lock()
         self._ended = threading.Event()
         self._channels: dict[PeerAddress, PeerChannel] = {}
-        self._parity_write: Future[None] | None = None  # of ``call.verdict.agreed``
+        self._parity_write: Future[None] | None = None  # of ``request.verdict.agreed``
         # The parity of a step that the root has given up may still be running.
         self._protecting = threading.Lock()
         self._held_steps: list[int] = []  # steps that are being sent to a copy holder
@@ -222,7 +222,7 @@ class RoundRunner:
         given_warnings = set[str]()
         while not self._ended.is_set():
             try:
-                answer = self.answer(state.request)
+                response = self.answer(state.request)
             except StateError as error:
                 if time.monotonic() - answered_at > STUCK_S and STUCK not in given_warnings:
                     given_warnings.add(STUCK)
@@ -230,7 +230,7 @@ class RoundRunner:
                 self._ended.wait(PAUSE_S)
                 continue
             answered_at = time.monotonic()
-            state = decide_round(state, answer, answered_at)
+            state = decide_round(state, response, answered_at)
             # Parity has failed because of one damaged snapshot, or for a lasting reason, which
             # pauses it. Each gets its own warning, so that the first does not use up that of the
             # second.
@@ -239,81 +239,81 @@ class RoundRunner:
                 given_warnings.add(cause)
                 self._warn(UNPROTECTED.format(state.problem))
 
-    def answer(self, call: RoundRequest) -> RoundResponse:
-        """Act on ``call``, and return the answer of this node and all below it.
+    def answer(self, request: RoundRequest) -> RoundResponse:
+        """Act on ``request``, and return the answer of this node and all below it.
 
         Raises StateError if one of them gives none.
         """
         with self._answering:
-            is_superseded = self.request is not None and call.number < self.request.number
-            if call.generation != self._position.generation or is_superseded:
+            is_superseded = self.request is not None and request.number < self.request.number
+            if request.generation != self._position.generation or is_superseded:
                 raise StateError(
-                    f"call {call.number} of generation {call.generation} is out of date"
+                    f"call {request.number} of generation {request.generation} is out of date"
                 )
             # Send to all children first, so that they work while this node does.
             try:
                 for child in self._position.children:
                     if child not in self._channels:
                         self._channels[child] = PeerChannel.open(child, SILENCE_S)
-                    self._channels[child].send(call)
-                answers = [self._await_own_answer(call)]
+                    self._channels[child].send(request)
+                responses = [self._await_own_answer(request)]
                 for child in self._position.children:
-                    answers.append(self._channels[child].receive(RoundResponse))
+                    responses.append(self._channels[child].receive(RoundResponse))
             except (OSError, StateError) as error:
                 # Answers may still be on their way, so the next call needs new connections.
                 while self._channels:
                     _, channel = self._channels.popitem()
                     channel.close()
                 raise StateError(str(error)) from error
-            return merge_responses([*answers, RoundResponse(progress=self._get_finished_step())])
+            return merge_responses([*responses, RoundResponse(progress=self._get_finished_step())])
 
-    def _await_own_answer(self, call: RoundRequest) -> RoundResponse:
+    def _await_own_answer(self, request: RoundRequest) -> RoundResponse:
         """Act on a request, and return this node's answer once it has one, or after HOLD_S."""
         # The root repeats a request until it has all answers, so apply only a new one.
-        if call != self.request:
-            self._apply_request(call)
+        if request != self.request:
+            self._apply_request(request)
         with self._changed:
             self._changed.wait_for(
-                lambda: self._ended.is_set() or not self._build_own_answer(call).waiting, HOLD_S
+                lambda: self._ended.is_set() or not self._build_own_answer(request).waiting, HOLD_S
             )
             self._refuse_if_ended()
-        return self._build_own_answer(call)
+        return self._build_own_answer(request)
 
     def _refuse_if_ended(self) -> None:
         if self._ended.is_set():
             raise StateError(f"generation {self._position.generation} has ended")
 
-    def _apply_request(self, call: RoundRequest) -> None:
+    def _apply_request(self, request: RoundRequest) -> None:
         """Give the ranks the verdict of a new request, and start the parity if it asks for that.
 
         Raises OSError, StateError.
         """
         with self._changed:
             self._refuse_if_ended()
-            self._files.publish(call.verdict)
+            self._files.publish(request.verdict)
             previous_verdict = self.request.verdict if self.request else None
             # Read the ranks' progress only after they can see the verdict. Until then, they may
             # have overwritten a step that it wants.
             self._oldest_usable_step = oldest_usable_step(
-                previous_verdict, call.verdict, self._get_finished_step()
+                previous_verdict, request.verdict, self._get_finished_step()
             )
             if self._parity:
                 write = self._parity_write
-                if not call.attempt:  # the root collects
+                if not request.attempt:  # the root collects
                     self._parity_write = None
-                    self._parity.keep(call.parity_steps)
+                    self._parity.keep(request.parity_steps)
                 elif write is None or (write.done() and write.exception()):  # first try, or a retry
-                    self._parity_write = start_thread(self._write_parity, self._parity, call)
+                    self._parity_write = start_thread(self._write_parity, self._parity, request)
                     self._parity_write.add_done_callback(self._wake)
-            self.request = call
+            self.request = request
 
-    def _write_parity(self, parity: ParityWriter, call: RoundRequest) -> None:
+    def _write_parity(self, parity: ParityWriter, request: RoundRequest) -> None:
         """Write the parity of the agreed step, after a pause if this is a retry."""
-        self._ended.wait(RETRY_PARITY_S if call.attempt > 1 else 0)
+        self._ended.wait(RETRY_PARITY_S if request.attempt > 1 else 0)
         with self._protecting:
             parity.free_removed()
-            self._check_capacity(call.verdict.agreed)
-            parity.protect(call.verdict.agreed)
+            self._check_capacity(request.verdict.agreed)
+            parity.protect(request.verdict.agreed)
 
     def _check_capacity(self, step: int) -> None:
         """Raise an error unless the parity of two steps fits into memory, before any is written.
@@ -340,15 +340,17 @@ class RoundRunner:
         with self._changed:
             self._changed.notify_all()
 
-    def _build_own_answer(self, call: RoundRequest) -> RoundResponse:
+    def _build_own_answer(self, request: RoundRequest) -> RoundResponse:
         """Return this node's answer to a request as things stand, which may be to ask again."""
-        if not call.attempt:  # the root collects
-            return collect_steps(self._read_slot_headers(), call.verdict, self._oldest_usable_step)
+        if not request.attempt:  # the root collects
+            return collect_steps(
+                self._read_slot_headers(), request.verdict, self._oldest_usable_step
+            )
         # A single node has no parity. It only holds back a newer safe step while the current one is
         # being sent to its copy holder.
         if self._parity is None:
-            is_advancing = 0 < call.verdict.safe < call.verdict.agreed
-            return RoundResponse(waiting=is_advancing and call.verdict.safe in self._held_steps)
+            is_advancing = 0 < request.verdict.safe < request.verdict.agreed
+            return RoundResponse(waiting=is_advancing and request.verdict.safe in self._held_steps)
         write = self._parity_write
         if write is None or not write.done():
             return RoundResponse(waiting=True)
@@ -371,7 +373,7 @@ class RoundRunner:
         ]
 
 
-def serve_rounds(port: PeerServer, current: Callable[[], RoundRunner | None]) -> None:
+def serve_rounds(peer_server: PeerServer, current: Callable[[], RoundRunner | None]) -> None:
     """Pass the requests of other nodes to the rounds of the current generation."""
 
     def answer(call: RoundRequest, channel: PeerChannel) -> None:
@@ -385,5 +387,5 @@ def serve_rounds(port: PeerServer, current: Callable[[], RoundRunner | None]) ->
         if rounds is not None:
             rounds.begin(request)
 
-    port.handle(RoundRequest, answer)
-    port.handle(BeginRounds, begin)
+    peer_server.handle(RoundRequest, answer)
+    peer_server.handle(BeginRounds, begin)

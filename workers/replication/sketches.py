@@ -87,14 +87,14 @@ def _iter_usable_headers(shm: Path, rank: int) -> Iterator[SketchHeader]:
                 yield sketch.header
 
 
-def serve_sketches(port: PeerServer, shm: Path) -> None:
+def serve_sketches(peer_server: PeerServer, shm: Path) -> None:
     def answer(request: ReadSketch, channel: PeerChannel) -> None:
         sketch = read_sketches(shm, request.rank).get(request.base_step)
         data = sketch.pack() if sketch else b""
         channel.send(SketchFound(len(data)))
         channel.send_bytes(data)
 
-    port.handle(ReadSketch, answer)
+    peer_server.handle(ReadSketch, answer)
 
 
 def fetch_sketch(shm: Path, request: ReadSketch, peers: Iterable[PeerAddress]) -> None:

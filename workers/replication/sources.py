@@ -64,26 +64,27 @@ class SnapshotSource(Protocol):
         """Open a range of the part."""
 
 
-def section_size(header: SlotHeader, part: SectionKind) -> int:
-    return sum(section.stop - section.start for section in header.sections(part))
+def section_size(header: SlotHeader, section_kind: SectionKind) -> int:
+    return sum(section.stop - section.start for section in header.sections(section_kind))
 
 
 def list_extents(
-    header: SlotHeader, part: SectionKind, start: int, size: int
+    header: SlotHeader, section_kind: SectionKind, start: int, size: int
 ) -> list[tuple[int, int]]:
     """Return where a range of a part's bytes lies in a slot file, as (offset, size) of each piece.
 
     The part's image and description are separate sections of the file, so a range may have two
     pieces. Raises StateError if it is outside the part.
     """
-    if not 0 <= start <= start + size <= section_size(header, part):
+    if not 0 <= start <= start + size <= section_size(header, section_kind):
         raise StateError(
-            f"the {part} part of rank {header.rank} at step {header.step} has no bytes {start} to "
+            f"the {section_kind} part of rank {header.rank} at step {header.step} "
+            f"has no bytes {start} to "
             f"{start + size}"
         )
     extents = []
     bytes_before = 0  # of the part, before this section
-    for section in header.sections(part):
+    for section in header.sections(section_kind):
         section_bytes = section.stop - section.start
         start_in_section = max(start - bytes_before, 0)
         end_in_section = min(start + size - bytes_before, section_bytes)
@@ -210,7 +211,7 @@ class ReplicaSource:
         return self.source.read(replace(address, rank=self.rank), start, size)
 
 
-def serve_snapshots(port: PeerServer, memory: MemorySource) -> None:
+def serve_snapshots(peer_server: PeerServer, memory: MemorySource) -> None:
     """Let other nodes read ``memory``."""
 
     def answer(request: ReadRange, channel: PeerChannel) -> None:
@@ -225,4 +226,4 @@ def serve_snapshots(port: PeerServer, memory: MemorySource) -> None:
             for offset, size in extents:
                 channel.send_file(file, offset, size)
 
-    port.handle(ReadRange, answer)
+    peer_server.handle(ReadRange, answer)

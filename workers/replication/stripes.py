@@ -73,7 +73,7 @@ class ReadRows:
     urgent: bool
 
 
-def serve_stripes(port: PeerServer, memory: MemorySource) -> None:
+def serve_stripes(peer_server: PeerServer, memory: MemorySource) -> None:
     """Let the other nodes of the group read stripes from ``memory``."""
 
     def answer(request: ReadRows, channel: PeerChannel) -> None:
@@ -90,7 +90,7 @@ def serve_stripes(port: PeerServer, memory: MemorySource) -> None:
             for offset, size in blocks:
                 channel.send_file(file, offset, size)
 
-    port.handle(ReadRows, answer)
+    peer_server.handle(ReadRows, answer)
 
 
 def xor_into(target: memoryview, other: memoryview) -> None:

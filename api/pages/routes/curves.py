@@ -15,7 +15,7 @@ from api.pages.rendering import render_page
 from api.pages.routes.job_list import JobSearchParam
 from api.pages.views.curves import MAX_BANDS, JobCurve, build_comparison_chart
 from api.pages.views.timeline import TimelineCurve, choose_main_metric
-from api.rest.dependencies import ServerContext
+from api.rest.dependencies import InjectedUseCases
 from keepstep.schemas import FieldProblem
 from orchestrator.core.model.entities import Job
 from orchestrator.errors import Unavailable
@@ -31,7 +31,7 @@ _THREADS = threads.RequestPool("curves-page", 2)
 @router.get("/curves")
 async def curves_page(
     request: Request,
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     job: Annotated[list[str] | None, Query()] = None,
     metric: str = "",
     x: Literal["step", "time"] = "step",
@@ -46,12 +46,12 @@ async def curves_page(
         )
         raise validation_error([FieldProblem(field="job", message=message)])
     jobs = await _THREADS.run(
-        lambda: {found.id: found for found in map(here.service.job, job_refs)}
+        lambda: {found.id: found for found in map(use_cases.jobs.job, job_refs)}
     )
-    shown_metric, curves = await read_curves(here, [*jobs.values()], metric)
+    shown_metric, curves = await read_curves(use_cases, [*jobs.values()], metric)
 
     def render() -> Response:
-        matching_jobs, _ = here.queries.jobs(None, {}, threads.PAGE, None, q.strip())
+        matching_jobs, _ = use_cases.queries.jobs(None, {}, threads.PAGE, None, q.strip())
         # Offer only jobs that have had an attempt to run, because the others have no metrics.
         addable_jobs = [other for other in matching_jobs if other.attempt and other.id not in jobs]
         metric_names = {shown_metric}

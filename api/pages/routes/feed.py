@@ -11,7 +11,7 @@ from api.http import threads
 from api.pages.formats import DAY
 from api.pages.rendering import render_page
 from api.pages.views import feed
-from api.rest.dependencies import CursorParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases
 from orchestrator.core.insights.feed import FeedItem, FeedTopic, rank_overview
 from orchestrator.core.nodes.advice import NodeStatus
 from orchestrator.use_cases import UseCases
@@ -22,24 +22,27 @@ FeedFilter = Literal["notable", "ends", "failures", "preemptions", "warnings", "
 
 @router.get("/feed")
 def feed_page(
-    request: Request, here: ServerContext, show: FeedFilter = "notable", cursor: CursorParam = None
+    request: Request,
+    use_cases: InjectedUseCases,
+    show: FeedFilter = "notable",
+    cursor: CursorParam = None,
 ) -> Response:
-    now = here.clock.now()
+    now = use_cases.clock.now()
     if show == "all":
         topics = None
     elif show == "notable":
         topics = [*FeedTopic]
     else:
         topics = [FeedTopic(show)]
-    items, next_cursor = here.queries.feed.page(topics, threads.PAGE, cursor)
+    items, next_cursor = use_cases.queries.feed.page(topics, threads.PAGE, cursor)
     # If the default view has several pages, older trouble could hide on a later one. So its first
     # page begins with an overview of the last month's trouble.
     needs_overview = next_cursor is not None and cursor is None and show == "notable"
-    overview = _build_overview(here, now - 30 * DAY) if needs_overview else []
+    overview = _build_overview(use_cases, now - 30 * DAY) if needs_overview else []
     return render_page(
         request,
         "feed.html",
-        summary=here.queries.feed.summary(now - DAY),
+        summary=use_cases.queries.feed.summary(now - DAY),
         rows=[feed.build_feed_row(item, now) for item in items],
         filters=feed.FILTERS,
         show=show,

@@ -7,7 +7,7 @@ from fastapi import APIRouter, Request, Response
 from api.http import threads
 from api.http.pagination import paginate
 from api.pages import rendering
-from api.rest.dependencies import CursorParam, JobRefParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam
 from api.rest.routes.files import STORAGE
 
 PAGE = 200
@@ -16,11 +16,11 @@ router = APIRouter(route_class=threads.PooledRoute)
 
 @router.get("/jobs/{ref}/files")
 async def files_page(
-    request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
+    request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
     def render() -> Response:
-        job = here.service.job(ref)
-        rows, next_cursor = paginate(here.files_of(job).list_files_below(), PAGE, cursor)
+        job = use_cases.jobs.job(ref)
+        rows, next_cursor = paginate(use_cases.files_of(job).list_files_below(), PAGE, cursor)
         return rendering.render_page(
             request, "job/list.html", job=job, kind="files", rows=rows, following=next_cursor
         )

@@ -32,7 +32,7 @@ from api.pages.views.timeline import (
     choose_main_metric,
     list_time_ranges,
 )
-from api.rest.dependencies import CursorParam, IncidentNumberParam, JobRefParam, ServerContext
+from api.rest.dependencies import CursorParam, IncidentNumberParam, InjectedUseCases, JobRefParam
 from keepstep.common.formatting.failure_cost import describe_lost_work
 from orchestrator.core.insights import job_warnings
 from orchestrator.core.insights.failure_advice import advise_after_failure
@@ -70,7 +70,7 @@ _render_job_page = partial(
 @router.get("")
 async def job_page(
     request: Request,
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     metric: str = "",
     span: Annotated[str, Query(alias="range")] = "all",
@@ -81,14 +81,16 @@ async def job_page(
 
     An unknown metric or range shows the default, because both come and go while a job runs.
     """
-    job = await _THREADS.run(here.service.job, ref)
+    job = await _THREADS.run(use_cases.jobs.job, ref)
     if job.set_state is not None:  # it is a sweep or a study
         return await threads.get_metrics_pool(job.spec.checkpoint.storage).run(
-            _render_experiment, request, here, job, sort, descending
+            _render_experiment, request, use_cases, job, sort, descending
         )
-    ledger, incidents = await _THREADS.run(_read_records, here, job)
+    ledger, incidents = await _THREADS.run(_read_records, use_cases, job)
     attempts = [attempt for attempt, _ in ledger.attempts]
-    time_ranges = list_time_ranges(job, attempts, incidents, here.clock.now()) if attempts else {}
+    time_ranges = (
+        list_time_ranges(job, attempts, incidents, use_cases.clock.now()) if attempts else {}
+    )
     if span not in time_ranges:
         span = "all"
     # The curve comes from storage, which may be slow. The first load waits only briefly, because a
@@ -96,7 +98,7 @@ async def job_page(
     curve = TimelineCurve()
     if attempts:
         since = None if span == "all" else time_ranges[span].axis.low
-        read = partial(_read_curve, here.metrics_of(job), metric, since)
+        read = partial(_read_curve, use_cases.metrics_of(job), metric, since)
         wait_s = POLL_WAIT_S if rendering.is_poll(request) else FIRST_WAIT_S
         try:
             curve = await threads.get_metrics_pool(job.spec.checkpoint.storage).run_within(
@@ -104,9 +106,18 @@ async def job_page(
             )
         except Unavailable as error:
             curve = TimelineCurve(problem=str(error))
-    outputs = await _list_outputs(here, job)
+    outputs = await _list_outputs(use_cases, job)
     return await _THREADS.run(
-        _render_overview, request, here, job, ledger, incidents, curve, time_ranges, span, outputs
+        _render_overview,
+        request,
+        use_cases,
+        job,
+        ledger,
+        incidents,
+        curve,
+        time_ranges,
+        span,
+        outputs,
     )
 
 
@@ -144,69 +155,69 @@ async def _list_outputs(use_cases: UseCases, job: Job) -> list[JobFileEntry]:
 
 @router.get("/incidents")
 def incidents_page(
-    request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
+    request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
-    job = here.service.job(ref)
-    incidents = here.queries.brief_incidents(job.id)
-    warnings = _read_warnings(here, job)
-    rows, next_cursor = _list_incident_views(here, job, incidents, warnings, LIST_ROWS, cursor)
-    return _render_list(request, here, job, "incidents", rows, next_cursor)
+    job = use_cases.jobs.job(ref)
+    incidents = use_cases.queries.brief_incidents(job.id)
+    warnings = _read_warnings(use_cases, job)
+    rows, next_cursor = _list_incident_views(use_cases, job, incidents, warnings, LIST_ROWS, cursor)
+    return _render_list(request, use_cases, job, "incidents", rows, next_cursor)
 
 
 @router.get("/attempts")
 def attempts_page(
-    request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
+    request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
-    job = here.service.job(ref)
-    newest_first = here.costs.ledger(job).attempts[::-1]
+    job = use_cases.jobs.job(ref)
+    newest_first = use_cases.costs.ledger(job).attempts[::-1]
     rows, next_cursor = paginate(newest_first, LIST_ROWS, cursor)
-    return _render_list(request, here, job, "attempts", rows, next_cursor)
+    return _render_list(request, use_cases, job, "attempts", rows, next_cursor)
 
 
 @router.get("/ranks")
 def ranks_page(
-    request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
+    request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
-    job = here.service.job(ref)
-    newest = here.queries.attempt(job.id, job.attempt)
+    job = use_cases.jobs.job(ref)
+    newest = use_cases.queries.attempt(job.id, job.attempt)
     all_rows = performance.build_rank_rows(newest.ranks if newest else ())
     rows, next_cursor = paginate(all_rows, 2 * LIST_ROWS, cursor)
-    return _render_list(request, here, job, "ranks", rows, next_cursor, newest=newest)
+    return _render_list(request, use_cases, job, "ranks", rows, next_cursor, newest=newest)
 
 
 @router.get("/checkpoints")
 def checkpoints_page(
-    request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
+    request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
-    job = here.service.job(ref)
-    rows, next_cursor = here.queries.checkpoints(job.id, LIST_ROWS, cursor)
-    return _render_list(request, here, job, "checkpoints", rows, next_cursor)
+    job = use_cases.jobs.job(ref)
+    rows, next_cursor = use_cases.queries.checkpoints(job.id, LIST_ROWS, cursor)
+    return _render_list(request, use_cases, job, "checkpoints", rows, next_cursor)
 
 
 @router.get("/events")
 def events_page(
-    request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
+    request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
-    job = here.service.job(ref)
-    rows, next_cursor = here.queries.events(job.id, LIST_ROWS, cursor, newest_first=True)
-    return _render_list(request, here, job, "events", rows, next_cursor)
+    job = use_cases.jobs.job(ref)
+    rows, next_cursor = use_cases.queries.events(job.id, LIST_ROWS, cursor, newest_first=True)
+    return _render_list(request, use_cases, job, "events", rows, next_cursor)
 
 
 @router.get("/incidents/{attempt}/{generation}")
 def incident_page(
     request: Request,
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     attempt: IncidentNumberParam,
     generation: IncidentNumberParam,
     number: Annotated[int, Query(ge=0, le=10**9)] = 0,
 ) -> Response:
-    job = here.service.job(ref)
-    incident = here.service.incident(job.id, attempt, generation, number)
+    job = use_cases.jobs.job(ref)
+    incident = use_cases.jobs.incident(job.id, attempt, generation, number)
     view = IncidentView(
         incident,
-        here.costs.of_incident(incident).cost(),
-        job_warnings.select_incident_warnings(incident, _read_warnings(here, job)),
+        use_cases.costs.of_incident(incident).cost(),
+        job_warnings.select_incident_warnings(incident, _read_warnings(use_cases, job)),
     )
     return _render_job_page(
         request,
@@ -214,7 +225,7 @@ def incident_page(
         job=job,
         incident=incident,
         view=view,
-        currency=here.costs.currency,
+        currency=use_cases.costs.currency,
     )
 
 

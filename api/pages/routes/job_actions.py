@@ -13,7 +13,7 @@ from api.http.errors import HttpError
 from api.pages.forms import CheckedForm, validate_form
 from api.pages.rendering import TEMPLATES, redirect, render_page
 from api.pages.views.job_actions import FAULTS, list_job_actions
-from api.rest.dependencies import JobRefParam, ServerContext
+from api.rest.dependencies import InjectedUseCases, JobRefParam
 from api.rest.routes.jobs import ChangeRequest, DrillRequest
 
 router = APIRouter(prefix="/jobs/{ref}", route_class=threads.PooledRoute)
@@ -27,11 +27,11 @@ class DrillForm(DrillRequest):
 
 
 def _make_confirmation_route(action: str) -> Callable[..., Response]:
-    def confirm(here: ServerContext, request: Request, ref: JobRefParam) -> Response:
+    def confirm(use_cases: InjectedUseCases, request: Request, ref: JobRefParam) -> Response:
         return render_page(
             request,
             "job/confirm.html",
-            job=here.service.job(ref),
+            job=use_cases.jobs.job(ref),
             action=action,
             faults=FAULTS,
             key=uuid.uuid4(),
@@ -45,56 +45,56 @@ for _action in ("cancel", "suspend", "resume", "drill", "delete"):
 
 
 @router.post("/cancel")
-def cancel(here: ServerContext, ref: JobRefParam, form: CheckedForm) -> Response:
-    return redirect(f"/jobs/{here.service.cancel(ref, force='force' in form).id}")
+def cancel(use_cases: InjectedUseCases, ref: JobRefParam, form: CheckedForm) -> Response:
+    return redirect(f"/jobs/{use_cases.jobs.cancel(ref, force='force' in form).id}")
 
 
 @router.post("/suspend")
-def suspend(here: ServerContext, ref: JobRefParam) -> Response:
-    return redirect(f"/jobs/{here.service.suspend(ref).id}")
+def suspend(use_cases: InjectedUseCases, ref: JobRefParam) -> Response:
+    return redirect(f"/jobs/{use_cases.jobs.suspend(ref).id}")
 
 
 @router.post("/resume")
-def resume(here: ServerContext, ref: JobRefParam) -> Response:
-    return redirect(f"/jobs/{here.service.resume(ref).id}")
+def resume(use_cases: InjectedUseCases, ref: JobRefParam) -> Response:
+    return redirect(f"/jobs/{use_cases.jobs.resume(ref).id}")
 
 
 @router.get("/limit")
-def confirm_limit(here: ServerContext, request: Request, ref: JobRefParam) -> Response:
-    job = here.service.job(ref)
+def confirm_limit(use_cases: InjectedUseCases, request: Request, ref: JobRefParam) -> Response:
+    job = use_cases.jobs.job(ref)
     return render_page(
         request,
         "job/limit.html",
         job=job,
-        forecast=here.costs.forecast([job])[job.id],
-        currency=here.costs.currency,
+        forecast=use_cases.costs.forecast([job])[job.id],
+        currency=use_cases.costs.currency,
     )
 
 
 @router.post("/limit")
-def set_limit(here: ServerContext, ref: JobRefParam, form: CheckedForm) -> Response:
+def set_limit(use_cases: InjectedUseCases, ref: JobRefParam, form: CheckedForm) -> Response:
     change = validate_form(ChangeRequest, {"max_cost": form.get("max_cost", "")})
-    job = here.service.set_max_cost(ref, change.max_cost)
+    job = use_cases.jobs.set_max_cost(ref, change.max_cost)
     return redirect(f"/jobs/{job.id}")
 
 
 @router.post("/drill")
-def drill(here: ServerContext, ref: JobRefParam, form: CheckedForm) -> Response:
+def drill(use_cases: InjectedUseCases, ref: JobRefParam, form: CheckedForm) -> Response:
     drill_form = validate_form(DrillForm, form)
     # A drill injects a real fault. Use up the form's key, so that sending the form twice injects
     # only one.
-    if not here.use_ticket(f"drill {drill_form.key}", here.clock.now()):
+    if not use_cases.use_ticket(f"drill {drill_form.key}", use_cases.clock.now()):
         raise HttpError(
             409,
             "form_used",
             "this form was sent twice, and only the first time counts. "
             "See the job's events for the result",
         )
-    here.drills.drill(ref, drill_form.fault, drill_form.rank)
-    return redirect(f"/jobs/{here.service.job(ref).id}")
+    use_cases.drills.drill(ref, drill_form.fault, drill_form.rank)
+    return redirect(f"/jobs/{use_cases.jobs.job(ref).id}")
 
 
 @router.post("/delete")
-def delete(here: ServerContext, ref: JobRefParam) -> Response:
-    here.deletion.delete(ref)
+def delete(use_cases: InjectedUseCases, ref: JobRefParam) -> Response:
+    use_cases.deletion.delete(ref)
     return redirect("/jobs")

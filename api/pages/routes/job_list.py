@@ -12,7 +12,7 @@ from api.http.errors import HttpError
 from api.pages.charts.strips import USES, draw_capacity_strip
 from api.pages.rendering import render_page
 from api.pages.views import job_list, nodes
-from api.rest.dependencies import CursorParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.jobs import parse_labels
 from orchestrator.core.model.states import ACTIVE, JobState
 from orchestrator.use_cases import UseCases
@@ -25,7 +25,7 @@ JobSearchParam = Annotated[str, Query(max_length=264, description="Up to 264 cha
 @router.get("/jobs")
 def jobs_page(
     request: Request,
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     state: JobState | None = None,
     q: JobSearchParam = "",
     label: JobSearchParam = "",
@@ -50,26 +50,30 @@ def jobs_page(
         query = urlencode({name: value for name, value in (filters | changes).items() if value})
         return f"/jobs?{query}" if query else "/jobs"
 
-    jobs, next_cursor = here.queries.jobs(
+    jobs, next_cursor = use_cases.queries.jobs(
         state, labels, threads.PAGE, cursor, q, active_first=True, project=project, user=user
     )
-    totals = here.costs.sum_by_job([job.id for job in jobs])
-    forecasts = here.costs.forecast(jobs, only_limited=True)
-    incidents = here.queries.incident_steps([job.id for job in jobs if not job.state.final])
+    totals = use_cases.costs.sum_by_job([job.id for job in jobs])
+    forecasts = use_cases.costs.forecast(jobs, only_limited=True)
+    incidents = use_cases.queries.incident_steps([job.id for job in jobs if not job.state.final])
     # Count the jobs in each state: in the whole cluster, and among those that match the filters.
-    all_counts = here.queries.job_counts({}, "")
+    all_counts = use_cases.queries.job_counts({}, "")
     is_filtered = labels or q or project or user
-    counts = here.queries.job_counts(labels, q, project, user) if is_filtered else all_counts
+    counts = use_cases.queries.job_counts(labels, q, project, user) if is_filtered else all_counts
     return render_page(
         request,
         "jobs/list.html",
         rows=[
             job_list.build_job_row(
-                job, totals[job.id], forecasts[job.id], incidents.get(job.id, ()), here.clock.now()
+                job,
+                totals[job.id],
+                forecasts[job.id],
+                incidents.get(job.id, ()),
+                use_cases.clock.now(),
             )
             for job in jobs
         ],
-        currency=here.costs.currency,
+        currency=use_cases.costs.currency,
         states=STATES,
         all_counts=all_counts,
         counts=counts,
@@ -77,7 +81,7 @@ def jobs_page(
         problem=problem,
         following=next_cursor,
         link=link,
-        cluster=_summarize_cluster(here),
+        cluster=_summarize_cluster(use_cases),
     )
 
 
@@ -92,5 +96,5 @@ def _summarize_cluster(use_cases: UseCases) -> dict[str, object]:
             nodes.rate_urgency(record) is nodes.NodeUrgency.NEEDS_YOU for record in records
         ),
         "alarms": use_cases.nodes.raised_alarms(),
-        "problem": use_cases.status.cluster_problem(),
+        "problem": use_cases.health.cluster_problem(),
     }

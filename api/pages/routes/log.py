@@ -14,7 +14,7 @@ from api.http import threads
 from api.http.errors import HttpError
 from api.pages.rendering import render_page
 from api.pages.views.log import build_log_rows
-from api.rest.dependencies import JobRefParam, ServerContext
+from api.rest.dependencies import InjectedUseCases, JobRefParam
 from api.rest.routes.logs import find_lines
 from orchestrator.adapters.storage.log_search import MAX_LINES, MAX_S, LogSearchResult
 from orchestrator.errors import Unavailable
@@ -32,20 +32,20 @@ LogSearchParam = Annotated[str, Query(max_length=200, description="At most 200 c
 
 @router.get("/jobs/{ref}/logs")
 async def log(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     request: Request,
     ref: JobRefParam,
     search: LogSearchParam = "",
     rank: OptionalNumberParam = None,
     generation: OptionalNumberParam = None,
 ) -> Response:
-    job = await threads.STREAMS.run(here.service.job, ref)
+    job = await threads.STREAMS.run(use_cases.jobs.job, ref)
     # If the search fails, the page still appears, without lines and with the problem.
     matches = LogSearchResult([], complete=True)
     status = 200
     problem = ""
     try:
-        matches = await find_lines(here, job, search, rank, generation, MAX_LINES, WAIT_S)
+        matches = await find_lines(use_cases, job, search, rank, generation, MAX_LINES, WAIT_S)
     except HttpError as error:
         status = error.status
         problem = error.detail

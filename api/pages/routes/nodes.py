@@ -15,7 +15,7 @@ from api.pages.rendering import redirect, render_page
 from api.pages.routes.job_list import JobSearchParam
 from api.pages.views import nodes
 from api.pages.views.gpu_chart import build_gpu_chart
-from api.rest.dependencies import CursorParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.nodes import NodeRefParam, NodeRequest
 from api.rest.serializers.nodes import MAX_HISTORY_EVENTS
 from orchestrator.core.model.entities import Wish
@@ -32,9 +32,12 @@ BREAKER = "/nodes/-/breaker/reset"  # too deep to collide with the page of a nod
 
 @router.get("/nodes")
 def nodes_page(
-    request: Request, here: ServerContext, q: JobSearchParam = "", cursor: CursorParam = None
+    request: Request,
+    use_cases: InjectedUseCases,
+    q: JobSearchParam = "",
+    cursor: CursorParam = None,
 ) -> Response:
-    records = here.nodes.stored_records()
+    records = use_cases.nodes.stored_records()
     q = q.strip()
     urgency = {record.name: nodes.rate_urgency(record) for record in records}
     matching = [record for record in records if not q or nodes.matches_search(record, q)]
@@ -42,19 +45,19 @@ def nodes_page(
         sorted(matching, key=lambda record: urgency[record.name]), threads.PAGE, cursor
     )
     # Adding each node's jobs and advice is slow, so do it only for the nodes on this page.
-    views = here.nodes.explain(on_page)
-    usage = here.nodes.usage(views)
+    views = use_cases.nodes.explain(on_page)
+    usage = use_cases.nodes.usage(views)
     return render_page(
         request,
         "nodes/list.html",
         rows=[nodes.build_node_row(view, usage.get(view.record.name)) for view in views],
-        job_names=here.queries.job_names({job for view in views for job in view.jobs}),
+        job_names=use_cases.queries.job_names({job for view in views for job in view.jobs}),
         total=len(records),
         urgent=sum(level is nodes.NodeUrgency.NEEDS_YOU for level in urgency.values()),
         counts=Counter(urgency[record.name] for record in matching),
         capacity=nodes.summarize_capacity(records),
-        raised=here.nodes.raised_alarms(),
-        cluster_problem=here.status.cluster_problem(),
+        raised=use_cases.nodes.raised_alarms(),
+        cluster_problem=use_cases.health.cluster_problem(),
         q=q,
         cursor=cursor,
         following=next_cursor,
@@ -62,30 +65,30 @@ def nodes_page(
 
 
 @router.get("/nodes/{name}")
-def node_page(request: Request, here: ServerContext, name: NodeRefParam) -> Response:
-    view = here.nodes.stored_node(name)
-    now = here.clock.now()
+def node_page(request: Request, use_cases: InjectedUseCases, name: NodeRefParam) -> Response:
+    view = use_cases.nodes.stored_node(name)
+    now = use_cases.clock.now()
     return render_page(
         request,
         "nodes/node.html",
-        row=nodes.build_node_row(view, here.nodes.usage([view]).get(view.record.name)),
-        job_names=here.queries.job_names(view.jobs),
-        gpu_chart=build_gpu_chart(here.nodes.gpu_history(view.record.name), now - DAY, now),
+        row=nodes.build_node_row(view, use_cases.nodes.usage([view]).get(view.record.name)),
+        job_names=use_cases.queries.job_names(view.jobs),
+        gpu_chart=build_gpu_chart(use_cases.nodes.gpu_history(view.record.name), now - DAY, now),
         actions=nodes.list_node_actions(view.record),
-        history=here.nodes.history(view.record.name, MAX_HISTORY_EVENTS),
-        cluster_problem=here.status.cluster_problem(),
+        history=use_cases.nodes.history(view.record.name, MAX_HISTORY_EVENTS),
+        cluster_problem=use_cases.health.cluster_problem(),
     )
 
 
 @router.get("/nodes/{name}/{action}")
 def confirm_node_action(
     request: Request,
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     name: NodeRefParam,
     action: Literal[NodeActionName, "act"],
 ) -> Response:
     """Ask the user to confirm an action. "act" offers all actions that suit the node."""
-    record = here.nodes.stored_node(name).record
+    record = use_cases.nodes.stored_node(name).record
     actions = nodes.list_node_actions(record) if action == "act" else [action]
     return _render_confirmation(request, record, actions, form={})
 
@@ -93,13 +96,13 @@ def confirm_node_action(
 @router.post("/nodes/{name}/{action}")
 def act_on_node(
     request: Request,
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     name: NodeRefParam,
     action: NodeActionName,
     form: CheckedForm,
 ) -> Response:
     try:
-        service, reason = _read_actor_and_reason(here, form)
+        service, reason = _read_actor_and_reason(use_cases, form)
         match action:
             case "cordon" | "drain":
                 view = service.cordon(
@@ -114,7 +117,7 @@ def act_on_node(
     # Show the form again, with the reason for the refusal.
     except RefusedError as refused:
         return _render_confirmation(
-            request, here.nodes.stored_node(name).record, [action], form, refused
+            request, use_cases.nodes.stored_node(name).record, [action], form, refused
         )
     return redirect(nodes.node_page_path(view.record))
 
@@ -125,9 +128,9 @@ def confirm_breaker_reset(request: Request) -> Response:
 
 
 @router.post(BREAKER)
-def reset_breaker(request: Request, here: ServerContext, form: CheckedForm) -> Response:
+def reset_breaker(request: Request, use_cases: InjectedUseCases, form: CheckedForm) -> Response:
     try:
-        service, reason = _read_actor_and_reason(here, form)
+        service, reason = _read_actor_and_reason(use_cases, form)
         service.reset_breaker(reason)
     except RefusedError as refused:
         return render_page(request, "nodes/breaker.html", 422, form=form, refused=refused)

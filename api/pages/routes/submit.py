@@ -20,7 +20,7 @@ from api.http.errors import HttpError
 from api.pages import forms
 from api.pages.rendering import redirect, render_page
 from api.pages.views import spec_form
-from api.rest.dependencies import JobRefParam, ServerContext
+from api.rest.dependencies import InjectedUseCases, JobRefParam
 from api.rest.routes.jobs import RetryRequest, fingerprint_spec
 from api.rest.serializers.jobs import serialize_plan
 from api.rest.submissions import LIMITS, stage_code, store_code
@@ -70,8 +70,8 @@ def submit_form(request: Request) -> Response:
 
 
 @router.get("/jobs/{ref}/retry")
-def retry_form(here: ServerContext, request: Request, ref: JobRefParam) -> Response:
-    parent = here.service.job(ref)
+def retry_form(use_cases: InjectedUseCases, request: Request, ref: JobRefParam) -> Response:
+    parent = use_cases.jobs.job(ref)
     require_verb_allowed(JobVerb.RETRY, parent)
     return _render_editor(
         request, parent, SubmissionDraft(spec=spec_form.format_spec(_submitted_spec(parent)))
@@ -79,18 +79,20 @@ def retry_form(here: ServerContext, request: Request, ref: JobRefParam) -> Respo
 
 
 @router.post("/submit")
-async def submit(here: ServerContext, request: Request, form: forms.CheckedForm) -> Response:
+async def submit(
+    use_cases: InjectedUseCases, request: Request, form: forms.CheckedForm
+) -> Response:
     draft = forms.validate_form(SubmissionDraft, form)
-    return await _handle_stage(here, request, parent=None, draft=draft)
+    return await _handle_stage(use_cases, request, parent=None, draft=draft)
 
 
 @router.post("/jobs/{ref}/retry")
 async def retry(
-    here: ServerContext, request: Request, ref: JobRefParam, form: forms.CheckedForm
+    use_cases: InjectedUseCases, request: Request, ref: JobRefParam, form: forms.CheckedForm
 ) -> Response:
-    parent = await THREADS.run(here.service.job, ref)
+    parent = await THREADS.run(use_cases.jobs.job, ref)
     draft = forms.validate_form(SubmissionDraft, form)
-    return await _handle_stage(here, request, parent, draft)
+    return await _handle_stage(use_cases, request, parent, draft)
 
 
 async def _handle_stage(
@@ -155,7 +157,7 @@ async def _choose_bundle(
         return code.sha256
     if not draft.code_of:
         return draft.bundle
-    source = await THREADS.run(use_cases.service.job, draft.code_of.strip())
+    source = await THREADS.run(use_cases.jobs.job, draft.code_of.strip())
     if source.spec.bundle is None:
         raise InvalidSpecError(
             FieldError("code", f"job {source.id} has no code; choose another job or a zip")

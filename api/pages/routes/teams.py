@@ -13,7 +13,7 @@ from fastapi.responses import StreamingResponse
 
 from api.http import threads
 from api.pages.rendering import render_page
-from api.rest.dependencies import CursorParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.audit import AuditFilterParam, drop_empty_filters
 from api.rest.serializers.accounts import serialize_audit_entry
 
@@ -23,42 +23,44 @@ _EXPORTS = threads.RequestPool("audit-export", 1, "database")
 
 
 @router.get("/projects")
-def projects_page(request: Request, here: ServerContext, cursor: CursorParam = None) -> Response:
-    preemptions, next_cursor = here.projects.preemptions(threads.PAGE, cursor)
+def projects_page(
+    request: Request, use_cases: InjectedUseCases, cursor: CursorParam = None
+) -> Response:
+    preemptions, next_cursor = use_cases.projects.preemptions(threads.PAGE, cursor)
     return render_page(
         request,
         "teams/projects.html",
-        views=here.projects.all(),
-        warning=here.projects.describe_overbooking(),
+        views=use_cases.projects.all(),
+        warning=use_cases.projects.describe_overbooking(),
         preemptions=preemptions,
-        job_names=here.queries.job_names({entry.target for entry in preemptions}),
+        job_names=use_cases.queries.job_names({entry.target for entry in preemptions}),
         cursor=cursor,
         following=next_cursor,
     )
 
 
 @router.get("/admin")
-def admin_page(request: Request, here: ServerContext) -> Response:
+def admin_page(request: Request, use_cases: InjectedUseCases) -> Response:
     return render_page(
         request,
         "teams/admin.html",
-        users=here.users.all(),
-        tokens=here.users.tokens(),
-        gaps=here.projects.isolation_gaps(),
+        users=use_cases.users.all(),
+        tokens=use_cases.users.tokens(),
+        gaps=use_cases.projects.isolation_gaps(),
     )
 
 
 @router.get("/audit")
 def audit_page(
     request: Request,
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     user: AuditFilterParam = "",
     action: AuditFilterParam = "",
     target: AuditFilterParam = "",
     cursor: CursorParam = None,
 ) -> Response:
     filters = drop_empty_filters(user=user, action=action, target=target)
-    entries, next_cursor = here.audit(filters, None, threads.PAGE, cursor)
+    entries, next_cursor = use_cases.audit(filters, None, threads.PAGE, cursor)
     return render_page(
         request,
         "teams/audit.html",
@@ -72,7 +74,7 @@ def audit_page(
 
 @router.get("/audit/export")
 async def audit_export(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     user: AuditFilterParam = "",
     action: AuditFilterParam = "",
     target: AuditFilterParam = "",
@@ -85,7 +87,7 @@ async def audit_export(
     def lines() -> Generator[str]:
         cursor = None
         while True:
-            entries, cursor = here.audit(
+            entries, cursor = use_cases.audit(
                 drop_empty_filters(user=user, action=action, target=target),
                 None,
                 EXPORT_PAGE,

@@ -15,7 +15,7 @@ from api.pages.charts import bars
 from api.pages.formats import DAY
 from api.pages.rendering import render_page
 from api.pages.views import usage
-from api.rest.dependencies import CursorParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.costs import check_grouping
 from api.rest.serializers.costs import serialize_usage_group
 from keepstep.cli.commands.costs import write_csv
@@ -28,7 +28,7 @@ router = APIRouter(route_class=threads.PooledRoute)
 @router.get("/usage")
 def usage_page(
     request: Request,
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     first: date | None = None,
     last: date | None = None,
     group_by: str = "project",
@@ -39,7 +39,7 @@ def usage_page(
 
     The default is the last 30 days. ``csv``: download the rows instead.
     """
-    today = datetime.fromtimestamp(here.clock.now(), UTC).date()
+    today = datetime.fromtimestamp(use_cases.clock.now(), UTC).date()
     last = last or today
     first = first or date.fromordinal(max(1, last.toordinal() - 29))
     if not 0 <= (last - first).days < MAX_DAYS:
@@ -52,17 +52,17 @@ def usage_page(
     since = datetime.combine(first, time(), UTC).timestamp()
     until = datetime.combine(last, time(), UTC).timestamp() + DAY
     if csv:
-        return _download_csv(here, group_by, since, until, f"usage-{first}-to-{last}.csv")
+        return _download_csv(use_cases, group_by, since, until, f"usage-{first}-to-{last}.csv")
     # The chart always shows days, while the table has the grouping that the user has chosen.
-    days, totals = here.costs.usage("day", since, until)
+    days, totals = use_cases.costs.usage("day", since, until)
     days = usage.fill_missing_days(days, first, min(last, today))
-    idle = here.costs.idle(since, until)
+    idle = use_cases.costs.idle(since, until)
     if group_by == "day":
         groups = days[::-1]  # newest first
     else:
-        groups, _ = here.costs.usage(group_by, since, until)
+        groups, _ = use_cases.costs.usage(group_by, since, until)
     rows, next_cursor = paginate(groups, threads.PAGE, cursor)
-    unit = usage.choose_unit(totals, idle, here.costs.currency)
+    unit = usage.choose_unit(totals, idle, use_cases.costs.currency)
 
     def link(**changes: object) -> str:
         return "/usage?" + urlencode({"first": first, "last": last, "group_by": group_by} | changes)
@@ -83,9 +83,9 @@ def usage_page(
         chart=usage.build_usage_chart(days, idle, unit) if len(days) > 1 else None,
         rows=rows,
         count=len(groups),
-        labels=here.queries.label_names(),
+        labels=use_cases.queries.label_names(),
         # Usage includes deleted jobs, so find out which of the rows still have a job to link to.
-        existing=here.queries.job_names(
+        existing=use_cases.queries.job_names(
             [row.key or "" for row in rows] if group_by == "job" else []
         ),
         cursor=cursor,
@@ -94,11 +94,11 @@ def usage_page(
 
 
 def _download_csv(
-    here: ServerContext, group_by: str, since: float, until: float, filename: str
+    use_cases: InjectedUseCases, group_by: str, since: float, until: float, filename: str
 ) -> Response:
-    groups, _ = here.costs.usage(group_by, since, until)
+    groups, _ = use_cases.costs.usage(group_by, since, until)
     text = io.StringIO()
-    write_csv([serialize_usage_group(group, here.costs.currency) for group in groups], text)
+    write_csv([serialize_usage_group(group, use_cases.costs.currency) for group in groups], text)
     return Response(
         text.getvalue(),
         media_type="text/csv",

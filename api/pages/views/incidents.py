@@ -203,7 +203,7 @@ def find_most_blamed_node(incidents: Sequence[Incident]) -> tuple[str, int] | No
 
 def find_longest_recovery(incidents: Sequence[Incident]) -> IncidentView | None:
     """Return the longest recovery, if there are several."""
-    recovered = [each for each in incidents if each.recovery_seconds is not None]
+    recovered = [incident for incident in incidents if incident.recovery_seconds is not None]
     if len(recovered) < 2:
         return None
-    return IncidentView(max(recovered, key=lambda each: each.recovery_seconds or 0))
+    return IncidentView(max(recovered, key=lambda incident: incident.recovery_seconds or 0))

@@ -86,7 +86,10 @@ def rate_urgency(record: NodeRecord) -> NodeUrgency:
 
 def matches_search(record: NodeRecord, text: str) -> bool:
     """Return whether the node's name, a condition or a cordon contains ``text``, in any case."""
-    conditions = [f"{c.type} {c.reason} {c.message}" for c in record.reported + record.found]
+    conditions = [
+        f"{condition.type} {condition.reason} {condition.message}"
+        for condition in record.reported + record.found
+    ]
     cordons = [f"{cordon.owner} {cordon.reason}" for cordon in record.cordons]
     return text.lower() in " ".join([record.name, *conditions, *cordons]).lower()
 

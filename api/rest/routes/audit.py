@@ -8,7 +8,7 @@ from fastapi import APIRouter, Query
 
 from api.http import threads
 from api.http.pagination import Page
-from api.rest.dependencies import CursorParam, LimitParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from api.rest.routes.costs import HOUR_HELP, parse_time_param
 from api.rest.serializers.accounts import serialize_audit_entry
 from keepstep import schemas
@@ -25,7 +25,7 @@ def drop_empty_filters(**wanted: str) -> dict[str, str]:
 
 @router.get("/audit", summary="List the audit log")
 def audit(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     user: AuditFilterParam = "",
     action: AuditFilterParam = "",
     target: AuditFilterParam = "",
@@ -41,7 +41,7 @@ def audit(
     Entries stay when their job or user is deleted. To record why you make a change, send the
     percent-encoded header `KeepStep-Reason` with it.
     """
-    entries, next_cursor = here.audit(
+    entries, next_cursor = use_cases.audit(
         drop_empty_filters(user=user, action=action, target=target, project=project),
         parse_time_param("from", since),
         limit,

@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from api.http import threads
 from api.http.body import STALLED_BYTES, STALLED_S, stream_body
 from api.http.errors import HttpError, error_responses
-from api.rest.dependencies import ServerContext
+from api.rest.dependencies import InjectedUseCases
 from api.rest.submissions import LIMITS, STORE_S
 from keepstep.common.validation.limits import MAX_PACKED
 from orchestrator.use_cases import UseCases
@@ -49,15 +49,15 @@ class BundleOut(BaseModel):
         }
     },
 )
-async def put(here: ServerContext, request: Request, sha256: Sha256Param) -> BundleOut:
+async def put(use_cases: InjectedUseCases, request: Request, sha256: Sha256Param) -> BundleOut:
     with tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
         await _receive(request, file)
         await asyncio.to_thread(file.flush)
         await threads.UPLOADS.run_within(
-            STORE_S, partial(_store, here, sha256, pathlib.Path(file.name))
+            STORE_S, partial(_store, use_cases, sha256, pathlib.Path(file.name))
         )
     # Sending the content proves that the user has this code, so their jobs may now name it.
-    await threads.BUNDLES.run_with_timeout(here.ownership.record_content_sent, sha256)
+    await threads.BUNDLES.run_with_timeout(use_cases.ownership.record_content_sent, sha256)
     return BundleOut(bundle=sha256)
 
 
@@ -80,13 +80,13 @@ async def _receive(request: Request, file: IO[bytes]) -> None:
 @router.head(
     "/{sha256}", summary="Check whether a bundle exists", responses=error_responses(404, 422)
 )
-async def head(here: ServerContext, sha256: Sha256Param) -> Response:
+async def head(use_cases: InjectedUseCases, sha256: Sha256Param) -> Response:
     """Returns 200 if the bundle exists and you may use it, else 404.
 
     KeepStep then keeps it long enough for you to submit a job.
     """
     if not await threads.BUNDLES.run_with_timeout(
-        lambda: here.ownership.may_use(sha256) and here.bundles.renew(sha256)
+        lambda: use_cases.ownership.may_use(sha256) and use_cases.bundles.renew(sha256)
     ):
         raise HttpError(
             404, "bundle_not_found", f"bundle {sha256} does not exist; upload it with PUT"

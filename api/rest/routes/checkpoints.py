@@ -13,7 +13,7 @@ from api.http.errors import error_responses
 from api.http.pagination import Page
 from api.http.request_limits import reserve_memory
 from api.http.streaming import GuardedStreamResponse
-from api.rest.dependencies import CursorParam, JobRefParam, LimitParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
 from api.rest.serializers.jobs import serialize_checkpoint
 from keepstep import schemas
 from orchestrator.use_cases import UseCases
@@ -37,7 +37,7 @@ StepParam = Annotated[
 
 def _resolve_job_and_step(use_cases: UseCases, ref: str, step: StepParam) -> tuple[str, int]:
     """Return the job's id, and the step as a number."""
-    job = use_cases.service.job(ref)
+    job = use_cases.jobs.job(ref)
     if step == "latest":
         return job.id, use_cases.checkpoints.latest_step(job)
     return job.id, step
@@ -45,23 +45,30 @@ def _resolve_job_and_step(use_cases: UseCases, ref: str, step: StepParam) -> tup
 
 @router.get("", summary="List a job's checkpoints")
 def checkpoints(
-    here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None
+    use_cases: InjectedUseCases,
+    ref: JobRefParam,
+    limit: LimitParam = 50,
+    cursor: CursorParam = None,
 ) -> Page[schemas.Checkpoint]:
     """Newest first, each with the result of its last verification.
 
     A sweep has those of its best member.
     """
-    items, next_cursor = here.queries.checkpoints(here.service.job(ref).results_id, limit, cursor)
+    items, next_cursor = use_cases.queries.checkpoints(
+        use_cases.jobs.job(ref).results_id, limit, cursor
+    )
     return Page[schemas.Checkpoint](
         items=[serialize_checkpoint(record) for record in items], next_cursor=next_cursor
     )
 
 
 @router.get("/{step}", summary="Get a checkpoint")
-def checkpoint(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
+def checkpoint(
+    use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam
+) -> schemas.Checkpoint:
     """If a step has several checkpoints, all calls use the newest."""
     return serialize_checkpoint(
-        here.checkpoints.checkpoint(*_resolve_job_and_step(here, ref, step))
+        use_cases.checkpoints.checkpoint(*_resolve_job_and_step(use_cases, ref, step))
     )
 
 
@@ -71,14 +78,14 @@ def checkpoint(here: ServerContext, ref: JobRefParam, step: StepParam) -> schema
     dependencies=[no_fields],
     responses=error_responses(413),
 )
-def verify(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
+def verify(use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
     """Reads every byte of the checkpoint, which may take minutes.
 
     `problem` describes any damage. Jobs never start from a damaged
     checkpoint.
     """
     return serialize_checkpoint(
-        here.checkpoints.verify_checkpoint(*_resolve_job_and_step(here, ref, step))
+        use_cases.checkpoints.verify_checkpoint(*_resolve_job_and_step(use_cases, ref, step))
     )
 
 
@@ -88,13 +95,15 @@ def verify(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Ch
     dependencies=[no_fields],
     responses=error_responses(409, 413),
 )
-def pin(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
+def pin(use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
     """KeepStep will not remove this checkpoint until you unpin it.
 
     Its job cannot be deleted either. Idempotent.
     """
     return serialize_checkpoint(
-        here.checkpoints.pin_checkpoint(*_resolve_job_and_step(here, ref, step), pinned=True)
+        use_cases.checkpoints.pin_checkpoint(
+            *_resolve_job_and_step(use_cases, ref, step), pinned=True
+        )
     )
 
 
@@ -104,13 +113,15 @@ def pin(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Check
     dependencies=[no_fields],
     responses=error_responses(409, 413),
 )
-def unpin(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
+def unpin(use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
     """KeepStep may remove this checkpoint again.
 
     Returns 409 while another job needs it. Idempotent.
     """
     return serialize_checkpoint(
-        here.checkpoints.pin_checkpoint(*_resolve_job_and_step(here, ref, step), pinned=False)
+        use_cases.checkpoints.pin_checkpoint(
+            *_resolve_job_and_step(use_cases, ref, step), pinned=False
+        )
     )
 
 
@@ -127,14 +138,16 @@ def unpin(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Che
     },
 )
 async def download(
-    here: ServerContext, request: Request, ref: JobRefParam, step: StepParam
+    use_cases: InjectedUseCases, request: Request, ref: JobRefParam, step: StepParam
 ) -> GuardedStreamResponse:
     """Verifies the data while sending it.
 
     If the checkpoint is damaged, the download ends early, before `Content-Length` bytes.
     """
     record, archive = await threads.DOWNLOADS.run_with_timeout(
-        lambda: here.checkpoints.checkpoint_archive(*_resolve_job_and_step(here, ref, step))
+        lambda: use_cases.checkpoints.checkpoint_archive(
+            *_resolve_job_and_step(use_cases, ref, step)
+        )
     )
     reserve_memory(request, archive.memory)
     name = f"{record.job_id}-step-{record.step}.tar"

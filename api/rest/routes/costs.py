@@ -10,7 +10,7 @@ from fastapi import APIRouter, Query
 from api.http import threads
 from api.http.errors import error_responses, validation_error
 from api.http.pagination import paginate
-from api.rest.dependencies import CursorParam, JobRefParam, LimitParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
 from api.rest.serializers.costs import (
     serialize_idle_report,
     serialize_ledger,
@@ -29,18 +29,20 @@ HOUR_HELP = "A date or a full hour in UTC, such as `2026-03-01` or `2026-03-01T1
     summary="Get where a job's time and money went",
     responses=error_responses(404, 409, 422),
 )
-def ledger(here: ServerContext, ref: JobRefParam) -> schemas.Ledger:
+def ledger(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Ledger:
     """Every second in which the job held nodes is in exactly one bucket.
 
     While the job runs, its newest seconds may still change their
     bucket.
     """
-    return serialize_ledger(here.costs.ledger(here.service.job(ref)), here.costs.currency)
+    return serialize_ledger(
+        use_cases.costs.ledger(use_cases.jobs.job(ref)), use_cases.costs.currency
+    )
 
 
 @router.get("/usage", summary="Sum up the ledgers of all jobs", responses=error_responses(422))
 def usage(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     since: Annotated[
         str | None, Query(alias="from", description=f"Start of the time to sum up. {HOUR_HELP}")
     ] = None,
@@ -66,11 +68,11 @@ def usage(
             ]
         )
     check_grouping(group_by)
-    groups, totals = here.costs.usage(group_by, start, end)
+    groups, totals = use_cases.costs.usage(group_by, start, end)
     page, next_cursor = paginate(groups, limit, cursor)
-    items = [serialize_usage_group(group, here.costs.currency) for group in page]
-    idle = here.costs.idle(start, end)
-    total = serialize_totals(totals, here.costs.currency)
+    items = [serialize_usage_group(group, use_cases.costs.currency) for group in page]
+    idle = use_cases.costs.idle(start, end)
+    total = serialize_totals(totals, use_cases.costs.currency)
     return schemas.UsageReport(
         items=items,
         next_cursor=next_cursor,

@@ -14,7 +14,7 @@ from api.http.errors import error_responses, problem_response, validation_error
 from api.http.pagination import Page
 from api.http.request_limits import reserve_memory
 from api.http.streaming import GuardedStreamResponse
-from api.rest.dependencies import JobRefParam, ServerContext
+from api.rest.dependencies import InjectedUseCases, JobRefParam
 from keepstep import schemas
 from orchestrator.services.jobs.results.files import JobFileEntry, JobFileReader
 from orchestrator.use_cases import UseCases
@@ -64,7 +64,7 @@ STORAGE = threads.RequestPool("files")
 
 @router.get("", summary="List a job's files")
 async def files(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     path: PathPrefixParam = "",
     limit: FileLimitParam = 50,
@@ -79,7 +79,7 @@ async def files(
     last_listed_path = _decode_cursor(cursor)
 
     def list_remaining_files() -> list[JobFileEntry]:
-        all_files = here.files_of(here.service.job(ref)).list_files_below(path)
+        all_files = use_cases.files_of(use_cases.jobs.job(ref)).list_files_below(path)
         return [file for file in all_files if file.path > last_listed_path]
 
     remaining = await STORAGE.run_with_timeout(list_remaining_files)
@@ -108,9 +108,9 @@ def _decode_cursor(cursor: str | None) -> str:
 
 
 @router.get("/checksum", summary="Get the checksum of a file")
-async def checksum(here: ServerContext, ref: JobRefParam, path: FilePath) -> schemas.File:
+async def checksum(use_cases: InjectedUseCases, ref: JobRefParam, path: FilePath) -> schemas.File:
     """Reads the whole file if the list has no `xxh3` for it, which may take minutes."""
-    source, file = await STORAGE.run_with_timeout(_find_checked_file, here, ref, path)
+    source, file = await STORAGE.run_with_timeout(_find_checked_file, use_cases, ref, path)
     digest = xxhash.xxh3_64()
     # Only some files have a stored checksum. Compute it for the others.
     if file.xxh3 is None:
@@ -130,7 +130,7 @@ async def checksum(here: ServerContext, ref: JobRefParam, path: FilePath) -> sch
     },
 )
 async def download_file(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     request: Request,
     ref: JobRefParam,
     path: DownloadPath,
@@ -155,14 +155,14 @@ async def download_file(
     """
     path = path.removesuffix("/")
     name = path.rpartition("/")[2]
-    source = await STORAGE.run_with_timeout(lambda: here.files_of(here.service.job(ref)))
+    source = await STORAGE.run_with_timeout(lambda: use_cases.files_of(use_cases.jobs.job(ref)))
     entries = await STORAGE.run_with_timeout(source.find, path)
     file = entries[0]
     # ``find`` returns the file at this path, or else the files below it.
     is_folder = file.path != path
     if is_folder:
         archive = await STORAGE.run_with_timeout(
-            source.pack_folder, path, entries, here.clock.now()
+            source.pack_folder, path, entries, use_cases.clock.now()
         )
         reserve_memory(request, archive.memory)
         headers = {
@@ -214,7 +214,7 @@ def _content_disposition(name: str) -> str:
 def _find_checked_file(
     use_cases: UseCases, ref: str, path: str
 ) -> tuple[JobFileReader, JobFileEntry]:
-    source = use_cases.files_of(use_cases.service.job(ref))
+    source = use_cases.files_of(use_cases.jobs.job(ref))
     file = source.get(path)
     source.check(file)
     return source, file

@@ -14,9 +14,9 @@ from api.rest import event_stream
 from api.rest.dependencies import (
     CursorParam,
     IncidentNumberParam,
+    InjectedUseCases,
     JobRefParam,
     LimitParam,
-    ServerContext,
 )
 from api.rest.serializers.jobs import (
     serialize_attempt,
@@ -37,10 +37,15 @@ router = APIRouter(
 
 @router.get("/attempts", summary="List a job's attempts")
 def attempts(
-    here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None
+    use_cases: InjectedUseCases,
+    ref: JobRefParam,
+    limit: LimitParam = 50,
+    cursor: CursorParam = None,
 ) -> Page[schemas.Attempt]:
     """Each attempt is one placement of the job on nodes. Oldest first."""
-    items, next_cursor = paginate(here.queries.attempts(here.service.job(ref).id), limit, cursor)
+    items, next_cursor = paginate(
+        use_cases.queries.attempts(use_cases.jobs.job(ref).id), limit, cursor
+    )
     return Page[schemas.Attempt](
         items=[serialize_attempt(attempt) for attempt in items], next_cursor=next_cursor
     )
@@ -48,11 +53,14 @@ def attempts(
 
 @router.get("/ranks", summary="List a job's ranks")
 def ranks(
-    here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None
+    use_cases: InjectedUseCases,
+    ref: JobRefParam,
+    limit: LimitParam = 50,
+    cursor: CursorParam = None,
 ) -> Page[schemas.Rank]:
     """The training processes of the newest attempt, ordered by rank."""
-    job = here.service.job(ref)
-    newest = here.queries.attempt(job.id, job.attempt)
+    job = use_cases.jobs.job(ref)
+    newest = use_cases.queries.attempt(job.id, job.attempt)
     items, next_cursor = paginate(
         sorted(newest.ranks if newest else (), key=lambda report: report.rank), limit, cursor
     )
@@ -63,12 +71,15 @@ def ranks(
 
 @router.get("/incidents", summary="List a job's incidents")
 def incidents(
-    here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None
+    use_cases: InjectedUseCases,
+    ref: JobRefParam,
+    limit: LimitParam = 50,
+    cursor: CursorParam = None,
 ) -> Page[schemas.Incident]:
     """Each incident is one failure and its recovery. Oldest first."""
-    job_id = here.service.job(ref).id
-    items, next_cursor = here.queries.incidents(job_id, limit, cursor)
-    warnings = here.queries.warnings([job_id])[job_id]
+    job_id = use_cases.jobs.job(ref).id
+    items, next_cursor = use_cases.queries.incidents(job_id, limit, cursor)
+    warnings = use_cases.queries.warnings([job_id])[job_id]
     return Page[schemas.Incident](
         items=[serialize_incident(incident, warnings) for incident in items],
         next_cursor=next_cursor,
@@ -77,18 +88,18 @@ def incidents(
 
 @router.get("/incidents/{attempt}/{generation}", summary="Get one incident")
 def incident(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     attempt: IncidentNumberParam,
     generation: IncidentNumberParam,
 ) -> schemas.IncidentCost:
     """The incident in which this generation of this attempt failed, and what it cost."""
-    record = here.service.incident(here.service.job(ref).id, attempt, generation)
-    fields = serialize_incident(record, here.queries.warnings([record.job_id])[record.job_id])
+    record = use_cases.jobs.incident(use_cases.jobs.job(ref).id, attempt, generation)
+    fields = serialize_incident(record, use_cases.queries.warnings([record.job_id])[record.job_id])
     return {
         **fields,
-        "cost": here.costs.of_incident(record).cost(),
-        "currency": here.costs.currency,
+        "cost": use_cases.costs.of_incident(record).cost(),
+        "currency": use_cases.costs.currency,
     }
 
 
@@ -104,7 +115,7 @@ def incident(
     },
 )
 async def events(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     limit: LimitParam = 50,
     cursor: CursorParam = None,
@@ -127,13 +138,13 @@ async def events(
     With `Accept: text/event-stream`, sends new events until the job has ended, and ignores `limit`
     and `cursor`.
     """
-    job = await threads.STREAMS.run(here.service.job, ref)
+    job = await threads.STREAMS.run(use_cases.jobs.job, ref)
     if EVENT_STREAM_TYPE in accept:
         return streaming.sse_response(
-            event_stream.stream_job_events(here, job.id, last_event_id or 0)
+            event_stream.stream_job_events(use_cases, job.id, last_event_id or 0)
         )
     items, next_cursor = await threads.STREAMS.run(
-        here.queries.events, job.id, limit, cursor, newest_first=newest_first
+        use_cases.queries.events, job.id, limit, cursor, newest_first=newest_first
     )
     return Page[schemas.Event](
         items=[serialize_event(event) for event in items], next_cursor=next_cursor

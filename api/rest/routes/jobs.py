@@ -23,7 +23,7 @@ from api.http.body import json_body, no_fields
 from api.http.body import request_body as body
 from api.http.errors import error_responses, validation_error
 from api.http.pagination import Page
-from api.rest.dependencies import CursorParam, JobRefParam, LimitParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
 from api.rest.serializers.jobs import serialize_job, serialize_plan
 from api.rest.submissions import JobSubmission, describe_body, read_submission, store_code
 from keepstep import schemas
@@ -166,7 +166,9 @@ class DrillRequest(BaseModel):
 SubmissionBody = Annotated[JobSubmission, Depends(read_submission, scope="function")]
 
 
-async def _store_code_and_get_spec(here: ServerContext, submitted: SubmissionBody) -> JobSpec:
+async def _store_code_and_get_spec(
+    use_cases: InjectedUseCases, submitted: SubmissionBody
+) -> JobSpec:
     """Store the code that came with a submission, and return its spec.
 
     Stored code is called a bundle, and unused bundles are removed after a while. So this also
@@ -175,12 +177,12 @@ async def _store_code_and_get_spec(here: ServerContext, submitted: SubmissionBod
     spec = submitted.spec
     if submitted.code is not None:
         # Check the job first, so that a refused one stores no code.
-        await ADMISSION.run(here.validator.check_before_storing, spec, submitted.code.files)
-        await store_code(here, submitted.code)
-    await _keep_bundle(here, spec.bundle)
+        await ADMISSION.run(use_cases.validator.check_before_storing, spec, submitted.code.files)
+        await store_code(use_cases, submitted.code)
+    await _keep_bundle(use_cases, spec.bundle)
     if spec.study:
         for other_spec in spec.study.others:
-            await _keep_bundle(here, other_spec.get("bundle"))
+            await _keep_bundle(use_cases, other_spec.get("bundle"))
     return spec
 
 
@@ -194,11 +196,11 @@ async def _keep_bundle(use_cases: UseCases, sha256: object) -> None:
 
 
 async def _keep_retry_bundle(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     asked: Annotated[RetryRequest, Depends(json_body(RetryRequest, required=False))],
 ) -> RetryRequest:
     """Read the body of a retry, and keep the new bundle that it may name."""
-    await _keep_bundle(here, asked.set.get("bundle"))
+    await _keep_bundle(use_cases, asked.set.get("bundle"))
     return asked
 
 
@@ -230,7 +232,7 @@ IdempotencyKeyHeader = Annotated[
     openapi_extra=describe_body(),
 )
 def submit(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     request: Request,
     response: Response,
     spec: Annotated[JobSpec, Depends(_store_code_and_get_spec)],
@@ -245,10 +247,10 @@ def submit(
     200 with the existing job, or 409 if the body is different. A job that no node can run is
     accepted with the reason `WaitingForNodes`.
     """
-    job, created = here.submission.submit(
+    job, created = use_cases.submission.submit(
         spec, idempotency_key=key, body_hash=fingerprint_spec(spec)
     )
-    return _submission_response(here, request, response, job, created)
+    return _submission_response(use_cases, request, response, job, created)
 
 
 def _job_response(use_cases: UseCases, job: Job) -> schemas.Job:
@@ -303,21 +305,23 @@ def fingerprint_spec(spec: JobSpec) -> str:
     responses=error_responses(400, 413, 422),
     openapi_extra=describe_body(),
 )
-def plan(here: ServerContext, submitted: SubmissionBody) -> schemas.Plan:
+def plan(use_cases: InjectedUseCases, submitted: SubmissionBody) -> schemas.Plan:
     """Takes the same body as a submit, and checks it.
 
     Returns where the job would run now, or why it would wait. Stores nothing.
     """
-    spec = here.validator.with_defaults(submitted.spec)
+    spec = use_cases.validator.with_defaults(submitted.spec)
     # The values that KeepStep has just filled in for fields that the spec leaves out.
     chosen = chosen_values(spec, list_unset_fields(submitted.spec))
-    warnings = here.validator.check_script(spec, submitted.code.files if submitted.code else None)
+    warnings = use_cases.validator.check_script(
+        spec, submitted.code.files if submitted.code else None
+    )
     _, secret_values = split_secret_values(spec)
     warnings += masking_warnings(secret_values)
     return serialize_plan(
-        here.planner.plan(spec),
-        here.validator.starts_from(spec),
-        here.validator.caveat(spec),
+        use_cases.planner.plan(spec),
+        use_cases.validator.starts_from(spec),
+        use_cases.validator.caveat(spec),
         chosen,
         warnings,
     )
@@ -325,7 +329,7 @@ def plan(here: ServerContext, submitted: SubmissionBody) -> schemas.Plan:
 
 @router.get("", summary="List jobs", responses=error_responses(404, 409, 422))
 def jobs(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     limit: LimitParam = 50,
     cursor: CursorParam = None,
     state: Annotated[
@@ -377,8 +381,8 @@ def jobs(
 
     A sweep or study is one item. Its members appear only with `member_of`.
     """
-    experiment_id = here.service.job(member_of).id if member_of else ""
-    page, next_cursor = here.queries.jobs(
+    experiment_id = use_cases.jobs.job(member_of).id if member_of else ""
+    page, next_cursor = use_cases.queries.jobs(
         state,
         parse_labels(label or []),
         limit,
@@ -389,7 +393,7 @@ def jobs(
         experiment_id,
         user,
     )
-    return Page[schemas.Job](items=_job_responses(here, page), next_cursor=next_cursor)
+    return Page[schemas.Job](items=_job_responses(use_cases, page), next_cursor=next_cursor)
 
 
 def parse_labels(texts: list[str]) -> dict[str, str]:
@@ -416,9 +420,9 @@ def _is_valid_label(name: str, value: str) -> bool:
 
 
 @router.get("/{ref}", summary="Get a job", responses=error_responses(404, 409, 422))
-def job(here: ServerContext, ref: JobRefParam) -> schemas.Job:
+def job(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
     """Returns the job with this id or name."""
-    return _job_response(here, here.service.job(ref))
+    return _job_response(use_cases, use_cases.jobs.job(ref))
 
 
 @router.post(
@@ -428,7 +432,7 @@ def job(here: ServerContext, ref: JobRefParam) -> schemas.Job:
     openapi_extra=body(ChangeRequest),
 )
 def change(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     asked: Annotated[ChangeRequest, Depends(json_body(ChangeRequest))],
 ) -> schemas.Job:
@@ -438,14 +442,14 @@ def change(
     If its old limit has suspended it,
     it resumes by itself. Returns 409 if it has ended, or has spent the new limit too.
     """
-    changed = here.service.find_unambiguous(ref)
+    changed = use_cases.jobs.find_unambiguous(ref)
     if asked.set:
-        changed = here.service.change(changed.id, asked.set)
+        changed = use_cases.jobs.change(changed.id, asked.set)
     if "max_cost" in asked.model_fields_set:
-        changed = here.service.set_max_cost(changed.id, asked.max_cost)
+        changed = use_cases.jobs.set_max_cost(changed.id, asked.max_cost)
     if asked.preemptible:
-        changed = here.service.make_preemptible(changed.id)
-    return _job_response(here, changed)
+        changed = use_cases.jobs.make_preemptible(changed.id)
+    return _job_response(use_cases, changed)
 
 
 @router.post(
@@ -455,7 +459,7 @@ def change(
     openapi_extra=body(CancelRequest, required=False),
 )
 def cancel(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     asked: Annotated[CancelRequest, Depends(json_body(CancelRequest, required=False))],
 ) -> schemas.Job:
@@ -465,7 +469,7 @@ def cancel(
     only shorten the grace period or add `force`. Returns 409 if the job has already succeeded or
     failed.
     """
-    return _job_response(here, here.service.cancel(ref, asked.grace_s, asked.force))
+    return _job_response(use_cases, use_cases.jobs.cancel(ref, asked.grace_s, asked.force))
 
 
 @router.post(
@@ -474,7 +478,7 @@ def cancel(
     dependencies=[no_fields],
     responses=error_responses(404, 409, 413, 422),
 )
-def suspend(here: ServerContext, ref: JobRefParam) -> schemas.Job:
+def suspend(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
     """Ends the job's ranks, saves their newest state to storage and frees the nodes until you
     resume the job.
 
@@ -483,7 +487,7 @@ def suspend(here: ServerContext, ref: JobRefParam) -> schemas.Job:
     from which step it will continue. Idempotent. Returns 409 if the job has ended or is being
     cancelled.
     """
-    return _job_response(here, here.service.suspend(ref))
+    return _job_response(use_cases, use_cases.jobs.suspend(ref))
 
 
 @router.post(
@@ -492,14 +496,14 @@ def suspend(here: ServerContext, ref: JobRefParam) -> schemas.Job:
     dependencies=[no_fields],
     responses=error_responses(404, 409, 413, 422),
 )
-def resume(here: ServerContext, ref: JobRefParam) -> schemas.Job:
+def resume(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
     """Puts a suspended job back into the queue.
 
     It continues from its newest checkpoint. Does nothing if the job is not suspended. Returns 409
     if the job has ended or is being cancelled, or if a cost limit or its sweep holds it. Returns
     403 to a submitter if an operator has suspended it.
     """
-    return _job_response(here, here.service.resume(ref))
+    return _job_response(use_cases, use_cases.jobs.resume(ref))
 
 
 @router.post(
@@ -514,7 +518,7 @@ def resume(here: ServerContext, ref: JobRefParam) -> schemas.Job:
     openapi_extra=body(RetryRequest, required=False),
 )
 def retry(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     request: Request,
     response: Response,
     ref: JobRefParam,
@@ -529,20 +533,20 @@ def retry(
     with the new job. Returns 200 with the existing retry if you repeat the request with the same
     `Idempotency-Key`, or while that retry is still active.
     """
-    job, created = here.submission.retry(ref, asked.step, key, asked.changes)
-    return _submission_response(here, request, response, job, created)
+    job, created = use_cases.submission.retry(ref, asked.step, key, asked.changes)
+    return _submission_response(use_cases, request, response, job, created)
 
 
 @router.delete(
     "/{ref}", status_code=204, summary="Delete a job", responses=error_responses(404, 409, 422)
 )
-def delete(here: ServerContext, ref: JobRefParam) -> None:
+def delete(use_cases: InjectedUseCases, ref: JobRefParam) -> None:
     """Deletes an ended job with its checkpoints, logs and history.
 
     You cannot undo this, so it needs the job's id, not its name. Returns 409 if the job is still
     active, has a pinned checkpoint, or another job still needs one of its checkpoints.
     """
-    here.deletion.delete(ref)
+    use_cases.deletion.delete(ref)
 
 
 @router.post(
@@ -552,7 +556,7 @@ def delete(here: ServerContext, ref: JobRefParam) -> None:
     openapi_extra=body(DrillRequest),
 )
 def drill(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     asked: Annotated[DrillRequest, Depends(json_body(DrillRequest))],
 ) -> schemas.Drill:
@@ -560,7 +564,7 @@ def drill(
 
     The incident is marked as a drill.
     """
-    return schemas.Drill(message=here.drills.drill(ref, asked.fault, asked.rank))
+    return schemas.Drill(message=use_cases.drills.drill(ref, asked.fault, asked.rank))
 
 
 def list_body_models() -> list[type[Any]]:

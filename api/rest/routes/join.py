@@ -16,7 +16,7 @@ from api.http.errors import error_responses
 from api.joining import messages
 from api.joining.gate import THREADS, get_join_gate
 from api.joining.tokens import LIFETIME_S
-from api.rest.dependencies import ServerContext
+from api.rest.dependencies import InjectedUseCases
 from api.rest.routes.users import require_token
 from api.security import auth, credentials
 from keepstep import schemas
@@ -42,7 +42,7 @@ class InvitationRequest(BaseModel):
     openapi_extra=body(InvitationRequest, required=False),
 )
 async def create_join_token(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     request: Request,
     asked: Annotated[InvitationRequest, Depends(json_body(InvitationRequest, required=False))],
 ) -> schemas.Invitation:
@@ -52,7 +52,7 @@ async def create_join_token(
     runs as `keepstep up --host ADDRESS`.
     """
     require_token(request)
-    return get_join_gate(request).invite(asked.expires_in_s, here.principal.token_id or "")
+    return get_join_gate(request).invite(asked.expires_in_s, use_cases.principal.token_id or "")
 
 
 @machine_router.post(messages.FACTS)

@@ -13,7 +13,7 @@ from api.http.body import json_body
 from api.http.body import request_body as body
 from api.http.errors import error_responses
 from api.http.pagination import Page
-from api.rest.dependencies import JobRefParam, ServerContext
+from api.rest.dependencies import InjectedUseCases, JobRefParam
 from keepstep import schemas
 from keepstep.common.validation.limits import EXEC_LEASE_S
 from orchestrator.core.spec.sections import MAX_WORLD_SIZE
@@ -116,14 +116,15 @@ def _to_terminal(asked: TerminalRequest | None) -> Terminal | None:
 
 
 @router.get("/stacks", summary="Get the stacks of all ranks", responses=error_responses(409))
-def stacks(here: ServerContext, ref: JobRefParam) -> Page[schemas.Stack]:
+def stacks(use_cases: InjectedUseCases, ref: JobRefParam) -> Page[schemas.Stack]:
     """Shows what each rank does now, without pausing it.
 
     Ranks with equal stacks share one item. There is only one page.
     """
     return Page[schemas.Stack](
         items=[
-            schemas.Stack(ranks=ranks, text=text) for text, ranks in here.live.stacks(ref).items()
+            schemas.Stack(ranks=ranks, text=text)
+            for text, ranks in use_cases.inspection.stacks(ref).items()
         ],
         next_cursor=None,
     )
@@ -143,11 +144,13 @@ def stacks(here: ServerContext, ref: JobRefParam) -> Page[schemas.Stack]:
     ),
 )
 def open_exec(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     asked: Annotated[ExecRequest, Depends(json_body(ExecRequest))],
 ) -> schemas.Exec:
-    job, exec_id = here.live.open(ref, asked.rank, asked.command, _to_terminal(asked.terminal))
+    job, exec_id = use_cases.inspection.open(
+        ref, asked.rank, asked.command, _to_terminal(asked.terminal)
+    )
     return schemas.Exec(id=exec_id, job_id=job.id)
 
 
@@ -158,7 +161,7 @@ def open_exec(
     openapi_extra=body(InputRequest),
 )
 def write_exec(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     exec_id: ExecId,
     asked: Annotated[InputRequest, Depends(json_body(InputRequest))],
@@ -171,12 +174,12 @@ def write_exec(
         asked.interrupt,
         _to_terminal(asked.terminal),
     )
-    return schemas.ExecInput(accepted=here.live.write(ref, exec_id, exec_input))
+    return schemas.ExecInput(accepted=use_cases.inspection.write(ref, exec_id, exec_input))
 
 
 @router.get("/execs/{exec_id}/output", summary="Read the output of a command")
 async def read_exec(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     exec_id: ExecId,
     number: Annotated[
@@ -192,7 +195,7 @@ async def read_exec(
 
     Secrets are masked as in logs.
     """
-    output = await _OUTPUT.run(here.live.read, ref, exec_id, number)
+    output = await _OUTPUT.run(use_cases.inspection.read, ref, exec_id, number)
     return schemas.ExecOutput(
         stdout=b64encode(output.stdout).decode(),
         stderr=b64encode(output.stderr).decode(),
@@ -201,6 +204,6 @@ async def read_exec(
 
 
 @router.delete("/execs/{exec_id}", summary="End a command", status_code=204)
-def end_exec(here: ServerContext, ref: JobRefParam, exec_id: ExecId) -> None:
+def end_exec(use_cases: InjectedUseCases, ref: JobRefParam, exec_id: ExecId) -> None:
     """Kills the command and all that it has started."""
-    here.live.end(ref, exec_id)
+    use_cases.inspection.end(ref, exec_id)

@@ -8,7 +8,7 @@ from pydantic import BaseModel, Field
 from api.http import connections
 from api.http.body import no_fields
 from api.http.errors import error_responses
-from api.rest.dependencies import ServerContext
+from api.rest.dependencies import InjectedUseCases
 from api.rest.routes.users import require_token
 from api.security import credentials, sessions
 
@@ -33,11 +33,11 @@ class LoginLink(BaseModel):
     dependencies=[no_fields],
     responses=error_responses(403, 413),
 )
-async def create_login_link(here: ServerContext, request: Request) -> LoginLink:
+async def create_login_link(use_cases: InjectedUseCases, request: Request) -> LoginLink:
     """The first browser that opens the link gets a session.
 
     This call needs the token, so that a session cannot extend itself.
     """
     require_token(request)
-    code = credentials.get_verifier(request).links.create(here.principal)
+    code = credentials.get_verifier(request).links.create(use_cases.principal)
     return LoginLink(path=f"{connections.LOGIN}?code={code}", expires_in_s=sessions.LINK_S)

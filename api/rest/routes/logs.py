@@ -11,7 +11,7 @@ from api.http.errors import HttpError, error_responses, validation_error
 from api.http.streaming import EVENT_STREAM_TYPE, GuardedStreamResponse
 from api.http.timestamps import format_log_time
 from api.rest import log_stream
-from api.rest.dependencies import JobRefParam, ServerContext
+from api.rest.dependencies import InjectedUseCases, JobRefParam
 from keepstep import schemas
 from orchestrator.adapters.storage import log_search
 from orchestrator.adapters.storage.logs import read_preparation_log
@@ -35,7 +35,7 @@ ANSWER = (
     },
 )
 async def logs(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     rank: Annotated[
         int | None,
@@ -97,15 +97,15 @@ async def logs(
     `log` event has `attempt`, `generation`, `rank`, `text` and `at`: when the line was finished, or
     null if that is unknown.
     """
-    job = await threads.STREAMS.run(here.service.job, ref)
+    job = await threads.STREAMS.run(use_cases.jobs.job, ref)
     _require_rank_and_generation(job, rank, generation)
 
     def reload_job() -> Job:
-        return here.service.job(job.id)
+        return use_cases.jobs.job(job.id)
 
-    wanted = log_stream.LogSelection(rank, generation, tail, follow)
+    selection = log_stream.LogSelection(rank, generation, tail, follow)
     store = await threads.get_logs_pool(job.spec.checkpoint.storage).run_with_timeout(
-        here.logs_of, job
+        use_cases.logs_of, job
     )
     wants_events = EVENT_STREAM_TYPE in accept
     plain = None
@@ -115,7 +115,7 @@ async def logs(
         )
     since = _parse_last_event_id(last_event_id)
     source = await log_stream.prefetch_first_chunk(
-        log_stream.stream_logs(store, wanted, job, reload_job, since, plain)
+        log_stream.stream_logs(store, selection, job, reload_job, since, plain)
     )
     if wants_events:
         return streaming.sse_response(source)
@@ -131,14 +131,14 @@ async def logs(
         **error_responses(404, 409, 422),
     },
 )
-async def preparation(here: ServerContext, ref: JobRefParam) -> GuardedStreamResponse:
+async def preparation(use_cases: InjectedUseCases, ref: JobRefParam) -> GuardedStreamResponse:
     """Returns the output of uv and `runtime.setup` from each node and attempt, oldest first.
 
     Empty if there was nothing to prepare.
     """
-    job = await threads.STREAMS.run(here.service.job, ref)
+    job = await threads.STREAMS.run(use_cases.jobs.job, ref)
     source = threads.get_logs_pool(job.spec.checkpoint.storage).iterate(
-        read_preparation_log(here.folder_of(job))
+        read_preparation_log(use_cases.folder_of(job))
     )
     return GuardedStreamResponse(
         await log_stream.prefetch_first_chunk(source), media_type="text/plain; charset=utf-8"
@@ -156,7 +156,7 @@ async def preparation(here: ServerContext, ref: JobRefParam) -> GuardedStreamRes
     ),
 )
 async def search_logs(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     text: Annotated[
         str,
@@ -176,8 +176,8 @@ async def search_logs(
         int, Query(ge=1, le=log_search.MAX_LINES, description="Maximum number of lines, 1 to 1000.")
     ] = 100,
 ) -> schemas.LogSearch:
-    job = await threads.STREAMS.run(here.service.job, ref)
-    result = await find_lines(here, job, text, rank, generation, limit, threads.ANSWER_S)
+    job = await threads.STREAMS.run(use_cases.jobs.job, ref)
+    result = await find_lines(use_cases, job, text, rank, generation, limit, threads.ANSWER_S)
     lines = [
         schemas.LogLine(
             attempt=line.attempt,

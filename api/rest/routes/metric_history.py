@@ -10,7 +10,7 @@ from fastapi import APIRouter, Query, Response
 from api.http import threads
 from api.http.errors import error_responses
 from api.http.pagination import Page
-from api.rest.dependencies import JobRefParam, ServerContext
+from api.rest.dependencies import InjectedUseCases, JobRefParam
 from keepstep import schemas
 from keepstep.protocol.status_page import MAX_STEP
 from orchestrator.services.jobs.results.metric_history import POINTS, CurvesByName, MetricHistory
@@ -38,7 +38,7 @@ FromStep = Annotated[
 
 @router.get("", summary="Get a job's metrics as curves", response_model=Page[schemas.Metric])
 async def metric_curves(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     names: MetricNamesParam = None,
     from_step: FromStep = 0,
@@ -56,7 +56,7 @@ async def metric_curves(
     most 100,000 points.
     """
     return await _build_response(
-        here,
+        use_cases,
         ref,
         lambda history: (
             history.curves(_parse_metric_names(names), from_step, to_step, points),
@@ -69,7 +69,7 @@ async def metric_curves(
     "/values", summary="Export every value of a job's metrics", response_model=Page[schemas.Metric]
 )
 async def metric_values(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     names: MetricNamesParam = None,
     from_step: FromStep = 0,
@@ -85,7 +85,7 @@ async def metric_values(
     A page may be empty even though more follow.
     """
     return await _build_response(
-        here,
+        use_cases,
         ref,
         lambda history: history.values(_parse_metric_names(names), max(from_step, cursor)),
     )
@@ -97,13 +97,15 @@ def _parse_metric_names(names: list[str] | None) -> set[str]:
 
 
 async def _build_response(
-    here: ServerContext, ref: str, read: Callable[[MetricHistory], tuple[CurvesByName, int | None]]
+    use_cases: InjectedUseCases,
+    ref: str,
+    read: Callable[[MetricHistory], tuple[CurvesByName, int | None]],
 ) -> Response:
     """Answer with a page of metrics. ``read`` returns the curves, and the next page's step."""
-    job = await threads.STREAMS.run(here.service.job, ref)
+    job = await threads.STREAMS.run(use_cases.jobs.job, ref)
 
     def build_json() -> str:
-        curves, next_step = read(here.metrics_of(job))
+        curves, next_step = read(use_cases.metrics_of(job))
         items = [schemas.Metric(name=name, points=points) for name, points in curves.items()]
         cursor = None if next_step is None else str(next_step)
         # Skip pydantic's validation, which would copy every point.

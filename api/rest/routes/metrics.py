@@ -16,7 +16,7 @@ from prometheus_client.registry import Collector
 
 from api.http import threads
 from api.http.errors import error_responses
-from api.rest.dependencies import ServerContext
+from api.rest.dependencies import InjectedUseCases
 from orchestrator.core.insights.metrics import DurationHistogram, JobMetrics
 from orchestrator.core.ledger.totals import LedgerTotals
 from orchestrator.core.nodes.advice import NodeStatus
@@ -39,7 +39,7 @@ TEXT: dict[int | str, dict[str, Any]] = {
     response_class=Response,
     responses={**TEXT, **error_responses()},
 )
-def metrics(here: ServerContext) -> Response:
+def metrics(use_cases: InjectedUseCases) -> Response:
     """Job and node metrics come from the database, so they survive restarts and are the same on
     every server.
 
@@ -48,13 +48,13 @@ def metrics(here: ServerContext) -> Response:
     """
     families: list[Metric] = []
     with suppress(Unavailable):  # metrics of this process do not need the database
-        families += _reconciler_metrics(here.status.pass_age_s())
-        families += _job_metrics(here.queries.figures(), here.clock.now())
-        families += _usage_metrics(here.costs.overall(), here.costs.currency)
-        nodes = here.nodes.stored()
-        families += _node_metrics(nodes, here.nodes.head(), here.nodes.alarms())
-        families += _gpu_metrics(here.nodes.usage(nodes))
-    families += _server_metrics(here.status.work(), here.status.database_failures())
+        families += _reconciler_metrics(use_cases.health.pass_age_s())
+        families += _job_metrics(use_cases.queries.figures(), use_cases.clock.now())
+        families += _usage_metrics(use_cases.costs.overall(), use_cases.costs.currency)
+        nodes = use_cases.nodes.stored()
+        families += _node_metrics(nodes, use_cases.nodes.head(), use_cases.nodes.alarms())
+        families += _gpu_metrics(use_cases.nodes.usage(nodes))
+    families += _server_metrics(use_cases.health.work(), use_cases.health.database_failures())
     registry = CollectorRegistry()
     registry.register(_StaticCollector(families))
     return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
@@ -183,7 +183,9 @@ def _node_metrics(
     if head and head.seen.is_server:
         records.append(head)
     condition_counts = Counter(
-        (record.name, c.type, c.severity) for record in records for c in record.conditions
+        (record.name, condition.type, condition.severity)
+        for record in records
+        for condition in record.conditions
     )
     for labels, count in condition_counts.items():
         conditions.add_metric(labels, count)

@@ -12,7 +12,7 @@ from api.http.body import json_body
 from api.http.body import request_body as body
 from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
-from api.rest.dependencies import CursorParam, LimitParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from api.rest.serializers.nodes import MAX_HISTORY_EVENTS, serialize_cluster, serialize_node
 from keepstep import schemas
 from orchestrator.core.model.entities import Wish
@@ -100,15 +100,15 @@ NodeRequestBody = Annotated[NodeRequest, Depends(json_body(NodeRequest))]
 
 @router.get("/nodes", summary="List nodes", responses=error_responses(422))
 def nodes(
-    here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
+    use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Node]:
     """Sorted by name.
 
     A machine with several workers is listed once for each. Server processes are not listed. A lost
     node stays listed for a day, or as long as it is cordoned.
     """
-    views, next_cursor = paginate(here.nodes.nodes(), limit, cursor)
-    usage = here.nodes.usage(views)
+    views, next_cursor = paginate(use_cases.nodes.nodes(), limit, cursor)
+    usage = use_cases.nodes.usage(views)
     return Page[schemas.Node](
         items=[serialize_node(view, usage.get(view.record.name)) for view in views],
         next_cursor=next_cursor,
@@ -116,9 +116,9 @@ def nodes(
 
 
 @router.get("/nodes/{name}", summary="Get a node", responses=error_responses(404, 422))
-def node(here: ServerContext, name: NodeRefParam) -> schemas.Node:
+def node(use_cases: InjectedUseCases, name: NodeRefParam) -> schemas.Node:
     """Returns the node with its history."""
-    return _node_response(here, here.nodes.node(name))
+    return _node_response(use_cases, use_cases.nodes.node(name))
 
 
 @router.post(
@@ -127,12 +127,12 @@ def node(here: ServerContext, name: NodeRefParam) -> schemas.Node:
     responses=error_responses(404, 413, 422),
     openapi_extra=body(NodeRequest),
 )
-def cordon(here: ServerContext, name: NodeRefParam, asked: NodeRequestBody) -> schemas.Node:
+def cordon(use_cases: InjectedUseCases, name: NodeRefParam, asked: NodeRequestBody) -> schemas.Node:
     """Keeps new jobs off the node until a person uncordons it.
 
     Running jobs stay. This also stops a drain that a person asked for.
     """
-    return _node_response(here, asked.node_service_for(here).cordon(name, asked.reason))
+    return _node_response(use_cases, asked.node_service_for(use_cases).cordon(name, asked.reason))
 
 
 @router.post(
@@ -142,7 +142,7 @@ def cordon(here: ServerContext, name: NodeRefParam, asked: NodeRequestBody) -> s
     openapi_extra=body(DrainRequest),
 )
 def drain(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     name: NodeRefParam,
     asked: Annotated[DrainRequest, Depends(json_body(DrainRequest))],
     response: Response,
@@ -151,9 +151,11 @@ def drain(
 
     Returns 202 while it has jobs. When all have left, its `status` is `drained`.
     """
-    view = asked.node_service_for(here).cordon(name, asked.reason, Wish.DRAINING, asked.deadline_s)
+    view = asked.node_service_for(use_cases).cordon(
+        name, asked.reason, Wish.DRAINING, asked.deadline_s
+    )
     response.status_code = 202 if view.jobs else 200
-    return _node_response(here, view)
+    return _node_response(use_cases, view)
 
 
 @router.post(
@@ -163,7 +165,7 @@ def drain(
     openapi_extra=body(UncordonRequest),
 )
 def uncordon(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     name: NodeRefParam,
     asked: Annotated[UncordonRequest, Depends(json_body(UncordonRequest))],
 ) -> schemas.Node:
@@ -173,7 +175,7 @@ def uncordon(
     stays unless you use `force`. Returns 409 if that is the only cordon.
     """
     return _node_response(
-        here, asked.node_service_for(here).uncordon(name, asked.reason, asked.force)
+        use_cases, asked.node_service_for(use_cases).uncordon(name, asked.reason, asked.force)
     )
 
 
@@ -184,14 +186,14 @@ def uncordon(
     responses=error_responses(404, 409, 413, 422),
     openapi_extra=body(NodeRequest),
 )
-def check(here: ServerContext, name: NodeRefParam, asked: NodeRequestBody) -> schemas.Node:
+def check(use_cases: InjectedUseCases, name: NodeRefParam, asked: NodeRequestBody) -> schemas.Node:
     """Starts an active check.
 
     A cordoned node without jobs is checked under load, and KeepStep lifts its own cordon if it
     passes. Other nodes get a quick check. When `pending_check` is null again, `last_check` has the
     result. Returns 409 if the node is lost or is not a worker.
     """
-    return _node_response(here, asked.node_service_for(here).check(name, asked.reason))
+    return _node_response(use_cases, asked.node_service_for(use_cases).check(name, asked.reason))
 
 
 @router.post(
@@ -201,7 +203,7 @@ def check(here: ServerContext, name: NodeRefParam, asked: NodeRequestBody) -> sc
     openapi_extra=body(ClearRequest),
 )
 def clear(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     name: NodeRefParam,
     asked: Annotated[ClearRequest, Depends(json_body(ClearRequest))],
     response: Response,
@@ -211,18 +213,18 @@ def clear(
     A fault that persists comes back. If KeepStep cordoned the node, it then checks the node under
     load and takes it back. Returns 202 until the node's monitor has cleared its conditions.
     """
-    view = asked.node_service_for(here).clear(name, asked.reason, asked.condition)
+    view = asked.node_service_for(use_cases).clear(name, asked.reason, asked.condition)
     response.status_code = 202 if view.record.pending_clear else 200
-    return _node_response(here, view)
+    return _node_response(use_cases, view)
 
 
 @router.get("/cluster", summary="Get the cluster's alarms", responses=error_responses())
-def cluster(here: ServerContext) -> schemas.Cluster:
+def cluster(use_cases: InjectedUseCases) -> schemas.Cluster:
     """An alarm needs a person: the circuit breaker has stopped automatic cordons, cordons leave no
     node for jobs, or the cluster's head has a problem.
     """
     return serialize_cluster(
-        here.nodes.raised_alarms(), here.nodes.history(None, MAX_HISTORY_EVENTS)
+        use_cases.nodes.raised_alarms(), use_cases.nodes.history(None, MAX_HISTORY_EVENTS)
     )
 
 
@@ -232,13 +234,13 @@ def cluster(here: ServerContext) -> schemas.Cluster:
     responses=error_responses(413, 422),
     openapi_extra=body(NodeRequest),
 )
-def reset_breaker(here: ServerContext, asked: NodeRequestBody) -> schemas.Cluster:
+def reset_breaker(use_cases: InjectedUseCases, asked: NodeRequestBody) -> schemas.Cluster:
     """Lets KeepStep cordon nodes again, including those that have a fault now.
 
     Does nothing unless the breaker has tripped.
     """
-    asked.node_service_for(here).reset_breaker(asked.reason)
-    return cluster(here)
+    asked.node_service_for(use_cases).reset_breaker(asked.reason)
+    return cluster(use_cases)
 
 
 def _node_response(use_cases: UseCases, view: NodeView) -> schemas.Node:

@@ -13,7 +13,7 @@ from api.http.body import request_body as body
 from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
 from api.http.streaming import GuardedStreamResponse
-from api.rest.dependencies import CursorParam, JobRefParam, LimitParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
 from api.rest.serializers.jobs import serialize_profile
 from keepstep import schemas
 from orchestrator.core.spec.sections import MAX_WORLD_SIZE
@@ -51,7 +51,7 @@ class ProfileRequest(BaseModel):
     openapi_extra=body(ProfileRequest),
 )
 def start_profile(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     ref: JobRefParam,
     asked: Annotated[ProfileRequest, Depends(json_body(ProfileRequest))],
 ) -> schemas.Profile:
@@ -59,30 +59,37 @@ def start_profile(
 
     Poll the profile until it is READY or FAILED.
     """
-    return serialize_profile(here.profiles.start(here.service.job(ref), asked.rank))
+    return serialize_profile(use_cases.profiles.start(use_cases.jobs.job(ref), asked.rank))
 
 
 @router.get("", summary="List a job's profiles")
 async def profiles(
-    here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None
+    use_cases: InjectedUseCases,
+    ref: JobRefParam,
+    limit: LimitParam = 50,
+    cursor: CursorParam = None,
 ) -> Page[schemas.Profile]:
     """Newest first. Profiles are kept until the job is deleted."""
-    job = await _STORAGE.run(here.service.job, ref)
+    job = await _STORAGE.run(use_cases.jobs.job, ref)
     ids, next_cursor = paginate(
-        await _STORAGE.run_with_timeout(here.profiles.ids, job), limit, cursor
+        await _STORAGE.run_with_timeout(use_cases.profiles.ids, job), limit, cursor
     )
-    records = await _STORAGE.run_with_timeout(lambda: [here.profiles.find(job, one) for one in ids])
+    records = await _STORAGE.run_with_timeout(
+        lambda: [use_cases.profiles.find(job, one) for one in ids]
+    )
     return Page[schemas.Profile](
         items=[serialize_profile(one) for one in records if one], next_cursor=next_cursor
     )
 
 
 @router.get("/{profile_id}", summary="Get a profile")
-async def profile(here: ServerContext, ref: JobRefParam, profile_id: ProfileId) -> schemas.Profile:
+async def profile(
+    use_cases: InjectedUseCases, ref: JobRefParam, profile_id: ProfileId
+) -> schemas.Profile:
     """Shows whether the trace is ready."""
     return serialize_profile(
         await _STORAGE.run_with_timeout(
-            lambda: here.profiles.get(here.service.job(ref), profile_id)
+            lambda: use_cases.profiles.get(use_cases.jobs.job(ref), profile_id)
         )
     )
 
@@ -94,11 +101,11 @@ async def profile(here: ServerContext, ref: JobRefParam, profile_id: ProfileId) 
     responses={200: {"description": "The trace", "content": {BINARY: {}}}, **error_responses(409)},
 )
 async def download_trace(
-    here: ServerContext, ref: JobRefParam, profile_id: ProfileId
+    use_cases: InjectedUseCases, ref: JobRefParam, profile_id: ProfileId
 ) -> GuardedStreamResponse:
     """PyTorch: a Chrome trace, compressed with gzip. TensorFlow: an XPlane file."""
     name, trace = await _STORAGE.run_with_timeout(
-        lambda: here.profiles.trace(here.service.job(ref), profile_id)
+        lambda: use_cases.profiles.trace(use_cases.jobs.job(ref), profile_id)
     )
     headers = {
         "Content-Length": str(trace.size),

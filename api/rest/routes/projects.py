@@ -13,7 +13,7 @@ from api.http.body import json_body
 from api.http.body import request_body as body
 from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
-from api.rest.dependencies import CursorParam, LimitParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from api.rest.serializers.accounts import serialize_preemption, serialize_project
 from keepstep import schemas
 from keepstep.common.validation.secret_detection import has_url_secret
@@ -121,13 +121,13 @@ class ProjectRequest(BaseModel):
 
 @router.get("/projects", summary="List projects")
 def projects(
-    here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
+    use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Project]:
     """By name. Every user sees all projects, because their quotas explain why jobs wait."""
-    views, next_cursor = paginate(here.projects.all(), limit, cursor)
-    warning = here.projects.describe_overbooking()
+    views, next_cursor = paginate(use_cases.projects.all(), limit, cursor)
+    warning = use_cases.projects.describe_overbooking()
     return Page[schemas.Project](
-        items=[serialize_project(view, here.principal, warning) for view in views],
+        items=[serialize_project(view, use_cases.principal, warning) for view in views],
         next_cursor=next_cursor,
     )
 
@@ -139,7 +139,7 @@ def projects(
     openapi_extra=body(ProjectRequest),
 )
 def set_project(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     name: ProjectNameParam,
     asked: Annotated[ProjectRequest, Depends(json_body(ProjectRequest, required=False))],
 ) -> schemas.Project:
@@ -148,9 +148,11 @@ def set_project(
     GPUs beyond the quota count as borrowed from then on.
     """
     if asked.max_cost is not None:
-        here.costs.require_prices()
+        use_cases.costs.require_prices()
     return serialize_project(
-        here.projects.set(name, asked.changes), here.principal, here.projects.describe_overbooking()
+        use_cases.projects.set(name, asked.changes),
+        use_cases.principal,
+        use_cases.projects.describe_overbooking(),
     )
 
 
@@ -160,17 +162,17 @@ def set_project(
     status_code=204,
     responses=error_responses(404, 409),
 )
-def remove_project(here: ServerContext, name: ProjectNameParam) -> None:
+def remove_project(use_cases: InjectedUseCases, name: ProjectNameParam) -> None:
     """Returns 409 while it has jobs or members. Its targets are removed with it."""
-    here.projects.remove(name)
+    use_cases.projects.remove(name)
 
 
 @router.get("/preemptions", summary="List who preempted whom")
 def preemptions(
-    here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
+    use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Preemption]:
     """Newest first, including deleted jobs."""
-    entries, next_cursor = here.projects.preemptions(limit, cursor)
+    entries, next_cursor = use_cases.projects.preemptions(limit, cursor)
     return Page[schemas.Preemption](
         items=[serialize_preemption(entry) for entry in entries], next_cursor=next_cursor
     )

@@ -13,7 +13,7 @@ from api.http.body import request_body as body
 from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
 from api.http.timestamps import format_optional_utc, format_utc
-from api.rest.dependencies import CursorParam, LimitParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from api.rest.routes.users import ProjectOrWildcard
 from keepstep import schemas
 from orchestrator.core.notifications.messages import NoticeEvent
@@ -64,14 +64,14 @@ class TargetChange(BaseModel):
 BODIES = (TargetRequest, TargetChange)
 
 
-def _serialize_receiver(target: NotificationReceiver, waiting: int) -> schemas.Target:
-    health = target.health
+def _serialize_receiver(receiver: NotificationReceiver, waiting: int) -> schemas.Target:
+    health = receiver.health
     return schemas.Target(
-        name=target.name,
-        project=target.project,
-        service=target.service,
-        events=list(target.events),
-        created_at=format_utc(target.created_at),
+        name=receiver.name,
+        project=receiver.project,
+        service=receiver.service,
+        events=list(receiver.events),
+        created_at=format_utc(receiver.created_at),
         waiting=waiting,
         dropped=health.dropped,
         failing=health.failures > 0,
@@ -83,17 +83,18 @@ def _serialize_receiver(target: NotificationReceiver, waiting: int) -> schemas.T
 
 @router.get("/targets", summary="List the targets of notifications")
 def targets(
-    here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
+    use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Target]:
     """By name, with when each last failed and why.
 
     The server's setting `webhook_url` appears as a target of that name.
     """
-    receivers, next_cursor = paginate(here.targets.all(), limit, cursor)
-    waiting_counts = here.targets.waiting()
+    receivers, next_cursor = paginate(use_cases.receivers.all(), limit, cursor)
+    waiting_counts = use_cases.receivers.waiting()
     return Page[schemas.Target](
         items=[
-            _serialize_receiver(target, waiting_counts.get(target.id, 0)) for target in receivers
+            _serialize_receiver(receiver, waiting_counts.get(receiver.id, 0))
+            for receiver in receivers
         ],
         next_cursor=next_cursor,
     )
@@ -107,11 +108,11 @@ def targets(
     openapi_extra=body(TargetRequest),
 )
 def add_target(
-    here: ServerContext, asked: Annotated[TargetRequest, Depends(json_body(TargetRequest))]
+    use_cases: InjectedUseCases, asked: Annotated[TargetRequest, Depends(json_body(TargetRequest))]
 ) -> schemas.NewTarget:
     """For a webhook, the answer has the signing secret. Returns 409 if the name is taken."""
-    target, secret = here.targets.add(asked.name, asked.project, asked.url, asked.events)
-    return {**_serialize_receiver(target, waiting=0), "secret": secret}
+    receiver, secret = use_cases.receivers.add(asked.name, asked.project, asked.url, asked.events)
+    return {**_serialize_receiver(receiver, waiting=0), "secret": secret}
 
 
 @router.post(
@@ -121,7 +122,7 @@ def add_target(
     openapi_extra=body(TargetChange),
 )
 def change_target(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     name: ReceiverNameParam,
     asked: Annotated[TargetChange, Depends(json_body(TargetChange))],
 ) -> schemas.Target:
@@ -129,8 +130,8 @@ def change_target(
 
     To change the URL or the project, remove the target and add it again.
     """
-    target = here.targets.change(name, asked.events)
-    return _serialize_receiver(target, here.targets.waiting().get(target.id, 0))
+    receiver = use_cases.receivers.change(name, asked.events)
+    return _serialize_receiver(receiver, use_cases.receivers.waiting().get(receiver.id, 0))
 
 
 @router.post(
@@ -139,12 +140,12 @@ def change_target(
     responses=error_responses(404, 413),
     dependencies=[no_fields],
 )
-def test_target(here: ServerContext, name: ReceiverNameParam) -> schemas.TargetTest:
+def test_target(use_cases: InjectedUseCases, name: ReceiverNameParam) -> schemas.TargetTest:
     """Sends the event `Test` once, and waits up to 25 s for the receiver.
 
     Returns 200 even if that fails.
     """
-    result = here.targets.test(name)
+    result = use_cases.receivers.test(name)
     return schemas.TargetTest(sent=not result.error, error=result.error)
 
 
@@ -154,6 +155,6 @@ def test_target(here: ServerContext, name: ReceiverNameParam) -> schemas.TargetT
     status_code=204,
     responses=error_responses(404, 409),
 )
-def remove_target(here: ServerContext, name: ReceiverNameParam) -> None:
+def remove_target(use_cases: InjectedUseCases, name: ReceiverNameParam) -> None:
     """Also removes the notifications that wait for it."""
-    here.targets.remove(name)
+    use_cases.receivers.remove(name)

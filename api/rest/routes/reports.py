@@ -8,7 +8,7 @@ from fastapi import APIRouter, Query
 
 from api.http import threads
 from api.http.errors import error_responses
-from api.rest.dependencies import JobRefParam, ServerContext
+from api.rest.dependencies import InjectedUseCases, JobRefParam
 from keepstep import schemas
 from orchestrator.core.spec.experiments import MAX_MEMBERS
 
@@ -29,9 +29,11 @@ MemberLimitParam = Annotated[
 
 
 @router.get("", summary="Get the report of a sweep or a study")
-def report(here: ServerContext, ref: JobRefParam, limit: MemberLimitParam = 100) -> schemas.Report:
+def report(
+    use_cases: InjectedUseCases, ref: JobRefParam, limit: MemberLimitParam = 100
+) -> schemas.Report:
     """A sweep shows its results so far.
 
     A study has findings once it has ended. Returns 409 for other jobs.
     """
-    return here.reports.report(here.service.job(ref), limit)
+    return use_cases.reports.report(use_cases.jobs.job(ref), limit)

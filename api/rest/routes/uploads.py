@@ -20,7 +20,7 @@ from api.http.errors import HttpError, error_responses
 from api.http.pagination import Page, paginate
 from api.http.request_limits import reserve_memory
 from api.http.timestamps import format_utc
-from api.rest.dependencies import CursorParam, LimitParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from keepstep import schemas
 from keepstep.client.transfer.upload_manifest import (
     CHECKSUM,
@@ -82,22 +82,22 @@ class PartOut(BaseModel):
     ),
 )
 async def announce_upload(
-    here: ServerContext, request: Request, upload_id: UploadId
+    use_cases: InjectedUseCases, request: Request, upload_id: UploadId
 ) -> schemas.UploadProgress:
-    sender = await _STORAGE.run_with_timeout(here.ownership.unproven_sender, upload_id)
+    sender = await _STORAGE.run_with_timeout(use_cases.ownership.unproven_sender, upload_id)
     manifest = await _read_body(request, MAX_MANIFEST)
     upload, missing = await _STORAGE.run_within(
-        STORE_S, partial(_announce, here, upload_id, manifest, sender)
+        STORE_S, partial(_announce, use_cases, upload_id, manifest, sender)
     )
     # Having sent the manifest lets the user send parts. Having sent all parts lets their jobs use
     # the upload.
     if missing:
-        await _STORAGE.run_with_timeout(here.ownership.record_manifest_sent, upload_id)
+        await _STORAGE.run_with_timeout(use_cases.ownership.record_manifest_sent, upload_id)
     else:
-        await _STORAGE.run_with_timeout(here.ownership.record_content_sent, upload_id)
+        await _STORAGE.run_with_timeout(use_cases.ownership.record_content_sent, upload_id)
     # An upload that was deleted is closed to new jobs, until it has been sent again.
     if upload.complete:
-        await _STORAGE.run_with_timeout(here.references.reopen_upload, upload_id)
+        await _STORAGE.run_with_timeout(use_cases.references.reopen_upload, upload_id)
     return {"upload": _serialize_upload(upload), "missing": missing}
 
 
@@ -108,23 +108,25 @@ async def announce_upload(
     openapi_extra=BYTES,
 )
 async def put_part(
-    here: ServerContext, request: Request, upload_id: UploadId, checksum: ChecksumParam
+    use_cases: InjectedUseCases, request: Request, upload_id: UploadId, checksum: ChecksumParam
 ) -> PartOut:
     """Stores the body if it has this checksum. Idempotent."""
-    await _PARTS.run_with_timeout(_require_may_send, here, upload_id)
-    sender = await _PARTS.run_with_timeout(here.ownership.unproven_sender, upload_id)
+    await _PARTS.run_with_timeout(_require_may_send, use_cases, upload_id)
+    sender = await _PARTS.run_with_timeout(use_cases.ownership.unproven_sender, upload_id)
     data = await _read_body(request, PART_BYTES)
-    await _PARTS.run_within(STORE_S, partial(_store_part, here, upload_id, checksum, data, sender))
+    await _PARTS.run_within(
+        STORE_S, partial(_store_part, use_cases, upload_id, checksum, data, sender)
+    )
     return PartOut(checksum=checksum)
 
 
 @router.get("", summary="List uploads")
 async def uploads(
-    here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
+    use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Upload]:
     """Newest first: your own, and those that jobs of your projects have used."""
-    stored = await _STORAGE.run_with_timeout(here.uploads.all)
-    visible_ids = await _STORAGE.run_with_timeout(here.ownership.visible)
+    stored = await _STORAGE.run_with_timeout(use_cases.uploads.all)
+    visible_ids = await _STORAGE.run_with_timeout(use_cases.ownership.visible)
     on_page, next_cursor = paginate(
         [upload for upload in stored if visible_ids is None or upload.id in visible_ids],
         limit,
@@ -141,15 +143,17 @@ async def uploads(
     status_code=204,
     responses=error_responses(404, 409, 422),
 )
-async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
+async def delete_upload(use_cases: InjectedUseCases, upload_id: UploadId) -> None:
     """Returns 409 while an active job has it as an input."""
-    await _STORAGE.run_with_timeout(_require_may_send, here, upload_id)
-    upload = await _STORAGE.run_with_timeout(here.uploads.get, upload_id)
-    await _STORAGE.run_with_timeout(here.ownership.require_sole_owner, upload_id, upload.complete)
+    await _STORAGE.run_with_timeout(_require_may_send, use_cases, upload_id)
+    upload = await _STORAGE.run_with_timeout(use_cases.uploads.get, upload_id)
+    await _STORAGE.run_with_timeout(
+        use_cases.ownership.require_sole_owner, upload_id, upload.complete
+    )
     # Close the upload to new jobs before its files go. This refuses if a job still needs it.
-    await _STORAGE.run(here.references.begin_upload_deletion, upload_id)
-    await _STORAGE.run_within(STORE_S, partial(here.uploads.remove, upload_id))
-    await _STORAGE.run_with_timeout(here.ownership.forget, upload_id)
+    await _STORAGE.run(use_cases.references.begin_upload_deletion, upload_id)
+    await _STORAGE.run_within(STORE_S, partial(use_cases.uploads.remove, upload_id))
+    await _STORAGE.run_with_timeout(use_cases.ownership.forget, upload_id)
 
 
 def _announce(

@@ -13,7 +13,7 @@ from api.http.body import request_body as body
 from api.http.errors import HttpError, error_responses
 from api.http.pagination import Page, paginate
 from api.http.timestamps import format_utc
-from api.rest.dependencies import CursorParam, LimitParam, ServerContext
+from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from api.rest.serializers.accounts import serialize_token, serialize_user
 from api.security import sessions
 from keepstep import schemas
@@ -100,9 +100,9 @@ def require_token(request: Request) -> None:
 
 
 @router.get("/me", summary="Get the user of this request")
-async def me(here: ServerContext) -> schemas.User:
+async def me(use_cases: InjectedUseCases) -> schemas.User:
     """The server's own token belongs to the user `admin`."""
-    principal = here.principal
+    principal = use_cases.principal
     return schemas.User(
         name=principal.user,
         role=principal.role.value,
@@ -112,10 +112,10 @@ async def me(here: ServerContext) -> schemas.User:
 
 @router.get("/users", summary="List users")
 def users(
-    here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
+    use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.User]:
     """By name, without the first admin."""
-    records, next_cursor = paginate(here.users.all(), limit, cursor)
+    records, next_cursor = paginate(use_cases.users.all(), limit, cursor)
     return Page[schemas.User](
         items=[serialize_user(user) for user in records], next_cursor=next_cursor
     )
@@ -129,16 +129,16 @@ def users(
     openapi_extra=body(UserRequest),
 )
 def add_user(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     request: Request,
     asked: Annotated[UserRequest, Depends(json_body(UserRequest))],
 ) -> schemas.NewUser:
     """The answer has the user's first token. Returns 409 if the name is taken."""
     require_token(request)
-    user, token, secret = here.users.add(
+    user, token, secret = use_cases.users.add(
         asked.name, UserRole(asked.role), asked.projects, asked.days
     )
-    warning = here.projects.isolate_member(user)
+    warning = use_cases.projects.isolate_member(user)
     return {
         **serialize_user(user),
         "warning": warning,
@@ -155,7 +155,7 @@ def add_user(
     openapi_extra=body(UserChange),
 )
 def change_user(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     name: UserNameParam,
     asked: Annotated[UserChange, Depends(json_body(UserChange))],
 ) -> schemas.ChangedUser:
@@ -165,25 +165,25 @@ def change_user(
     a former operator or admin their targets.
     """
     role = UserRole(asked.role) if asked.role else None
-    user = here.users.change(name, role, asked.projects)
-    return {**serialize_user(user), "warning": here.projects.isolate_member(user)}
+    user = use_cases.users.change(name, role, asked.projects)
+    return {**serialize_user(user), "warning": use_cases.projects.isolate_member(user)}
 
 
 @router.delete(
     "/users/{name}", summary="Remove a user", status_code=204, responses=error_responses(404)
 )
-def remove_user(here: ServerContext, name: UserNameParam) -> None:
+def remove_user(use_cases: InjectedUseCases, name: UserNameParam) -> None:
     """Revokes all their tokens, and the tokens and targets that came from these.
     Their jobs go on, and their entries stay in the audit log."""
-    here.users.remove(name)
+    use_cases.users.remove(name)
 
 
 @router.get("/tokens", summary="List tokens")
 def tokens(
-    here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
+    use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Token]:
     """Your own, oldest first. An admin gets those of all users."""
-    records, next_cursor = paginate(here.users.tokens(), limit, cursor)
+    records, next_cursor = paginate(use_cases.users.tokens(), limit, cursor)
     return Page[schemas.Token](
         items=[serialize_token(token) for token in records], next_cursor=next_cursor
     )
@@ -197,13 +197,13 @@ def tokens(
     openapi_extra=body(TokenRequest),
 )
 def add_token(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     request: Request,
     asked: Annotated[TokenRequest, Depends(json_body(TokenRequest))],
 ) -> schemas.NewToken:
     """Unless you are an admin, the new token expires no later than the one that you send."""
     require_token(request)
-    token, secret = here.users.add_token(asked.user, asked.name, asked.days)
+    token, secret = use_cases.users.add_token(asked.user, asked.name, asked.days)
     return {**serialize_token(token), "token": secret}
 
 
@@ -211,7 +211,7 @@ def add_token(
     "/tokens/{token_id}", summary="Revoke a token", status_code=204, responses=error_responses(404)
 )
 def revoke_token(
-    here: ServerContext,
+    use_cases: InjectedUseCases,
     token_id: Annotated[
         str, Path(min_length=1, max_length=20, description="The token's id, 1 to 20 characters.")
     ],
@@ -220,4 +220,4 @@ def revoke_token(
 
     The audit log names the last two.
     """
-    here.users.revoke(token_id)
+    use_cases.users.revoke(token_id)

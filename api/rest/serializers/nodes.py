@@ -46,7 +46,8 @@ def serialize_node(
         remedy=advice.remedy,
         jobs=list(view.jobs),
         conditions=[
-            _serialize_condition(c, by_server=c in record.found) for c in record.conditions
+            _serialize_condition(condition, by_server=condition in record.found)
+            for condition in record.conditions
         ],
         unavailable_checks=list(record.unavailable_checks),
         pending_check=record.pending_check.level.value if record.pending_check else None,

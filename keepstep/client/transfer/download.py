@@ -102,12 +102,12 @@ def _check_target_paths(chosen: dict[str, File]) -> None:
 class FileDownloader:
     """Downloads and verifies a job's files.
 
-    ``server`` returns the current connection. ``route`` is the URL path of the job's files.
+    ``transport`` returns the current connection. ``route`` is the URL path of the job's files.
     ``progress`` gets the bytes done so far. ``trusted_folder`` is the folder that the user has
     chosen, so links in its path are trusted.
     """
 
-    server: Callable[[], HttpTransport]
+    transport: Callable[[], HttpTransport]
     route: str
     progress: Callable[[int], object]
     trusted_folder: Path
@@ -123,7 +123,7 @@ class FileDownloader:
         # may take minutes.
         if file["xxh3"] is None:
             file = self._retry_during_outage(
-                lambda: self.server().get_within(
+                lambda: self.transport().get_within(
                     f"{self.route}/checksum", NO_READ_TIMEOUT, path=file["path"]
                 )
             )
@@ -180,7 +180,7 @@ class FileDownloader:
 
     def _append_missing_bytes(self, file: File, opened: IO[bytes]) -> None:
         if opened.tell() < file["bytes"]:
-            for chunk in self.server().byte_range(
+            for chunk in self.transport().byte_range(
                 f"{self.route}/download", opened.tell(), file["bytes"], path=file["path"]
             ):
                 opened.write(chunk)

@@ -121,7 +121,7 @@ def _refuse_link(link: str) -> None:
 
 
 def _send_part(
-    server: HttpTransport,
+    transport: HttpTransport,
     route: str,
     folder: Path,
     spans_by_part: dict[str, list[FileSpan]],
@@ -134,7 +134,7 @@ def _send_part(
         first = paths[0]
         last = paths[-1]
         raise _changed_file_error(first if first == last else f"a file between {first} and {last}")
-    server.put(f"{route}/parts/{checksum}", data)
+    transport.put(f"{route}/parts/{checksum}", data)
     return len(data)
 
 

@@ -23,18 +23,14 @@ ANSWER_S = 1.0  # the longest that a step waits for rank 0
 PAUSE_S = 30.0
 
 
-def open_store(environment: RankConfig) -> KeyValueStore | None:
+def open_store(config: RankConfig) -> KeyValueStore | None:
     """Return this rank's side of the store, or None if it runs alone or without KeepStep.
 
     Raises OSError if the port is taken.
     """
-    if environment.master is None or environment.place.world_size == 1:
+    if config.master is None or config.position.world_size == 1:
         return None
-    return (
-        ServedStore(environment.master)
-        if environment.place.rank == 0
-        else RemoteStore(environment.master)
-    )
+    return ServedStore(config.master) if config.position.rank == 0 else RemoteStore(config.master)
 
 
 class ServedStore:

@@ -92,12 +92,12 @@ class JaxAdapter(PlainAdapter):
         self._growing_parts_saved_by_leaves: set[str] = set()  # see ``_needs_leaves``
 
     @classmethod
-    def join(cls, environment: RankConfig) -> JaxAdapter:
+    def join(cls, config: RankConfig) -> JaxAdapter:
         # Check the private names that we need for joining and for restoring arrays.
         JOIN.check(jax=jax)
         ARRAYS.check(jax=jax)  # now, and not in the first restart
         if (
-            environment.place.world_size > 1
+            config.position.world_size > 1
             and not jax_group.has_joined()
             and jax._src.xla_bridge.backends_are_initialized()
         ):
@@ -235,31 +235,31 @@ class JaxAdapter(PlainAdapter):
             name: _get_leaves_by_path(part) for name, part in self._select_pytrees(parts).items()
         }
         other_parts = {name: part for name, part in parts.items() if name not in trees}
-        shared, own = super().capture(other_parts)
+        shared, rank_local = super().capture(other_parts)
         # A growing part may now hold something that cannot be saved whole. Then we save it by its
         # leaves after all, now and in later snapshots.
-        for name, state in own.parts.items():
+        for name, state in rank_local.parts.items():
             if _is_pytree(parts[name]) and _needs_leaves(parts[name], state):
                 self._growing_parts_saved_by_leaves.add(name)
                 trees[name] = _get_leaves_by_path(parts[name])
         for name, leaves in trees.items():
             # Add the entry even if it stays empty: ``apply`` recognizes pytrees by it.
             shared[name] = {}
-            own.parts[name] = {}
+            rank_local.parts[name] = {}
             for path, leaf in leaves.items():
                 if not isinstance(leaf, jax.Array):
-                    own.parts[name][path] = pack_sequences(leaf, to_node)
+                    rank_local.parts[name][path] = pack_sequences(leaf, to_node)
                     continue
                 try:
                     node = array_to_node(leaf)
-                    destination = shared if is_on_all_ranks(leaf.sharding) else own.parts
+                    destination = shared if is_on_all_ranks(leaf.sharding) else rank_local.parts
                     destination[name][path] = node
                 except StateError as error:
                     raise StateError(f"state at {name}{path}: {error}") from None
-        return shared, own
+        return shared, rank_local
 
     def apply(
-        self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState
+        self, parts: dict[str, Any], shared: dict[str, Any], rank_local: RankLocalState
     ) -> dict[str, Any]:
         """Return the restored parts.
 
@@ -269,11 +269,11 @@ class JaxAdapter(PlainAdapter):
         # ``shared`` has an entry for exactly the parts that were saved by their leaves.
         meshes = _find_meshes([parts[name] for name in shared])
         trees = {
-            name: _restore_part(name, parts[name], shared[name] | own.parts[name], meshes)
+            name: _restore_part(name, parts[name], shared[name] | rank_local.parts[name], meshes)
             for name in shared
         }
         other_parts = {name: part for name, part in parts.items() if name not in trees}
-        return parts | trees | super().apply(other_parts, shared={}, own=own)
+        return parts | trees | super().apply(other_parts, shared={}, rank_local=rank_local)
 
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
         trees = {

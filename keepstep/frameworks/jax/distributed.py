@@ -85,19 +85,19 @@ def join_ranks(**given: Any) -> None:
     ``given`` are the script's arguments for ``jax.distributed.initialize``. They win over those
     that we derive from the job. A job with one rank joins only if the script gives an address.
     """
-    environment = read_environment()
-    place = environment.place
+    config = read_environment()
+    position = config.position
     _check_version()
     # Do this before the early return, because a single rank needs the cache too.
     COMPILE_CACHE.attempt(use_job_cache)
-    is_alone = place.world_size == 1 and "coordinator_address" not in given
+    is_alone = position.world_size == 1 and "coordinator_address" not in given
     if has_joined() or is_alone:
         return
 
-    options: dict[str, Any] = {"num_processes": place.world_size, "process_id": place.rank}
+    options: dict[str, Any] = {"num_processes": position.world_size, "process_id": position.rank}
     if "JAX_LOCAL_DEVICE_IDS" not in os.environ:
         options["local_device_ids"] = choose_rank_gpus(
-            place.local_rank, place.local_world_size, listed_gpus(os.environ)
+            position.local_rank, position.local_world_size, listed_gpus(os.environ)
         )
     job_address = (
         os.environ.get("JAX_COORDINATOR_ADDRESS")
@@ -107,7 +107,7 @@ def join_ranks(**given: Any) -> None:
     if given.get("coordinator_address", job_address) == job_address:
         options["coordinator_address"] = job_address
         options["coordinator_bind_address"] = job_address  # by default, JAX listens on all
-        if place.rank > 0:
+        if position.rank > 0:
             _wait_for_listener(job_address)
     options.update(given)
     # Do not let JAX detect a cluster: Slurm's variables describe the node, not this rank.
@@ -117,7 +117,7 @@ def join_ranks(**given: Any) -> None:
     initialize = partial(type(_get_global_state()).initialize, _get_global_state())
     # An agent watches this rank and applies the job's time limits, so lift those of JAX. Their
     # names depend on its version.
-    if environment.shm:
+    if config.shm:
         supported = inspect.signature(initialize).parameters
         options |= {name: limit for name, limit in _NO_LIMITS.items() if name in supported}
     _configure_gloo()
@@ -304,7 +304,7 @@ def check_at_first_use() -> None:
                     for name, backend in backends.items()
                     if name != "cpu"
                 )
-                require_gpus("JAX", gpu_count, shares=read_environment().place.local_world_size)
+                require_gpus("JAX", gpu_count, shares=read_environment().position.local_world_size)
             undo.close()  # check only once
         return backends
 

@@ -142,15 +142,15 @@ class TorchAdapter(FrameworkAdapter):
     ``device`` is the rank's GPU, or else the CPU. ``strategy`` is None.
     """
 
-    def __init__(self, place: RankPosition, launched: bool) -> None:
+    def __init__(self, position: RankPosition, launched: bool) -> None:
         """Choose the device, install the hooks, and join the process group.
 
         ``launched``: a launcher has started this process as a rank.
         """
         check_torch()
-        self._is_only_rank = place.world_size == 1
-        self._world_size = place.world_size
-        self.device = choose_device(place.local_rank)
+        self._is_only_rank = position.world_size == 1
+        self._world_size = position.world_size
+        self.device = choose_device(position.local_rank)
         self.store: KeyValueStore | None = None
         self._has_created_group = False
 
@@ -177,9 +177,9 @@ class TorchAdapter(FrameworkAdapter):
         self.timing = TimingHooks(self.device) if launched else None
         if self.timing:
             self.timing.watch({})
-        self._join_process_group(place, launched)
+        self._join_process_group(position, launched)
 
-    def _join_process_group(self, place: RankPosition, launched: bool) -> None:
+    def _join_process_group(self, position: RankPosition, launched: bool) -> None:
         """Create the default group unless the script has one, and set ``store`` to its store."""
         # If an agent watches this rank, the job's time limits replace PyTorch's timeouts.
         if "KEEPSTEP_SHM" in os.environ:
@@ -189,19 +189,19 @@ class TorchAdapter(FrameworkAdapter):
         if self.device.type != "cpu":
             FLIGHT_RECORDER.attempt(
                 watch_collectives,
-                dist.get_world_size() if dist.is_initialized() else place.world_size,
+                dist.get_world_size() if dist.is_initialized() else position.world_size,
             )
         if not dist.is_initialized():
             self.store = create_group(self.device, launched)
             self._has_created_group = True
-        elif launched and dist.get_world_size() == place.world_size:
+        elif launched and dist.get_world_size() == position.world_size:
             # The script or its trainer has created a group of all the job's ranks. Use its store.
             default_group = cast(dist.ProcessGroup, dist.group.WORLD)
             _, self.store = dist.distributed_c10d._world.pg_map[default_group]
 
     @classmethod
-    def join(cls, environment: RankConfig) -> TorchAdapter:
-        return cls(environment.place, environment.launched)
+    def join(cls, config: RankConfig) -> TorchAdapter:
+        return cls(config.position, config.launched)
 
     def begin(self, parts: dict[str, Any]) -> None:
         """Refuse parts that we cannot save, and start to track the others.
@@ -425,7 +425,7 @@ class TorchAdapter(FrameworkAdapter):
         return structures
 
     def apply(
-        self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState
+        self, parts: dict[str, Any], shared: dict[str, Any], rank_local: RankLocalState
     ) -> dict[str, Any]:
         """Restore the state and return the parts.
 
@@ -434,14 +434,14 @@ class TorchAdapter(FrameworkAdapter):
         restored = dict(parts)
         for name, part in self._without_engines_optimizers(parts).items():
             try:
-                placement = own.on_device.get(name, {})
+                placement = rank_local.on_device.get(name, {})
                 if isinstance(part, torch.nn.Module):
-                    state = shared.get(name, {}) | own.parts.get(name, {})
+                    state = shared.get(name, {}) | rank_local.parts.get(name, {})
                     self._load_module(name, part, state, placement)
                 else:
-                    state = shared[name] if name in shared else own.parts[name]
+                    state = shared[name] if name in shared else rank_local.parts[name]
                     restored[name] = restore_torch_part(
-                        part, state, placement, self.device, own.replaced.get(name, ())
+                        part, state, placement, self.device, rank_local.replaced.get(name, ())
                     )
             except (StateError, RuntimeError, ValueError, KeyError) as error:
                 raise StateError(
@@ -451,15 +451,15 @@ class TorchAdapter(FrameworkAdapter):
                 ) from error
         # Make DDP build the same gradient buckets as before, so that sums round the same way. This
         # runs a backward pass and clears the gradients, so it must come first.
-        for name, order in own.buckets.items():
+        for name, order in rank_local.buckets.items():
             if name in self._bucket_orders:
                 self._bucket_orders[name].replay(order)
         # Bring back the gradients of an unfinished accumulation.
-        if own.window:
-            restore_window(parts, own.window)
-        self._requires_grad.apply(own.requires_grad)
+        if rank_local.window:
+            restore_window(parts, rank_local.window)
+        self._requires_grad.apply(rank_local.requires_grad)
         # This comes last, because restoring a loader draws random numbers.
-        self._set_random_state(own.random)
+        self._set_random_state(rank_local.random)
         return restored
 
     def _load_module(

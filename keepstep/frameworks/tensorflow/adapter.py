@@ -99,16 +99,16 @@ class TensorFlowAdapter(FrameworkAdapter):
             self.strategy = tf.distribute.MirroredStrategy(_create_devices(devices))
 
     @classmethod
-    def join(cls, environment: RankConfig) -> TensorFlowAdapter:
+    def join(cls, config: RankConfig) -> TensorFlowAdapter:
         require_gpus("TensorFlow", len(tf.config.list_physical_devices("GPU")))
-        adapter = cls(environment.strategy, environment.devices)
-        if environment.strategy == MULTI_WORKER:
+        adapter = cls(config.strategy, config.devices)
+        if config.strategy == MULTI_WORKER:
             # The ranks agree on snapshots through this key-value store.
-            adapter.store = open_store(environment)
-            adapter.strategy = join_workers(environment.place)
+            adapter.store = open_store(config)
+            adapter.strategy = join_workers(config.position)
             # Only rank 0 may profile. The other workers send it a request before each collective.
             # TensorFlow 2.21's profiler uses that request's event after freeing it, and may crash.
-            adapter.may_profile = environment.place.rank == 0
+            adapter.may_profile = config.position.rank == 0
         # Otherwise we could not save the random state of tf_keras layers such as Dropout.
         legacy_keras.keep_seeds_in_variables()
         return adapter
@@ -150,30 +150,31 @@ class TensorFlowAdapter(FrameworkAdapter):
         return [*variables, *map(unwrap_variable, variables)]
 
     def apply(
-        self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState
+        self, parts: dict[str, Any], shared: dict[str, Any], rank_local: RankLocalState
     ) -> dict[str, Any]:
         """Restore the parts, and build optimizers that have no variables yet.
 
         Raises StateError naming the part and the variable.
         """
-        # ``reapply`` passes the same ``own`` object again, which tells it from a new restore.
+        # ``reapply`` passes the same ``rank_local`` object again, which tells it from a new
+        # restore.
         is_first_apply = True
         if self._state_to_reapply is not None:
-            _, applied_own = self._state_to_reapply
-            is_first_apply = applied_own is not own
+            _, applied_rank_local = self._state_to_reapply
+            is_first_apply = applied_rank_local is not rank_local
         if is_first_apply:
             # Our Keras callback attaches its own state as "fit". If it came unasked, it first
             # trains a batch to create all variables, and then calls ``reapply``.
-            self.awaits_variables = self.is_unasked and "fit" in own.attached
+            self.awaits_variables = self.is_unasked and "fit" in rank_local.attached
         # If other fits came before the one that saved this state, the script may still unfreeze
         # layers or compile again. So we only note a mismatch for now. When the script reaches the
         # interrupted fit, that calls ``reapply``.
-        earlier_fits = own.attached.get("fit", {}).get("past")
+        earlier_fits = rank_local.attached.get("fit", {}).get("past")
         may_defer_errors = earlier_fits and (is_first_apply or self.is_unasked)
         # Read all arrays now, because ``reapply`` may come after the snapshot is gone.
         shared = load_tree(shared)
-        own.parts = load_tree(own.parts)
-        self._state_to_reapply = (shared, own)
+        rank_local.parts = load_tree(rank_local.parts)
+        self._state_to_reapply = (shared, rank_local)
         self._deferred_error = None
         self.unrestored = []
 
@@ -181,7 +182,7 @@ class TensorFlowAdapter(FrameworkAdapter):
         # Optimizers come last, because restoring a model builds its optimizer.
         for name in sorted(parts, key=lambda name: is_optimizer(parts[name])):
             part = parts[name]
-            state = own.parts[name]
+            state = rank_local.parts[name]
             if _has_variables(part):
                 try:
                     self._restore_variables(name, part, shared.get(name, {}) | state)
@@ -192,7 +193,7 @@ class TensorFlowAdapter(FrameworkAdapter):
                 restored[name] = part
             else:
                 restored[name] = restore_part(part, state)
-        set_random_state(own.random)
+        set_random_state(rank_local.random)
         return restored
 
     def reapply(self, parts: dict[str, Any]) -> None:

@@ -26,7 +26,7 @@ CONNECT_S = 1.0
 RETRY_S = 0.01
 
 
-def join_workers(place: RankPosition) -> tf.distribute.MultiWorkerMirroredStrategy:
+def join_workers(position: RankPosition) -> tf.distribute.MultiWorkerMirroredStrategy:
     """Return the strategy once all workers listen.
 
     Raises StateError if the script has already started TensorFlow.
@@ -43,7 +43,7 @@ def join_workers(place: RankPosition) -> tf.distribute.MultiWorkerMirroredStrate
     gpus = tf.config.list_physical_devices("GPU")
     if gpus:
         # The ranks of a node take its GPUs in turn. With fewer GPUs than ranks, they share.
-        own_gpus = gpus[place.local_rank % len(gpus) :: place.local_world_size]
+        own_gpus = gpus[position.local_rank % len(gpus) :: position.local_world_size]
         tf.config.set_visible_devices(own_gpus, "GPU")
     context.context().configure_coordination_service(service_type="")  # turns it off
     WORKERS.replace(CollectiveAllReduceExtended, _enable_check_health=False)
@@ -52,13 +52,13 @@ def join_workers(place: RankPosition) -> tf.distribute.MultiWorkerMirroredStrate
     implementations = tf.distribute.experimental.CommunicationImplementation
     options = tf.distribute.experimental.CommunicationOptions(
         implementation=implementations.NCCL
-        if len(gpus) >= place.local_world_size
+        if len(gpus) >= position.local_world_size
         else implementations.AUTO
     )
     strategy = tf.distribute.MultiWorkerMirroredStrategy(communication_options=options)
     peers = strategy.cluster_resolver.cluster_spec().job_tasks("worker")
     # TensorFlow listens on all interfaces. Let it answer only at this rank's address.
-    listen_only_at(peers[place.rank])
+    listen_only_at(peers[position.rank])
     for peer in peers:
         wait_for_peer(peer)
     if len(peers) > 1:

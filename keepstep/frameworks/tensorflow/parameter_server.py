@@ -41,7 +41,7 @@ class ParameterServerAdapter(TensorFlowAdapter):
         self._coordinator = tf.distribute.coordinator.ClusterCoordinator(strategy)
 
     @classmethod
-    def join(cls, environment: RankConfig) -> ParameterServerAdapter:
+    def join(cls, config: RankConfig) -> ParameterServerAdapter:
         """Connect the chief to the workers and parameter servers. Without a job, start them."""
         # Without this, the chief waits for a dead worker, and never hands its work on.
         os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")
@@ -64,14 +64,14 @@ class ParameterServerAdapter(TensorFlowAdapter):
         return cls(strategy, servers)
 
     @classmethod
-    def serve(cls, environment: RankConfig) -> object:
+    def serve(cls, config: RankConfig) -> object:
         """Start the server of a worker or a parameter server. Only a worker gets GPUs."""
         # As in ``join``: let a call to a dead peer fail instead of waiting for it.
         os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")
         task = tf.distribute.cluster_resolver.TFConfigClusterResolver()
         require_gpus("TensorFlow", len(tf.config.list_physical_devices("GPU")))
         gpus = (
-            choose_worker_gpus(len(tf.config.list_physical_devices("GPU")), environment.place)
+            choose_worker_gpus(len(tf.config.list_physical_devices("GPU")), config.position)
             if task.task_type == "worker"
             else []
         )
@@ -89,9 +89,9 @@ class ParameterServerAdapter(TensorFlowAdapter):
 
         No other node has a replica, so its neighbor must keep a copy.
         """
-        shared, own = super().capture(parts)
-        own.parts |= {name: state | own.parts[name] for name, state in shared.items()}
-        return {}, own
+        shared, rank_local = super().capture(parts)
+        rank_local.parts |= {name: state | rank_local.parts[name] for name, state in shared.items()}
+        return {}, rank_local
 
     def step_finished(self) -> None:
         # So that a snapshot has all the work of its step, and none of the next.
@@ -99,13 +99,13 @@ class ParameterServerAdapter(TensorFlowAdapter):
         super().step_finished()
 
 
-def choose_worker_gpus(gpu_count: int, place: RankPosition) -> list[int]:
+def choose_worker_gpus(gpu_count: int, position: RankPosition) -> list[int]:
     """Return which of its node's GPUs a worker uses.
 
     TensorFlow requires the same number for all workers.
     """
-    share = min(gpu_count, max(1, gpu_count // place.local_world_size))
-    return [(place.local_rank * share + offset) % gpu_count for offset in range(share)]
+    share = min(gpu_count, max(1, gpu_count // position.local_world_size))
+    return [(position.local_rank * share + offset) % gpu_count for offset in range(share)]
 
 
 def _start_server(

@@ -68,7 +68,7 @@ class _PassiveTensorFlowAdapter(TensorFlowAdapter):
     """Leaves the devices, the strategy and the seeds as the script has made them."""
 
     @classmethod
-    def join(cls, environment: RankConfig) -> TensorFlowAdapter:
+    def join(cls, config: RankConfig) -> TensorFlowAdapter:
         require_gpus("TensorFlow", len(tf.config.list_physical_devices("GPU")))
         return cls("none", None)
 

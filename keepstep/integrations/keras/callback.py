@@ -162,12 +162,12 @@ class KeepStep(legacy_keras.DualKerasCallback):
         # After a restart, the replay may have to begin before ``initial_epoch``. We can move Keras
         # forward later, but not back to epoch 0. So pass 0, and keep the script's value in
         # ``_first_epoch``.
-        if initial_epoch and self._run._session.environment.restore:
+        if initial_epoch and self._run._session.config.restore:
             self._first_epoch = initial_epoch
             call.arguments["initial_epoch"] = 0
         # In a job with one rank, shuffle arrays by a seed that we save, so that a restart gets the
         # same order.
-        if self._run._session.environment.shm and self._run.world_size == 1:
+        if self._run._session.config.shm and self._run.world_size == 1:
             self._patches.enter_context(self._input.control_shuffle())
         try:
             return call.run()
@@ -289,7 +289,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
             if isinstance(part, Batches) and source in (None, part):
                 self._batches = part
                 break
-        if source is None and self._batches is None and session.environment.shm:
+        if source is None and self._batches is None and session.config.shm:
             risk = self._input.find_risk() if self._input else _OWN_LOOP
             if risk:
                 session.warn(EventReason.STATE_NOT_SAVED, risk, risk)

@@ -127,14 +127,14 @@ def _protect(call: FitCall) -> keras.callbacks.History:
 
 def _find_process_obstacle(call: FitCall) -> ProtectionReport | None:
     """Return why KeepStep can add no callback at all."""
-    environment = read_environment()
-    if environment.role or (environment.place.world_size > 1 and find_script_run() is None):
+    config = read_environment()
+    if config.role or (config.position.world_size > 1 and find_script_run() is None):
         return _unprotected(
             "This fit runs on several ranks, and the script connects them itself", _ADD_CALLBACK
         )
     if isinstance(call.arguments["callbacks"], call.package.callbacks.CallbackList):
         return _unprotected("This fit has its own CallbackList", "Pass the callbacks as a list")
-    return find_other_launcher(environment)
+    return find_other_launcher(config)
 
 
 def _find_model_obstacle(call: FitCall) -> ProtectionReport | None:

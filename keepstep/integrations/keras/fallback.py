@@ -58,7 +58,7 @@ def fit_with_backups(
     ``announce`` reports the protection that is left.
     """
     root = os.environ.get("KEEPSTEP_CHECKPOINT_DIR")
-    if not root or read_environment().place.world_size > 1 or _fit_counts.total() >= MAX_FITS:
+    if not root or read_environment().position.world_size > 1 or _fit_counts.total() >= MAX_FITS:
         reason = (
             f"{obstacle.reason}. It backs up only the first {MAX_FITS} fits of a job with one rank"
         )
@@ -110,13 +110,13 @@ def _warn_started_over(text: str) -> None:
     The coordinator cannot notice that by itself, because such a fit may show no steps.
     """
     print(f"keepstep: {text}", file=sys.stderr, flush=True)
-    environment = read_environment()
-    if environment.shm:
+    config = read_environment()
+    if config.shm:
         leave_note(
-            environment.shm,
-            environment.place.rank,
+            config.shm,
+            config.position.rank,
             EventReason.STARTED_OVER,
-            str(environment.place.generation),
+            str(config.position.generation),
             text,
         )
 

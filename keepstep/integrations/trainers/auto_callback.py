@@ -66,7 +66,7 @@ def is_left_to_script(is_keras: bool = False) -> bool:
     # The script has not restored yet, but one of its own callbacks may still do that, or count
     # steps. We assume so unless the job names a trainer as its framework.
     if not stage.restored:
-        return run._session.environment.framework not in ("transformers", "lightning")
+        return run._session.config.framework not in ("transformers", "lightning")
     is_from_our_callback = "data_position" in stage.parts and "trainer" in stage.parts
     if is_from_our_callback:  # the stage is that of an earlier training
         return False

@@ -60,7 +60,7 @@ class StepDownHandler:
 
     def __init__(self, hyperparameters: HyperparameterHashes | None = None) -> None:
         self.hyperparameters = hyperparameters or HyperparameterHashes()
-        must_match = self.hyperparameters.must_match(read_environment().place.world_size)
+        must_match = self.hyperparameters.must_match(read_environment().position.world_size)
         self.key = next_training_key(self.hyperparameters.hashes if must_match else "")
         warn_if_place_resumed()
         self.has_abandoned = False
@@ -165,12 +165,12 @@ def warn_if_place_resumed() -> None:
     if not _resumed_places:
         return
     caller = find_caller()
-    environment = read_environment()
+    config = read_environment()
     place = caller.key.place
-    if place and place in _resumed_places and environment.shm:
+    if place and place in _resumed_places and config.shm:
         leave_note(
-            environment.shm,
-            environment.place.rank,
+            config.shm,
+            config.position.rank,
             EventReason.STATE_CHANGED,
             place + BY_ORDER,
             BY_ORDER.format(label=caller.label),

@@ -68,7 +68,7 @@ def replaces_checkpoint(checkpoint: object, hyperparameters: HyperparameterHashe
     """
     is_replaced = has_saved_state(hyperparameters)
     _skipped_checkpoint[:] = [checkpoint] if is_replaced else []
-    if is_replaced and read_environment().place.rank == 0:
+    if is_replaced and read_environment().position.rank == 0:
         print(
             "keepstep: Training resumes from KeepStep's state, "
             f"so the trainer skips its checkpoint in {checkpoint}",
@@ -87,7 +87,7 @@ def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) 
     other_launcher = find_other_launcher(read_environment())
     if other_launcher:
         raise Unsupported(other_launcher.reason, other_launcher.remedy)
-    ranks = read_environment().place.world_size
+    ranks = read_environment().position.world_size
     if world_size != ranks:
         raise Unsupported(f"The job has {ranks} ranks, but the trainer uses {world_size}", remedy)
     used_features = [name for name, value in unsupported.items() if value]

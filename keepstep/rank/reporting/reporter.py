@@ -34,11 +34,11 @@ class RankReporter:
     ``status_page``, ``metrics`` and ``tracer`` are None outside a job.
     """
 
-    def __init__(self, environment: RankConfig) -> None:
-        self._environment = environment
+    def __init__(self, config: RankConfig) -> None:
+        self._config = config
         self.status_page = (
-            StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
-            if environment.shm
+            StatusPage.open(NodeFiles(config.shm).status_page(config.position.rank))
+            if config.shm
             else None
         )
         # The page as we found it. An earlier process of this rank may have run a stage.
@@ -60,30 +60,30 @@ class RankReporter:
         ``job_steps`` were finished before this process. ``parts`` returns the current stage's
         objects by name.
         """
-        shm = self._environment.shm
-        place = self._environment.place
+        shm = self._config.shm
+        position = self._config.position
         if self.status_page and shm:
             warn = partial(self.warn, EventReason.RECORD_INCOMPLETE)
             # The first and the last rank keep a history. In a pipeline, only the last has the loss.
             history = None
-            if place.rank in (0, place.world_size - 1):
+            if position.rank in (0, position.world_size - 1):
                 history = MetricBuffer(
                     shm,
-                    place.generation,
+                    position.generation,
                     warn,
                     continues=job_steps > 0,
-                    is_last_rank=place.rank > 0,
+                    is_last_rank=position.rank > 0,
                 )
             self.device_queue = framework.queue
             self.metrics = MetricPublisher(self.status_page, history, self.device_queue)
-            self.tracer = StepTracer(framework, self.status_page, NodeFiles(shm).trace(place.rank))
-            if self._environment.trial:
+            self.tracer = StepTracer(
+                framework, self.status_page, NodeFiles(shm).trace(position.rank)
+            )
+            if self._config.trial:
                 # Import it here, so that other jobs never load it.
                 from keepstep.rank.reporting.trial_tracer import TrialTracer
 
-                tracer = TrialTracer(
-                    framework, self.status_page, self._environment, parts, job_steps
-                )
+                tracer = TrialTracer(framework, self.status_page, self._config, parts, job_steps)
                 self.tracer = tracer
                 self._step_times = tracer.step_times
         # Continue the step times of this rank's earlier process, if there was one.
@@ -97,7 +97,7 @@ class RankReporter:
 
     def first_step(self, framework: FrameworkAdapter) -> None:
         """Record zero communication time, instead of "unknown", if one device trains alone."""
-        is_alone = self._environment.place.world_size == 1 and self._environment.role is None
+        is_alone = self._config.position.world_size == 1 and self._config.role is None
         if is_alone and not framework.communicates():
             STOPWATCH.add(COMMUNICATION, 0.0)
 
@@ -105,9 +105,7 @@ class RankReporter:
         """Show the agent that this rank no longer needs the state that it resumed from."""
         # Only the first stage that gets here reports the restored step.
         if self.status_page and not self._reported_restore:
-            self.status_page.restored(
-                self._environment.restore.step if self._environment.restore else 0
-            )
+            self.status_page.restored(self._config.restore.step if self._config.restore else 0)
         if self.status_page:
             self.status_page.allow_resize(elastic)
         self._reported_restore = True
@@ -161,6 +159,6 @@ class RankReporter:
         if (reason, key) in self._warned:
             return
         self._warned.add((reason, key))
-        if self._environment.shm:
-            leave_note(self._environment.shm, self._environment.place.rank, reason, key, text)
+        if self._config.shm:
+            leave_note(self._config.shm, self._config.position.rank, reason, key, text)
         print(f"keepstep: {text}", file=sys.stderr, flush=True)

@@ -45,19 +45,19 @@ class TrialTracer(StepTracer):
         self,
         framework: FrameworkAdapter,
         status_page: StatusPage,
-        environment: RankConfig,
+        config: RankConfig,
         parts: Callable[[], dict[str, Any]],
         job_steps: int,
     ) -> None:
-        trial = environment.trial
-        place = environment.place
+        trial = config.trial
+        position = config.position
         assert trial is not None
-        assert environment.shm is not None
-        super().__init__(framework, status_page, NodeFiles(environment.shm).trace(place.rank))
+        assert config.shm is not None
+        super().__init__(framework, status_page, NodeFiles(config.shm).trace(position.rank))
         self._facts = (
-            TrialFactsLogger(framework, place.world_size, parts) if place.rank == 0 else None
+            TrialFactsLogger(framework, position.world_size, parts) if position.rank == 0 else None
         )
-        measures_speed = not (trial.fingerprints or trial.pauses or environment.role)
+        measures_speed = not (trial.fingerprints or trial.pauses or config.role)
         is_long_enough = trial.last_step - job_steps >= SHORTEST_TRIAL
         self._wants_profile = measures_speed and is_long_enough
         self._finished_steps = 0

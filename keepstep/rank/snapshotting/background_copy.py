@@ -58,7 +58,7 @@ class BackgroundCopier:
         self._threshold_bytes = background_bytes()
         self.is_large = False
         self.problem: str | None = None
-        self.flight: AsyncCopy | None = None
+        self.async_copy: AsyncCopy | None = None
         self.is_typical = False  # the newest flight costs what later ones will
         self._thread: CopyThread | None = None
         self._probation_updates_left = PROBATION_UPDATES
@@ -137,7 +137,7 @@ class BackgroundCopier:
                 guard = MutationGuard(
                     self._split, draft.arrays, optimizer_tensors, checks_all_values
                 )
-                self.flight = AsyncCopy(draft, guard, commit, self._thread)
+                self.async_copy = AsyncCopy(draft, guard, commit, self._thread)
         except RuntimeError:
             # Out of memory or threads. A broken device fails in the blocking copy too.
             return False
@@ -162,44 +162,44 @@ class BackgroundCopier:
 
     def wait_for_copy(self) -> AsyncCopy | None:
         """Wait for the running copy, note its problems, and return it. None if none runs."""
-        flight = self.flight
-        if flight is None or os.getpid() != self._owner_pid:
+        async_copy = self.async_copy
+        if async_copy is None or os.getpid() != self._owner_pid:
             return None
-        flight.join()
-        self.flight = None
-        step = flight.draft.header.step
-        if flight.changed_path:
-            self._note_unexpected_change(flight.changed_path, step)
-        elif isinstance(flight.error, OSError):
+        async_copy.join()
+        self.async_copy = None
+        step = async_copy.draft.header.step
+        if async_copy.changed_path:
+            self._note_unexpected_change(async_copy.changed_path, step)
+        elif isinstance(async_copy.error, OSError):
             # Shared memory is full. Only the code for a blocking copy handles that.
             self._next_copy_blocks = True
-        elif flight.error:
-            self.problem = self.problem or FAILED.format(step=step, error=repr(flight.error))
+        elif async_copy.error:
+            self.problem = self.problem or FAILED.format(step=step, error=repr(async_copy.error))
         # A copy from a device makes the update's stream wait, not the host. ``holds`` has the
         # events around each such wait.
-        if flight.download:
-            self._stream_wait_events.extend(flight.download.holds.values())
+        if async_copy.download:
+            self._stream_wait_events.extend(async_copy.download.holds.values())
         # Add up how long streams have waited for copies. A later call counts unfinished waits.
         while self._stream_wait_events:
             start_event, end_event = self._stream_wait_events[0]
             if not end_event.query():
                 break
             self._stream_wait_events.popleft()
-            flight.stall_s += start_event.elapsed_time(end_event) / 1000  # from milliseconds
-        return flight
+            async_copy.stall_s += start_event.elapsed_time(end_event) / 1000  # from milliseconds
+        return async_copy
 
     def close(self) -> None:
         """Remove the hooks, and end the thread. A copy that still runs gets little time."""
         if self._thread and os.getpid() == self._owner_pid:
             self._thread.stop()
-            if self.flight:
-                self.flight.abandon(PATIENCE_S)
+            if self.async_copy:
+                self.async_copy.abandon(PATIENCE_S)
             # Do not wait for a thread whose device may be stuck in a collective.
-            if self.flight is None or self.flight.has_ended:
+            if self.async_copy is None or self.async_copy.has_ended:
                 self._thread.join()
         if self._hooks:
             self._hooks.close()
-        self.flight = None
+        self.async_copy = None
         self._thread = None
         self._hooks = None
         self._copy_on_probation = None
@@ -213,23 +213,23 @@ class BackgroundCopier:
         # The next background copy must wait for the streams that change the tensors now.
         if not self.problem:
             self._updating_streams.update(self._current_streams())
-        flight = self.flight
-        if flight:
-            flight.wait()
+        async_copy = self.async_copy
+        if async_copy:
+            async_copy.wait()
         self._check_probation(before_update=True)
 
     def before_use(self, start: int, end: int) -> None:
         """Wait for the running copy if it reads any of the addresses from ``start`` to ``end``."""
-        flight = self.flight
-        if flight and os.getpid() == self._owner_pid and flight.may_read_memory(start, end):
-            flight.join()
+        async_copy = self.async_copy
+        if async_copy and os.getpid() == self._owner_pid and async_copy.may_read_memory(start, end):
+            async_copy.join()
 
     def before_capture(self) -> None:
         """Wait until the copy thread no longer uses the device, and finish any probation check."""
         if os.getpid() == self._owner_pid:
-            flight = self.flight
-            if flight:
-                flight.join()
+            async_copy = self.async_copy
+            if async_copy:
+                async_copy.join()
             self._check_probation(before_update=False)
 
     def _check_probation(self, before_update: bool) -> None:
@@ -242,8 +242,8 @@ class BackgroundCopier:
             self._copy_on_probation = None
             if on_probation is None:
                 return
-            if self.flight:
-                self.flight.join()
+            if self.async_copy:
+                self.async_copy.join()
             step, guard = on_probation
             # If the check fails for lack of memory or threads, it does not count.
             with suppress(RuntimeError):

@@ -2,8 +2,8 @@
 
 ``workers.policy.integrity.replicas`` compares them, so no rank waits for another.
 
-A digest is a hash of the replica. ``shared`` is the replicated state, and ``own`` the rank-local
-one. ``own.has_own_replica`` makes a snapshot hold this rank's whole replica, instead of only its
+A digest is a hash of the replica. ``shared`` is the replicated state, and ``rank_local`` the rest.
+``rank_local.has_own_replica`` makes a snapshot hold this rank's whole replica, instead of only its
 share of the node's single copy.
 """
 
@@ -51,10 +51,10 @@ class ReplicaDigester:
     """
 
     def __init__(
-        self, environment: RankConfig, framework: FrameworkAdapter, stage: TrainingStage
+        self, config: RankConfig, framework: FrameworkAdapter, stage: TrainingStage
     ) -> None:
-        self._shm = environment.shm
-        self._place = environment.place
+        self._shm = config.shm
+        self._place = config.position
         self._framework = framework
         self._stage = stage
         self._separation_order_file = self._shm and NodeFiles(self._shm).separate_replicas()
@@ -63,9 +63,9 @@ class ReplicaDigester:
         self._last_digest: ReplicaDigest | None = None
         self._weights_after_step: list[Any] = []  # from ``WeightsWatch.copy_values``
 
-    def resume(self, own: RankLocalState) -> None:
+    def resume(self, rank_local: RankLocalState) -> None:
         """Keep the replicas separate if the restored snapshot holds this rank's whole replica."""
-        if own.has_own_replica and self._separation_order_file and self._has_replica:
+        if rank_local.has_own_replica and self._separation_order_file and self._has_replica:
             self.separate_from = 0
             with contextlib.suppress(OSError):
                 self._separation_order_file.touch()  # for later stages
@@ -78,18 +78,19 @@ class ReplicaDigester:
             with contextlib.suppress(*_UNREADABLE):
                 self._weights_after_step = self._stage.weights.copy_values()
 
-    def mark_snapshot(self, shared: dict[str, Any], own: RankLocalState) -> None:
+    def mark_snapshot(self, shared: dict[str, Any], rank_local: RankLocalState) -> None:
         """Mark a snapshot to hold this rank's whole replica, once the agent has ordered that.
 
-        ``shared`` and ``own`` are its replicated and its rank-local state. If the framework's
-        adapter has already set that mark, the replicas differ on purpose, and are not compared.
+        ``shared`` and ``rank_local`` are its replicated and its rank-local state. If the
+        framework's adapter has already set that mark, the replicas differ on purpose, and are not
+        compared.
         """
         has_peers = self._place.world_size > 1
-        self._has_replica = has_peers and any(shared.values()) and not own.has_own_replica
+        self._has_replica = has_peers and any(shared.values()) and not rank_local.has_own_replica
         if self._has_replica and self.separate_from is None and self._is_separation_ordered():
             self.separate_from = self._stage.job_steps
         if self.separate_from is not None:
-            own.has_own_replica = True
+            rank_local.has_own_replica = True
         if self._has_replica or self._last_digest:
             return
         if self._stage.stepped and self._is_separation_ordered():
@@ -134,8 +135,8 @@ class ReplicaDigester:
 
     def _capture_and_publish(self) -> None:
         with contextlib.suppress(*_UNREADABLE):
-            shared, own = self._framework.capture(self._stage.parts)
-            if not own.has_own_replica:
+            shared, rank_local = self._framework.capture(self._stage.parts)
+            if not rank_local.has_own_replica:
                 self._digest_and_publish(shared, is_edited=False)
 
     def _digest_and_publish(self, shared: dict[str, Any], is_edited: bool) -> None:

@@ -5,12 +5,12 @@ With little shared memory, a rank takes fewer snapshots. With too little for one
 Each snapshot walks the state again. A cached list of tensors would miss hooks of ``state_dict``,
 and keep memory alive that the script has freed.
 
-- A "slot" is the place for one snapshot in shared memory. A rank has up to three. ``writer.limit``
-  says how many fit, and is 0 once snapshots are off. ``writer.newest`` is the step of the newest
-  complete snapshot.
+- A "slot" is the place for one snapshot in shared memory. A rank has up to three.
+  ``writer.slot_limit`` says how many fit, and is 0 once snapshots are off. ``writer.newest`` is the
+  step of the newest complete snapshot.
 - A "flight" is a copy that runs in the background during the next step.
-- The agents protect a large state in "rounds". Their "verdict", ``writer.verdict()``, names the
-  newest step that is safe on all ranks. It is None without rounds.
+- The agents protect a large state in "rounds". Their "verdict", ``writer.read_round_verdict()``,
+  names the newest step that is safe on all ranks. It is None without rounds.
 - A restart may go back on purpose and repeat steps, to verify the resume against a "sketch":
   samples of the state before and after a step.
 - A "replica" is this rank's copy of the state that should be equal on all ranks.
@@ -103,14 +103,14 @@ class StageSnapshotter:
 
     def __init__(
         self,
-        environment: RankConfig,
+        config: RankConfig,
         framework: FrameworkAdapter,
         stages: StageSequence,
         stage: TrainingStage,
         agreement: RankAgreement,
         reporter: RankReporter,
     ) -> None:
-        self._environment = environment
+        self._config = config
         self._framework = framework
         self._stages = stages
         self._stage = stage
@@ -118,7 +118,7 @@ class StageSnapshotter:
         self._reporter = reporter
         self.writer: SnapshotWriter | None = None
         self.interval = SnapshotInterval(
-            environment.snapshot_every, agreed=agreement.is_shared_by_all_ranks
+            config.snapshot_every, agreed=agreement.is_shared_by_all_ranks
         )
         # The job's step of this stage's newest snapshot, and of its newest regular one.
         self.newest_step = 0
@@ -131,8 +131,8 @@ class StageSnapshotter:
         self._shape_changes = 0  # writer.shape_changes when the structure was last compared
         self._reported_slot_limit = SLOTS  # how many fit into memory
         self.background = BackgroundCopier(framework)
-        self.verifier = ResumeVerifier(environment, framework, stage, reporter.status_page)
-        self._replica_digester = ReplicaDigester(environment, framework, stage)
+        self.verifier = ResumeVerifier(config, framework, stage, reporter.status_page)
+        self._replica_digester = ReplicaDigester(config, framework, stage)
         self._background_start_s = 0.0  # how long it took to start the newest copy
         # This is set only if the restart has kept the interval.
         self._first_step_after_resume: int | None = None
@@ -155,10 +155,10 @@ class StageSnapshotter:
         A restart may go back on purpose, to repeat steps and so verify the resume. The writer then
         keeps the newest snapshot from before the restart. Raises RepeatUnfinished.
         """
-        environment = self._environment
-        restore = self._environment.restore
+        config = self._config
+        restore = self._config.restore
         step = self._stage.job_steps
-        assert environment.shm is not None
+        assert config.shm is not None
         # The writer discards all snapshots that are newer than ``step``. If this stage continues
         # the restored step, raise ``step`` to the newest one from before the restart.
         if is_resumed and restore and restore.step == step:
@@ -171,7 +171,7 @@ class StageSnapshotter:
             raise RepeatUnfinished(
                 f"the script began another stage before it had repeated step {restore.newest_step}"
             )
-        self.writer = SnapshotWriter(environment.shm, environment.place, step, environment.neighbor)
+        self.writer = SnapshotWriter(config.shm, config.position, step, config.neighbor)
 
     def resume(self, restored: RankLocalState) -> None:
         """Go on with the snapshot interval and the replica settings from before the restart.
@@ -224,13 +224,13 @@ class StageSnapshotter:
             self.wait_for_copy()
         stage = self._stage
         status_page = self._reporter.status_page
-        checkpoint_every = self._environment.every_steps
+        checkpoint_every = self._config.every_steps
         assert status_page is not None
         self._replica_digester.step_finished()
         step = stage.job_steps
-        flight = self.background.flight
+        async_copy = self.background.async_copy
         # The repeated steps have caught up, so the snapshot from before the restart serves again.
-        if step == self._step_before_restart == self.writer.newest:
+        if step == self._step_before_restart == self.writer.newest_step:
             self.newest_step = step
             self.regular_step = step
             return
@@ -238,9 +238,9 @@ class StageSnapshotter:
         if step < self._step_before_restart:
             return
         # Finish a pinned copy now: the coordinator gives up on a pin that is two steps late.
-        if flight and (flight.has_ended or flight.draft.header.pinned):
+        if async_copy and (async_copy.has_ended or async_copy.draft.header.pinned):
             self.wait_for_copy()
-        if not self.background.flight:
+        if not self.background.async_copy:
             # A large state gets its third slot only around a checkpoint, so announce one that is
             # near. ``-step % n`` is the number of steps until the next multiple of n.
             is_checkpoint_near = (
@@ -261,7 +261,8 @@ class StageSnapshotter:
             if self._agreement.stop_at == step:
                 self.overdue = True
             return
-        verdict = self.writer.verdict()  # None unless the agents protect this state in rounds
+        # None unless the agents protect this state in rounds.
+        verdict = self.writer.read_round_verdict()
         is_stop_step = self._agreement.stop_at == step
         due = self.overdue
         # In rounds, ranks may skip snapshots. So one stays due until the safe step has caught up.
@@ -289,9 +290,9 @@ class StageSnapshotter:
             # Or the script has not asked for snapshots, and has none so far.
             saves_whole_replica = self._replica_digester.separate_from is not None
             is_dispensable = self.is_optional and not self.newest_step
-            if self._environment.unprotected or saves_whole_replica or is_dispensable:
+            if self._config.unprotected or saves_whole_replica or is_dispensable:
                 self._disable_snapshots(error)
-                publish_protection(self._environment, NO_ROOM)
+                publish_protection(self._config, NO_ROOM)
                 return
             self.overdue = True
             # If the restored checkpoint still takes memory, try again at the next step instead.
@@ -307,22 +308,22 @@ class StageSnapshotter:
         between ranks, which would then overwrite their only common snapshot.
         """
         assert self.writer is not None
-        has_capacity = self.writer.newest > 0  # an earlier snapshot has fit
+        has_capacity = self.writer.newest_step > 0  # an earlier snapshot has fit
         stops_next = step + 1 in (self._agreement.stop_at, pause_step)
-        return self._environment.verifies and has_capacity and stops_next
+        return self._config.verifies and has_capacity and stops_next
 
     def check_saveable(self) -> None:
         """Raise what a snapshot would raise for a state that cannot be saved."""
-        shared, own = self._stage.capture()
-        flatten_tree({"shared": shared, "own": own.tree()})
+        shared, rank_local = self._stage.capture()
+        flatten_tree({"shared": shared, "own": rank_local.tree()})
 
     def _has_staged_checkpoint(self) -> bool:
         """Whether the restored checkpoint still takes memory.
 
         The agent frees that soon after the first step.
         """
-        restore = self._environment.restore
-        shm = self._environment.shm
+        restore = self._config.restore
+        shm = self._config.shm
         return bool(shm and restore and restore.staged and (shm / restore.staged).exists())
 
     def take(self, pin: bool, is_regular: bool = True, is_final: bool = False) -> None:
@@ -346,16 +347,16 @@ class StageSnapshotter:
             self._take_snapshot(pin, is_regular, is_last=True)
             # Snapshots are on, but this step has found no free slot. For the final state, give up
             # another snapshot, and try again.
-            if is_final and writer.limit and writer.newest < step:
+            if is_final and writer.slot_limit and writer.newest_step < step:
                 writer.force_free_slot()
                 self._take_snapshot(pin, is_regular, is_last=True)
         except NoRoomForSnapshots as error:
             self._disable_snapshots(error)
-        if writer.limit and writer.newest < step:
+        if writer.slot_limit and writer.newest_step < step:
             self._reporter.warn(
                 EventReason.SNAPSHOTS_DEGRADED,
                 f"last {step}",
-                NO_SLOT.format(step=step, newest=writer.newest),
+                NO_SLOT.format(step=step, newest=writer.newest_step),
             )
 
     def pin_newest(self) -> None:
@@ -369,14 +370,14 @@ class StageSnapshotter:
 
         The ranks' replicas can then be compared. Call ``wait_for_copy`` first.
         """
-        is_saved = self.writer is not None and self.writer.newest == self._stage.job_steps
+        is_saved = self.writer is not None and self.writer.newest_step == self._stage.job_steps
         if is_saved and self._stage.stepped:
             self._replica_digester.check_last_step()
 
     def _disable_snapshots(self, error: NoRoomForSnapshots) -> None:
         """Go on without snapshots, because none fits into memory, and warn the user."""
         assert self.writer is not None
-        self.writer.limit = 0
+        self.writer.slot_limit = 0
         text = (
             f"{str(error).splitlines()[0]} Until the next restart, "
             "the job continues without snapshots and checkpoints"
@@ -388,24 +389,24 @@ class StageSnapshotter:
 
         Only then is ``writer`` up to date.
         """
-        flight = self.background.wait_for_copy()
-        if flight:
+        async_copy = self.background.wait_for_copy()
+        if async_copy:
             assert self.writer is not None
-            step = flight.draft.header.step
-            if self.writer.newest == step:  # the copy was committed
+            step = async_copy.draft.header.step
+            if self.writer.newest_step == step:  # the copy was committed
                 self.newest_step = step
                 self.regular_step = step
-            elif flight.draft.header.pinned:
+            elif async_copy.draft.header.pinned:
                 # The copy for a checkpoint was dropped, so pin a later step. Scripts like to swap
                 # weights for an evaluation just when a checkpoint is due.
                 self._pin_overdue = True
             # Tell the automatic interval what the copy has cost. The backlog is the wait for a
             # device's queued work. The stall is how long training stood still. A "cold" copy had to
             # reserve memory first, so its time is not typical.
-            if flight.download:
-                self.interval.observe_backlog(flight.backlog_s)
-            if self.background.is_typical and not flight.draft.cold:
-                self.interval.observe_stall(self._background_start_s + flight.stall_s)
+            if async_copy.download:
+                self.interval.observe_backlog(async_copy.backlog_s)
+            if self.background.is_typical and not async_copy.draft.cold:
+                self.interval.observe_stall(self._background_start_s + async_copy.stall_s)
         if self.writer is not None:
             self.writer.recreate_slots()
         self._warn_if_copies_block()
@@ -423,7 +424,11 @@ class StageSnapshotter:
         writer = self.writer
         assert writer is not None
         is_required = pin or is_last
-        if self.background.flight and not is_required and writer.verdict() is not None:
+        if (
+            self.background.async_copy
+            and not is_required
+            and writer.read_round_verdict() is not None
+        ):
             return  # the previous copy still runs, so its round has not even begun
         self.wait_for_copy()
         if self._agent_may_hold_old_step and is_required:
@@ -444,7 +449,7 @@ class StageSnapshotter:
             self.verifier.snapshot_begins(writer.list_steps(), pin)
             # A sketch takes two samples: one now, and one after the next step.
             self.interval.observe_sketch(
-                2 * self.verifier.sample_seconds if self._environment.verifies else 0.0
+                2 * self.verifier.sample_seconds if self._config.verifies else 0.0
             )
         started_at = time.perf_counter()
         # A thread can copy the "steady" tensors, which only an optimizer's update changes. Without
@@ -471,16 +476,18 @@ class StageSnapshotter:
         It keeps that step until the resume is verified. A rank pins one step at a time, so the held
         one would cost this checkpoint.
         """
-        shm = self._environment.shm
-        place = self._environment.place
+        shm = self._config.shm
+        position = self._config.position
         assert shm is not None
         # This verdict is the result of the rank's verification. Until there is one, the step stays
         # pinned, so check again at the next required snapshot.
-        verdict = read_verdict(shm, place.rank, place.generation)
+        verdict = read_verdict(shm, position.rank, position.generation)
         self._agent_may_hold_old_step = verdict is None
         # After DIFFERS, the held step is first stored as a checkpoint. Wait for that only if memory
         # is too short for all slots.
-        if verdict and (verdict.verification is not Verification.DIFFERS or writer.limit < SLOTS):
+        if verdict and (
+            verdict.verification is not Verification.DIFFERS or writer.slot_limit < SLOTS
+        ):
             writer.await_unpin(self._step_before_restart)
 
     def _wait_for_device(self) -> float:
@@ -510,12 +517,12 @@ class StageSnapshotter:
         step = self._stage.job_steps
         assert writer is not None
         assert metrics is not None
-        shared, own = self._capture()
+        shared, rank_local = self._capture()
         # A draft has the snapshot's layout and its slot, but no data yet. It is None if no slot is
         # free. ``pack`` adds the states of the job's other stages.
         with self._require_capacity():
             draft = writer.draft(
-                step, *self._stages.pack(shared, own, self._stage.steps), pin, large=True
+                step, *self._stages.pack(shared, rank_local, self._stage.steps), pin, large=True
             )
         # The device may still write to a tensor in pinned host memory.
         if draft and self._reporter.device_queue and has_pinned_tensor(draft.arrays):
@@ -525,12 +532,17 @@ class StageSnapshotter:
         # If this snapshot needs it, publish a digest with which the ranks' replicas are compared.
         started_at += self._replica_digester.check_snapshot(shared, draft.header.pinned)
         commit = partial(
-            _commit_background_copy, writer, draft, metrics, self.verifier, own.nonfinite_since
+            _commit_background_copy,
+            writer,
+            draft,
+            metrics,
+            self.verifier,
+            rank_local.nonfinite_since,
         )
         if not self.background.start(draft, optimizer_tensors, commit):
             return False
         self._background_start_s = time.perf_counter() - started_at
-        self._warn_about_findings(shared, own)
+        self._warn_about_findings(shared, rank_local)
         return True
 
     @partial(STOPWATCH.timed, CHECKPOINT)
@@ -541,13 +553,13 @@ class StageSnapshotter:
         writer = self.writer
         started_at = time.perf_counter()
         assert writer is not None
-        shared, own = self._capture()
+        shared, rank_local = self._capture()
         # A draft has the snapshot's layout and its slot, but no data yet. It is None if no slot is
         # free. ``pack`` adds the states of the job's other stages.
         with self._require_capacity():
             draft = writer.draft(
                 stage.job_steps,
-                *self._stages.pack(shared, own, stage.steps),
+                *self._stages.pack(shared, rank_local, stage.steps),
                 pin,
                 self.background.is_large,
             )
@@ -566,24 +578,24 @@ class StageSnapshotter:
             # A "cold" copy had to reserve memory first, so its time is not typical.
             if not written.cold:
                 self.interval.observe_stall(time.perf_counter() - started_at)
-        self._warn_about_findings(shared, own)
+        self._warn_about_findings(shared, rank_local)
 
     def _capture(self) -> tuple[dict[str, Any], RankLocalState]:
         """Return the replicated and the rank-local state, with our own records attached."""
-        shared, own = self._stage.capture()
+        shared, rank_local = self._stage.capture()
         metrics = self._reporter.metrics
-        own.nonfinite_since = metrics.nonfinite_since if metrics else 0
-        self.verifier.mark_snapshot(own)
-        self._replica_digester.mark_snapshot(shared, own)
+        rank_local.nonfinite_since = metrics.nonfinite_since if metrics else 0
+        self.verifier.mark_snapshot(rank_local)
+        self._replica_digester.mark_snapshot(shared, rank_local)
         if self.interval.auto:
-            own.attached[INTERVAL] = self.interval.every
-        return shared, own
+            rank_local.attached[INTERVAL] = self.interval.every
+        return shared, rank_local
 
-    def _warn_about_findings(self, shared: dict[str, Any], own: RankLocalState) -> None:
+    def _warn_about_findings(self, shared: dict[str, Any], rank_local: RankLocalState) -> None:
         """Warn about what a snapshot has revealed: a new structure, few slots, or unsaved state."""
         stage = self._stage
         writer = self.writer
-        shm = self._environment.shm
+        shm = self._config.shm
         assert writer is not None
         assert shm is not None
         # The writer counts how often the state's layout has changed. After a change, the verifier
@@ -593,9 +605,11 @@ class StageSnapshotter:
             stage.warn_if_structure_changed()
             self.verifier.forget_selections()
             if self._reporter.tracer:
-                self._reporter.tracer.state_changed(*self._stages.pack(shared, own, stage.steps))
-        if writer.limit < self._reported_slot_limit:
-            self._reported_slot_limit = writer.limit
+                self._reporter.tracer.state_changed(
+                    *self._stages.pack(shared, rank_local, stage.steps)
+                )
+        if writer.slot_limit < self._reported_slot_limit:
+            self._reported_slot_limit = writer.slot_limit
             text = shortage_warning(self._reported_slot_limit, writer.size, shm)
             self._reporter.warn(
                 EventReason.SNAPSHOTS_DEGRADED, str(self._reported_slot_limit), text
@@ -603,24 +617,24 @@ class StageSnapshotter:
         # Look for state that changes but is not saved only in the phase "step". In any other, the
         # script has left its loop.
         if stage.unsaved_state_watch and self._reporter.current_phase is RankPhase.STEP:
-            stage.unsaved_state_watch.look_if_due(stage.steps, stage.parts, (shared, own))
+            stage.unsaved_state_watch.look_if_due(stage.steps, stage.parts, (shared, rank_local))
 
     @contextlib.contextmanager
     def _require_capacity(self) -> Iterator[None]:
         """Raise NoRoomForSnapshots if the writer finds no memory."""
         writer = self.writer
-        shm = self._environment.shm
+        shm = self._config.shm
         failure = None
         assert writer is not None
         assert shm is not None
         try:
             yield
-            if writer.limit > 0:  # at least one slot fits
+            if writer.slot_limit > 0:  # at least one slot fits
                 return
         except OSError as error:
             failure = error
         refusal = no_capacity_error(
-            shm, writer.size, self._environment.place.local_world_size, failure
+            shm, writer.size, self._config.position.local_world_size, failure
         )
         # Reset the writer's limit, so that the next snapshot looks for free memory again.
         writer.readmit()

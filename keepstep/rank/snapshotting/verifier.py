@@ -98,15 +98,15 @@ class ResumeVerifier:
 
     def __init__(
         self,
-        environment: RankConfig,
+        config: RankConfig,
         framework: FrameworkAdapter,
         stage: TrainingStage,
         status_page: StatusPage | None,
     ) -> None:
-        self._environment = environment
+        self._config = config
         self._framework = framework
         self._stage = stage
-        self._place = environment.place
+        self._place = config.position
         self._job_id = os.environ.get("KEEPSTEP_JOB_ID", "")
         self._is_active = False
         self._has_stepped = False
@@ -138,9 +138,7 @@ class ResumeVerifier:
         comparison, or measures. ``restored`` is the state that the stage has loaded, if any.
         """
         self._is_active = (
-            self._environment.verifies
-            and self._environment.role is None
-            and self._environment.trial is None
+            self._config.verifies and self._config.role is None and self._config.trial is None
         )
         # Take over the result of the last verification, unless another job has saved the state.
         origin = restored.attached.get(ORIGIN) if restored else None
@@ -169,16 +167,16 @@ class ResumeVerifier:
     def _nan_since(self) -> int:
         return self._status_page.nan_since if self._status_page else 0
 
-    def mark_snapshot(self, own: RankLocalState) -> None:
+    def mark_snapshot(self, rank_local: RankLocalState) -> None:
         """Attach to a snapshot what ties it to its sketch, and since when its weights are NaN."""
         if self._is_active:
-            own.attached[ORIGIN] = {
+            rank_local.attached[ORIGIN] = {
                 "job": self._job_id,
                 "generation": self._place.generation,
                 "last": str(self._last_verification or ""),
             }
         if self._nan_since:
-            own.attached.setdefault(ORIGIN, {}).update(
+            rank_local.attached.setdefault(ORIGIN, {}).update(
                 job=self._job_id, nan_since=self._nan_since, nan_until=self._stage.job_steps
             )
 
@@ -250,7 +248,7 @@ class ResumeVerifier:
 
         Without verification, only the first snapshot and those for checkpoints need that.
         """
-        if self._environment.role is not None or self._environment.trial is not None:
+        if self._config.role is not None or self._config.trial is not None:
             return
         if not (self._is_active and self._is_in_lockstep):
             # An earlier sample of this step may lack the parts that need a ``state_dict``, so
@@ -296,16 +294,14 @@ class ResumeVerifier:
             is_ruined = self._nan_watch.is_ruined(sample.wait())  # None: it proves nothing
             if self._status_page and is_ruined is not None:
                 self._status_page.mark_weights(step, is_ruined)
-            if self._earlier_nan_step and not self._nan_since and self._environment.shm:
+            if self._earlier_nan_step and not self._nan_since and self._config.shm:
                 text = NAN_STAGE.format(self._earlier_nan_step)
                 self._earlier_nan_step = 0
-                leave_note(
-                    self._environment.shm, self._place.rank, EventReason.DIVERGED, text, text
-                )
+                leave_note(self._config.shm, self._place.rank, EventReason.DIVERGED, text, text)
 
     def _write_to_slot(self, sketch: SketchFile, kept_steps: Collection[int]) -> None:
         """Store a sketch in one of the rank's slots, and spare those of ``kept_steps``."""
-        assert self._environment.shm is not None
+        assert self._config.shm is not None
         base_step = sketch.header.base_step
 
         def keep_priority(step: int) -> tuple[bool, bool, int]:
@@ -316,7 +312,7 @@ class ResumeVerifier:
         slot = self._base_step_by_slot.index(min(self._base_step_by_slot, key=keep_priority))
         self._base_step_by_slot[slot] = base_step
         with contextlib.suppress(OSError):  # then the resume says that it has no sketch
-            write_sketch(self._environment.shm, self._place.rank, slot, sketch)
+            write_sketch(self._config.shm, self._place.rank, slot, sketch)
 
     def _take_sample(self, metrics: Mapping[str, Any]) -> LateSample:
         """Return the sample of the current step, and take it unless that has happened."""
@@ -358,7 +354,7 @@ class ResumeVerifier:
 
     def _adopt_earlier_sketches(self) -> None:
         """Take over the sketches of earlier generations, except for steps that this one repeats."""
-        shm = self._environment.shm
+        shm = self._config.shm
         rank = self._place.rank
         assert shm is not None
         for slot in range(RANK_SLOTS):
@@ -378,8 +374,8 @@ class ResumeVerifier:
 
     def _find_expected_sketch(self) -> None:
         """After a restart's first step, find the sketch to compare with, or publish why not."""
-        shm = self._environment.shm
-        restore = self._environment.restore
+        shm = self._config.shm
+        restore = self._config.restore
         assert shm is not None
         # An earlier stage may have given the verdict.
         if restore is None or read_verdict(shm, self._place.rank, self._place.generation):
@@ -445,13 +441,13 @@ class ResumeVerifier:
         self._publish_verdict(verification, step, f"Step {step} {detail}")
 
     def _publish_verdict(self, verification: Verification, step: int | None, detail: str) -> None:
-        assert self._environment.shm is not None
+        assert self._config.shm is not None
         verdict = StepVerdict(
             self._place.generation, verification, step, cut_text(detail, MAX_DETAIL)
         )
         with contextlib.suppress(OSError):  # then the coordinator reports that there is none
             write_atomically(
-                NodeFiles(self._environment.shm).verification(self._place.rank),
+                NodeFiles(self._config.shm).verification(self._place.rank),
                 json.dumps(vars(verdict)).encode(),
             )
 

@@ -89,9 +89,11 @@ def find_caller() -> StageCaller:
 
     The result identifies a stage across restarts. A name in KEEPSTEP_STAGE replaces all of that.
     """
-    calls = find_calls(with_trainer_caller=True)
-    call_lines = [f"{os.path.basename(call.file)}:{call.line}" for call in calls]
-    place, loop_values, loops = _describe_place(calls)
+    user_frames = find_calls(with_trainer_caller=True)
+    call_lines = [
+        f"{os.path.basename(user_frame.file)}:{user_frame.line}" for user_frame in user_frames
+    ]
+    place, loop_values, loops = _describe_place(user_frames)
     job = os.environ.get("KEEPSTEP_JOB_ID", "")
     name = os.environ.get(NAME_VARIABLE, "")
     if name:
@@ -121,18 +123,19 @@ def find_caller() -> StageCaller:
     for former_variables in _variables_without_hooks(variables):
         aliases[_hash(stable_words([*former_variables, *argv]))] = key.command
         aliases[_hash([former_variables, argv, call_lines])] = key.details
-    script_calls = [call for call in calls if not is_installed(call.file)]
+    script_calls = [user_frame for user_frame in user_frames if not is_installed(user_frame.file)]
     former_place, _, _ = _describe_place(script_calls, _UNKEYED_IN_0_2)
     # We do not read a frame's variables if that could change the script. Its loop values are then
     # missing from the key.
     hides_loops = any(
-        call.local_variables is None and read_surroundings(call).loops for call in calls
+        user_frame.local_variables is None and read_surroundings(user_frame).loops
+        for user_frame in user_frames
     )
     return StageCaller(key, label, frozenset(loops), aliases, former_place, hides_loops)
 
 
 def _describe_place(
-    calls: list[UserFrame], ignored_attributes: frozenset[str] = frozenset()
+    user_frames: list[UserFrame], ignored_attributes: frozenset[str] = frozenset()
 ) -> tuple[StageKey, list[str], set[tuple[str, int]]]:
     """Describe where in the source a call stack is, and in which iteration of its loops.
 
@@ -143,16 +146,16 @@ def _describe_place(
     values = []
     sources = []
     loops = set()
-    for call in calls:
-        name = os.path.basename(call.file)
-        surroundings = read_surroundings(call)
+    for user_frame in user_frames:
+        name = os.path.basename(user_frame.file)
+        surroundings = read_surroundings(user_frame)
         places.append(f"{name}:{surroundings.line}")
         if surroundings.source is not None:
             sources.append(f"{_hash(name)}:{_hash(surroundings.source)}")
         for loop in surroundings.loops:
             if ignored_attributes.isdisjoint(loop.attributes):
-                loops.add((call.file, loop.line))
-                values += _describe_loop_values(call.local_variables or {}, loop.variables)
+                loops.add((user_frame.file, loop.line))
+                values += _describe_loop_values(user_frame.local_variables or {}, loop.variables)
     loops_hash = _hash(values) if values else ""
     key = StageKey(job="", place=_hash(places), loops=loops_hash, sources=" ".join(sources))
     return key, values, loops

@@ -101,15 +101,15 @@ class StageHandover:
         agreed = _store_maximum(store, f"{key}/agreed", self.agreed)
         return newest, agreed
 
-    def wait_for_node(self, shm: Path, place: RankPosition) -> None:
+    def wait_for_node(self, shm: Path, position: RankPosition) -> None:
         """Wait until all ranks of this node have made the same call.
 
         The job's time limits end the wait. Raises OSError.
         """
         self.barriers += 1
-        self.write(shm, place.rank)
-        first_rank_of_node = place.rank - place.local_rank
-        for rank in range(first_rank_of_node, first_rank_of_node + place.local_world_size):
+        self.write(shm, position.rank)
+        first_rank_of_node = position.rank - position.local_rank
+        for rank in range(first_rank_of_node, first_rank_of_node + position.local_world_size):
             while not self._has_reached_barrier(shm, rank):
                 time.sleep(POLL_S)
 

@@ -54,28 +54,28 @@ def find_indivisible_part(parts: Mapping[str, Any]) -> str | None:
     return None
 
 
-def read_state(environment: RankConfig, restore: RestoreConfig) -> RestoredState:
+def read_state(config: RankConfig, restore: RestoreConfig) -> RestoredState:
     """Open the state in shared memory that ``restore`` names. Raises StateUnavailable."""
-    assert environment.shm is not None
-    place = environment.place
+    assert config.shm is not None
+    position = config.position
     try:
         is_resized = restore.world_size is not None
         if restore.staged is not None or is_resized:  # it is in a folder, not in the rank's slots
-            folder = restore.staged or NodeFiles(environment.shm).copies(restore.step).name
+            folder = restore.staged or NodeFiles(config.shm).copies(restore.step).name
             return open_copies(
-                environment.shm,
+                config.shm,
                 folder,
-                place.rank,
-                place.world_size,
+                position.rank,
+                position.world_size,
                 restore.world_size,
                 PROGRESS.show,
             )
         # The ranks of a node each hold a share of the replicated state, so read all their slots.
-        first_rank_of_node = place.rank - place.local_rank
+        first_rank_of_node = position.rank - position.local_rank
         return open_snapshot(
-            environment.shm,
-            place.rank,
-            range(first_rank_of_node, first_rank_of_node + place.local_world_size),
+            config.shm,
+            position.rank,
+            range(first_rank_of_node, first_rank_of_node + position.local_world_size),
             restore.step,
         )
     except (StateError, OSError) as error:
@@ -85,7 +85,7 @@ def read_state(environment: RankConfig, restore: RestoreConfig) -> RestoredState
 
 
 def unpack_rank_stages(
-    environment: RankConfig, state: RestoredState, elastic: bool
+    config: RankConfig, state: RestoredState, elastic: bool
 ) -> tuple[list[SavedStage], int]:
     """Return (this rank's state of each stage, the index of the stage that saved them).
 
@@ -95,8 +95,8 @@ def unpack_rank_stages(
     if not state.ranks:  # the number of ranks is the same
         return unpack_stages(state.step, state.shared, state.own)
     old_world_size = len(state.ranks)
-    rank = environment.place.rank
-    world_size = environment.place.world_size
+    rank = config.position.rank
+    world_size = config.position.world_size
     if not elastic:
         raise StateError(
             f"restore: {old_world_size} ranks saved the state of step {state.step}, "
@@ -150,7 +150,7 @@ def resize_stages(state: RestoredState, rank: int, world_size: int) -> tuple[lis
         ]
     # Add the shards of the old ranks outside the sample.
     sample.add_missing_pieces(
-        [stage.own.parts for stage in stages], tree_by_old_rank, state.ranks.holder
+        [stage.rank_local.parts for stage in stages], tree_by_old_rank, state.ranks.holder
     )
     return stages, saving_stage_indices[0]
 
@@ -158,6 +158,6 @@ def resize_stages(state: RestoredState, rank: int, world_size: int) -> tuple[lis
 def _adapt_stage(by_old_rank: dict[int, SavedStage], old_world_size: int, rank: int) -> SavedStage:
     """Build one stage's state for the new ``rank`` from what the old ranks have saved."""
     stage = by_old_rank[rank % old_world_size]
-    local_states = {old_rank: saved.own for old_rank, saved in by_old_rank.items()}
-    own, reseed = adapt_local_state(local_states, old_world_size, rank, stage.generators)
-    return replace(stage, own=replace(own, elastic=True), reseed=reseed)
+    local_states = {old_rank: saved.rank_local for old_rank, saved in by_old_rank.items()}
+    rank_local, reseed = adapt_local_state(local_states, old_world_size, rank, stage.generators)
+    return replace(stage, rank_local=replace(rank_local, elastic=True), reseed=reseed)

@@ -108,18 +108,18 @@ class TooManyTrainings(StateError):
     """Snapshots would grow without end, and the script has not asked for them."""
 
 
-def read_pending_keys(environment: RankConfig) -> list[StageKey]:
+def read_pending_keys(config: RankConfig) -> list[StageKey]:
     """Return the keys of the restored stages that no process has begun yet.
 
     It needs no claim. Raises StateError.
     """
-    if environment.restore is None or environment.shm is None:
+    if config.restore is None or config.shm is None:
         return []
-    handover = read_handover(environment.shm, environment.place.rank, environment.place.generation)
+    handover = read_handover(config.shm, config.position.rank, config.position.generation)
     # No process of this rank has listed the restored stages yet, so read the state itself.
     if handover is None or handover.restored is None:
         stages = StageSequence.take_over_or_exit(
-            environment, started_at=0.0, store=None, warn=lambda *_: None
+            config, started_at=0.0, store=None, warn=lambda *_: None
         )
         return stages.read_keys()
     return [
@@ -139,12 +139,12 @@ class StageSequence:
 
     def __init__(
         self,
-        environment: RankConfig,
+        config: RankConfig,
         handover: StageHandover,
         store: Any,
         warn: Callable[[EventReason, str, str], None],
     ) -> None:
-        self._environment = environment
+        self._config = config
         self._store = store
         self._warn = warn
         self._handover = handover
@@ -162,7 +162,7 @@ class StageSequence:
     @classmethod
     def take_over_or_exit(
         cls,
-        environment: RankConfig,
+        config: RankConfig,
         started_at: float,
         store: Any,
         warn: Callable[[EventReason, str, str], None],
@@ -171,15 +171,15 @@ class StageSequence:
 
         ``started_at`` tells this start of the rank from others.
         Raises StateError if an earlier stage broke off, and SystemExit if it was stopped."""
-        shm = environment.shm
-        place = environment.place
-        handover = read_handover(shm, place.rank, place.generation) if shm else None
+        shm = config.shm
+        position = config.position
+        handover = read_handover(shm, position.rank, position.generation) if shm else None
         if handover is None or handover.started_at != started_at:
-            handover = StageHandover(place.generation, started_at)
+            handover = StageHandover(position.generation, started_at)
         # The previous process has died in the middle of its stage.
         if handover.outcome == StageOutcome.OPEN:
             raise StateError(BROKEN_OFF)
-        stages = cls(environment, handover, store, warn)
+        stages = cls(config, handover, store, warn)
         stages._exit_if_stopped()
         return stages
 
@@ -205,7 +205,7 @@ class StageSequence:
     @property
     def others_are_elastic(self) -> bool:
         return all(
-            stage.own.elastic
+            stage.rank_local.elastic
             for index, stage in enumerate(self._stages)
             if index != self._current_index
         )
@@ -226,7 +226,7 @@ class StageSequence:
         It waits for no other rank.
         """
         handover = self._handover
-        restore = self._environment.restore
+        restore = self._config.restore
         if restore is None:
             return 0
         try:
@@ -268,15 +268,15 @@ class StageSequence:
 
     def read_keys(self) -> list[StageKey]:
         """Return the keys of the restored stages. Raises StateError."""
-        if self._handover.restored is None and self._environment.restore:
+        if self._handover.restored is None and self._config.restore:
             stages, _ = self._peek_restored_stages()
             self._remember_restored(stages)
         return [StageKey(*fields) for fields, _ in self._handover.restored or ()]
 
     def _peek_restored_stages(self) -> tuple[list[SavedStage], int]:
         """Return the restored stages, not adapted to a resize, and the index of the saving one."""
-        assert self._environment.restore is not None
-        state = self._read_restored(self._environment.restore)
+        assert self._config.restore is not None
+        state = self._read_restored(self._config.restore)
         return unpack_stages(state.step, state.shared, self._own_tree(state))
 
     @contextlib.contextmanager
@@ -299,8 +299,8 @@ class StageSequence:
             raise cause from None
         # Wait until all ranks of the node have read the previous stage's snapshot, because each
         # overwrites its share once it trains again.
-        if self._handover.snapshot and self._environment.shm:
-            self._handover.wait_for_node(self._environment.shm, self._environment.place)
+        if self._handover.snapshot and self._config.shm:
+            self._handover.wait_for_node(self._config.shm, self._config.position)
 
     def _begin_next_stage(self, parts: Mapping[str, Any], elastic: bool) -> SavedStage | None:
         """Make the caller's stage the current one, and return its saved state, or None if new.
@@ -309,7 +309,7 @@ class StageSequence:
         begun, and warns if the match is doubtful. Raises StateError.
         """
         self._exit_if_stopped()
-        if self._environment.shm is None:
+        if self._config.shm is None:
             return None
         self.caller = self._find_caller()
         handover = self._handover
@@ -330,7 +330,7 @@ class StageSequence:
             steps=saved.steps if saved else 0,
             generators=generators,
             shared={},
-            own=RankLocalState(),
+            rank_local=RankLocalState(),
             finished=bool(saved and saved.finished),
         )
         self._stages = [
@@ -351,7 +351,7 @@ class StageSequence:
             self._stages = [stage.loaded() for stage in self._stages]
         self._write_handover(StageOutcome.OPEN)
         if saved is not None:
-            saved_part_names = set(saved.shared) | set(saved.own.parts)
+            saved_part_names = set(saved.shared) | set(saved.rank_local.parts)
             if saved_part_names != set(parts):
                 raise StateError(
                     f"restore: step {saved.steps} has the parts {sorted(saved_part_names)}, "
@@ -458,13 +458,13 @@ class StageSequence:
             self._warn_for_stage(EventReason.LOOP_STARTS_OVER, TRAINS_AGAIN)
 
     def pack(
-        self, shared: dict[str, Any], own: RankLocalState, steps: int
+        self, shared: dict[str, Any], rank_local: RankLocalState, steps: int
     ) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the trees of a snapshot, from those of the current stage after ``steps`` steps."""
         stages = self._stages.copy()
         current = self._stages[self._current_index]
         stages[self._current_index] = SavedStage(
-            current.key, steps, current.generators, shared, own
+            current.key, steps, current.generators, shared, rank_local
         )
         return pack_stages(stages, self._current_index)
 
@@ -478,7 +478,7 @@ class StageSequence:
         stopped. ``agreed``: see ``StageHandover``.
         """
         handover = self._handover
-        shm = self._environment.shm
+        shm = self._config.shm
         # The list is empty if no stage has begun, as in a script without ``run.restore``.
         if self._stages:
             has_trained = job_steps > handover.step
@@ -542,7 +542,7 @@ class StageSequence:
         index = find_stage(caller.key, keys, self._handover.used)
         if index is not None:
             return index, False
-        world_size = self._environment.place.world_size
+        world_size = self._config.position.world_size
         # No key matches. Unless other hyperparameters rule a state out, try again without them.
         if caller.key.hyperparameters and not self.upcoming.must_match(world_size):
             looser_key = replace(caller.key, hyperparameters="")
@@ -557,11 +557,11 @@ class StageSequence:
     def _own_tree(self, state: RestoredState) -> Any:
         """Return this rank's rank-local tree, or after a resize that of a matching old rank."""
         if state.ranks:
-            return state.ranks[self._environment.place.rank % len(state.ranks)]
+            return state.ranks[self._config.position.rank % len(state.ranks)]
         return state.own
 
     def _has_finished(self, key: StageKey) -> bool:
-        return self._environment.shm is not None and has_finished(self._environment.shm, key)
+        return self._config.shm is not None and has_finished(self._config.shm, key)
 
     def _exit_if_stopped(self) -> None:
         if self._handover.outcome == StageOutcome.STOPPED:
@@ -574,10 +574,10 @@ class StageSequence:
         either, return ([], None).
         """
         handover = self._handover
-        restore = self._environment.restore
+        restore = self._config.restore
         # Ranks may have ended the previous stage with different snapshots, but must read the same.
-        if handover.outcome == StageOutcome.FINISHED and self._environment.place.world_size > 1:
-            handover.agree_on_snapshot(self._store, self._environment.place.world_size)
+        if handover.outcome == StageOutcome.FINISHED and self._config.position.world_size > 1:
+            handover.agree_on_snapshot(self._store, self._config.position.world_size)
         if handover.snapshot:
             state = self._read_handed_over(handover.snapshot)
         elif restore is not None:
@@ -588,12 +588,16 @@ class StageSequence:
         self._restored_state = None
         handover.step = max(handover.step, state.step)
         self._is_resized = bool(state.ranks)
-        stages, saving_index = unpack_rank_stages(self._environment, state, elastic)
-        place = self._environment.place
+        stages, saving_index = unpack_rank_stages(self._config, state, elastic)
+        position = self._config.position
         # If each old rank had its own weights, those of the ranks that are gone get lost.
-        has_shrunk = len(state.ranks or ()) > place.world_size
-        if place.rank == 0 and has_shrunk and any(stage.own.has_own_replica for stage in stages):
-            text = DROPS_REPLICAS.format(step=state.step, count=place.world_size)
+        has_shrunk = len(state.ranks or ()) > position.world_size
+        if (
+            position.rank == 0
+            and has_shrunk
+            and any(stage.rank_local.has_own_replica for stage in stages)
+        ):
+            text = DROPS_REPLICAS.format(step=state.step, count=position.world_size)
             self._warn(EventReason.STATE_CHANGED, DROPS_REPLICAS, text)
         # A state from ``start_from`` may name files, such as its best model. Record from which
         # folders of the other job they may be copied.
@@ -601,8 +605,8 @@ class StageSequence:
             for stage in stages:
                 # An empty list marks a state that came from outside the project. It may name no
                 # folder, even after it has passed through one of the project's jobs.
-                if stage.own.attached.get(SOURCE_FOLDERS) != []:
-                    stage.own.attached[SOURCE_FOLDERS] = restore.source_folders
+                if stage.rank_local.attached.get(SOURCE_FOLDERS) != []:
+                    stage.rank_local.attached[SOURCE_FOLDERS] = restore.source_folders
         if handover.restored is None:
             self._remember_restored(stages)
         # The saving stage has finished if it has ended at the very step of this state.
@@ -614,31 +618,31 @@ class StageSequence:
     def _read_restored(self, restore: RestoreConfig) -> RestoredState:
         """Open the state to restore, once the agents have completed and verified it."""
         if self._restored_state is None:
-            assert self._environment.shm is not None
+            assert self._config.shm is not None
             # If the state cannot be had, the agent ends this rank.
-            while NodeFiles(self._environment.shm).restore_pending().exists():
+            while NodeFiles(self._config.shm).restore_pending().exists():
                 time.sleep(PENDING_POLL_S)
             # The state is a checkpoint that the agent has copied into shared memory. Keep it from
             # being freed while a later stage may need it.
             if restore.staged:
-                hold_checkpoint(self._environment.shm, restore.staged)
-            self._restored_state = read_state(self._environment, restore)
+                hold_checkpoint(self._config.shm, restore.staged)
+            self._restored_state = read_state(self._config, restore)
         return self._restored_state
 
     def _read_handed_over(self, step: int) -> RestoredState:
         """Read a snapshot of this generation. Each rank of the node holds a share of it."""
-        shm = self._environment.shm
-        place = self._environment.place
+        shm = self._config.shm
+        position = self._config.position
         assert shm is not None
-        self._handover.wait_for_node(shm, place)
-        return read_state(self._environment, RestoreConfig(step, Source.MEMORY, staged=None))
+        self._handover.wait_for_node(shm, position)
+        return read_state(self._config, RestoreConfig(step, Source.MEMORY, staged=None))
 
     def _remember_restored(self, stages: list[SavedStage]) -> None:
         self._handover.restored = [(list(astuple(stage.key)), stage.steps) for stage in stages]
 
     def _announce_stage(self, saved: SavedStage | None) -> None:
         """On rank 0, tell the user about a replayed or a new stage, and about any that it skips."""
-        if self._environment.place.rank > 0:
+        if self._config.position.rank > 0:
             return
         if saved is not None and saved.finished:
             print(f"keepstep: {self._format_for_stage(REPLAYED)}", flush=True)
@@ -664,7 +668,7 @@ class StageSequence:
 
     def _write_handover(self, outcome: StageOutcome) -> None:
         self._handover.outcome = outcome
-        if self._environment.shm is not None:
+        if self._config.shm is not None:
             # Full shared memory must not end training; the next snapshot reports it.
             with contextlib.suppress(OSError):
-                self._handover.write(self._environment.shm, self._environment.place.rank)
+                self._handover.write(self._config.shm, self._config.position.rank)

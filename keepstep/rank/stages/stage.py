@@ -162,23 +162,23 @@ class TrainingStage:
             originals = OriginalArrays(script_parts)
             self._original_arrays = originals
             # A state from ``start_from`` may name files only in these folders. None: no limit.
-            SOURCES.folders = saved.own.attached.get(SOURCE_FOLDERS) if saved else None
+            SOURCES.folders = saved.rank_local.attached.get(SOURCE_FOLDERS) if saved else None
             if saved is not None:
                 # ``put_back`` must leave alone the arrays that training had replaced by others.
                 # Guess them where the snapshot does not list them.
-                in_place = saved.own.attached.get("in_place") or ()
-                saved.own.replaced = (
-                    originals.guess_replaced(script_parts, in_place) | saved.own.replaced
+                in_place = saved.rank_local.attached.get("in_place") or ()
+                saved.rank_local.replaced = (
+                    originals.guess_replaced(script_parts, in_place) | saved.rank_local.replaced
                 )
                 with restrict_pickle(SOURCES.is_imported):
-                    parts = self._framework.apply(parts, saved.shared, saved.own)
+                    parts = self._framework.apply(parts, saved.shared, saved.rank_local)
                 # A rank that is new after a resize needs its own random numbers.
                 self._framework.reseed(saved.reseed, parts, rank)
-                self._restored_attached = saved.own.attached
+                self._restored_attached = saved.rank_local.attached
         self.job_steps = self._stages.job_steps
         self.steps_of_other_stages = self.job_steps - (saved.steps if saved else 0)
         parts = self._adapt_to_script(parts)
-        parts = originals.put_back(parts, saved.own if saved else None)
+        parts = originals.put_back(parts, saved.rank_local if saved else None)
         parts = self._refill_containers(script_parts, parts)
         # The hyperparameters in the stage's key are saved as attached state, because release 0.2
         # cannot read longer keys.
@@ -371,15 +371,15 @@ class TrainingStage:
     def capture(self) -> tuple[dict[str, Any], RankLocalState]:
         """Return the state that all ranks share, and this rank's own."""
         assert self._parts is not None
-        shared, own = self._framework.capture(self._parts)
-        own.elastic = self.elastic
-        own.attached = {name: state() for name, state in self.attached.items()}
+        shared, rank_local = self._framework.capture(self._parts)
+        rank_local.elastic = self.elastic
+        rank_local.attached = {name: state() for name, state in self.attached.items()}
         # Record that gradients are missing, so that a resume from this snapshot can warn.
         if self.window.steps:
-            own.attached[OPEN_WINDOW] = True
+            rank_local.attached[OPEN_WINDOW] = True
         # A restore must not write into original arrays that training has replaced by others.
-        own.replaced = self._original_arrays.list_replaced(self._parts)
-        return shared, own
+        rank_local.replaced = self._original_arrays.list_replaced(self._parts)
+        return shared, rank_local
 
     def warn_if_structure_changed(self) -> None:
         structure = self._framework.structure(self._parts or {})

@@ -47,9 +47,11 @@ class SteadySplit:
     """
 
     def __init__(
-        self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: OptimizerTensors
+        self, arrays: Sequence[Any], specs: Sequence[LeafSpec], optimizer_tensors: OptimizerTensors
     ) -> None:
-        owned_index_by_address = {address: i for i, address in enumerate(owned.addresses)}
+        owned_index_by_address = {
+            address: i for i, address in enumerate(optimizer_tensors.addresses)
+        }
         # The probe reads elements of up to 8 bytes.
         can_be_probed = (
             i
@@ -73,20 +75,25 @@ class SteadySplit:
         sizes = [specs[i].size for i in self.indices]
 
         self._sorted_addresses = sorted(self.addresses)
-        self._made_for = specs, owned.addresses, owned.aliased
+        self._made_for = specs, optimizer_tensors.addresses, optimizer_tensors.aliased
         self.largest_bytes = max(sizes, default=0)
         cloned_bytes = sum(spec.size for spec in specs) - sum(sizes)
         allowed_bytes = min(max(sum(sizes) * CLONED_SHARE, MIN_CLONED_BYTES), MAX_CLONED_BYTES)
         self.is_mostly_steady = bool(sizes) and cloned_bytes <= allowed_bytes
         # A write through an alias leaves the version alone, so the probe sums those tensors.
-        aliased = [i for i, address in enumerate(self.addresses) if address in owned.aliased]
+        aliased = [
+            i for i, address in enumerate(self.addresses) if address in optimizer_tensors.aliased
+        ]
         self.probe = TensorProbe(tensors, summed=aliased)
 
     def fits(
-        self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: OptimizerTensors
+        self, arrays: Sequence[Any], specs: Sequence[LeafSpec], optimizer_tensors: OptimizerTensors
     ) -> bool:
         """Whether this split can serve another snapshot: the same arrays, in the same memory."""
-        if not self.is_mostly_steady or (specs, owned.addresses, owned.aliased) != self._made_for:
+        if (
+            not self.is_mostly_steady
+            or (specs, optimizer_tensors.addresses, optimizer_tensors.aliased) != self._made_for
+        ):
             return False
         return self.is_unmoved([arrays[i] for i in self.indices])
 
@@ -114,12 +121,16 @@ class MutationGuard:
     """
 
     def __init__(
-        self, split: SteadySplit, arrays: Sequence[Any], owned: OptimizerTensors, whole: bool
+        self,
+        split: SteadySplit,
+        arrays: Sequence[Any],
+        optimizer_tensors: OptimizerTensors,
+        whole: bool,
     ) -> None:
         self.split = split
         self.tensors = [arrays[i] for i in split.indices]
         # A DTensor counts its changes apart from its shard's.
-        self._owners = [owned.owners[place] for place in split.indices_in_owned]
+        self._owners = [optimizer_tensors.owners[place] for place in split.indices_in_owned]
         self._versions = self._read_versions()
         self.probe = split.probe.with_all_summed(self.tensors) if whole else split.probe
         self.reading = self.probe.read(self.tensors, unmoved=True)

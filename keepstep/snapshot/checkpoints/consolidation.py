@@ -5,8 +5,8 @@ PURE. Shards become whole arrays. Names that only some ranks have are collected.
 differs between ranks, the first is used. A DeepSpeed engine gives the tree of its module.
 
 A *part* is an object that the script has passed to ``run.restore``. A stage's ``shared`` tree has
-what is equal on all ranks, and its ``own`` state has what only one rank holds. Dicts with a key
-such as SHARDED or SCATTERED are special nodes, which ``state.shards`` defines.
+what is equal on all ranks, and its ``rank_local`` state has what only one rank holds. Dicts with a
+key such as SHARDED or SCATTERED are special nodes, which ``state.shards`` defines.
 """
 
 from __future__ import annotations
@@ -57,19 +57,19 @@ class ShardJoiner:
         """
         first = by_rank[0]
         local_states = {
-            rank: stage.own.parts[name]
+            rank: stage.rank_local.parts[name]
             for rank, stage in enumerate(by_rank)
-            if name in stage.own.parts
+            if name in stage.rank_local.parts
         }
         # ``lead`` names the parts whose buffers the framework copies from rank 0 to all ranks. So
         # rank 0's are the true ones.
-        if name in first.own.lead and self.rank is None:
+        if name in first.rank_local.lead and self.rank is None:
             local_states = {0: local_states[0]}
 
         halves = []
         if name in first.shared:
             # The replicas had diverged, so each rank has saved its own copy of the shared state.
-            if first.own.has_own_replica:
+            if first.rank_local.has_own_replica:
                 replicas = {rank: stage.shared[name] for rank, stage in enumerate(by_rank)}
             else:
                 replicas = {self.rank or 0: first.shared[name]}

@@ -57,24 +57,27 @@ class CheckpointContents:
         # We keep the last block that was read, because many small arrays lie in one block.
         self._last_block: tuple[FileExtent, memoryview] | None = None
 
-    def tree(self, rank: int, part: SectionKind) -> SavedTree:
+    def tree(self, rank: int, section_kind: SectionKind) -> SavedTree:
         """Return the description of a part, without reading an array."""
         inline = self.manifest.inline  # only format 1 has the trees in its manifest
         if inline is not None:
-            tree = inline.shared if part is SectionKind.SHARED else inline.own.get(str(rank))
+            tree = (
+                inline.shared if section_kind is SectionKind.SHARED else inline.own.get(str(rank))
+            )
         else:
-            first_file = shared_file(0) if part is SectionKind.SHARED else rank_file(rank)
+            first_file = shared_file(0) if section_kind is SectionKind.SHARED else rank_file(rank)
             tree = self._index(first_file).tree
         if tree is None:
             raise StateError(
-                f"the checkpoint of step {self.manifest.step} has no {part} state of rank {rank}"
+                f"the checkpoint of step {self.manifest.step} has no {section_kind} state "
+                f"of rank {rank}"
             )
         return tree
 
-    def specs(self, rank: int, part: SectionKind) -> list[LeafSpec]:
+    def specs(self, rank: int, section_kind: SectionKind) -> list[LeafSpec]:
         """Return the arrays of a part, in the order of its tree."""
         try:
-            specs = specs_from_json(self.tree(rank, part).leaves)
+            specs = specs_from_json(self.tree(rank, section_kind).leaves)
             for spec in specs:
                 check_spec(spec)
             return specs
@@ -83,12 +86,12 @@ class CheckpointContents:
                 f"the description of the saved state is invalid: {type(error).__name__}: {error}"
             ) from error
 
-    def files(self, rank: int, part: SectionKind) -> list[FileEntry]:
+    def files(self, rank: int, section_kind: SectionKind) -> list[FileEntry]:
         """Return the files that a part needs."""
         is_format_1 = self.manifest.inline is not None
-        if part is SectionKind.SHARED:
+        if section_kind is SectionKind.SHARED:
             names = [name for name in self._files if name.startswith("shared-")]
-        elif is_format_1 and not self.tree(rank, part).leaves:
+        elif is_format_1 and not self.tree(rank, section_kind).leaves:
             names = []  # there, a rank without arrays needs no file
         else:
             names = [rank_file(rank)]
@@ -97,18 +100,18 @@ class CheckpointContents:
             names += [other for name in names for other in self._index(name).files]
         return [self._file(name) for name in dict.fromkeys(names)]
 
-    def extents(self, rank: int, part: SectionKind) -> dict[str, FileExtent]:
+    def extents(self, rank: int, section_kind: SectionKind) -> dict[str, FileExtent]:
         """Return where each array of a part is, by path, in the order of its tree.
 
         Tied arrays have equal extents.
         """
-        files = [file.name for file in self.files(rank, part)]
+        files = [file.name for file in self.files(rank, section_kind)]
         stored = {
             path: FileExtent(name, *place)
             for name in files
             for path, place in self._index(name).arrays.items()
         }
-        specs = self.specs(rank, part)
+        specs = self.specs(rank, section_kind)
         for spec in specs:
             if spec.path not in stored or stored[spec.path].size != spec.size:
                 raise StateError(

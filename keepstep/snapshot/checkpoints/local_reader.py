@@ -41,7 +41,7 @@ class StoredPiece:
     """One array as a rank saved it."""
 
     rank: int
-    part: SectionKind
+    section_kind: SectionKind
     spec: LeafSpec
 
 
@@ -173,15 +173,15 @@ class StoredFiles:
             digest.update(chunk)
         return digest.hexdigest()
 
-    def _load_tree(self, rank: int, part: SectionKind) -> Any:
+    def _load_tree(self, rank: int, section_kind: SectionKind) -> Any:
         arrays = [
-            StoredArray(spec, [(whole_box(spec.shape), StoredPiece(rank, part, spec))])
-            for spec in self._contents.specs(rank, part)
+            StoredArray(spec, [(whole_box(spec.shape), StoredPiece(rank, section_kind, spec))])
+            for spec in self._contents.specs(rank, section_kind)
         ]
-        return unflatten_tree(self._contents.tree(rank, part).skeleton, arrays)
+        return unflatten_tree(self._contents.tree(rank, section_kind).skeleton, arrays)
 
     def _extent(self, piece: StoredPiece) -> FileExtent:
-        return self._extents(piece.rank, piece.part)[piece.spec.path]
+        return self._extents(piece.rank, piece.section_kind)[piece.spec.path]
 
     @_with_remedy()
     def _read_piece(self, piece: StoredPiece, into: memoryview | None = None) -> memoryview:

@@ -134,12 +134,12 @@ class SlotHeader:
         start = HEADER + self.shared_arrays
         return slice(start, start + self.own_arrays), slice(self.end - self.own_text, self.end)
 
-    def sections(self, part: SectionKind) -> tuple[slice, slice]:
+    def sections(self, section_kind: SectionKind) -> tuple[slice, slice]:
         """Return the positions of a part's arrays and description in the file."""
-        return self.shared_sections() if part is SectionKind.SHARED else self.own_sections()
+        return self.shared_sections() if section_kind is SectionKind.SHARED else self.own_sections()
 
-    def checksum(self, part: SectionKind) -> int:
-        return self.shared_xxh3 if part is SectionKind.SHARED else self.own_xxh3
+    def checksum(self, section_kind: SectionKind) -> int:
+        return self.shared_xxh3 if section_kind is SectionKind.SHARED else self.own_xxh3
 
     def pack(self) -> bytes:
         fields = (self.rank, self.world_size, self.step, self.generation, self.sequence)
@@ -259,8 +259,8 @@ class SlotView:
     shared: SlotSection
     own: SlotSection
 
-    def part(self, part: SectionKind) -> SlotSection:
-        return self.shared if part is SectionKind.SHARED else self.own
+    def section(self, section_kind: SectionKind) -> SlotSection:
+        return self.shared if section_kind is SectionKind.SHARED else self.own
 
 
 @lru_cache(maxsize=256)  # building a path takes longer than reading a header
@@ -443,10 +443,15 @@ def _verify_sections(path: Path, header: SlotHeader) -> tuple[str | None, str | 
     problems: dict[SectionKind, str] = {}
     try:
         with map_slot(path, header) as data:
-            for part in SectionKind:
-                if not view_slot(header, data).part(part).matches_checksum(header.checksum(part)):
-                    problems[part] = (
-                        f"{path.name}: wrong checksum in the {part} part of step {header.step}, "
+            for section_kind in SectionKind:
+                if (
+                    not view_slot(header, data)
+                    .section(section_kind)
+                    .matches_checksum(header.checksum(section_kind))
+                ):
+                    problems[section_kind] = (
+                        f"{path.name}: wrong checksum in the {section_kind} part "
+                        f"of step {header.step}, "
                         "so its bytes were changed"
                     )
     except StateError as error:

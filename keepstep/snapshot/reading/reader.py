@@ -188,9 +188,9 @@ def open_copies(
     return RestoredState(step, shared, own=None, ranks=old_ranks)
 
 
-def _read_section_tree(slots: Sequence[tuple[Path, SlotHeader]], part: SectionKind) -> Any:
+def _read_section_tree(slots: Sequence[tuple[Path, SlotHeader]], section_kind: SectionKind) -> Any:
     """Return the tree of a part whose arrays are divided among ``slots``."""
-    opened = [_open_section(path, header, part) for path, header in slots]
+    opened = [_open_section(path, header, section_kind) for path, header in slots]
     first_section, _ = opened[0]  # each of them describes the whole tree
     files: dict[str, tuple[MappedFile | None, int]] = {}  # with the array's size, by its path
     for section, mapped_file in opened:
@@ -208,11 +208,11 @@ def _read_section_tree(slots: Sequence[tuple[Path, SlotHeader]], part: SectionKi
 
 
 def _open_section(
-    path: Path, header: SlotHeader, part: SectionKind
+    path: Path, header: SlotHeader, section_kind: SectionKind
 ) -> tuple[SlotSection, MappedFile]:
     """Return one part of a slot, and the open file from which its arrays are read later."""
     with map_slot(path, header) as data:
-        section = view_slot(header, data).part(part)
-    image, _ = header.sections(part)
+        section = view_slot(header, data).section(section_kind)
+    image, _ = header.sections(section_kind)
     places = {name: (image.start + start, size) for name, (start, size) in section.places.items()}
     return section, MappedFile(path, places, header)

@@ -64,21 +64,23 @@ def index_local_sections(copies: dict[Path, SlotHeader]) -> dict[int, tuple[Path
     }
 
 
-def compared_paths(part: SlotSection) -> list[str]:
+def compared_paths(section: SlotSection) -> list[str]:
     """Return the arrays that a resize may compare between ranks: all but shards."""
-    return [path for path in part.arrays if "/pieces/" not in path and f"/{SCATTERED}/" not in path]
+    return [
+        path for path in section.arrays if "/pieces/" not in path and f"/{SCATTERED}/" not in path
+    ]
 
 
-def _digests(part: SlotSection) -> dict[str, int]:
+def _digests(section: SlotSection) -> dict[str, int]:
     """Return the checksums with which a resize compares arrays."""
-    arrays = part.arrays
-    return {path: xxhash.xxh3_64_intdigest(arrays[path]) for path in compared_paths(part)}
+    arrays = section.arrays
+    return {path: xxhash.xxh3_64_intdigest(arrays[path]) for path in compared_paths(section)}
 
 
-def describe_section(part: SlotSection) -> bytes:
+def describe_section(section: SlotSection) -> bytes:
     """Return a part's tree as JSON, with checksums instead of the bytes of its arrays."""
     return json.dumps(
-        [part.tree.skeleton, part.tree.leaves, _digests(part)], separators=(",", ":")
+        [section.tree.skeleton, section.tree.leaves, _digests(section)], separators=(",", ":")
     ).encode()
 
 

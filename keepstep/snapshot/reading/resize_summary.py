@@ -45,22 +45,26 @@ def summarize_rank(rank: int, tree: dict[str, Any]) -> tuple[OldRankSummary, dic
     form = []
     free_checksums = []
     stages = list_local_states(tree)
-    for generator_names, own in stages:
+    for generator_names, rank_local in stages:
         # Random generators may differ between ranks, and so may the ``lead`` parts, which all ranks
         # take from rank 0. So only their names belong to the form.
         free_parts = {
             name: part
-            for name, part in own.parts.items()
-            if name in generator_names or name in own.lead
+            for name, part in rank_local.parts.items()
+            if name in generator_names or name in rank_local.lead
         }
         # A resize fails if a rank has any of these fields, so the sample must include such a rank.
-        refused_keys = [key for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]
-        fixed_parts = outline.build(own.parts | dict.fromkeys(free_parts))
-        form.append((list(free_parts), own.lead, list(own.random), refused_keys, fixed_parts))
-        for value in (*free_parts.values(), *own.random.values()):
+        refused_keys = [
+            key for key in rank_local.tree() if ON_RESIZE.get(key, "refuse") == "refuse"
+        ]
+        fixed_parts = outline.build(rank_local.parts | dict.fromkeys(free_parts))
+        form.append(
+            (list(free_parts), rank_local.lead, list(rank_local.random), refused_keys, fixed_parts)
+        )
+        for value in (*free_parts.values(), *rank_local.random.values()):
             free_checksums.append(_checksum(_OutlineBuilder(rank).build(value)))
     boxes = [[list(offset), list(shape)] for _, offset, shape in outline.boxes]
-    has_lead = any(own.lead for _, own in stages)
+    has_lead = any(rank_local.lead for _, rank_local in stages)
     return OldRankSummary(_checksum(form), free_checksums, boxes, has_lead), outline.pieces
 
 

@@ -79,17 +79,17 @@ class SnapshotWriter:
     """Writes the snapshots of one rank into its slots.
 
     ``restored`` is the newest step from before this generation; newer snapshots are discarded.
-    ``limit`` is the number of slots that fit into memory. In a *round*, the agents make a large
-    snapshot safe, and their *verdict* says which steps a rank must keep.
+    ``slot_limit`` is the number of slots that fit into memory. In a *round*, the agents make a
+    large snapshot safe, and their *verdict* says which steps a rank must keep.
     """
 
     def __init__(
-        self, shm: Path, place: RankPosition, restored: int, neighbor: PeerAddress | None = None
+        self, shm: Path, position: RankPosition, restored: int, neighbor: PeerAddress | None = None
     ) -> None:
-        discard_newer(shm, [place.rank], restored)
-        self._place = place
+        discard_newer(shm, [position.rank], restored)
+        self._position = position
         self._neighbor = None if neighbor is None else NeighborSender(neighbor)
-        self._slots = [SlotFile(slot_path(shm, place.rank, i)) for i in range(SLOTS)]
+        self._slots = [SlotFile(slot_path(shm, position.rank, i)) for i in range(SLOTS)]
         self._third_slot = ThirdSlotAllocator(self._slots)
         # The accelerators of the newest snapshot. None unless that was a large one.
         self._large_snapshot_devices: set[torch.device] | None = None
@@ -97,7 +97,7 @@ class SnapshotWriter:
             (slot.header.sequence for slot in self._slots if slot.header.valid), default=0
         )
         self._plan: SlotPlan | None = None
-        self._frozen = FrozenArrayDetector(read_frozen_paths(shm, place.rank, restored))
+        self._frozen = FrozenArrayDetector(read_frozen_paths(shm, position.rank, restored))
         self.bytes_written = 0  # by the last snapshot; a slot keeps what has not changed
         self._shm = shm
         self._rounds = RoundFiles(shm)
@@ -106,10 +106,10 @@ class SnapshotWriter:
         self._folder_wait_s = FOLDER_WAIT_S
         self.shape_changes = 0  # number of times that the state's structure changed
         self.size = 0  # size in bytes of the last slot that was admitted
-        self.limit = SLOTS  # number of slots that fit into memory
-        self.newest = max(self.list_steps(), default=0)
+        self.slot_limit = SLOTS  # number of slots that fit into memory
+        self.newest_step = max(self.list_steps(), default=0)
 
-    def verdict(self) -> RoundVerdict | None:
+    def read_round_verdict(self) -> RoundVerdict | None:
         """Return what the agents' rounds have settled, or None if this rank takes part in none."""
         # If a cleaner has removed the verdict's file, the last one still holds.
         verdict = self._rounds.verdict() or self._verdict
@@ -145,8 +145,8 @@ class SnapshotWriter:
                     slot.recreate()
             # This file tells the agent that the slots are new files.
             NodeFiles(self._shm).slots_replaced().touch()
-        self.newest = max(self.list_steps(), default=0)
-        if self.verdict() is not None:
+        self.newest_step = max(self.list_steps(), default=0)
+        if self.read_round_verdict() is not None:
             self._rounds.ring()  # wake the agent, so that its rounds see the slots again
 
     def _await_folder(self) -> bool:
@@ -172,7 +172,7 @@ class SnapshotWriter:
 
         None without rounds.
         """
-        verdict = self.verdict()
+        verdict = self.read_round_verdict()
         if verdict is None:
             return None
         return verdict.agreed if verdict.agreed in self.list_steps() else 0
@@ -185,8 +185,8 @@ class SnapshotWriter:
         skipped lightly. So it may wait until a round has compared the ranks' steps, which frees a
         slot.
         """
-        verdict = self.verdict()
-        if verdict is None or self.limit < 2:  # rounds need two slots
+        verdict = self.read_round_verdict()
+        if verdict is None or self.slot_limit < 2:  # rounds need two slots
             return self._choose_slot(pin) is not None
         self._refresh_headers()
         # A rank has only one pin. While that is in use, ``pin`` has no effect.
@@ -215,10 +215,11 @@ class SnapshotWriter:
         a large one, whatever its size.
 
         ``pin`` protects the slot until an agent unpins it, but has no effect while another slot is
-        pinned. Returns None if no slot is free (see ``limit``). Raises StateError for a value that
-        cannot be saved, and OSError if shared memory is full.
+        pinned. Returns None if no slot is free (see ``slot_limit``). Raises StateError for a value
+        that cannot be saved, and OSError if shared memory is full.
 
-        Until the draft is committed or given up, call only ``verdict``, ``copy`` and ``commit``.
+        Until the draft is committed or given up, call only ``read_round_verdict``, ``copy`` and
+        ``commit``.
         """
         plan, shared_leaves, own_leaves = self._read_state(shared, own)
         shared_arrays, shared_scalars = shared_leaves
@@ -237,7 +238,7 @@ class SnapshotWriter:
             self._admit(slot_bytes)
         slot = self._choose_slot(pin)
         # Check again before we create a slot, because other processes may have taken memory since.
-        # That may lower ``limit``, so choose again too.
+        # That may lower ``slot_limit``, so choose again too.
         if slot is not None and not slot.exists:
             self._admit(max(slot_bytes, self.size))
             slot = self._choose_slot(pin)
@@ -247,10 +248,10 @@ class SnapshotWriter:
         header = SlotHeader(
             state=COMPLETE,
             pinned=pin and not self._has_pinned_slot(),
-            rank=self._place.rank,
-            world_size=self._place.world_size,
+            rank=self._position.rank,
+            world_size=self._position.world_size,
             step=step,
-            generation=self._place.generation,
+            generation=self._position.generation,
             sequence=self._sequence,
             shared_arrays=shared_size,
             own_arrays=own_size,
@@ -261,7 +262,7 @@ class SnapshotWriter:
         )
         is_too_large_to_send = self._neighbor is not None and header.own_bytes > MAX_BYTES
         # Once any rank's state is large, all ranks take part in rounds.
-        large = large or is_too_large_to_send or self.verdict() is not None
+        large = large or is_too_large_to_send or self.read_round_verdict() is not None
         return SnapshotDraft(slot, replace(header, large=large), plan, arrays, texts)
 
     def copy(self, draft: SnapshotDraft) -> WriteResult:
@@ -286,31 +287,31 @@ class SnapshotWriter:
             self._rounds.ring()  # wake the agent for a round
         elif self._neighbor is not None:
             self._neighbor.send(draft.slot.own_message())
-        self.newest = draft.header.step
+        self.newest_step = draft.header.step
         self.bytes_written = draft.written_bytes
 
     def _admit(self, size: int) -> None:
-        """Lower ``limit`` to the slots of ``size`` bytes that fit, and drop those beyond it.
+        """Lower ``slot_limit`` to the slots of ``size`` bytes that fit, and drop those beyond it.
 
         Call it before a slot is created or grows.
         """
         self.size = size
         newest = self._refresh_and_find_newest()
-        fitting = count_fitting_slots(self._shm, size, self._place.local_world_size)
+        fitting = count_fitting_slots(self._shm, size, self._position.local_world_size)
         # However full memory gets, the rank can overwrite its newest slot if that is big enough.
         # Then at least one slot fits.
         can_reuse = newest is not None and padded_size(newest.header.end) >= size - SPARE
         fewest = 1 if can_reuse else 0
-        self.limit = min(self.limit, max(fewest, fitting))
+        self.slot_limit = min(self.slot_limit, max(fewest, fitting))
         existing = [slot for slot in self._slots if slot.exists]
-        surplus = max(0, len(existing) - max(1, self.limit))
+        surplus = max(0, len(existing) - max(1, self.slot_limit))
         for slot in self._list_free_slots()[:surplus]:
             slot.drop()
 
     def _list_free_slots(self) -> list[SlotFile]:
         """Return the existing slots that may be overwritten, best first."""
         newest = self._refresh_and_find_newest()
-        verdict = self.verdict() if self.limit > 1 else None
+        verdict = self.read_round_verdict() if self.slot_limit > 1 else None
         if verdict is not None:
             return [self._slots[i] for i in slot_rule.list_free_slots(self._headers(), verdict)]
         return self._list_free_without_rounds(newest)
@@ -337,7 +338,7 @@ class SnapshotWriter:
         if self._large_snapshot_devices is None or self._plan is None:  # the state is not large
             return
         # With fewer than two slots, the rank takes part in no rounds.
-        if self.limit < 2 or self._third_slot.is_busy:
+        if self.slot_limit < 2 or self._third_slot.is_busy:
             return
         self._refresh_headers()
         existing = sum(1 for slot in self._slots if slot.exists)
@@ -350,9 +351,9 @@ class SnapshotWriter:
             with contextlib.suppress(OSError):
                 # Count again how many slots fit, because the agents have reserved memory for parity
                 # since the first count.
-                fitting = count_fitting_slots(self._shm, self.size, self._place.local_world_size)
-                self.limit = max(existing, fitting)
-            if self.limit == SLOTS:
+                fitting = count_fitting_slots(self._shm, self.size, self._position.local_world_size)
+                self.slot_limit = max(existing, fitting)
+            if self.slot_limit == SLOTS:
                 self._third_slot.create(self.size - SPARE, self._plan, self._large_snapshot_devices)
 
     def close(self) -> None:
@@ -362,7 +363,7 @@ class SnapshotWriter:
     def readmit(self) -> None:
         """Make the next ``write`` look for free memory again."""
         self.size = 0
-        self.limit = SLOTS
+        self.slot_limit = SLOTS
 
     def pin_newest(self) -> None:
         """Pin the newest complete slot, unless another one is pinned."""
@@ -372,7 +373,7 @@ class SnapshotWriter:
 
     def await_slot(self, held_step: int) -> None:
         """If memory is short and no slot is free, wait until ``held_step`` is unpinned."""
-        if 0 < self.limit < SLOTS and self._choose_slot(pin=True) is None:
+        if 0 < self.slot_limit < SLOTS and self._choose_slot(pin=True) is None:
             self.await_unpin(held_step, HELD_WAIT_S)
 
     def force_free_slot(self) -> None:
@@ -388,7 +389,7 @@ class SnapshotWriter:
         if complete and self._choose_slot(pin=True) is None:
             unpinned = [header.step for header in complete if not header.pinned]
             step = max(unpinned) if unpinned else min(header.step for header in complete)
-            invalidate_snapshot(self._shm, self._place.rank, step)
+            invalidate_snapshot(self._shm, self._position.rank, step)
 
     def await_unpin(self, step: int, limit_s: float = UNPIN_WAIT_S) -> None:
         """Wait while ``step`` is the only pinned one."""
@@ -440,20 +441,20 @@ class SnapshotWriter:
         is warm. So a third one is created only while a slot is pinned. If only one slot fits, we
         overwrite the only snapshot, and so do that only for a checkpoint.
         """
-        if self.limit == 0:
+        if self.slot_limit == 0:
             return None
         newest = self._refresh_and_find_newest()
-        verdict = self.verdict() if self.limit > 1 else None
+        verdict = self.read_round_verdict() if self.slot_limit > 1 else None
         if verdict is not None:
-            index = slot_rule.choose_slot(self._headers(), verdict, self.limit, urgent=pin)
+            index = slot_rule.choose_slot(self._headers(), verdict, self.slot_limit, urgent=pin)
             return None if index is None else self._slots[index]
         free = self._list_free_without_rounds(newest)
         if free:
             return free[0]
         missing = [slot for slot in self._slots if not slot.exists]
-        if missing and SLOTS - len(missing) < self.limit:
+        if missing and SLOTS - len(missing) < self.slot_limit:
             return missing[0]
-        if self.limit == 1 and pin and not self._has_pinned_slot():
+        if self.slot_limit == 1 and pin and not self._has_pinned_slot():
             return newest
         return None
 
@@ -469,9 +470,9 @@ class SnapshotWriter:
             own_leaves = self._plan.own.read(own)
             if shared_leaves is not None and own_leaves is not None:
                 return self._plan, shared_leaves, own_leaves
-        place = self._place
+        position = self._position
         shared_part, shared_leaves = plan_section(
-            shared, "shared", place.local_rank, place.local_world_size, self._frozen
+            shared, "shared", position.local_rank, position.local_world_size, self._frozen
         )
         own_part, own_leaves = plan_section(own, "own", part=0, parts=1, frozen=self._frozen)
         self._plan = SlotPlan(shared_part, own_part)

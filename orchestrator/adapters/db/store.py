@@ -9,7 +9,8 @@ not at all.
 - Saving the same report twice changes nothing.
 
 A job's "intent" is what users want of it, such as a cancel. Its "status" is what the reconciler
-decides, and a "step" is one such decision. A "set" is a sweep or a study. "Sealed" means encrypted.
+decides, and an update is one such decision. A "set" is a sweep or a study. "Sealed" means
+encrypted.
 """
 
 from __future__ import annotations
@@ -288,35 +289,35 @@ class SqlStore(JobQueries):
 
     # status
 
-    def save_step(self, step: JobUpdate, fence: int) -> Job:
+    def save_update(self, update: JobUpdate, fence: int) -> Job:
         """Save one decision and return the job with its new version.
 
         ``fence`` belongs to the server that decided. Raises VersionConflictError if the job has
-        changed since ``step.job.version``, LeaseLost if another server took over, and
+        changed since ``update.job.version``, LeaseLost if another server took over, and
         UnreadableRecordError if a record could not be read back.
         """
-        if not step.changed:
-            return step.job
+        if not update.changed:
+            return update.job
         # A job's report can hold anything. Write no record that we could not read back.
-        _require_readable(step)
-        attempt_row = _encode_attempt(step)
+        _require_readable(update)
+        attempt_row = _encode_attempt(update)
         # The reconciler writes only the job's status. Other columns are fixed or have other
         # writers.
         column_names = JOBS.columns.keys()
         untouched = _FIXED_COLUMNS + _INTENT_COLUMNS + _COLUMNS_OF_OTHER_WRITERS
         status_columns = tuple(name for name in column_names if name not in untouched)
         # The exception: the reconciler itself suspends a job whose resume gave other results.
-        if step.job.is_paused_by_verification:
+        if update.job.is_paused_by_verification:
             status_columns += ("desired",)
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)
-            saved = guarded_update(connection, step.job, status_columns)
-            if step.attempt is not None:
-                _save_attempt(connection, step.attempt, attempt_row, step.same_ranks)
-            insert_events(connection, step.job, step.events)
+            saved = guarded_update(connection, update.job, status_columns)
+            if update.attempt is not None:
+                _save_attempt(connection, update.attempt, attempt_row, update.same_ranks)
+            insert_events(connection, update.job, update.events)
             # Keep only the last record for each key, here and for the checkpoints.
             incidents = {
-                incident.key: encode_row(INCIDENTS, incident) for incident in step.incidents
+                incident.key: encode_row(INCIDENTS, incident) for incident in update.incidents
             }
             upsert(
                 connection,
@@ -325,21 +326,21 @@ class SqlStore(JobQueries):
                 ("job_id", "attempt", "generation", "number"),
             )
             checkpoints = {
-                record.url: encode_row(CHECKPOINTS, record) for record in step.checkpoints
+                record.url: encode_row(CHECKPOINTS, record) for record in update.checkpoints
             }
             upsert(connection, CHECKPOINTS, list(checkpoints.values()), ("url",))
             # Mark the checkpoints that a rollback has left behind.
-            flag_abandoned(connection, step.job)
-            for check in step.checks:
-                record_check(connection, step.job.id, check)
+            flag_abandoned(connection, update.job)
+            for check in update.checks:
+                record_check(connection, update.job.id, check)
             # Add the time that the attempt has held its nodes to the ledger.
-            save_bookings(connection, step)
-            add_notifications(connection, build_job_notifications(step))
-            add_entries(connection, audit_preemptions(step))
-            if step.pruned:
-                pruned = CHECKPOINTS.c.url.in_([escape_column(url) for url in step.pruned])
+            save_bookings(connection, update)
+            add_notifications(connection, build_job_notifications(update))
+            add_entries(connection, audit_preemptions(update))
+            if update.pruned:
+                pruned = CHECKPOINTS.c.url.in_([escape_column(url) for url in update.pruned])
                 connection.execute(
-                    delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == step.job.id, pruned)
+                    delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == update.job.id, pruned)
                 )
         return saved
 
@@ -518,21 +519,21 @@ class SqlStore(JobQueries):
         return self._write_probe.writable()
 
 
-def _require_readable(step: JobUpdate) -> None:
-    require_readable(Job, JOBS, [step.job])
-    require_readable(JobEvent, EVENTS, step.events)
-    require_readable(Incident, INCIDENTS, step.incidents)
-    require_readable(TrackedCheckpoint, CHECKPOINTS, step.checkpoints)
+def _require_readable(update: JobUpdate) -> None:
+    require_readable(Job, JOBS, [update.job])
+    require_readable(JobEvent, EVENTS, update.events)
+    require_readable(Incident, INCIDENTS, update.incidents)
+    require_readable(TrackedCheckpoint, CHECKPOINTS, update.checkpoints)
 
 
-def _encode_attempt(step: JobUpdate) -> dict[str, Any]:
+def _encode_attempt(update: JobUpdate) -> dict[str, Any]:
     """Return the attempt's row, without ranks that are stored already.
 
     Raises UnreadableRecordError.
     """
-    if step.attempt is None:
+    if update.attempt is None:
         return {}
-    attempt = replace(step.attempt, ranks=()) if step.same_ranks else step.attempt
+    attempt = replace(update.attempt, ranks=()) if update.same_ranks else update.attempt
     (row,) = require_readable(Attempt, ATTEMPTS, [attempt])
     return row
 

@@ -97,7 +97,9 @@ def _scan_logs(
         # smaller round fills the answer.
         bytes_per_rank = (ROUND_BYTES if text else LARGEST_BLOCK) // max(1, len(ranks))
         block_bytes = min(max(SMALLEST_BLOCK, bytes_per_rank), LARGEST_BLOCK)
-        turns = deque((rank, _scan_rank(parts, text, block_bytes)) for rank, parts in ranks.items())
+        turns = deque(
+            (rank, _scan_rank(log_files, text, block_bytes)) for rank, log_files in ranks.items()
+        )
         while turns:
             rank, scan = turns.popleft()
             item = next(scan, None)
@@ -112,20 +114,20 @@ def _scan_logs(
 
 
 def _scan_rank(
-    parts: Sequence[LogFile], text: str, block_bytes: int
+    log_files: Sequence[LogFile], text: str, block_bytes: int
 ) -> Iterator[tuple[str, int] | int]:
     """Yield a rank's lines that contain the lowercase ``text``, newest first, with their times.
 
     After each block, also yield its size in bytes.
     """
-    block_start = log_size(parts)
-    for block in _read_whole_lines_backward(parts, block_bytes):
+    block_start = log_size(log_files)
+    for block in _read_whole_lines_backward(log_files, block_bytes):
         block_start -= len(block)
         # Most blocks have no match, so search a whole block before splitting it into lines.
         if block and text in block.decode("utf-8", "replace").lower():
             raw_lines = io.BytesIO(block).readlines()
             line_ends = [block_start + end for end in accumulate(map(len, raw_lines))]
-            timed_lines = list(zip(raw_lines, read_line_times(parts, line_ends), strict=True))
+            timed_lines = list(zip(raw_lines, read_line_times(log_files, line_ends), strict=True))
             for raw_line, printed_at in reversed(timed_lines):
                 line = raw_line.decode("utf-8", "replace")
                 if text not in line.lower():
@@ -138,13 +140,13 @@ def _scan_rank(
         yield len(block)
 
 
-def _read_whole_lines_backward(parts: Sequence[LogFile], length: int) -> Iterator[bytes]:
+def _read_whole_lines_backward(log_files: Sequence[LogFile], length: int) -> Iterator[bytes]:
     """Yield a log in blocks of about ``length`` bytes that start with a line, the last one first.
 
     Splits lines above LONGEST_LINE.
     """
     partial_line = b""
-    for _, _, block in read_backward(parts, length):
+    for _, _, block in read_backward(log_files, length):
         data = block + partial_line
         # The first line may begin in the earlier block, which we read next. Hold it back until
         # then.

@@ -117,26 +117,26 @@ class LogPosition:
     offset: int
 
 
-def _build_position(part: LogFile, offset: int, head: bytes | None = None) -> LogPosition:
+def _build_position(log_file: LogFile, offset: int, head: bytes | None = None) -> LogPosition:
     """Return the position at ``offset`` in a part. ``head``: its first bytes, if already read.
 
     File systems reuse inodes, so the position names its part by inode and by a checksum of the
     head. That checksum covers only bytes before ``offset``, which cannot change as the file grows.
     """
     head_bytes = min(HEAD_BYTES, offset)
-    head = part.slice(0, head_bytes) if head is None else head[:head_bytes]
-    return LogPosition(f"{part.ident}x{zlib.crc32(head):x}", offset)
+    head = log_file.slice(0, head_bytes) if head is None else head[:head_bytes]
+    return LogPosition(f"{log_file.ident}x{zlib.crc32(head):x}", offset)
 
 
 @dataclass(frozen=True)
 class LogChunk:
-    """The bytes of a log from ``start`` on, counted over all its ``parts``.
+    """The bytes of a log from ``start`` on, counted over all its ``log_files``.
 
     ``heads``: the first bytes of each part that it touches, by index. ``skipped``: rotation removed
     some bytes before them.
     """
 
-    parts: Sequence[LogFile]
+    log_files: Sequence[LogFile]
     start: int
     data: bytes
     heads: dict[int, bytes | None]
@@ -144,16 +144,16 @@ class LogChunk:
 
     @property
     def at_end(self) -> bool:
-        return self.start + len(self.data) >= log_size(self.parts)
+        return self.start + len(self.data) >= log_size(self.log_files)
 
     def position(self, consumed: int) -> LogPosition:
         """Return the position after the first ``consumed`` bytes."""
         # Turn the offset in the whole log into an offset in one of the parts that were read.
         offset = self.start + consumed
-        for index, part in enumerate(self.parts):
-            if offset <= part.size and index in self.heads:
-                return _build_position(part, offset, self.heads[index])
-            offset -= part.size
+        for index, log_file in enumerate(self.log_files):
+            if offset <= log_file.size and index in self.heads:
+                return _build_position(log_file, offset, self.heads[index])
+            offset -= log_file.size
         raise ValueError("consumed more than was read")
 
 
@@ -193,92 +193,94 @@ class LogStore:
             file = files[name.string]
             # An inode survives a rotation. Object stores have none, so use the part's number there.
             ident = str(file.inode or f"n{name['rotation'] or 0}")
-            part = LogFile(folder, file, ident, times=files.get(file.name + SUFFIX))
-            ranks.setdefault(rank, []).append(part)
+            log_file = LogFile(folder, file, ident, times=files.get(file.name + SUFFIX))
+            ranks.setdefault(rank, []).append(log_file)
         return ranks
 
 
-def log_size(parts: Sequence[LogFile]) -> int:
-    return sum(part.size for part in parts)
+def log_size(log_files: Sequence[LogFile]) -> int:
+    return sum(log_file.size for log_file in log_files)
 
 
-def read_log(parts: Sequence[LogFile], after: LogPosition | None, limit: int) -> LogChunk:
+def read_log(log_files: Sequence[LogFile], after: LogPosition | None, limit: int) -> LogChunk:
     """Return up to ``limit`` bytes after the position ``after``; None: from the beginning.
 
     If rotation has removed the part with that position, start at the oldest part, and mark the
-    chunk as ``skipped``. Stop at a part that rotation has renamed since ``parts`` were listed.
+    chunk as ``skipped``. Stop at a part that rotation has renamed since ``log_files`` were listed.
     """
-    location = (0, 0) if after is None else _locate_position(parts, after)
+    location = (0, 0) if after is None else _locate_position(log_files, after)
     first_index, offset = location or (0, 0)
-    start = log_size(parts[:first_index]) + offset
+    start = log_size(log_files[:first_index]) + offset
     data = b""
     heads = {}
-    for index, part in enumerate(parts[first_index:], first_index):
+    for index, log_file in enumerate(log_files[first_index:], first_index):
         # A part's first bytes identify it in the next position. Read them before the data: if
         # rotation renames the part in between, we get no data, instead of data without a head.
-        heads[index] = part.slice(0, HEAD_BYTES) if offset < part.size else None
-        piece = part.slice(offset, min(limit - len(data), part.size - offset))
+        heads[index] = log_file.slice(0, HEAD_BYTES) if offset < log_file.size else None
+        piece = log_file.slice(offset, min(limit - len(data), log_file.size - offset))
         data += piece
         # We have reached the limit, or the part was renamed.
-        if offset + len(piece) < part.size:
+        if offset + len(piece) < log_file.size:
             break
         offset = 0
-    return LogChunk(parts, start, data, heads, skipped=location is None)
+    return LogChunk(log_files, start, data, heads, skipped=location is None)
 
 
-def _locate_position(parts: Sequence[LogFile], after: LogPosition) -> tuple[int, int] | None:
+def _locate_position(log_files: Sequence[LogFile], after: LogPosition) -> tuple[int, int] | None:
     """Return the index of the part that contains ``after``, and the offset there.
 
     Return None if rotation has removed that part.
     """
     # A position's ident is "<inode>x<checksum of the part's first bytes>". File systems reuse
     # inodes, so a part with the same inode must also have the same first bytes.
-    for index, part in enumerate(parts):
-        if after.ident.startswith(f"{part.ident}x") and after.offset <= part.size:
-            if part is parts[-1] and after.offset == part.size:
+    for index, log_file in enumerate(log_files):
+        if after.ident.startswith(f"{log_file.ident}x") and after.offset <= log_file.size:
+            if log_file is log_files[-1] and after.offset == log_file.size:
                 return index, after.offset  # at the end, the usual case when a log is followed
             head_bytes = min(HEAD_BYTES, after.offset)
-            head = part.slice(0, head_bytes)
+            head = log_file.slice(0, head_bytes)
             # A head that is too short means that the part was rotated after it was listed.
-            if len(head) < head_bytes or _build_position(part, after.offset, head) == after:
+            if len(head) < head_bytes or _build_position(log_file, after.offset, head) == after:
                 return index, after.offset
     return None
 
 
-def read_line_times(parts: Sequence[LogFile], ends: Sequence[int]) -> list[int]:
+def read_line_times(log_files: Sequence[LogFile], ends: Sequence[int]) -> list[int]:
     """Return when lines were finished, in Unix nanoseconds; 0: unknown.
 
     ``ends``: where they end, ascending, counted over all parts.
     """
     times = []
     part_start = 0
-    for part in parts:
-        times += part.times_at(
-            [end - 1 - part_start for end in ends if part_start < end <= part_start + part.size]
+    for log_file in log_files:
+        times += log_file.times_at(
+            [end - 1 - part_start for end in ends if part_start < end <= part_start + log_file.size]
         )
-        part_start += part.size
+        part_start += log_file.size
     return times
 
 
-def find_tail(parts: Sequence[LogFile], lines: int, limit: int) -> tuple[LogPosition | None, int]:
+def find_tail(
+    log_files: Sequence[LogFile], lines: int, limit: int
+) -> tuple[LogPosition | None, int]:
     """Return where the last ``lines`` lines begin (None: the log is empty), and how many there are.
 
     Reads backward and counts newlines. Stops early with fewer lines at the start of the log, or
     after about ``limit`` bytes. Overwritten states of progress bars do not count toward that.
     """
     if lines == 0:
-        return _build_position(parts[-1], parts[-1].size), 0
+        return _build_position(log_files[-1], log_files[-1].size), 0
     line_count = 0
     oldest_read: tuple[LogFile, int] | None = None  # a part, and an offset in it
-    for part, block_start, block in read_backward(parts, TAIL_BLOCK):
+    for log_file, block_start, block in read_backward(log_files, TAIL_BLOCK):
         newline_at = len(block)
         if oldest_read is None and block.endswith(b"\n"):
             newline_at -= 1  # a newline at the very end does not start another line
-        oldest_read = part, block_start
+        oldest_read = log_file, block_start
         while (newline_at := block.rfind(b"\n", 0, newline_at)) >= 0:
             line_count += 1
             if line_count >= lines:
-                return _build_position(part, block_start + newline_at + 1), line_count
+                return _build_position(log_file, block_start + newline_at + 1), line_count
         limit -= len(without_overwritten(block))
         if limit <= 0 or not block:  # an empty block: rotation has moved the part
             break
@@ -287,15 +289,15 @@ def find_tail(parts: Sequence[LogFile], lines: int, limit: int) -> tuple[LogPosi
     return _build_position(*oldest_read), line_count + 1  # no newline precedes the first line
 
 
-def read_backward(parts: Sequence[LogFile], block: int) -> Iterator[tuple[LogFile, int, bytes]]:
+def read_backward(log_files: Sequence[LogFile], block: int) -> Iterator[tuple[LogFile, int, bytes]]:
     """Yield a rank's log in blocks of up to ``block`` bytes, the last one first.
 
     Each item is the part, the block's offset in that part, and its bytes.
     """
-    for part in reversed(parts):
-        for end in range(part.size, 0, -block):
+    for log_file in reversed(log_files):
+        for end in range(log_file.size, 0, -block):
             start = max(0, end - block)
-            yield part, start, part.slice(start, end - start)
+            yield log_file, start, log_file.slice(start, end - start)
 
 
 def _list_folder_numbers(folder: LocalFolder | RemoteFolder, pattern: re.Pattern[str]) -> list[int]:

@@ -51,9 +51,9 @@ def decide_experiment(
     # The set starts no member until the jobs in its ``after`` have ended.
     if job.chain.awaits and job.desired is DesiredJobState.RUN:
         waiting = replace(job, state=_S.PENDING, suspended_at=None)
-        step = chains.decide_chained_job(waiting, parents, now)
-        decision.events += step.events
-        return step.job, decision
+        update = chains.decide_chained_job(waiting, parents, now)
+        decision.events += update.events
+        return update.job, decision
     if job.desired is DesiredJobState.CANCEL and decision.state.ending is None:
         cancelled = ExperimentOutcome(_S.CANCELLED, Reason.CANCELLED, message="")
         decision.state = replace(decision.state, ending=cancelled)

@@ -7,7 +7,7 @@ and failed members rank last.
 A member is one job of the sweep. A rung is a step at which all members suspend themselves to be
 compared, and a member's ``stop_at`` is its next one. A member is ACTIVE while it takes one of the
 sweep's parallel places, SETTLED once its result is saved, and DUE while it waits to go on.
-``moves`` collects the decision.
+
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ def has_result(observed: MemberObservation) -> bool:
 
 
 def advance_sweep(
-    job: Job, experiment: ExperimentView, moves: ExperimentDecision, may_start: bool, now: float
+    job: Job, experiment: ExperimentView, decision: ExperimentDecision, may_start: bool, now: float
 ) -> None:
     """Add a sweep's next moves: save new results, then start members or judge the rung.
 
@@ -89,8 +89,10 @@ def advance_sweep(
     sweep = job.spec.sweep
     assert sweep is not None
     for observed in experiment.active:
-        _settle_member(sweep, observed, experiment.scores.get(observed.member.number), moves, now)
-    unstarted = moves.state.total - moves.state.started
+        _settle_member(
+            sweep, observed, experiment.scores.get(observed.member.number), decision, now
+        )
+    unstarted = decision.state.total - decision.state.started
     failed = experiment.counts.get(JobState.FAILED, 0)
     # A member that has reached its rung is suspended.
     has_results = JobState.SUCCEEDED in experiment.counts or JobState.SUSPENDED in experiment.counts
@@ -99,21 +101,21 @@ def advance_sweep(
             advice = _advise_on_failed(job)
             text = f"its first {failed} members failed, so it starts no more. {advice}"
             ending = ExperimentOutcome(JobState.FAILED, Reason.MEMBERS_FAILED, text)
-            moves.state = replace(moves.state, ending=ending)
+            decision.state = replace(decision.state, ending=ending)
     elif may_start and (unstarted or experiment.due):
-        still_active = len(experiment.active) - len(moves.members)  # less those just settled
+        still_active = len(experiment.active) - len(decision.members)  # less those just settled
         free_places = min(MOST_STARTS, sweep.max_parallel - still_active)
-        _start_members(job, experiment.due, free_places, moves)
+        _start_members(job, experiment.due, free_places, decision)
     elif experiment.all_members and not unstarted:
         # ``all_members`` is loaded only while none is active or due, so all have their result.
-        _judge_rung(job, sweep, experiment.all_members, moves, now)
+        _judge_rung(job, sweep, experiment.all_members, decision, now)
 
 
 def _settle_member(
     sweep: Sweep,
     observed: MemberObservation,
     score: MemberScore | None,
-    moves: ExperimentDecision,
+    decision: ExperimentDecision,
     now: float,
 ) -> None:
     """Save the result of a member that has ended, or has reached its rung. Ignore any other.
@@ -137,21 +139,21 @@ def _settle_member(
         stopped_at = job.ended_at or job.suspended_at or now
         run_s = stopped_at - job.created_at - job.waits.total_s
     # The member's new result replaces its old one, even if that was the best.
-    old_best = moves.state.best
+    old_best = decision.state.best
     contenders = [old_best] if old_best and old_best.number != member.number else []
     contenders.append(member)
     scored = [contender for contender in contenders if contender.score is not None]
     best = min(scored, key=ranking_key(sweep), default=None)
     added_run_s = max(0.0, run_s - member.run_s)
-    moves.state = replace(moves.state, best=best, run_s=moves.state.run_s + added_run_s)
-    moves.members.append(replace(member, run_s=run_s))
+    decision.state = replace(decision.state, best=best, run_s=decision.state.run_s + added_run_s)
+    decision.members.append(replace(member, run_s=run_s))
 
 
 def _start_members(
-    job: Job, due: Sequence[MemberObservation], places: int, moves: ExperimentDecision
+    job: Job, due: Sequence[MemberObservation], places: int, decision: ExperimentDecision
 ) -> None:
     """Fill the sweep's free ``places``: first with members that are ``due``, then with new ones."""
-    stop_at = list_rung_steps(job)[moves.state.rung]
+    stop_at = list_rung_steps(job)[decision.state.rung]
     places = max(0, places)
     for member, old_job in due[:places]:
         active = replace(member, status=MemberStatus.ACTIVE)
@@ -162,28 +164,28 @@ def _start_members(
         ):
             spec = member_spec(job.spec, member.number)
             start = MemberStart(replace(active, run_s=0.0), spec, stop_at, follows=old_job)
-            moves.starts.append(start)
+            decision.starts.append(start)
         else:
-            moves.members.append(active)
-            moves.promotions[old_job.id] = stop_at
+            decision.members.append(active)
+            decision.promotions[old_job.id] = stop_at
     places_for_new = max(0, places - len(due))
-    first_number = moves.state.started
-    numbers = range(first_number, min(moves.state.total, first_number + places_for_new))
+    first_number = decision.state.started
+    numbers = range(first_number, min(decision.state.total, first_number + places_for_new))
     for number in numbers:
         member = ExperimentMember(number, member_name(job.spec, str(number)))
-        moves.starts.append(MemberStart(member, member_spec(job.spec, number), stop_at))
-    moves.state = replace(moves.state, started=first_number + len(numbers))
+        decision.starts.append(MemberStart(member, member_spec(job.spec, number), stop_at))
+    decision.state = replace(decision.state, started=first_number + len(numbers))
 
 
 def _judge_rung(
     job: Job,
     sweep: Sweep,
     everyone: Sequence[ExperimentMember],
-    moves: ExperimentDecision,
+    decision: ExperimentDecision,
     now: float,
 ) -> None:
     """Promote the best members of a rung, or end the sweep. All must have their result."""
-    state = moves.state
+    state = decision.state
     rung_steps = list_rung_steps(job)
     rivals = sorted(
         (member for member in everyone if member.rung == state.rung), key=ranking_key(sweep)
@@ -192,24 +194,24 @@ def _judge_rung(
     if not scored or not sweep.halving or rung_steps[state.rung] is None:  # no rung follows
         best = scored[0] if scored else None
         ending = _decide_outcome(job, sweep, best, rivals, everyone)
-        moves.state = replace(state, best=best, ending=ending)
+        decision.state = replace(state, best=best, ending=ending)
         return
     next_rung = state.rung + 1
     # The number of places follows from all members of the rung, but only those with a score get
     # one.
     promoted = scored[: math.ceil(len(rivals) / sweep.halving.factor)]
     leader = promoted[0]
-    moves.members += [
+    decision.members += [
         replace(member, status=MemberStatus.DUE, rung=next_rung) for member in promoted
     ]
-    moves.state = replace(state, rung=next_rung, best=leader)
+    decision.state = replace(state, rung=next_rung, best=leader)
     next_step = rung_steps[next_rung]
     goal = f"step {next_step:,}" if next_step else "the end"
     text = (
         f"at step {rung_steps[state.rung]:,}, the best {len(promoted):,} of {len(rivals):,} "
         f"go on to {goal}; {_describe_member(sweep, leader)} leads"
     )
-    moves.events.append(JobEvent(job.id, now, str(EventReason.PROMOTED), text))
+    decision.events.append(JobEvent(job.id, now, str(EventReason.PROMOTED), text))
 
 
 def _decide_outcome(

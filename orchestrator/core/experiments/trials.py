@@ -138,7 +138,7 @@ class TrialResult:
 
         False without a kill, which a restart or a preemption can forestall.
         """
-        return self.recovery_s is None and any(each.drill for each in self.incidents)
+        return self.recovery_s is None and any(incident.drill for incident in self.incidents)
 
     @property
     def failure(self) -> str | None:

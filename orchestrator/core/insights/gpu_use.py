@@ -49,11 +49,11 @@ class GpuSample:
     memory: PercentRange | None
 
 
-def assign_jobs(usage: Mapping[str, Usage], world: ClusterView) -> dict[str, Usage]:
+def assign_jobs(usage: Mapping[str, Usage], cluster: ClusterView) -> dict[str, Usage]:
     """Return ``usage``, which is by node id, with the job of each GPU on which ranks run."""
-    nodes = {node.id: node for node in world.nodes or ()}
+    nodes = {node.id: node for node in cluster.nodes or ()}
     job_by_gpu: dict[tuple[str, int], str] = {}  # by node id and GPU number
-    for attempt in world.attempts.values():
+    for attempt in cluster.attempts.values():
         if attempt.state is not AttemptState.ACTIVE or not attempt.gpus_per_node:
             continue
         held_ids = {place.node_id for place in attempt.nodes}
@@ -93,13 +93,13 @@ def _select_gpus(
 
 
 def track_unused_gpus(
-    since: Mapping[HeldGpu, float], usage: Mapping[str, Usage], world: ClusterView, now: float
+    since: Mapping[HeldGpu, float], usage: Mapping[str, Usage], cluster: ClusterView, now: float
 ) -> dict[HeldGpu, float]:
     """Return since when each unused GPU of a running job has been unused.
 
     ``since``: the last result. ``usage``: from ``assign_jobs``.
     """
-    running = {job.id for job in world.jobs if job.state is JobState.RUNNING}
+    running = {job.id for job in cluster.jobs if job.state is JobState.RUNNING}
     unused = (
         HeldGpu(gpu.job_id, node_id, gpu.index)
         for node_id, sample in usage.items()

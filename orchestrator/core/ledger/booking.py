@@ -14,7 +14,7 @@ seconds by bucket. It has settled time, whose bucket is certain, and pending tim
 guess. The meter is the server's running total for an attempt: ``lead_in`` (the time before the
 timesheet), the timesheet, and ``unreported_s`` (the time watched since). Posting spreads the meter
 over the ledger's periods. Each period has one set of hardware, its ``shares``, and stays open while
-it may still change. A ``step`` is the decision about one job, and a ``view`` is what the server has
+it may still change. A ``view`` is what the server has
 just seen of the job's group.
 """
 
@@ -73,7 +73,7 @@ BILLED_STATES = (AttemptState.PLANNED, AttemptState.ACTIVE, AttemptState.ENDING)
 
 
 def book_time(
-    step: JobUpdate,
+    update: JobUpdate,
     job: Job,
     before: Attempt | None,
     view: GroupView | None,
@@ -82,7 +82,7 @@ def book_time(
     at_once: bool,
     idle: IdleGpus,
 ) -> JobUpdate:
-    """Return ``step`` with the time that the job has waited or held nodes since its last booking.
+    """Return ``update`` with the time that the job has waited or held nodes since its last booking.
 
     ``job``, ``before``: job and attempt before the decision. ``nodes``: by id. ``at_once``:
     postpone nothing. ``idle``: the GPUs that the job leaves idle now.
@@ -91,21 +91,21 @@ def book_time(
     ``BOOKING_INTERVAL_S`` has passed. Posting is left out while the job just trains and the periods
     lag only a little, which saves a database statement.
     """
-    if step.job.state is not job.state:  # that ends a wait, if there was one
-        step = replace(step, job=replace(step.job, waits=waits_until(job, before, now)))
+    if update.job.state is not job.state:  # that ends a wait, if there was one
+        update = replace(update, job=replace(update.job, waits=waits_until(job, before, now)))
         # A job that has just failed loses the steps that are in no checkpoint.
-        if step.job.state is JobState.FAILED:
-            step = with_lost_work(step)
-    attempt = step.attempt
+        if update.job.state is JobState.FAILED:
+            update = with_lost_work(update)
+    attempt = update.attempt
     if attempt is None:
-        return step
+        return update
     if before is None or before.number != attempt.number:
-        return replace(step, attempt=replace(attempt, meter=_start_meter(attempt, nodes, now)))
+        return replace(update, attempt=replace(attempt, meter=_start_meter(attempt, nodes, now)))
     old_meter = before.meter
     if old_meter is None or view is None or before.state not in BILLED_STATES:
-        return step
-    if not (at_once or step.changed or abs(now - old_meter.read_at) >= BOOKING_INTERVAL_S):
-        return step
+        return update
+    if not (at_once or update.changed or abs(now - old_meter.read_at) >= BOOKING_INTERVAL_S):
+        return update
     # Lost nodes are free, and nodes that do not train are booked in buckets of their own.
     gone, extra = _find_nontraining_nodes(attempt, view, old_meter)
     idle_gpus = {node_id: len(numbers) for node_id, numbers in idle.items()}
@@ -116,12 +116,13 @@ def book_time(
     # Each of the two warnings is given once per attempt.
     if idle and not meter.had_idle_gpus:
         meter = replace(meter, had_idle_gpus=True)
-        step = replace(step, events=(*step.events, warn_of_idle_gpus(before, idle, now)))
+        update = replace(update, events=(*update.events, warn_of_idle_gpus(before, idle, now)))
     if meter.was_overruled and not old_meter.was_overruled:
-        step = replace(step, events=(*step.events, _warn_of_wrong_times(job, attempt, now)))
-    is_routine = not step.events and attempt.state is before.state and has_same_hardware
+        update = replace(update, events=(*update.events, _warn_of_wrong_times(job, attempt, now)))
+    is_routine = not update.events and attempt.state is before.state and has_same_hardware
     if is_routine and not at_once and abs(_posting_lag_s(attempt, meter)) < MAX_UNPOSTED_S:
-        return replace(step, attempt=replace(attempt, meter=meter), changed=True)  # only the meter
+        # Only the meter.
+        return replace(update, attempt=replace(attempt, meter=meter), changed=True)
     shares = old_meter.open[-1].shares
     if not has_same_hardware:
         shares = _sum_hardware(attempt, meter, nodes, earlier=shares)
@@ -129,7 +130,7 @@ def book_time(
     # The group may have found the outcome of an earlier attempt in storage, which corrects the
     # periods of that attempt.
     run_ended = view.report.run_ended if view.report is not None else None
-    return replace(step, attempt=attempt, periods=periods, run_ended=run_ended, changed=True)
+    return replace(update, attempt=attempt, periods=periods, run_ended=run_ended, changed=True)
 
 
 def _start_meter(attempt: Attempt, nodes: Mapping[str, Node], now: float) -> AttemptMeter:
@@ -153,24 +154,30 @@ def _posting_lag_s(attempt: Attempt, meter: AttemptMeter) -> float:
 
 
 def book_late_timesheet(
-    attempt: Attempt, sheet: Timesheet, ended_by: float
+    attempt: Attempt, timesheet: Timesheet, ended_by: float
 ) -> tuple[Attempt, tuple[LedgerPeriod, ...]]:
-    """Correct an attempt that seemed lost, but had ended and left ``sheet`` in storage.
+    """Correct an attempt that seemed lost, but had ended and left ``timesheet`` in storage.
 
     Return it and its changed periods. The job can forge that file. So a sheet is ignored if it
     takes back settled or watched time, or runs past ``ended_by``.
     """
-    numbers = (*sheet.settled.values(), sheet.pending_s, sheet.age_s, sheet.steps, sheet.opened_at)
+    numbers = (
+        *timesheet.settled.values(),
+        timesheet.pending_s,
+        timesheet.age_s,
+        timesheet.steps,
+        timesheet.opened_at,
+    )
     meter = attempt.meter
     if (
         meter is None
-        or not _is_billable(sheet)
+        or not _is_billable(timesheet)
         or not all(-TINY_S <= number <= MAX_SHEET_NUMBER for number in numbers)
     ):
         return attempt, ()
     # The total with this sheet must lie between the time that was settled already and the longest
     # that the attempt can have lasted, give or take ``DRIFT_S``.
-    corrected = _adopt(meter, sheet, attempt.created_at)
+    corrected = _adopt(meter, timesheet, attempt.created_at)
     settled_s = meter.held_s - meter.unreported_s - (meter.sheet or Timesheet()).pending_s
     longest_possible_s = ended_by - attempt.created_at
     is_plausible = settled_s - DRIFT_S <= corrected.held_s <= longest_possible_s + DRIFT_S
@@ -322,12 +329,12 @@ def _advance_meter(
     return adopted
 
 
-def _is_billable(sheet: Timesheet) -> bool:
+def _is_billable(timesheet: Timesheet) -> bool:
     """Return whether a timesheet uses only the buckets for which the ledger keeps seconds.
 
     Time in any other bucket would be free.
     """
-    return all(bucket in TIMED_BUCKETS for bucket in (*sheet.settled, sheet.pending))
+    return all(bucket in TIMED_BUCKETS for bucket in (*timesheet.settled, timesheet.pending))
 
 
 def _falls_short(meter: AttemptMeter) -> bool:
@@ -335,48 +342,51 @@ def _falls_short(meter: AttemptMeter) -> bool:
     return meter.held_s < meter.observed_s * (1 - SHORTFALL_SHARE) - SHORTFALL_S
 
 
-def _adopt(meter: AttemptMeter, sheet: Timesheet, created_at: float) -> AttemptMeter:
-    """Replace the meter's unreported time with what ``sheet`` says about it.
+def _adopt(meter: AttemptMeter, timesheet: Timesheet, created_at: float) -> AttemptMeter:
+    """Replace the meter's unreported time with what ``timesheet`` says about it.
 
     Time that the sheet does not cover goes into ``lead_in``. For the attempt's first sheet, that is
     the time since the attempt's creation. For a sheet that has started again from zero, it is the
     old sheet and the gap after it. An update of the known sheet simply replaces it.
     """
-    old_sheet = meter.sheet
-    if old_sheet is None:
+    old_timesheet = meter.sheet
+    if old_timesheet is None:
         # There are two ways to measure how long the coordinator took to start. The node's clock may
         # be wrong, and the report may have been slow. In doubt, the job pays less.
-        by_node_clock_s = sheet.opened_at - created_at
-        by_server_clock_s = meter.read_at - sheet.age_s - created_at
+        by_node_clock_s = timesheet.opened_at - created_at
+        by_server_clock_s = meter.read_at - timesheet.age_s - created_at
         readings = (by_node_clock_s, by_server_clock_s)
         start_s = min((reading for reading in readings if reading >= 0), default=0.0)
         # Bill no more of that start than the server has watched, or else ``UNWATCHED_START_S``.
-        watched_s = max(0.0, meter.unreported_s - sheet.age_s)
+        watched_s = max(0.0, meter.unreported_s - timesheet.age_s)
         billed_s = min(start_s, max(watched_s, UNWATCHED_START_S))
-        meter = replace(meter, lead_in=add_buckets({_first_bucket(sheet): billed_s}))
-    elif sheet.opened_at != old_sheet.opened_at:
+        meter = replace(meter, lead_in=add_buckets({_first_bucket(timesheet): billed_s}))
+    elif timesheet.opened_at != old_timesheet.opened_at:
         # A new coordinator found no saved state. The old sheet and the gap after it become lead-in.
-        watched_s = meter.unreported_s - sheet.age_s
-        between_s = sheet.opened_at - old_sheet.opened_at - old_sheet.age_s
+        watched_s = meter.unreported_s - timesheet.age_s
+        between_s = timesheet.opened_at - old_timesheet.opened_at - old_timesheet.age_s
         # Prefer the gap between the sheets if it is shorter, because the report may have been slow.
         gap = {Bucket.RECOVERY: between_s if 0 <= between_s < watched_s else watched_s}
-        old_pending = {old_sheet.pending: old_sheet.pending_s}
+        old_pending = {old_timesheet.pending: old_timesheet.pending_s}
         meter = replace(
             meter,
-            lead_in=add_buckets(meter.lead_in, old_sheet.settled, old_pending, gap),
-            # ``meter.steps`` says up to which count of the sheet the steps are posted. The new
-            # sheet counts from 0, so a negative value carries over the old steps that are not.
-            steps=min(0, meter.steps - old_sheet.steps),
+            lead_in=add_buckets(meter.lead_in, old_timesheet.settled, old_pending, gap),
+            # ``meter.steps`` says up to which count of the timesheet the steps are posted. The new
+            # timesheet counts from 0, so a negative value carries over the old steps that are not.
+            steps=min(0, meter.steps - old_timesheet.steps),
         )
-    return replace(meter, sheet=sheet, unreported_s=0.0)
+    return replace(meter, sheet=timesheet, unreported_s=0.0)
 
 
-def _first_bucket(sheet: Timesheet) -> Bucket:
+def _first_bucket(timesheet: Timesheet) -> Bucket:
     """Return the bucket for the time before an attempt's first timesheet was opened.
 
     An attempt that follows a lost one has no start-up, only recovery.
     """
-    used_buckets = {*add_buckets(sheet.settled), sheet.pending}  # adding drops the empty ones
+    used_buckets = {
+        *add_buckets(timesheet.settled),
+        timesheet.pending,
+    }  # adding drops the empty ones
     if Bucket.RECOVERY in used_buckets and Bucket.STARTUP not in used_buckets:
         return Bucket.RECOVERY
     return Bucket.STARTUP
@@ -390,12 +400,12 @@ def _guess_unsettled_time(
     First comes what it left pending, then what it never reported. If a failure ended the attempt,
     both count as recovery, unless the job's work was not measured anyway.
     """
-    sheet = meter.sheet or Timesheet()
+    timesheet = meter.sheet or Timesheet()
     has_failed = attempt.outcome is Outcome.LOST and attempt.reason not in ON_PURPOSE
-    if has_failed and sheet.pending is not Bucket.UNMEASURED:
-        return ((Bucket.RECOVERY, sheet.pending_s + meter.unreported_s),)
+    if has_failed and timesheet.pending is not Bucket.UNMEASURED:
+        return ((Bucket.RECOVERY, timesheet.pending_s + meter.unreported_s),)
     unreported_bucket = Bucket.UNMEASURED if meter.sheet else Bucket.STARTUP
-    return (sheet.pending, sheet.pending_s), (unreported_bucket, meter.unreported_s)
+    return (timesheet.pending, timesheet.pending_s), (unreported_bucket, meter.unreported_s)
 
 
 def _only_adds_idle_gpus(old: tuple[HardwareShare, ...], new: tuple[HardwareShare, ...]) -> bool:
@@ -414,9 +424,9 @@ def _post_periods(
     Return the attempt with the updated meter, and the periods that have changed. Those to delete
     have no length. ``shares``: the hardware that it holds from now on.
     """
-    sheet = meter.sheet or Timesheet()
-    settled = add_buckets(meter.lead_in, sheet.settled)
-    steps = max(meter.steps, sheet.steps)
+    timesheet = meter.sheet or Timesheet()
+    settled = add_buckets(meter.lead_in, timesheet.settled)
+    steps = max(meter.steps, timesheet.steps)
     settled_until = attempt.created_at + sum(settled.values())
     # First make the periods as long as the meter's time. Then divide their time into buckets,
     # leaving out the seconds that closed periods have already.
@@ -439,7 +449,7 @@ def _post_periods(
     if shares != periods[-1].shares:
         periods.append(periods[-1].following(shares))
     # Time is final once it is settled, or its guess is old. The last period always stays open.
-    final_until = settled_until + max(0.0, sheet.pending_s - GUESS_FINAL_AFTER_S) + TINY_S
+    final_until = settled_until + max(0.0, timesheet.pending_s - GUESS_FINAL_AFTER_S) + TINY_S
     closing_buckets = [period.buckets for period in periods[:-1] if period.end <= final_until]
     meter = replace(
         meter,

@@ -49,21 +49,21 @@ def build_storage_layout(storage: str) -> StorageLayout:
     return StorageLayout(jobs=f"{base}/jobs", bundles=f"{base}/bundles")
 
 
-def storage_url(job_id: str, spec: JobSpec, roots: StorageLayout) -> str:
+def storage_url(job_id: str, spec: JobSpec, layout: StorageLayout) -> str:
     """Return the job's own folder."""
-    return f"{(spec.checkpoint.storage or roots.jobs).rstrip('/')}/{job_id}"
+    return f"{(spec.checkpoint.storage or layout.jobs).rstrip('/')}/{job_id}"
 
 
-def bundle_url(sha256: str, roots: StorageLayout) -> str:
-    return f"{roots.bundles}/{sha256}.zip"
+def bundle_url(sha256: str, layout: StorageLayout) -> str:
+    return f"{layout.bundles}/{sha256}.zip"
 
 
-def plan_group_creation(job: Job, attempt: Attempt, roots: StorageLayout) -> CreateGroup:
+def plan_group_creation(job: Job, attempt: Attempt, layout: StorageLayout) -> CreateGroup:
     """Return the action that creates the group of ``attempt``, the newest one of ``job``."""
-    return CreateGroup(build_group_spec(job, attempt, roots), tuple(job.spec.secrets))
+    return CreateGroup(build_group_spec(job, attempt, layout), tuple(job.spec.secrets))
 
 
-def build_group_spec(job: Job, attempt: Attempt, roots: StorageLayout) -> GroupSpec:
+def build_group_spec(job: Job, attempt: Attempt, layout: StorageLayout) -> GroupSpec:
     """Return the spec for ``attempt``, the newest one of ``job``.
 
     It stays the same while the attempt is PLANNED.
@@ -88,8 +88,8 @@ def build_group_spec(job: Job, attempt: Attempt, roots: StorageLayout) -> GroupS
         env=dict(spec.env),
         nodes=attempt.nodes,
         resources=resources,
-        bundle_url=None if spec.bundle is None else bundle_url(spec.bundle, roots),
-        storage_url=storage_url(job.id, spec, roots),
+        bundle_url=None if spec.bundle is None else bundle_url(spec.bundle, layout),
+        storage_url=storage_url(job.id, spec, layout),
         # A job that has run before has claimed its folder in storage.
         owns_folder=job.started_at is not None or job.checkpoint_step is not None,
         names_storage=spec.checkpoint.storage is not None,
@@ -118,14 +118,14 @@ def build_group_spec(job: Job, attempt: Attempt, roots: StorageLayout) -> GroupS
         roles=spec.roles.by_rank if spec.roles else (),
         runtime=None if spec.runtime is None else _convert_section(RuntimeSpec, spec.runtime),
         inputs=tuple(
-            _build_input_spec(name, source, job.chain, roots)
+            _build_input_spec(name, source, job.chain, layout)
             for name, source in spec.inputs.items()
         ),
     )
 
 
 def _build_input_spec(
-    name: str, source: str | JobOutput, chain: JobDependencies, roots: StorageLayout
+    name: str, source: str | JobOutput, chain: JobDependencies, layout: StorageLayout
 ) -> InputSpec:
     """Resolve an input to its URL. It is another job's output, an upload, or already a path.
 
@@ -133,10 +133,10 @@ def _build_input_spec(
     """
     if isinstance(source, JobOutput):
         producer = chain.winners.get(source.job, source.job)
-        jobs_folder = (source.storage or roots.jobs).rstrip("/")
+        jobs_folder = (source.storage or layout.jobs).rstrip("/")
         return InputSpec(name, f"{jobs_folder}/{producer}/outputs/{source.output}", "output")
     if source.startswith(SCHEME):
-        return InputSpec(name, f"{roots.uploads}/{source.removeprefix(SCHEME)}", "upload")
+        return InputSpec(name, f"{layout.uploads}/{source.removeprefix(SCHEME)}", "upload")
     return InputSpec(name, source)
 
 

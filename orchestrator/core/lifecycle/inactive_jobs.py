@@ -91,7 +91,7 @@ def _describe_loss(decision: JobDecision) -> str:
 
 
 def place_job(
-    job: Job, attempt: Attempt | None, placement: JobPlacement, now: float, roots: StorageLayout
+    job: Job, attempt: Attempt | None, placement: JobPlacement, now: float, layout: StorageLayout
 ) -> JobUpdate:
     """Start a new attempt of a waiting job on the chosen nodes."""
     decision = JobDecision(job, attempt, now)
@@ -120,7 +120,7 @@ def place_job(
         f"starting attempt {new_attempt.number} on {names}{placement.remark}",
         attempt=new_attempt.number,
     )
-    decision.add_action(plan_group_creation(decision.job, new_attempt, roots))
+    decision.add_action(plan_group_creation(decision.job, new_attempt, layout))
     return decision.build_update()
 
 

@@ -6,8 +6,8 @@ node, the search for orphans repeats it.
 
 Snapshots are training state in the nodes' shared memory. A job's site, ``job.turn.site``, names the
 nodes and the generation (one start of all ranks) that last trained with them. A site is kept once
-``waits_since`` is set: its attempt is over, and the snapshots wait for the next one. A ``step`` is
-the decision about one job.
+``waits_since`` is set: its attempt is over, and the snapshots wait for the next one. An ``update``
+is the decision about one job.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ KEEP_S = 24 * 3600.0
 UNSEEN_ENDS = (Reason.GROUP_LOST, Reason.NODE_LOST)
 
 
-def update_snapshot_site(step: JobUpdate, nodes: Sequence[Node] | None, now: float) -> JobUpdate:
+def update_snapshot_site(update: JobUpdate, nodes: Sequence[Node] | None, now: float) -> JobUpdate:
     """Add to a decision where the job's snapshots are, and whether they stay.
 
     While the site is kept, the decision's removals leave the snapshots alone. When it is no longer
     kept, new removals free them. ``nodes``: None if Ray did not answer.
     """
-    job = step.job
-    attempt = step.attempt
-    old_site = step.job.turn.site
+    job = update.job
+    attempt = update.attempt
+    old_site = update.job.turn.site
     if attempt is None:
-        return step
+        return update
     site = _next_site(job, attempt, now)
     if (
         site
@@ -58,19 +58,19 @@ def update_snapshot_site(step: JobUpdate, nodes: Sequence[Node] | None, now: flo
                 f"so KeepStep freed its snapshots for other jobs; {describe_resume_point(job)}"
             )
             event = JobEvent(job.id, now, EventReason.STATE_UNUSABLE, text, attempt=attempt.number)
-            step = replace(step, events=(*step.events, event))
+            update = replace(update, events=(*update.events, event))
     if site != old_site:
-        step = replace(step, job=replace(job, turn=replace(job.turn, site=site)), changed=True)
+        update = replace(update, job=replace(job, turn=replace(job.turn, site=site)), changed=True)
     if site and site.is_kept:
         actions = tuple(
-            keep_needed_snapshots(action, step.job) if isinstance(action, RemoveGroup) else action
-            for action in step.actions
+            keep_needed_snapshots(action, update.job) if isinstance(action, RemoveGroup) else action
+            for action in update.actions
         )
-        return replace(step, actions=actions)
+        return replace(update, actions=actions)
     if old_site and old_site.is_kept:
         removals = _plan_snapshot_removals(job, attempt, old_site)
-        return replace(step, actions=(*step.actions, *removals))
-    return step
+        return replace(update, actions=(*update.actions, *removals))
+    return update
 
 
 def _plan_snapshot_removals(job: Job, attempt: Attempt, site: SnapshotSite) -> list[RemoveGroup]:

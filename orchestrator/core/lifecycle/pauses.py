@@ -4,7 +4,7 @@ A pause begins when a job recovers, becomes unreachable, or its coordinator repo
 It ends with the next step. Most last seconds, so only a long one gets an event of the server, which
 ``messages.build_job_notifications`` turns into a notification.
 
-A ``step`` is the decision about one job, whereas ``job.step`` is its training step. ``pause.since``
+``pause.since``
 is None while the job does not pause.
 """
 
@@ -23,13 +23,13 @@ USUAL_FACTOR = 2.0
 BETWEEN_REPORTS_S = 3600.0
 
 
-def watch_pause(step: JobUpdate, now: float) -> JobUpdate:
+def watch_pause(update: JobUpdate, now: float) -> JobUpdate:
     """Bring the job's pause up to date, and add an event if it has just become long."""
-    job = step.job
-    if job.pause.since is None and not step.events and not _is_in_trouble(job):
-        return step  # it neither pauses nor begins to, like most jobs
-    pause = _update_pause(step, now)
-    events = step.events
+    job = update.job
+    if job.pause.since is None and not update.events and not _is_in_trouble(job):
+        return update  # it neither pauses nor begins to, like most jobs
+    pause = _update_pause(update, now)
+    events = update.events
     if pause.since is not None and _is_report_due(job, pause.since, pause.reported_at, now):
         text = (
             f"KeepStep has seen no progress for {(now - pause.since) / 60:.0f} min. "
@@ -41,8 +41,8 @@ def watch_pause(step: JobUpdate, now: float) -> JobUpdate:
             JobEvent(job.id, now, str(EventReason.LONG_PAUSE), text, attempt=job.attempt),
         )
     if pause == job.pause:
-        return step
-    return replace(step, job=replace(job, pause=pause), events=events, changed=True)
+        return update
+    return replace(update, job=replace(job, pause=pause), events=events, changed=True)
 
 
 def is_long_pause(event: JobEvent) -> bool:
@@ -53,14 +53,14 @@ def is_long_pause(event: JobEvent) -> bool:
     return event.reason == EventReason.LONG_PAUSE and event.source == CONTROL
 
 
-def _update_pause(step: JobUpdate, now: float) -> JobPause:
+def _update_pause(update: JobUpdate, now: float) -> JobPause:
     """Return the job's pause after this decision: continued, just begun, or none.
 
     A pause continues while the job is in trouble or stays at the same step. The time of the last
     report outlasts it, because that limits how often pauses are reported.
     """
-    job = step.job
-    pause = step.job.pause
+    job = update.job
+    pause = update.job.pause
     # A job that is being suspended need not train, but its wait for the storage counts as a pause.
     should_progress = job.desired is DesiredJobState.RUN or job.reason == Reason.STORAGE_UNAVAILABLE
     if should_progress and not job.state.final and job.reason != Reason.TAKEN_DOWN:
@@ -70,7 +70,7 @@ def _update_pause(step: JobUpdate, now: float) -> JobPause:
         is_at_same_step = counts_steps and job.step == pause.step
         if pause.since is not None and (_is_in_trouble(job) or is_at_same_step):
             return replace(pause, step=job.step)  # a restore may set the step back
-        reports_pause = any(event.reason == EventReason.LONG_PAUSE for event in step.events)
+        reports_pause = any(event.reason == EventReason.LONG_PAUSE for event in update.events)
         if _is_in_trouble(job) or (counts_steps and reports_pause):
             return JobPause(now, job.step, pause.reported_at)
     return pause if pause.since is None else JobPause(reported_at=pause.reported_at)

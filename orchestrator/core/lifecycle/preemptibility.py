@@ -25,10 +25,10 @@ EXCUSED_S = 2 * 3600.0
 BREAK_S = 2 * REFUSED_S  # after this long without such trouble, that time starts again
 
 
-def asks_again_at(turn: SchedulingStatus) -> float:
+def asks_again_at(scheduling: SchedulingStatus) -> float:
     """Return when KeepStep may next ask a job to save and leave its nodes, in Unix seconds."""
-    stays_until = turn.stays_until or 0.0
-    if turn.held_since is None:
+    stays_until = scheduling.stays_until or 0.0
+    if scheduling.held_since is None:
         return stays_until
     # ``stays_until`` was set ``REFUSED_S`` ahead, but a held job is asked after ``HELD_REFUSED_S``.
     return stays_until - (REFUSED_S - HELD_REFUSED_S)
@@ -73,40 +73,42 @@ def update_scheduling_status(
 
     Job and attempt must have taken in that report already.
     """
-    turn = replace(job.turn, unable_to_save=_track_inability(job, report, now))
+    scheduling = replace(job.turn, unable_to_save=_track_inability(job, report, now))
     # A warning that concerns every resume puts its ability to resume in doubt.
     if any(WARNINGS.get(event.reason) is WarningScope.EVERY_RESUME for event in report.events):
-        turn = replace(turn, can_resume=False)
+        scheduling = replace(scheduling, can_resume=False)
     if report.checkpoints:
-        turn = replace(turn, save_s=report.checkpoints[-1].write_seconds)
+        scheduling = replace(scheduling, save_s=report.checkpoints[-1].write_seconds)
     # Reports repeat a refusal, so start a new pause only after the last one is over.
-    if report.nodes is not None and report.nodes.refusal and asks_again_at(turn) < now:
-        turn = replace(turn, stays_until=now + REFUSED_S)
+    if report.nodes is not None and report.nodes.refusal and asks_again_at(scheduling) < now:
+        scheduling = replace(scheduling, stays_until=now + REFUSED_S)
     ranks = [
         rank for rank in attempt.ranks if not rank.serves and rank.generation == report.generation
     ]
     if report.phase is not GroupPhase.RUNNING or not ranks:
-        return turn
+        return scheduling
     # It has shown that it can resume once it has a checkpoint, and all ranks call ``run.restore``.
     if (
-        turn.can_resume is None
+        scheduling.can_resume is None
         and job.checkpoint_step is not None
         and all(rank.restored_at for rank in ranks)
     ):
-        turn = replace(turn, can_resume=True)
-    turn = replace(turn, elastic=all(rank.elastic for rank in ranks))
+        scheduling = replace(scheduling, can_resume=True)
+    scheduling = replace(scheduling, elastic=all(rank.elastic for rank in ranks))
     # The minimum run counts from ``trains_since``, and begins again on other nodes. To notice that,
     # ``lineup`` keeps the number and a hash of the nodes that train.
     active_nodes = tuple(dict.fromkeys(rank.node_index for rank in ranks))
     signature = (len(active_nodes), hash(active_nodes))
-    old_node_count, _ = turn.lineup
+    old_node_count, _ = scheduling.lineup
     has_shrunk = len(active_nodes) < old_node_count
-    if turn.trains_since is not None and (signature == turn.lineup or has_shrunk):
+    if scheduling.trains_since is not None and (signature == scheduling.lineup or has_shrunk):
         # Neither a restart in place nor shrinking renews the minimum run.
-        return replace(turn, lineup=signature)
+        return replace(scheduling, lineup=signature)
     restore_times = [
         rank.first_step_at - rank.started_at
         for rank in ranks
         if rank.first_step_at and rank.started_at
     ]
-    return replace(turn, trains_since=now, lineup=signature, restore_s=max([0.0, *restore_times]))
+    return replace(
+        scheduling, trains_since=now, lineup=signature, restore_s=max([0.0, *restore_times])
+    )

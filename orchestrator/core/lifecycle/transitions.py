@@ -111,7 +111,7 @@ class ObservedGroup:
 
     presence: GroupPresence
     report: GroupReport | None
-    roots: StorageLayout
+    layout: StorageLayout
     unreachable_text: str | None
     view: GroupView
 
@@ -122,7 +122,7 @@ def decide_job(
     view: GroupView | None,
     removed: bool,
     now: float,
-    roots: StorageLayout,
+    layout: StorageLayout,
     problem: str | None = None,
     hold: JobHold | None = None,
     must_leave: bool = False,
@@ -158,7 +158,7 @@ def decide_job(
     is_report_stale = view.presence is GroupPresence.PRESENT and report is None
     presence = GroupPresence.SILENT if is_report_stale else view.presence
     unreachable_text = _track_reachability(decision, presence)
-    group = ObservedGroup(presence, report, roots, unreachable_text, view)
+    group = ObservedGroup(presence, report, layout, unreachable_text, view)
     if report is not None:
         apply_report(decision, report)
     for rule in RULES:
@@ -369,12 +369,12 @@ def _has_overrun_hold(decision: JobDecision) -> bool:
     A held job is first asked to pause by itself. If it has not by then, the server suspends it.
     Otherwise a job that cannot pause would have no cost limit.
     """
-    turn = decision.job.turn
+    scheduling = decision.job.turn
     held_since = None
     if decision.hold is not None:
-        held_since = turn.held_since or decision.now
-    if held_since != turn.held_since:
-        decision.update_job(turn=replace(turn, held_since=held_since))
+        held_since = scheduling.held_since or decision.now
+    if held_since != scheduling.held_since:
+        decision.update_job(turn=replace(scheduling, held_since=held_since))
     # A cancel, a user's suspend and the run limit end the attempt by their own rules.
     if (
         held_since is None
@@ -384,7 +384,7 @@ def _has_overrun_hold(decision: JobDecision) -> bool:
         return False
     due_at = held_since
     if decision.job.state is not JobState.STARTING:  # a starting job has no steps to save
-        two_saves_s = 2 * min(turn.save_s, FINAL_SAVE_S)
+        two_saves_s = 2 * min(scheduling.save_s, FINAL_SAVE_S)
         pausing_s = grace_period("auto", decision.attempt.ranks) + two_saves_s
         due_at += PAUSE_WITHIN_S + pausing_s
     if decision.attempt.have_all_ranks_succeeded:  # it only has to store its results
@@ -549,7 +549,7 @@ def _handle_start_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
     # Once the group exists, its nodes get extra time to build a runtime or to fetch inputs.
     needs_preparation = (
         decision.attempt.state is not AttemptState.PLANNED
-        and build_group_spec(decision.job, decision.attempt, group.roots).prepares
+        and build_group_spec(decision.job, decision.attempt, group.layout).prepares
     )
     prepare_s = decision.job.spec.timeouts.prepare_s if needs_preparation else 0.0
     left_s = start_s + prepare_s + START_MARGIN_S - group.view.in_state_s
@@ -571,7 +571,7 @@ def _create_group(decision: JobDecision, group: ObservedGroup) -> bool:
     may_be_missing = group.presence in (GroupPresence.ABSENT, GroupPresence.SILENT)
     if decision.attempt.state is not AttemptState.PLANNED or not may_be_missing:
         return False
-    decision.add_action(plan_group_creation(decision.job, decision.attempt, group.roots))
+    decision.add_action(plan_group_creation(decision.job, decision.attempt, group.layout))
     return True
 
 
@@ -605,7 +605,7 @@ def _follow_report(decision: JobDecision, group: ObservedGroup) -> bool:
     phase_state = STATE_OF_PHASE[report.phase]  # None while the group ends
     has_old_spec = report.revision is not None and report.revision < decision.job.turn.revision
     if phase_state is not None and has_old_spec:
-        spec = build_group_spec(decision.job, decision.attempt, group.roots)
+        spec = build_group_spec(decision.job, decision.attempt, group.layout)
         decision.add_action(ReviseGroup(spec, tuple(decision.job.spec.secrets)))
     if report.waits_for_storage:
         state = JobState.RECOVERING if report.phase is GroupPhase.RECOVERING else decision.job.state
@@ -769,7 +769,7 @@ def _settle_after_removal(decision: JobDecision) -> None:
         decision.update_job(stalled=0)  # the count of attempts lost in a row without progress
     _set_next_state(decision)
     # Forget the part of the scheduler's state that was about the ended attempt.
-    turn = replace(
+    scheduling = replace(
         decision.job.turn,
         claim=None,
         trains_since=None,
@@ -777,7 +777,7 @@ def _settle_after_removal(decision: JobDecision) -> None:
         held_since=None,
         unable_to_save=None,
     )
-    decision.update_job(unreachable_since=None, saving=None, turn=turn)
+    decision.update_job(unreachable_since=None, saving=None, turn=scheduling)
 
 
 def _set_next_state(decision: JobDecision) -> None:

@@ -32,19 +32,19 @@ def _calls_restore(job: Job, attempt: Attempt) -> bool:
     )
 
 
-def with_lost_work(step: JobUpdate) -> JobUpdate:
+def with_lost_work(update: JobUpdate) -> JobUpdate:
     """Count a newly failed job's unsaved steps as lost, in its ledger and its last incident."""
-    job = step.job
-    attempt = step.attempt
+    job = update.job
+    attempt = update.attempt
     if attempt is None or not _calls_restore(job, attempt):
-        return step
-    incidents = step.incidents
+        return update
+    incidents = update.incidents
     if job.open_incidents:
         last = job.open_incidents[-1]
         if last.last_step is not None:
             lost_steps = max(0, last.last_step - (job.stored_step or 0))
             incidents += (replace(last, lost_steps=lost_steps),)
-    return replace(step, incidents=incidents, lost_steps=unsaved_steps(job, attempt))
+    return replace(update, incidents=incidents, lost_steps=unsaved_steps(job, attempt))
 
 
 def unsaved_remark(job: Job, attempt: Attempt) -> str:

@@ -429,26 +429,27 @@ class ClusterView:
     groups: dict[tuple[str, int], GroupView]  # by (job id, attempt number)
     nodes: tuple[Node, ...] | None  # None: Ray did not answer
     # Groups whose removal had finished before this observation.
-    removed: frozenset[tuple[str, int]] = frozenset()
+    removed_groups: frozenset[tuple[str, int]] = frozenset()
     # Why the last removal of a group failed.
     removal_problems: dict[tuple[str, int], str] = field(default_factory=dict)
     # Waiting job -> why its secrets cannot be decrypted, with the remedy.
-    locked: dict[str, str] = field(default_factory=dict)
+    secret_problems: dict[str, str] = field(default_factory=dict)
     # Groups that exist although their attempt has ENDED or is unknown.
     orphaned_groups: frozenset[tuple[str, int]] = frozenset()
-    in_check: frozenset[str] = frozenset()  # ids of nodes whose health check new jobs wait for
+    # Ids of nodes whose health check new jobs wait for.
+    nodes_in_check: frozenset[str] = frozenset()
     # Ids of nodes that do not share the server's storage.
-    without_storage: frozenset[str] = frozenset()
+    nodes_without_storage: frozenset[str] = frozenset()
     # Id of a node that KeepStep drains -> its fault.
-    sick: dict[str, str] = field(default_factory=dict)
+    fault_by_node: dict[str, str] = field(default_factory=dict)
     # Project -> ids of suspect nodes on which its jobs could not start.
-    barred: dict[str, set[str]] = field(default_factory=dict)
+    barred_nodes_by_project: dict[str, set[str]] = field(default_factory=dict)
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
     # In use, by the name of each node whose monitor says so.
     memory_percent: dict[str, float] = field(default_factory=dict)
     # Job id -> ids of the free nodes that are ready to take over.
     warm_nodes: dict[str, list[str]] = field(default_factory=dict)
-    rules: SchedulerConfig = field(default_factory=SchedulerConfig)
+    scheduler_config: SchedulerConfig = field(default_factory=SchedulerConfig)
     # Sweeps and studies that have not ended; they are not in ``jobs``.
-    sets: dict[str, Job] = field(default_factory=dict)
-    parents: dict[str, AwaitedJob] = field(default_factory=dict)  # that ``jobs`` await
+    experiments: dict[str, Job] = field(default_factory=dict)
+    awaited_jobs: dict[str, AwaitedJob] = field(default_factory=dict)  # that ``jobs`` await

@@ -123,20 +123,21 @@ class JobPace:
         observed_s = max(total.stepping_s + total.pausing_s, MIN_SAMPLE_SHARE * undisturbed_s)
         return undisturbed_s * (1 + total.interrupted_s / observed_s)
 
-    def after(self, attempt: int, ranks: int, sheet: Timesheet) -> JobPace:
-        """Return the pace with what is new in ``sheet``, the running totals of one attempt."""
+    def after(self, attempt: int, ranks: int, timesheet: Timesheet) -> JobPace:
+        """Return the pace with what is new in ``timesheet``, the running totals of one attempt."""
 
         def sum_seconds(buckets: Sequence[Bucket]) -> float:
-            return sum(sheet.settled.get(bucket, 0.0) for bucket in buckets)
+            return sum(timesheet.settled.get(bucket, 0.0) for bucket in buckets)
 
         counted = ProgressTotals(
-            steps=max(0, sheet.steps - 1),  # the first step has its own bucket
+            steps=max(0, timesheet.steps - 1),  # the first step has its own bucket
             stepping_s=sum_seconds(STEPPING),
             pausing_s=sum_seconds(PAUSING),
-            interrupted_s=sum_seconds(INTERRUPTED) - sheet.drill_s,  # drills predict no failures
+            interrupted_s=sum_seconds(INTERRUPTED)
+            - timesheet.drill_s,  # drills predict no failures
         )
         # ``self.counted`` has what was taken from this sheet before, so only the difference is new.
-        is_same_sheet = (attempt, sheet.opened_at) == (self.attempt, self.opened_at)
+        is_same_sheet = (attempt, timesheet.opened_at) == (self.attempt, self.opened_at)
         added = counted.plus(self.counted, weight=-1.0) if is_same_sheet else counted
         if added.steps < 0 or added.stepping_s < 0:  # a new coordinator has not caught up yet
             return self
@@ -151,5 +152,5 @@ class JobPace:
             counted=counted,
             attempt=attempt,
             ranks=ranks,
-            opened_at=sheet.opened_at,
+            opened_at=timesheet.opened_at,
         )

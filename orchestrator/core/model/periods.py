@@ -98,11 +98,11 @@ class AttemptMeter:
     @property
     def held_s(self) -> float:
         """How long the attempt has held its nodes, as far as that is booked."""
-        sheet = self.sheet or Timesheet()
+        timesheet = self.sheet or Timesheet()
         return (
             sum(self.lead_in.values())
-            + sum(sheet.settled.values())
-            + sheet.pending_s
+            + sum(timesheet.settled.values())
+            + timesheet.pending_s
             + self.unreported_s
         )
 

@@ -31,7 +31,7 @@ MOST_MIN_RUNS = 12.0  # so that the owner of a quota never waits longer than an 
 class QueueKey(NamedTuple):
     """A job's place in its project; lower comes first."""
 
-    against_priority: int  # the negated priority
+    negated_priority: int  # the negated priority
     level: int  # see ``SchedulerConfig.level``
     created_at: float
     id: str
@@ -95,14 +95,15 @@ class SchedulerWorkload:
     """
 
     id: str
-    need: NodeRequirements
+    requirements: NodeRequirements
     project: str = DEFAULT_PROJECT
     priority: int = 50
     created_at: float = 0.0
     level: int = 0
     overdue: bool = False
     preemptible: bool = False
-    barred: frozenset[str] = frozenset()  # nodes that it must not get, such as those that it holds
+    # Nodes that it must not get, such as those that it holds.
+    barred_nodes: frozenset[str] = frozenset()
 
     @cached_property
     def key(self) -> QueueKey:
@@ -111,17 +112,17 @@ class SchedulerWorkload:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class PlacementRequest(SchedulerWorkload):
-    """A job that wants ``nodes`` more nodes, and can use as few as ``fewest``."""
+    """A job that wants ``nodes`` more nodes, and can use as few as ``min_nodes``."""
 
     nodes: int = 1
-    fewest: int = 1
+    min_nodes: int = 1
     spares: int = 0  # it will ask for these later
-    avoided: frozenset[str] = frozenset()  # nodes to choose last
-    preferred: frozenset[str] = frozenset()  # nodes to choose first
+    avoided_nodes: frozenset[str] = frozenset()  # nodes to choose last
+    preferred_nodes: frozenset[str] = frozenset()  # nodes to choose first
     machines: tuple[str, ...] = ()  # the name of each node that it keeps
     longest_run_s: float = math.inf  # its time limit: by then it has certainly ended
     claim: CapacityClaim | None = None
-    replaces: bool = False  # it needs them in place of lost or draining nodes
+    is_replacement: bool = False  # it needs them in place of lost or draining nodes
     only_spares: bool = False  # it only wants spares, and no job makes room for those
 
     @cached_property
@@ -132,12 +133,12 @@ class PlacementRequest(SchedulerWorkload):
         """
         return _intern(
             self.project,
-            self.need,
+            self.requirements,
             self.nodes,
-            self.fewest,
+            self.min_nodes,
             self.preemptible,
-            self.barred,
-            self.replaces,
+            self.barred_nodes,
+            self.is_replacement,
             self.only_spares,
             self.overdue,
         )
@@ -154,43 +155,44 @@ class RunningJob(SchedulerWorkload):
     """A job that holds nodes."""
 
     nodes: tuple[str, ...]
-    releasing: tuple[str, ...] = ()  # further nodes, which it has left and is about to free
+    releasing_nodes: tuple[str, ...] = ()  # further nodes, which it has left and is about to free
     attempt: int = 1
-    idle: frozenset[str] = frozenset()  # those of ``nodes`` that are spares
+    spare_nodes: frozenset[str] = frozenset()  # those of ``nodes`` that are spares
     labels: tuple[NodeLabels, ...] = ()  # of its nodes
     leaving: bool = False  # its attempt is ending
-    stays: bool = False  # it cannot make room at the moment, for example because it is recovering
-    refused: bool = False  # it has tried to make room, and failed
+    # It cannot make room at the moment, for example because it is recovering.
+    cannot_yield: bool = False
+    failed_to_yield: bool = False  # it has tried to make room, and failed
     protected_until: float = 0.0  # the end of its minimum run
     switch_s: float = 0.0  # how long it takes to save and to restore
-    moves: bool = False  # it can change its nodes without losing a step
-    fewest: int | None = None  # how many nodes it can shrink to; None: it cannot shrink
+    can_move: bool = False  # it can change its nodes without losing a step
+    min_nodes: int | None = None  # how many nodes it can shrink to; None: it cannot shrink
     ends_at: float = math.inf
 
     @cached_property
     def gpus(self) -> float:
-        return self.need.gpus * len(self.nodes)
+        return self.requirements.gpus * len(self.nodes)
 
     @cached_property
     def training_nodes(self) -> tuple[str, ...]:
         """The ids of its nodes, without the spares."""
-        if not self.idle:
+        if not self.spare_nodes:
             return self.nodes
-        return tuple(node for node in self.nodes if node not in self.idle)
+        return tuple(node for node in self.nodes if node not in self.spare_nodes)
 
     @cached_property
     def lendable(self) -> float:
         """The GPUs that it borrows unless a quota covers them."""
-        return self.need.gpus * len(self.training_nodes) if self.preemptible else 0.0
+        return self.requirements.gpus * len(self.training_nodes) if self.preemptible else 0.0
 
     @property
     def surplus_nodes(self) -> int:
         """How many nodes it can give up by shrinking."""
-        if not self.moves or self.fewest is None:
+        if not self.can_move or self.min_nodes is None:
             return 0
-        return max(0, len(self.training_nodes) - self.fewest)
+        return max(0, len(self.training_nodes) - self.min_nodes)
 
     @cached_property
     def cost(self) -> float:
         """What interrupting it wastes, in GPU seconds. A node without GPUs counts like one GPU."""
-        return max(self.need.gpus, 1.0) * len(self.nodes) * max(self.switch_s, 1.0)
+        return max(self.requirements.gpus, 1.0) * len(self.nodes) * max(self.switch_s, 1.0)

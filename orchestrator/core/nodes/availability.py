@@ -2,7 +2,7 @@
 
 PURE.
 
-``world`` is the cluster as the scheduler will see it, and a record is what KeepStep stores about a
+``cluster`` is what the scheduler will see, and a record is what KeepStep stores about a
 machine. A node's ``wish`` says whether it is schedulable, cordoned or draining.
 ``record.automatic`` is a cordon by KeepStep itself. A node flaps if it keeps leaving the cluster.
 """
@@ -35,13 +35,13 @@ NOT_SHARED = "left out, because the storage is not shared there, see `keepstep n
 
 
 def apply_cordons(
-    world: ClusterView,
+    cluster: ClusterView,
     records: Mapping[str, NodeRecord],
     now: float,
     monitored: bool = False,
     proofs: Mapping[str, StorageProof] | None = None,
 ) -> ClusterView:
-    """Return ``world`` with the cordons, checks and faults that the nodes' ``records`` have.
+    """Return ``cluster`` with the cordons, checks and faults that the nodes' ``records`` have.
 
     The result also names the nodes for whose check new jobs wait, those without the shared storage,
     the ``sick`` ones that KeepStep drains for a fault, and by project the ``barred`` ones on which
@@ -50,18 +50,18 @@ def apply_cordons(
     ``monitored``: new nodes will get a check. ``proofs``: the tests of the shared storage, by node
     id.
     """
-    if world.nodes is None:
-        return world
+    if cluster.nodes is None:
+        return cluster
     # A renamed machine keeps its cordons, even before its new record is saved.
     renamed = {
         name: inherit_record(name, former)
-        for name, former in find_former_records(records, world.nodes).items()
+        for name, former in find_former_records(records, cluster.nodes).items()
     }
     nodes = []
     in_check = set()
     without_storage = set()
     sick = {}
-    for node in world.nodes:
+    for node in cluster.nodes:
         record = records.get(node.name) or renamed.get(node.name)
         if record is None:
             nodes.append(node)
@@ -86,12 +86,12 @@ def apply_cordons(
         for project in barred_projects(record, now):
             barred.setdefault(project, set()).update(worker.id for worker in record.workers)
     return replace(
-        world,
+        cluster,
         nodes=_close_for_shutdowns(tuple(nodes)),
-        in_check=frozenset(in_check),
-        sick=sick,
-        barred=barred,
-        without_storage=frozenset(without_storage),
+        nodes_in_check=frozenset(in_check),
+        fault_by_node=sick,
+        barred_nodes_by_project=barred,
+        nodes_without_storage=frozenset(without_storage),
     )
 
 
@@ -132,12 +132,12 @@ def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job]) -> s
         return needed
     wanted = (job.spec.resources for job in jobs if job.desired is DesiredJobState.RUN)
     demands = {(node_requirements(one), one.min_nodes or one.nodes, one.nodes) for one in wanted}
-    for need, min_nodes, full_size in demands:
+    for requirements, min_nodes, full_size in demands:
         fitting = [
             name
             for name, workers in doubtful.items()
             for node in workers
-            if _is_suitable(node, need)
+            if _is_suitable(node, requirements)
         ]
         if needed.issuperset(fitting):
             continue
@@ -146,7 +146,7 @@ def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job]) -> s
             for record in usable
             if record.name not in doubtful
             for node in record.workers
-            if _is_suitable(node, need)
+            if _is_suitable(node, requirements)
         )
         # Count only up to one more than the job's size. Counting all would take most of a pass.
         healthy_count = len(list(islice(healthy, full_size + 1)))
@@ -156,41 +156,42 @@ def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job]) -> s
     return needed
 
 
-def _is_suitable(node: Node, need: NodeRequirements) -> bool:
+def _is_suitable(node: Node, requirements: NodeRequirements) -> bool:
     """Return whether a node has the right labels, and is large enough when idle."""
     total = make_capacity(node.cpus, node.gpus, node.memory_gb)
-    return has_capacity(total, need.capacity) and need.selector.accepts(node.labels)
+    return has_capacity(total, requirements.capacity) and requirements.selector.accepts(node.labels)
 
 
 def name_closed_nodes(
     answers: dict[str, JobPlacement | WaitExplanation],
     requests: Iterable[PlacementRequest],
-    world: ClusterView,
+    cluster: ClusterView,
 ) -> dict[str, JobPlacement | WaitExplanation]:
     """Begin each waiting job's message with the nodes that would suit it, but take no jobs."""
     closed = [
         node
-        for node in world.nodes or ()
+        for node in cluster.nodes or ()
         if node.state is NodeState.READY
-        and (node.wish is not Wish.SCHEDULABLE or node.id in world.in_check)
+        and (node.wish is not Wish.SCHEDULABLE or node.id in cluster.nodes_in_check)
     ]
-    if not closed and not world.barred:
+    if not closed and not cluster.barred_nodes_by_project:
         return answers
     head_stops = any(node.head and node.shuts_down for node in closed)
 
     @cache  # many jobs have the same needs
-    def describe_closed(need: NodeRequirements) -> str:
+    def describe_closed(requirements: NodeRequirements) -> str:
         if head_stops:
             return "the cluster's head is shutting down; "
-        suitable = [node for node in closed if _is_suitable(node, need)]
-        return _describe_closed_nodes(suitable, world.without_storage)
+        suitable = [node for node in closed if _is_suitable(node, requirements)]
+        return _describe_closed_nodes(suitable, cluster.nodes_without_storage)
 
     @cache
     def describe_barred(project: str) -> str:
         barred = [
             node
-            for node in world.nodes or ()
-            if node.id in world.barred.get(project, ()) and node.wish is Wish.SCHEDULABLE
+            for node in cluster.nodes or ()
+            if node.id in cluster.barred_nodes_by_project.get(project, ())
+            and node.wish is Wish.SCHEDULABLE
         ]
         return _describe_nodes(
             barred, "avoided, because jobs of this project could not start there"
@@ -205,7 +206,7 @@ def name_closed_nodes(
             # keys.
             key = (id(answer), id(request.shape))
             if key not in shared_answers:
-                preface = describe_closed(request.need) + describe_barred(request.project)
+                preface = describe_closed(request.requirements) + describe_barred(request.project)
                 shared_answers[key] = answer._replace(message=preface + answer.message)
             explained[request.id] = shared_answers[key]
     return explained

@@ -154,7 +154,8 @@ def return_check_at(record: NodeRecord, is_needed: bool = False) -> float:
     assert record.automatic is not None
     recent_returns = count_returns(record, record.automatic.at)
     is_suspected = any(
-        c.type in (ServerCondition.SUSPECT, ServerCondition.FLAPPING) for c in record.found
+        condition.type in (ServerCondition.SUSPECT, ServerCondition.FLAPPING)
+        for condition in record.found
     )
     if is_suspected:
         wait_s = PROBATION_S

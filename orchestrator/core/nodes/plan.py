@@ -216,7 +216,7 @@ def _counts_for_breaker(record: NodeRecord, alarms: ClusterAlarms, now: float) -
         return False
     window_s = (
         checks.FRESH_S
-        if any(c.type == ServerCondition.CHECK_FAILED for c in record.found)
+        if any(condition.type == ServerCondition.CHECK_FAILED for condition in record.found)
         else BREAKER_WINDOW_S
     )
     return record.automatic.at > max(now - window_s, alarms.breaker_reset_at or 0.0)

@@ -285,29 +285,33 @@ class NodeRecord:
 
     @property
     def lacks_storage(self) -> bool:
-        return any(c.type == ServerCondition.STORAGE_NOT_SHARED for c in self.found)
+        return any(condition.type == ServerCondition.STORAGE_NOT_SHARED for condition in self.found)
 
     @property
     def conditions(self) -> list[Condition]:
         """All conditions, the worst first."""
         return sorted(
             (*self.reported, *self.found),
-            key=lambda c: (-list(HealthAction).index(c.action), c.since),
+            key=lambda condition: (-list(HealthAction).index(condition.action), condition.since),
         )
 
     @property
     def faults(self) -> list[Condition]:
         """The conditions that call for a cordon or a drain, the worst first."""
         return [
-            c
-            for c in self.conditions
-            if c.action in WISH_OF and (c.type, c.subject) not in self.ignored
+            condition
+            for condition in self.conditions
+            if condition.action in WISH_OF
+            and (condition.type, condition.subject) not in self.ignored
         ]
 
     @property
     def suspicion(self) -> Condition | None:
         """Its condition Suspect, which may only warn."""
-        return next((c for c in self.found if c.type == ServerCondition.SUSPECT), None)
+        return next(
+            (condition for condition in self.found if condition.type == ServerCondition.SUSPECT),
+            None,
+        )
 
     @property
     def needs_repair(self) -> bool:

@@ -2,8 +2,8 @@
 
 PURE. A notification is saved together with the change that it reports, and sent afterwards.
 
-A ``step`` is the decision about one job, with its new events. A target is a webhook, mailbox or
-chat. Notifications with the same ``episode`` repeat each other, so a target gets only the first.
+An ``update`` is the decision about one job, with its new events. A receiver is a webhook, mailbox
+or chat. Notifications with the same ``episode`` repeat each other, so a target gets only the first.
 """
 
 from __future__ import annotations
@@ -122,19 +122,23 @@ def build_node_notifications(events: Iterable[NodeEventRecord]) -> list[Notifica
     return notifications
 
 
-def build_job_notifications(step: JobUpdate) -> list[Notification]:
+def build_job_notifications(update: JobUpdate) -> list[Notification]:
     """Return the notifications for a job's new warnings, its long pauses, and its end.
 
     They leave out the job's message, which may quote the script's output. A sweep or study speaks
     for its members, unless one now waits for its user or suffers an outage.
     """
-    job = step.job
+    job = update.job
     speaks_for_itself = not job.member_of or job.is_paused_by_verification
     notifications = []
-    for at, event, text in (*_list_warnings(step), *_list_long_pauses(step), *_list_end(step)):
+    for at, event, text in (
+        *_list_warnings(update),
+        *_list_long_pauses(update),
+        *_list_end(update),
+    ):
         is_outage = event in (NoticeEvent.LONG_PAUSE, NoticeEvent.SAVING_OVERDUE)
         if speaks_for_itself or is_outage:
-            episode = _episode_key(step, event)
+            episode = _episode_key(update, event)
             notifications.append(
                 Notification(at, event, text, job_id=job.id, project=job.project, episode=episode)
             )
@@ -149,11 +153,11 @@ class _JobNews(NamedTuple):
     text: str
 
 
-def _list_warnings(step: JobUpdate) -> Iterator[_JobNews]:
+def _list_warnings(update: JobUpdate) -> Iterator[_JobNews]:
     """Yield the step's newest warning of each kind in ``ADVICE``, quoted and with that advice."""
-    job = step.job
+    job = update.job
     verb = "is being suspended. It reports" if job.is_paused_by_verification else "reports"
-    newest_by_reason = {event.reason: event for event in step.events}
+    newest_by_reason = {event.reason: event for event in update.events}
     # A sweep that ends takes over the warnings of its best member, but is not overdue itself.
     if job.backlog.overdue_since is None:
         newest_by_reason.pop(NoticeEvent.SAVING_OVERDUE, None)
@@ -166,9 +170,9 @@ def _list_warnings(step: JobUpdate) -> Iterator[_JobNews]:
             yield _JobNews(event.at, kind, text)
 
 
-def _list_long_pauses(step: JobUpdate) -> Iterator[_JobNews]:
-    job = step.job
-    for event in filter(is_long_pause, step.events):
+def _list_long_pauses(update: JobUpdate) -> Iterator[_JobNews]:
+    job = update.job
+    for event in filter(is_long_pause, update.events):
         text = (
             f"Job {job.name} is not training. {event.message}. "
             "It continues by itself once the cause is gone. "
@@ -177,10 +181,10 @@ def _list_long_pauses(step: JobUpdate) -> Iterator[_JobNews]:
         yield _JobNews(event.at, NoticeEvent.LONG_PAUSE, text)
 
 
-def _list_end(step: JobUpdate) -> Iterator[_JobNews]:
+def _list_end(update: JobUpdate) -> Iterator[_JobNews]:
     """Yield the job's failure or success, if this step has the event for it."""
-    job = step.job
-    state_events = [event for event in step.events if event.reason == job.reason]
+    job = update.job
+    state_events = [event for event in update.events if event.reason == job.reason]
     if not state_events:
         return
     at = state_events[-1].at
@@ -195,14 +199,14 @@ def _list_end(step: JobUpdate) -> Iterator[_JobNews]:
         yield _JobNews(at, NoticeEvent.JOB_SUCCEEDED, text)
 
 
-def _episode_key(step: JobUpdate, event: NoticeEvent) -> str | None:
+def _episode_key(update: JobUpdate, event: NoticeEvent) -> str | None:
     """Return a key that is equal for notifications that repeat each other; None: it is always news.
 
     A pause while checkpoints are overdue belongs to the same outage, and gets the same key. The key
     of any other warning has ``paused_attempt``. So the warning is news again when KeepStep has
     suspended the job for a differing resume, and the job waits for its user.
     """
-    job = step.job
+    job = update.job
     lacks_checkpoints = job.backlog.lacks_checkpoints
     if event is NoticeEvent.SAVING_OVERDUE or (
         event is NoticeEvent.LONG_PAUSE and lacks_checkpoints
@@ -210,20 +214,20 @@ def _episode_key(step: JobUpdate, event: NoticeEvent) -> str | None:
         return f"{job.id} overdue {job.backlog.overdue_since} {lacks_checkpoints}"
     if event not in ADVICE:
         return None
-    is_restarting = any(each.reason == EventReason.FAILURE for each in step.events)
+    is_restarting = any(each.reason == EventReason.FAILURE for each in update.events)
     # A warning that leads to a rollback has its own key, so the owner still hears if that fails.
     if is_restarting and event in (NoticeEvent.DIVERGED, NoticeEvent.REPLICAS_DIFFER):
         return f"{job.id} {event} rollback"
     return f"{job.id} {event} {job.paused_attempt}"
 
 
-def audit_preemptions(step: JobUpdate) -> list[AuditRecord]:
+def audit_preemptions(update: JobUpdate) -> list[AuditRecord]:
     """Return entries for the audit log if the job preempts others, or was preempted.
 
     They never quote the job.
     """
     entries = []
-    for event in step.events:
+    for event in update.events:
         # An event with a ``source_seq`` was reported by the group. Only the server's own ones
         # count.
         if event.reason in (EventReason.PREEMPTING, Reason.PREEMPTED) and event.source_seq is None:
@@ -235,7 +239,12 @@ def audit_preemptions(step: JobUpdate) -> list[AuditRecord]:
             )
             entries.append(
                 AuditRecord(
-                    event.at, KEEPSTEP, event.reason, step.job.id, step.job.project, detail=detail
+                    event.at,
+                    KEEPSTEP,
+                    event.reason,
+                    update.job.id,
+                    update.job.project,
+                    detail=detail,
                 )
             )
     return entries

@@ -14,7 +14,7 @@ Invariants
 A copy's ``site`` is what is saved with the job: the holder, the memory that the copy needs, or the
 obstacle that leaves it without a holder. The last good state is on a holder if the job can get it
 nowhere else, for example after the loss of its node. ``report`` is what the job's coordinator says
-about its nodes. A ``step`` is the decision about one job. A spare is a node that a job holds in
+about its nodes. A spare is a node that a job holds in
 reserve.
 """
 
@@ -115,30 +115,30 @@ class _CopyAssignment:
 
 
 def assign_holders(
-    steps: Mapping[str, JobUpdate],
-    world: ClusterView,
+    updates: Mapping[str, JobUpdate],
+    cluster: ClusterView,
     placed: Mapping[str, Sequence[str]],
     now: float,
 ) -> dict[str, JobUpdate]:
-    """Return the steps of the jobs whose copy changes.
+    """Return the updates of the jobs whose copy changes.
 
     ``placed``: by job, the ids of the nodes that it gets in this pass.
     """
-    if world.nodes is None:
+    if cluster.nodes is None:
         return {}
     copies = [
         copy
-        for step in steps.values()
-        if step.attempt and (copy := _find_copy(step.job, step.attempt, world))
+        for update in updates.values()
+        if update.attempt and (copy := _find_copy(update.job, update.attempt, cluster))
     ]
     if not copies:
         return {}
-    nodes = {node.id: node for node in world.nodes}
-    spare_gb = _compute_unreserved_gb(steps, world, placed)
+    nodes = {node.id: node for node in cluster.nodes}
+    spare_gb = _compute_unreserved_gb(updates, cluster, placed)
     # Withdraw copies from nodes that have a fault or need their memory.
     copies_by_holder = defaultdict(list)
     for copy in copies:
-        fault = _find_holder_fault(copy, nodes, world)
+        fault = _find_holder_fault(copy, nodes, cluster)
         if fault:
             copy.withdraw(fault)
         elif copy.site.holder:
@@ -152,28 +152,28 @@ def assign_holders(
         copy for copy in copies if not copy.site.holder and copy.site.memory_gb and copy.is_training
     ]
     if seeking:
-        candidates = _HolderCandidates(world, copies, spare_gb)
+        candidates = _HolderCandidates(cluster, copies, spare_gb)
         for copy in _choose_searching_copies(seeking, now):
             candidates.appoint(copy)
     return {
-        copy.job.id: _add_copy_to_step(steps[copy.job.id], copy, now)
+        copy.job.id: _add_copy_to_update(updates[copy.job.id], copy, now)
         for copy in copies
         if copy.site != copy.job.turn.copy
     }
 
 
-def _find_copy(job: Job, attempt: Attempt, world: ClusterView) -> _CopyAssignment | None:
+def _find_copy(job: Job, attempt: Attempt, cluster: ClusterView) -> _CopyAssignment | None:
     """Return the copy that a job has or wants, with the news of its report.
 
     A size of 0 means that it no longer wants one.
     """
-    report = node_report(job, attempt, world)
+    report = node_report(job, attempt, cluster)
     site = job.copy_site
     wants_copy = report is not None and report.copy_bytes
     if attempt.state is AttemptState.ENDED or not (site or wants_copy):
         return None
     copy = _CopyAssignment(job, attempt, report, site or CopySite(attempt.number, memory_gb=0.0))
-    last_state_on = _find_last_state(attempt, copy.site, world)
+    last_state_on = _find_last_state(attempt, copy.site, cluster)
     if last_state_on != copy.site.last_state_on:
         copy.site = replace(copy.site, last_state_on=last_state_on)
     # Size and acknowledgment change only while the job trains, and only then does it get a new
@@ -193,13 +193,13 @@ def _find_copy(job: Job, attempt: Attempt, world: ClusterView) -> _CopyAssignmen
     return copy
 
 
-def _find_last_state(attempt: Attempt, site: CopySite, world: ClusterView) -> str | None:
+def _find_last_state(attempt: Attempt, site: CopySite, cluster: ClusterView) -> str | None:
     """Return the id of the holder that has the last good state, also while the attempt ends.
 
     The id comes from the job's report, so it counts only if it names a current or earlier holder of
     this job.
     """
-    view = world.groups.get((attempt.job_id, attempt.number))
+    view = cluster.groups.get((attempt.job_id, attempt.number))
     if (
         view is None
         or view.report is None
@@ -214,26 +214,26 @@ def _find_last_state(attempt: Attempt, site: CopySite, world: ClusterView) -> st
 
 
 def _compute_unreserved_gb(
-    steps: Mapping[str, JobUpdate], world: ClusterView, placed: Mapping[str, Sequence[str]]
+    updates: Mapping[str, JobUpdate], cluster: ClusterView, placed: Mapping[str, Sequence[str]]
 ) -> dict[str, float]:
     """Return the GiB of each node that neither our jobs nor other users of Ray have reserved."""
     reserved: dict[str, float] = defaultdict(float)
-    for attempt in world.attempts.values():
+    for attempt in cluster.attempts.values():
         if attempt.state is AttemptState.ENDED:
             continue
         for place in attempt.nodes:
             reserved[place.node_id] += attempt.memory_gb
-    for job_id in placed.keys() & steps.keys():
+    for job_id in placed.keys() & updates.keys():
         for node_id in placed[job_id]:
-            reserved[node_id] += steps[job_id].job.spec.resources.memory_gb
+            reserved[node_id] += updates[job_id].job.spec.resources.memory_gb
     return {
         node.id: max(0.0, min(node.memory_gb - reserved[node.id], node.free_memory_gb))
-        for node in world.nodes or ()
+        for node in cluster.nodes or ()
     }
 
 
 def _find_holder_fault(
-    copy: _CopyAssignment, nodes: Mapping[str, Node], world: ClusterView
+    copy: _CopyAssignment, nodes: Mapping[str, Node], cluster: ClusterView
 ) -> str | None:
     """Return why the holder's node can no longer keep the copy, or None if it can."""
     holder = copy.site.holder
@@ -244,7 +244,7 @@ def _find_holder_fault(
     if node is None or node.state is not NodeState.READY:
         return "has left the cluster"
     if node.wish is not Wish.SCHEDULABLE:
-        if node.id in world.sick:
+        if node.id in cluster.fault_by_node:
             return "has a fault"
         return "is being drained" if node.wish is Wish.DRAINING else "is cordoned"
     if node.id in report.failed_holders:
@@ -312,28 +312,28 @@ class _HolderCandidates:
     """
 
     def __init__(
-        self, world: ClusterView, copies: Sequence[_CopyAssignment], spare_gb: Mapping[str, float]
+        self, cluster: ClusterView, copies: Sequence[_CopyAssignment], spare_gb: Mapping[str, float]
     ) -> None:
         usable = {
             node.id: node
-            for node in world.nodes or ()
+            for node in cluster.nodes or ()
             if not node.outdated and node.deadline is None
         }
-        self._world = world
-        self._addresses = {node.id: node.address for node in world.nodes or ()}
+        self._cluster = cluster
+        self._addresses = {node.id: node.address for node in cluster.nodes or ()}
         # Ray's view of the free capacity is enough for a preference.
         self._pool = NodePool(list_node_capacities(usable.values(), attempts=(), groups={}))
         nodes = [usable[node.id] for node in self._pool.nodes]
         counts = Counter(copy.site.holder.node_id for copy in copies if copy.site.holder)
         unused_gb = {}
         for node in nodes:
-            unused_percent = FULL_PERCENT - world.memory_percent.get(node.name, 0.0)
+            unused_percent = FULL_PERCENT - cluster.memory_percent.get(node.name, 0.0)
             unused_gb[node.id] = node.memory_gb * unused_percent / 100
         for copy in copies:
             # The node's monitor cannot measure a copy that has not arrived yet.
             if copy.site.holder and copy.site.holder.node_id in unused_gb and not copy.job.has_copy:
                 unused_gb[copy.site.holder.node_id] -= copy.site.memory_gb
-        self._not_in_check = ~self._pool.mask(world.in_check)
+        self._not_in_check = ~self._pool.mask(cluster.nodes_in_check)
         self._machines = np.array([node.name for node in nodes], str)
         self._racks = np.array([node.labels.get("rack", "") for node in nodes], str)
         self._copy_counts = np.array([counts[node.id] for node in nodes], int)
@@ -368,13 +368,15 @@ class _HolderCandidates:
             return CopyObstacle.NO_NODE
         pool = self._pool
         (training_node,) = copy.active_nodes
-        need = node_requirements(copy.job.spec.resources)
+        requirements = node_requirements(copy.job.spec.resources)
         # Leave out the nodes that the coordinator cannot use, or where the project's jobs cannot
         # start.
-        barred = copy.report.shunned.union(self._world.barred.get(copy.job.project, ()))
+        barred = copy.report.shunned.union(
+            self._cluster.barred_nodes_by_project.get(copy.job.project, ())
+        )
         # Labels may say where a job's data can go, but a copy needs no GPU of any type.
         labels_only = NodeRequirements(
-            amounts=(), selector=NodeSelector(labels=need.selector.labels)
+            amounts=(), selector=NodeSelector(labels=requirements.selector.labels)
         )
         on_other_machine = self._machines != training_node.name
         allowed = (
@@ -396,7 +398,7 @@ class _HolderCandidates:
         if not len(columns) or failed.sum() >= MOST_FAILED:
             return CopyObstacle.FAILED
         # Prefer a holder in another rack, and one that could replace the job's node if that fails.
-        can_take_over = job_nodes | pool.nodes_with_capacity(need)
+        can_take_over = job_nodes | pool.nodes_with_capacity(requirements)
         load = (
             self._copy_counts
             + np.where(self._racks == training_node.rack, SAME_RACK_PENALTY, 0)
@@ -406,16 +408,16 @@ class _HolderCandidates:
         return int(least_loaded[available_gb[least_loaded].argmax()])
 
 
-def _add_copy_to_step(step: JobUpdate, copy: _CopyAssignment, now: float) -> JobUpdate:
-    """Return the job's step with its changed copy site, and an event if users should know."""
+def _add_copy_to_update(update: JobUpdate, copy: _CopyAssignment, now: float) -> JobUpdate:
+    """Return the job's update with its changed copy site, and an event if users should know."""
     site = copy.site if copy.site.memory_gb else None  # a size of 0 means that it wants no copy
     job = replace(copy.job, turn=replace(copy.job.turn, copy=site))
-    events = step.events
+    events = update.events
     text = _describe_change(copy)
     if text:
         reason = str(EventReason.NODES_CHANGING)
         events += (JobEvent(job.id, now, reason, text, attempt=copy.attempt.number),)
-    return replace(step, job=job, attempt=copy.attempt, events=events, changed=True)
+    return replace(update, job=job, attempt=copy.attempt, events=events, changed=True)
 
 
 def _describe_change(copy: _CopyAssignment) -> str | None:

@@ -26,10 +26,10 @@ DRIFT_S = 5.0
 
 @dataclass(frozen=True, order=True)
 class _ExpectedVacancy:
-    """At the Unix time ``at``, a job is expected to end and free ``need`` on each of ``nodes``."""
+    """At the Unix time ``at``, a job should end and free ``requirements`` on each of ``nodes``."""
 
     at: float
-    need: NodeRequirements = field(compare=False)
+    requirements: NodeRequirements = field(compare=False)
     nodes: Sequence[str] = field(compare=False)
 
 
@@ -119,8 +119,8 @@ def _group_competing_jobs(queue: list[Job], pool: NodePool) -> list[tuple[set[st
             (node_requirements(job.spec.resources), job.spec.resources.nodes), []
         ).append(job)
     groups: list[tuple[set[str], list[Job]]] = []
-    for (need, count), jobs in jobs_by_need.items():
-        nodes = pool.find_usable_nodes(need, count)
+    for (requirements, count), jobs in jobs_by_need.items():
+        nodes = pool.find_usable_nodes(requirements, count)
         # Merge these jobs with each earlier group that can use one of their nodes.
         separate_groups = []
         for other_nodes, other_jobs in groups:
@@ -145,18 +145,20 @@ def _simulate_queue(
     starts = dict[str, float]()
     for job in queue:
         resources = job.spec.resources
-        need = node_requirements(resources)
+        requirements = node_requirements(resources)
         # Let the next jobs end until this one fits.
-        while (nodes := pool.take(need, resources.nodes, spares=resources.spare_nodes)) is None:
+        while (
+            nodes := pool.take(requirements, resources.nodes, spares=resources.spare_nodes)
+        ) is None:
             if not vacancies:
                 return starts
             vacancy = heapq.heappop(vacancies)
-            pool.give_back((vacancy.need, node) for node in vacancy.nodes)
+            pool.give_back((vacancy.requirements, node) for node in vacancy.nodes)
             at = max(at, vacancy.at)
         starts[job.id] = stabilize_estimate(job, at, now)
         end = _end_if_started(job, at)
         if end is not None:
-            heapq.heappush(vacancies, _ExpectedVacancy(end, need, nodes))
+            heapq.heappush(vacancies, _ExpectedVacancy(end, requirements, nodes))
     return starts
 
 
@@ -181,7 +183,7 @@ def _list_vacancies(running: Iterable[tuple[Job, Attempt]], now: float) -> list[
     for job, attempt in running:
         ends_at = expected_end(job, now)
         if ends_at is not None:
-            need = node_requirements(job.spec.resources)
+            requirements = node_requirements(job.spec.resources)
             node_ids = [place.node_id for place in attempt.nodes]
-            vacancies.append(_ExpectedVacancy(ends_at, need, node_ids))
+            vacancies.append(_ExpectedVacancy(ends_at, requirements, node_ids))
     return sorted(vacancies)

@@ -10,7 +10,7 @@ Invariants
 - A victim hears of a claim only after that claim was saved. When the claim ends, the request to
   vacate is withdrawn.
 
-A ``step`` is the decision about one job. A claim is capacity that belongs to a waiting job, the
+A claim is capacity that belongs to a waiting job, the
 claimant, and its victims are the jobs that must leave it. A claim binds once no victim is in its
 minimum run. ``Vacate`` asks a group to give up healthy nodes, and with ``whole`` to save and end. A
 hold, such as a cost limit, suspends a job although its user wants it to run. Grants and reports
@@ -43,46 +43,46 @@ HOPELESS_S = 150.0
 
 
 def grant_nodes(
-    steps: Mapping[str, JobUpdate],
-    world: ClusterView,
-    decided: QueueDecision,
+    updates: Mapping[str, JobUpdate],
+    cluster: ClusterView,
+    queue_decision: QueueDecision,
     now: float,
-    roots: StorageLayout,
+    layout: StorageLayout,
 ) -> dict[str, JobUpdate]:
-    """Apply the schedule to the running jobs, and return by job id the steps that change.
+    """Apply the schedule to the running jobs, and return by job id the updates that change.
 
-    Such a step saves new nodes or a claim, or sends a new grant to the job's coordinator.
+    Such an update saves new nodes or a claim, or sends a new grant to the job's coordinator.
     """
-    if world.nodes is None:
+    if cluster.nodes is None:
         return {}
-    nodes = {node.id: node for node in world.nodes}
-    evictions = _find_due_evictions(decided, now)
-    changed_steps = dict[str, JobUpdate]()
+    nodes = {node.id: node for node in cluster.nodes}
+    evictions = _find_due_evictions(queue_decision, now)
+    changed_updates = dict[str, JobUpdate]()
     closing_node_ids = {
         node.id
-        for node in world.nodes
+        for node in cluster.nodes
         if node.wish is not Wish.SCHEDULABLE or node.deadline is not None
-    }.union(world.sick)
-    scheduled_job_ids = set(decided.claims)
-    if decided.schedule:
-        scheduled_job_ids.update(decided.schedule.placed)
-    for job_id, step in steps.items():
+    }.union(cluster.fault_by_node)
+    scheduled_job_ids = set(queue_decision.claims)
+    if queue_decision.schedule:
+        scheduled_job_ids.update(queue_decision.schedule.placed)
+    for job_id, update in updates.items():
         # Only a job whose coordinator has a current report can take a grant.
-        report = node_report(step.job, step.attempt, world)
+        report = node_report(update.job, update.attempt, cluster)
         if report is None:
             continue
-        if job_id in scheduled_job_ids or step.job.turn.claim is not None:
-            step = _with_claim(_with_new_nodes(step, decided, now), decided, now)
-            changed_steps[job_id] = step
-        job = step.job
-        attempt = step.attempt
+        if job_id in scheduled_job_ids or update.job.turn.claim is not None:
+            update = _with_claim(_with_new_nodes(update, queue_decision, now), queue_decision, now)
+            changed_updates[job_id] = update
+        job = update.job
+        attempt = update.attempt
         assert attempt is not None
-        hold = find_hold(job, world.sets, world.rules.projects, now)
+        hold = find_hold(job, cluster.experiments, cluster.scheduler_config.projects, now)
         must_leave = hold or job_id in evictions
         if not must_leave and _is_undisturbed(job, attempt, report, closing_node_ids):
             continue
         grant = replace(
-            _build_base_grant(attempt, report, nodes, world.sick),
+            _build_base_grant(attempt, report, nodes, cluster.fault_by_node),
             # The job may want to try another node in place of one that is slow or keeps failing.
             unwanted=find_unwanted_node(job, attempt, now),
             copy_holder=job.copy_site.holder if job.copy_site else None,
@@ -92,67 +92,78 @@ def grant_nodes(
             grant = _apply_eviction(grant, attempt, eviction, claimant, now)
         # Older coordinators ignore ``Vacate``. A grant has room for one, so a hold replaces that of
         # an eviction, and a node's deadline replaces both.
-        if can_vacate(job, world):
+        if can_vacate(job, cluster):
             if hold:
                 grant = replace(grant, vacate=_vacate_for_hold(job, hold, now))
             for_deadline = _vacate_before_deadline(job, attempt, report, nodes, now)
             if for_deadline is not None:
                 grant = replace(grant, vacate=for_deadline)
         if grant != _acknowledged_grant(report):
-            action = GrantNodes(build_group_spec(job, attempt, roots), grant)
-            changed_steps[job_id] = replace(step, actions=(*step.actions, action))
-    return changed_steps
+            action = GrantNodes(build_group_spec(job, attempt, layout), grant)
+            changed_updates[job_id] = replace(update, actions=(*update.actions, action))
+    return changed_updates
 
 
-def with_claim_event(step: JobUpdate, before: Job, decided: QueueDecision, now: float) -> JobUpdate:
+def with_claim_event(
+    update: JobUpdate, before: Job, queue_decision: QueueDecision, now: float
+) -> JobUpdate:
     """Record a preemption in the history of the job that gains from it, once the claim binds."""
-    claim = step.job.turn.claim
+    claim = update.job.turn.claim
     if claim is None or not claim.binds or claim == before.turn.claim:
-        return step
+        return update
     event = JobEvent(
-        step.job.id, now, str(EventReason.PREEMPTING), describe_victims(claim, decided.jobs)
+        update.job.id,
+        now,
+        str(EventReason.PREEMPTING),
+        describe_victims(claim, queue_decision.jobs),
     )
-    return replace(step, events=(*step.events, event), changed=True)
+    return replace(update, events=(*update.events, event), changed=True)
 
 
-def _with_claim(step: JobUpdate, decided: QueueDecision, now: float) -> JobUpdate:
-    """Return the step with the job's claim from this pass, or without the one that has ended."""
-    claim = decided.claims.get(step.job.id)
+def _with_claim(update: JobUpdate, queue_decision: QueueDecision, now: float) -> JobUpdate:
+    """Return the update with the job's claim from this pass, or without the one that has ended."""
+    claim = queue_decision.claims.get(update.job.id)
     if claim is not None and not claim.evictions:  # only a claim with victims is saved
         claim = None
-    if claim == step.job.turn.claim:
-        return step
-    job = replace(step.job, turn=replace(step.job.turn, claim=claim))
-    new_step = replace(step, job=job, changed=True)
-    return with_claim_event(new_step, before=step.job, decided=decided, now=now)
+    if claim == update.job.turn.claim:
+        return update
+    job = replace(update.job, turn=replace(update.job.turn, claim=claim))
+    new_update = replace(update, job=job, changed=True)
+    return with_claim_event(new_update, before=update.job, queue_decision=queue_decision, now=now)
 
 
-def _with_new_nodes(step: JobUpdate, decided: QueueDecision, now: float) -> JobUpdate:
-    """Return the step with the nodes that the scheduler has just given the running job, if any."""
-    job = step.job
-    attempt = step.attempt
-    if decided.schedule is None or attempt is None or job.id not in decided.schedule.placed:
-        return step
+def _with_new_nodes(update: JobUpdate, queue_decision: QueueDecision, now: float) -> JobUpdate:
+    """Return the update with the nodes that the running job has just been given, if any."""
+    job = update.job
+    attempt = update.attempt
+    if (
+        queue_decision.schedule is None
+        or attempt is None
+        or job.id not in queue_decision.schedule.placed
+    ):
+        return update
     next_index = job.spec.resources.nodes + attempt.nodes_added  # an index is never used twice
-    new_places = decided.schedule.pool.places(decided.schedule.placed[job.id], next_index)
+    new_places = queue_decision.schedule.pool.places(
+        queue_decision.schedule.placed[job.id], next_index
+    )
     names = ", ".join(place.label for place in new_places)
     text = f"the job was granted more nodes; warming up {names}"
     event = JobEvent(job.id, now, str(EventReason.NODES_CHANGING), text, attempt=attempt.number)
     attempt = replace(
         attempt, nodes=attempt.nodes + new_places, nodes_added=attempt.nodes_added + len(new_places)
     )
-    return replace(step, attempt=attempt, events=(*step.events, event), changed=True)
+    return replace(update, attempt=attempt, events=(*update.events, event), changed=True)
 
 
 def _find_due_evictions(
-    decided: QueueDecision, now: float
+    queue_decision: QueueDecision, now: float
 ) -> dict[str, tuple[PlannedEviction, Job]]:
     """Return the evictions that are due by the victim's id, each with the job that claims."""
     due = {}
-    for job_id, claim in decided.claims.items():
+    for job_id, claim in queue_decision.claims.items():
         if not claim.binds or claim.due_at > now:
             continue
-        claimant = decided.jobs[job_id]
+        claimant = queue_decision.jobs[job_id]
         if claim == claimant.turn.claim:  # a victim hears of a claim only after it was saved
             for eviction in claim.evictions:
                 due[eviction.job_id] = eviction, claimant

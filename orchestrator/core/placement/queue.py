@@ -1,9 +1,9 @@
-"""Runs the scheduler on the observed world, and answers each waiting job. PURE.
+"""Runs the scheduler on the observed cluster, and answers each waiting job. PURE.
 
 A request is a job's wish for nodes, and an answer is its nodes or why it waits. Resting jobs are
-unchanged waiting jobs, whose requests and last answers are cached in ``resting``. A holder is a job
-that holds nodes. A claim is capacity that belongs to a waiting job while its victims leave. A stray
-group is one that exists although its attempt has ended.
+unchanged waiting jobs, whose requests and last answers are cached in ``resting``. A claim is
+capacity that belongs to a waiting job while its victims leave. A stray group is one that exists
+although its attempt has ended.
 """
 
 from __future__ import annotations
@@ -60,27 +60,27 @@ class QueueDecision:
 
 
 def decide_queue(
-    world: ClusterView, waiting: Iterable[Job], now: float, resting: RestingJobs | None = None
+    cluster: ClusterView, waiting: Iterable[Job], now: float, resting: RestingJobs | None = None
 ) -> QueueDecision:
     """Schedule the queue, and return for each waiting job its nodes or why it must wait.
 
     The scheduler sees the ``waiting`` jobs, the ``resting`` ones in the queue, and the running jobs
-    of ``world`` that want more nodes. A job that cannot start for another reason gets its answer
+    of ``cluster`` that want more nodes. A job that cannot start for another reason gets its answer
     here.
     """
     resting = resting or RestingJobs()
     # A job must not get a second group while a stray one exists.
-    orphaned = {job_id for job_id, _ in world.orphaned_groups}
+    orphaned = {job_id for job_id, _ in cluster.orphaned_groups}
     queue = [job for job in waiting if job.id not in orphaned]
-    jobs = resting.jobs | {job.id: job for job in (*world.jobs, *queue)}
+    jobs = resting.jobs | {job.id: job for job in (*cluster.jobs, *queue)}
     answers: QueueResponses = {
-        job.id: WaitExplanation(Reason.SECRETS_LOCKED, world.locked[job.id])
+        job.id: WaitExplanation(Reason.SECRETS_LOCKED, cluster.secret_problems[job.id])
         for job in queue
-        if job.id in world.locked
+        if job.id in cluster.secret_problems
     }
     requests = dict(resting.requests)
     # An outdated cluster takes no new jobs. Running ones still get nodes, which have their version.
-    if any(node.outdated for node in world.nodes or ()):
+    if any(node.outdated for node in cluster.nodes or ()):
         answers |= dict.fromkeys(
             (*requests, *(job.id for job in queue)),
             WaitExplanation(Reason.WAITING_FOR_NODES, OUTDATED),
@@ -89,7 +89,7 @@ def decide_queue(
     queue = [job for job in queue if job.id not in answers]
     # Ray does not answer, so nothing can be scheduled. A job that has a reason from the scheduler
     # keeps it, because that says more.
-    if world.nodes is None:
+    if cluster.nodes is None:
         no_answer = WaitExplanation(
             Reason.UNREACHABLE, "the cluster does not answer, so no job can start"
         )
@@ -101,26 +101,30 @@ def decide_queue(
         }
         return QueueDecision(_keep_changed_answers(answers, resting), jobs=jobs)
     # A job whose snapshots are on nodes that may rejoin waits for them, without asking for others.
-    affinity = SnapshotAffinity(world, now)
+    affinity = SnapshotAffinity(cluster, now)
     answers |= affinity.await_nodes(queue)
     requests |= {
-        job.id: build_waiting_request(job, world.attempts.get(job.id), world.rules, now)
+        job.id: build_waiting_request(
+            job, cluster.attempts.get(job.id), cluster.scheduler_config, now
+        )
         for job in queue
         if job.id not in answers
     }
-    decided = _run_scheduler(world, jobs, requests, affinity, resting, now)
-    news = _keep_changed_answers(answers, resting) | _keep_changed_answers(decided.answers, resting)
+    queue_decision = _run_scheduler(cluster, jobs, requests, affinity, resting, now)
+    news = _keep_changed_answers(answers, resting) | _keep_changed_answers(
+        queue_decision.answers, resting
+    )
     # Order each placed job's nodes so that they get the ranks whose snapshots they still have.
     news |= {
         job_id: affinity.arrange_nodes(job_id, answer)
         for job_id, answer in news.items()
         if isinstance(answer, JobPlacement)
     }
-    return replace(decided, answers=news)
+    return replace(queue_decision, answers=news)
 
 
 def _run_scheduler(
-    world: ClusterView,
+    cluster: ClusterView,
     jobs: dict[str, Job],
     pending: dict[str, PlacementRequest],
     affinity: SnapshotAffinity,
@@ -132,51 +136,58 @@ def _run_scheduler(
     ``pending``: the requests of the waiting jobs, by job id. Running jobs that want more nodes add
     theirs.
     """
-    nodes = {node.id: node for node in world.nodes or ()}
+    nodes = {node.id: node for node in cluster.nodes or ()}
     running = [
-        (job, world.attempts[job.id])
-        for job in world.jobs
-        if job.id in world.attempts and world.attempts[job.id].state is not AttemptState.ENDED
+        (job, cluster.attempts[job.id])
+        for job in cluster.jobs
+        if job.id in cluster.attempts and cluster.attempts[job.id].state is not AttemptState.ENDED
     ]
     growing = [
         request
         for job, attempt in running
-        if (request := build_running_request(job, attempt, world, nodes, now))
+        if (request := build_running_request(job, attempt, cluster, nodes, now))
     ]
     if not pending and not growing:
         return QueueDecision({}, jobs=jobs)
     # A node in a check counts as full, not as missing, so that a large job keeps its reservation.
     usable = (
-        replace(node, free_cpus=0) if node.id in world.in_check else node for node in nodes.values()
+        replace(node, free_cpus=0) if node.id in cluster.nodes_in_check else node
+        for node in nodes.values()
     )
-    pool = NodePool(list_node_capacities(usable, world.attempts.values(), world.groups))
+    pool = NodePool(list_node_capacities(usable, cluster.attempts.values(), cluster.groups))
     # Steer jobs back to the nodes that keep their snapshots, and keep those nodes free for them.
     affinity.hold_capacity(pool, asking=pending)
     requests = affinity.prefer_snapshot_nodes(pending.values())
-    if world.barred:
-        requests = [_bar_suspect_nodes(request, world, pool) for request in requests]
+    if cluster.barred_nodes_by_project:
+        requests = [_bar_suspect_nodes(request, cluster, pool) for request in requests]
     # A steady job trains without news, so what an earlier pass built for it may still hold.
-    cached_holders = {job_id: one.holder for job_id, one in resting.steady.items()}
-    holders = [
-        cached_holders.get(job.id) or build_running_job(job, attempt, world, nodes, now)
+    cached_jobs = {job_id: one.running_job for job_id, one in resting.steady.items()}
+    running_jobs = [
+        cached_jobs.get(job.id) or build_running_job(job, attempt, cluster, nodes, now)
         for job, attempt in running
     ]
     gpu_types = {node.id: node.gpu_type or "" for node in nodes.values() if node.gpus}
-    decided = schedule_jobs(
-        requests + growing, holders, pool, gpu_types, world.rules, now, world.warm_nodes
+    schedule = schedule_jobs(
+        requests + growing,
+        running_jobs,
+        pool,
+        gpu_types,
+        cluster.scheduler_config,
+        now,
+        cluster.warm_nodes,
     )
-    answers = explain_schedule(decided, jobs, pending, any_grows=bool(growing))
+    answers = explain_schedule(schedule, jobs, pending, any_grows=bool(growing))
     with_known_end = [
         job_and_attempt
-        for job_and_attempt, holder in zip(running, holders, strict=True)
-        if holder.ends_at < math.inf
+        for job_and_attempt, running_job in zip(running, running_jobs, strict=True)
+        if running_job.ends_at < math.inf
     ]
-    answers |= _estimate_starts_for_answers(answers, decided, jobs, with_known_end, now)
+    answers |= _estimate_starts_for_answers(answers, schedule, jobs, with_known_end, now)
     return QueueDecision(
-        answers=name_closed_nodes(answers, requests, world),
-        schedule=decided,
+        answers=name_closed_nodes(answers, requests, cluster),
+        schedule=schedule,
         jobs=jobs,
-        demand=compute_demand(decided, holders),
+        demand=compute_demand(schedule, running_jobs),
     )
 
 
@@ -189,35 +200,35 @@ def _keep_changed_answers(answers: QueueResponses, resting: RestingJobs) -> Queu
 
 
 def _bar_suspect_nodes(
-    request: PlacementRequest, world: ClusterView, pool: NodePool
+    request: PlacementRequest, cluster: ClusterView, pool: NodePool
 ) -> PlacementRequest:
     """Keep a new attempt off the nodes on which its project could not start jobs.
 
     Leave the request as it is if the job could run nowhere else.
     """
-    barred = world.barred.get(request.project)
+    barred = cluster.barred_nodes_by_project.get(request.project)
     # The search returns nothing if too few of the other nodes are large enough.
-    if barred and pool.find_closest_to_fitting(request.need, request.fewest, barred):
-        return replace(request, barred=frozenset(barred))
+    if barred and pool.find_closest_to_fitting(request.requirements, request.min_nodes, barred):
+        return replace(request, barred_nodes=frozenset(barred))
     return request
 
 
-def with_newest_reports(world: ClusterView) -> ClusterView:
+def with_newest_reports(cluster: ClusterView) -> ClusterView:
     """Return the world as if the groups' newest reports were saved.
 
     Otherwise the scheduler would not ask a job with an unsaved report to make room.
     """
-    attempts = dict(world.attempts)
-    for attempt in world.attempts.values():
-        view = world.groups.get((attempt.job_id, attempt.number))
+    attempts = dict(cluster.attempts)
+    for attempt in cluster.attempts.values():
+        view = cluster.groups.get((attempt.job_id, attempt.number))
         if view and view.report:
             attempts[attempt.job_id] = replace(attempt, report_version=view.report.version)
-    return replace(world, attempts=attempts)
+    return replace(cluster, attempts=attempts)
 
 
 def _estimate_starts_for_answers(
     answers: QueueResponses,
-    decided: SchedulingResult,
+    schedule: SchedulingResult,
     jobs: dict[str, Job],
     running: Sequence[tuple[Job, Attempt]],
     now: float,
@@ -231,7 +242,9 @@ def _estimate_starts_for_answers(
         and answer.reason is Reason.WAITING_FOR_ROOM
         and answer.claim is None
     )
-    victims = {eviction.job_id for claim in decided.claims.values() for eviction in claim.evictions}
+    victims = {
+        eviction.job_id for claim in schedule.claims.values() for eviction in claim.evictions
+    }
     staying = (
         (job, attempt)
         for job, attempt in running
@@ -239,10 +252,10 @@ def _estimate_starts_for_answers(
     )
     starts: dict[str, float] = {}
     # After a placement, the next pass follows at once and can make the estimates.
-    if not any(job_id in answers for job_id in decided.placed):
-        starts = estimate_starts(queue, staying, decided.pool.outlook(), now)
+    if not any(job_id in answers for job_id in schedule.placed):
+        starts = estimate_starts(queue, staying, schedule.pool.outlook(), now)
     # A job with a claim starts when its slowest victim has saved.
-    for job_id, claim in decided.claims.items():
+    for job_id, claim in schedule.claims.items():
         if job_id in answers and claim.evictions:
             save_s = max(
                 jobs[eviction.job_id].turn.save_s if eviction.job_id in jobs else 0.0

@@ -1,6 +1,6 @@
-"""Turns jobs and attempts into what the scheduler knows: requests and holders. PURE.
+"""Turns jobs and attempts into what the scheduler knows: requests and running jobs. PURE.
 
-A request is a job's wish for nodes, and a holder is a job that has some. ``job.turn`` is the job's
+A request is a job's wish for nodes, and a ``RunningJob`` has some. ``job.turn`` is the job's
 saved state in the scheduler. In a coordinator's ``NodeReport``, ``missing`` counts the nodes that
 the job lacks for its full size, and ``wanted`` adds the spares. ``gone`` has the indexes of lost
 nodes, ``idle`` those of spares, and ``shunned`` the ids of nodes that it cannot use.
@@ -29,25 +29,25 @@ NodesById = Mapping[str, Node]
 
 
 def build_waiting_request(
-    job: Job, attempt: Attempt | None, rules: SchedulerConfig, now: float
+    job: Job, attempt: Attempt | None, config: SchedulerConfig, now: float
 ) -> PlacementRequest:
     """Return the request of a PENDING job. ``attempt``: its last."""
     resources = job.spec.resources
     waited_s = job.waits.queued_s + max(0.0, now - waiting_since(job, attempt))
     return PlacementRequest(
-        **_build_workload_fields(job, rules, waited_s, now),
-        need=node_requirements(resources),
+        **_build_workload_fields(job, config, waited_s, now),
+        requirements=node_requirements(resources),
         nodes=resources.nodes,
-        fewest=min_nodes_to_start(job),
+        min_nodes=min_nodes_to_start(job),
         spares=resources.spare_nodes,
-        avoided=find_suspect_nodes(job, attempt) | job.turn.node_history.avoided,
+        avoided_nodes=find_suspect_nodes(job, attempt) | job.turn.node_history.avoided,
         longest_run_s=_longest_run_s(job, now),
         claim=job.turn.claim,
     )
 
 
 def standing_changes_at(
-    job: Job, attempt: Attempt | None, rules: SchedulerConfig, now: float
+    job: Job, attempt: Attempt | None, config: SchedulerConfig, now: float
 ) -> float:
     """Return until when waiting changes neither a job's level nor whether it is overdue.
 
@@ -56,7 +56,7 @@ def standing_changes_at(
     began_at = waiting_since(job, attempt) - job.waits.queued_s  # as if all its waits were one
     # The level changes at half the longest wait, and the job is overdue at its end. Within a second
     # of either, return a time that has passed, so that the job is looked at again.
-    for change_at in (began_at + rules.max_wait_s / 2, began_at + rules.max_wait_s):
+    for change_at in (began_at + config.max_wait_s / 2, began_at + config.max_wait_s):
         if now < change_at + 1.0:
             return change_at - 1.0
     return math.inf
@@ -93,12 +93,12 @@ def find_suspect_nodes(job: Job, attempt: Attempt | None) -> frozenset[str]:
     return frozenset()
 
 
-def node_report(job: Job, attempt: Attempt | None, world: ClusterView) -> NodeReport | None:
+def node_report(job: Job, attempt: Attempt | None, cluster: ClusterView) -> NodeReport | None:
     """Return what an active attempt's coordinator reports about its nodes.
 
     None unless it has answered with the same version of its report that the attempt has recorded.
     """
-    view = world.groups.get((job.id, job.attempt))
+    view = cluster.groups.get((job.id, job.attempt))
     if (
         view is None
         or view.report is None
@@ -109,9 +109,9 @@ def node_report(job: Job, attempt: Attempt | None, world: ClusterView) -> NodeRe
     return view.report.nodes if view.report.version == attempt.report_version else None
 
 
-def can_vacate(job: Job, world: ClusterView) -> bool:
+def can_vacate(job: Job, cluster: ClusterView) -> bool:
     """Return whether the job's coordinator is new enough to understand a ``Vacate`` request."""
-    view = world.groups.get((job.id, job.attempt))
+    view = cluster.groups.get((job.id, job.attempt))
     return view is not None and view.report is not None and view.report.schema >= VACATES_SINCE
 
 
@@ -121,14 +121,14 @@ def unacknowledged_nodes(attempt: Attempt, report: NodeReport) -> tuple[NodePlac
 
 
 def build_running_request(
-    job: Job, attempt: Attempt, world: ClusterView, nodes: NodesById, now: float
+    job: Job, attempt: Attempt, cluster: ClusterView, nodes: NodesById, now: float
 ) -> PlacementRequest | None:
     """Return the request of a running job for more nodes, or None if it wants none.
 
     It asks first for replacements, then for the rest of its full size, then for spares. New nodes
     must agree with the old ones in their labels, just as at its start.
     """
-    report = node_report(job, attempt, world)
+    report = node_report(job, attempt, cluster)
     if report is None or not report.wanted:
         return None
     already_granted = len(unacknowledged_nodes(attempt, report))
@@ -143,11 +143,11 @@ def build_running_request(
         count = missing
     else:
         count = wanted
-    need = node_requirements(job.spec.resources)
+    requirements = node_requirements(job.spec.resources)
     labels = _list_node_labels(attempt, nodes)
     # Even a job that may mix GPU types prefers those that it has.
     of_other_types = set()
-    if need.selector.gpu_types and GPU_TYPE not in need.selector.same:
+    if requirements.selector.gpu_types and GPU_TYPE not in requirements.selector.same:
         current_types = {get_label(one, GPU_TYPE) for one in labels}
         of_other_types = {
             node.id
@@ -155,15 +155,15 @@ def build_running_request(
             if get_label(node.labels, GPU_TYPE) not in current_types
         }
     return PlacementRequest(
-        **_build_workload_fields(job, world.rules, job.waits.queued_s, now),
-        need=need.with_selector(need.selector.agreeing_with(labels)),
+        **_build_workload_fields(job, cluster.scheduler_config, job.waits.queued_s, now),
+        requirements=requirements.with_selector(requirements.selector.agreeing_with(labels)),
         nodes=count,
         # A job never gets a barred node, and gets an avoided one only if no other is free.
-        barred=report.shunned | {place.node_id for place in attempt.nodes},
-        avoided=job.turn.node_history.avoided | of_other_types,
+        barred_nodes=report.shunned | {place.node_id for place in attempt.nodes},
+        avoided_nodes=job.turn.node_history.avoided | of_other_types,
         # The node with a copy of the job's snapshot is preferred only if that copy is its last good
         # state.
-        preferred=_prefer_copy_holder(job, world, nodes) & {report.last_state_on},
+        preferred_nodes=_prefer_copy_holder(job, cluster, nodes) & {report.last_state_on},
         # The scheduler spreads a job over machines, so it needs those on which the job stays.
         machines=tuple(
             place.name
@@ -172,7 +172,7 @@ def build_running_request(
         ),
         longest_run_s=_longest_run_s(job, now),
         claim=job.turn.claim,
-        replaces=to_replace > 0,
+        is_replacement=to_replace > 0,
         only_spares=missing <= 0,
     )
 
@@ -192,7 +192,7 @@ def _count_replacements(job: Job, attempt: Attempt, report: NodeReport, missing:
     return missing - below_full_size
 
 
-def _prefer_copy_holder(job: Job, world: ClusterView, nodes: NodesById) -> frozenset[str]:
+def _prefer_copy_holder(job: Job, cluster: ClusterView, nodes: NodesById) -> frozenset[str]:
     """Return a set with the id of the job's copy holder if that is a good replacement; else empty.
 
     On that node, the state need not cross the network. That is worth neither a cold start nor a
@@ -203,7 +203,7 @@ def _prefer_copy_holder(job: Job, world: ClusterView, nodes: NodesById) -> froze
         return frozenset()
     node = nodes[site.holder.node_id]
     has_memory = node.free_memory_gb >= job.spec.resources.memory_gb + site.memory_gb
-    warm_nodes = world.warm_nodes.get(job.id)
+    warm_nodes = cluster.warm_nodes.get(job.id)
     only_others_are_warm = warm_nodes and node.id not in warm_nodes
     if has_memory and not only_others_are_warm:
         return frozenset({node.id})
@@ -211,14 +211,14 @@ def _prefer_copy_holder(job: Job, world: ClusterView, nodes: NodesById) -> froze
 
 
 def build_running_job(
-    job: Job, attempt: Attempt, world: ClusterView, nodes: NodesById, now: float
+    job: Job, attempt: Attempt, cluster: ClusterView, nodes: NodesById, now: float
 ) -> RunningJob:
     """Return what the scheduler knows about an attempt that has not ended.
 
     The nodes that it must replace do not count as its own. See ``RunningJob`` for the fields.
     """
-    report = node_report(job, attempt, world)
-    turn = job.turn
+    report = node_report(job, attempt, cluster)
+    scheduling = job.turn
     gone_indexes = report.gone if report else ()
     spare_indexes = report.idle if report else ()
     places = [
@@ -234,54 +234,55 @@ def build_running_job(
     trains = (
         job.state is JobState.RUNNING
         and job.desired is DesiredJobState.RUN
-        and turn.trains_since is not None
+        and scheduling.trains_since is not None
         and not attempt.have_all_ranks_succeeded
     )
     refused = cannot_save(job, now)
-    switch_s = turn.save_s + turn.restore_s
+    switch_s = scheduling.save_s + scheduling.restore_s
     # It can change its nodes without losing a step if all training ranks have called
     # ``run.restore``.
     moves = bool(attempt.ranks) and all(
         rank.restored_at for rank in attempt.ranks if not rank.serves
     )
-    holder = RunningJob(
-        **_build_workload_fields(job, world.rules, job.waits.queued_s, now),
-        need=node_requirements(job.spec.resources),
+    running_job = RunningJob(
+        **_build_workload_fields(job, cluster.scheduler_config, job.waits.queued_s, now),
+        requirements=node_requirements(job.spec.resources),
         nodes=tuple(place.node_id for place in places if place.index not in gone_indexes),
-        releasing=tuple(place.node_id for place in places if place.index in gone_indexes),
+        releasing_nodes=tuple(place.node_id for place in places if place.index in gone_indexes),
         attempt=attempt.number,
-        idle=frozenset(place.node_id for place in places if place.index in spare_indexes),
-        barred=report.shunned if report else frozenset(),
+        spare_nodes=frozenset(place.node_id for place in places if place.index in spare_indexes),
+        barred_nodes=report.shunned if report else frozenset(),
         labels=_list_node_labels(attempt, nodes),
         leaving=attempt.state in (AttemptState.ENDING, AttemptState.REMOVING) and not is_stuck,
         # A job that stays cannot be asked to make room at the moment.
-        stays=report is None or refused or not (trains and can_vacate(job, world)),
-        refused=refused,
+        cannot_yield=report is None or refused or not (trains and can_vacate(job, cluster)),
+        failed_to_yield=refused,
         # It cannot be preempted during its minimum run, which grows with its time to save and
         # restore.
-        protected_until=(turn.trains_since or now) + world.rules.min_run_for(switch_s),
+        protected_until=(scheduling.trains_since or now)
+        + cluster.scheduler_config.min_run_for(switch_s),
         switch_s=switch_s,
-        moves=moves,
-        fewest=job.spec.resources.min_nodes if turn.elastic else None,
+        can_move=moves,
+        min_nodes=job.spec.resources.min_nodes if scheduling.elastic else None,
         ends_at=expected_end(job, now) or math.inf,
     )
     if has_overstayed(job, now):
         # It has been unable to save for too long, so nothing protects it anymore. But it may lose
         # steps, which makes it the dearest victim.
         return replace(
-            holder,
-            stays=False,
-            refused=False,
+            running_job,
+            cannot_yield=False,
+            failed_to_yield=False,
             protected_until=0.0,
             switch_s=switch_s + FINAL_SAVE_S,
-            moves=False,
-            fewest=None,
+            can_move=False,
+            min_nodes=None,
         )
-    return holder
+    return running_job
 
 
 def _build_workload_fields(
-    job: Job, rules: SchedulerConfig, waited_s: float, now: float
+    job: Job, config: SchedulerConfig, waited_s: float, now: float
 ) -> dict[str, Any]:
     """Return the fields of ``SchedulerWorkload`` that decide a job's place in the queue.
 
@@ -290,15 +291,15 @@ def _build_workload_fields(
     # Its run time is its age less all waits. The members of an experiment share one clock.
     run_s = max(
         now - job.created_at - waited_s - job.waits.suspended_s - job.waits.awaited_s,
-        rules.sets_run_s.get(job.member_of, 0.0),
+        config.sets_run_s.get(job.member_of, 0.0),
     )
     return {
         "id": job.id,
         "project": job.project,
         "priority": job.spec.priority,
         "created_at": job.created_at,
-        "level": rules.level(run_s, waited_s),
-        "overdue": waited_s >= rules.max_wait_s,
+        "level": config.level(run_s, waited_s),
+        "overdue": waited_s >= config.max_wait_s,
         "preemptible": job.preemptible,
     }
 

@@ -39,13 +39,15 @@ class SnapshotAffinity:
     ``_keeping_ids`` are all nodes that keep some.
     """
 
-    def __init__(self, world: ClusterView, now: float) -> None:
-        self._world = world
+    def __init__(self, cluster: ClusterView, now: float) -> None:
+        self._cluster = cluster
         self._now = now
-        self._kept_sites = {job.id: job.turn.kept_site for job in world.jobs if job.turn.kept_site}
+        self._kept_sites = {
+            job.id: job.turn.kept_site for job in cluster.jobs if job.turn.kept_site
+        }
         self._keeping_names = {name for site in self._kept_sites.values() for name in site.nodes}
         self._ready_ids_by_name: dict[str, list[str]] = defaultdict(list)
-        ready = [node for node in world.nodes or () if node.state is NodeState.READY]
+        ready = [node for node in cluster.nodes or () if node.state is NodeState.READY]
         for node in ready:
             if not node.is_server:
                 self._ready_ids_by_name[node.name].append(node.id)
@@ -65,7 +67,7 @@ class SnapshotAffinity:
             missing_names = [
                 name
                 for name, count in Counter(site.nodes).items()
-                if len(set(self._ready_ids_by_name[name]) - self._world.in_check) < count
+                if len(set(self._ready_ids_by_name[name]) - self._cluster.nodes_in_check) < count
             ]
             limit_s = CHECKS_S if self._is_in_check(site) else self._choose_wait_s(job, site)
             if missing_names and self._is_awaited(site, limit_s):
@@ -82,11 +84,11 @@ class SnapshotAffinity:
         Otherwise other jobs in the queue would take it. There are two such cases: a job waits for
         the rest of its nodes, or its lost attempt is not removed yet.
         """
-        for job in self._world.jobs:
+        for job in self._cluster.jobs:
             if job.desired is not DesiredJobState.RUN or job.id in asking:
                 continue
             site = job.turn.site
-            attempt = self._world.attempts.get(job.id)
+            attempt = self._cluster.attempts.get(job.id)
             if site is None or attempt is None:
                 continue
             if job.state is JobState.PENDING:
@@ -96,7 +98,7 @@ class SnapshotAffinity:
                         node_requirements(job.spec.resources), self._find_ready_ids(site.nodes)
                     )
                     continue
-            view = self._world.groups.get((job.id, job.attempt))
+            view = self._cluster.groups.get((job.id, job.attempt))
             has_lost_group = (
                 attempt.state is AttemptState.ACTIVE
                 and view is not None
@@ -118,16 +120,16 @@ class SnapshotAffinity:
         if site is None:
             if not self._keeping_names:
                 return request
-            return replace(request, avoided=request.avoided | self._keeping_ids)
+            return replace(request, avoided_nodes=request.avoided_nodes | self._keeping_ids)
         preferred = frozenset(
             node_id for name in site.nodes for node_id in self._ready_ids_by_name[name]
         )
         # If the last attempt could not even start, ``avoided`` has the nodes that may be at fault.
         # Their snapshots are of no use then.
-        if self._world.attempts[request.id].reason in CANNOT_START:
-            preferred -= request.avoided
-        avoided = (request.avoided | self._keeping_ids) - preferred
-        return replace(request, preferred=preferred, avoided=avoided)
+        if self._cluster.attempts[request.id].reason in CANNOT_START:
+            preferred -= request.avoided_nodes
+        avoided = (request.avoided_nodes | self._keeping_ids) - preferred
+        return replace(request, preferred_nodes=preferred, avoided_nodes=avoided)
 
     def arrange_nodes(self, job_id: str, placement: JobPlacement) -> JobPlacement:
         """Reorder a job's new nodes, so that each gets the ranks whose snapshots it has.
@@ -163,7 +165,7 @@ class SnapshotAffinity:
         If its only node was lost, that node has probably died. The job then waits no longer than it
         would take to repeat its unsaved steps.
         """
-        attempt = self._world.attempts[job.id]
+        attempt = self._cluster.attempts[job.id]
         has_lost_node = attempt.number == site.attempt and attempt.reason == Reason.NODE_LOST
         if len(site.nodes) > 1 or not has_lost_node:
             return REJOIN_S
@@ -174,7 +176,7 @@ class SnapshotAffinity:
     def _is_in_check(self, site: SnapshotSite) -> bool:
         """Return whether one of the site's nodes is back, but still in its health check."""
         return any(
-            node_id in self._world.in_check
+            node_id in self._cluster.nodes_in_check
             for name in site.nodes
             for node_id in self._ready_ids_by_name[name]
         )

@@ -1,11 +1,11 @@
 """Remembers the jobs for which the rules would change nothing, so that a plan can skip them.
 
 No clock, no I/O. Invariant: a plan with this memory equals one without it, except that resting jobs
-get no empty step. A job rests after the full rules have left it as it was, and only while all that
-they read stays the same. The simulation compares both plans.
+get no empty update. A job rests after the full rules have left it as it was, and only while all
+that they read stays the same. The simulation compares both plans.
 
-A step is the decision about one job. A resting job holds no nodes, and is skipped until it is
-woken, which removes it from this memory. A steady job trains without news, and its last step is
+A resting job holds no nodes, and is skipped until it is
+woken, which removes it from this memory. A steady job trains without news, and its last update is
 reused.
 """
 
@@ -56,13 +56,13 @@ _REPORT_INPUTS = attrgetter(
 class SteadyJob(NamedTuple):
     """A job that trains, between two reports with news. It still gets its grants and bookings.
 
-    ``step``: its last decision, which holds while ``report_inputs`` stay equal. ``holder``: what
-    the scheduler knows about it; None if that changes with time, and so cannot be cached.
+    ``update``: its last decision, which holds while ``report_inputs`` stay equal. ``running_job``:
+    what the scheduler knows about it; None if that changes with time, and so cannot be cached.
     """
 
-    step: JobUpdate
+    update: JobUpdate
     report_inputs: object
-    holder: RunningJob | None
+    running_job: RunningJob | None
 
 
 class RestingJobs:
@@ -87,23 +87,23 @@ class RestingJobs:
         self._shared_inputs: object = None
         self._last_wake_at = -math.inf
 
-    def wake(self, world: ClusterView, now: float) -> tuple[Job, ...]:
+    def wake(self, cluster: ClusterView, now: float) -> tuple[Job, ...]:
         """End each rest whose inputs have changed.
 
-        Return the jobs of ``world`` that do not rest.
+        Return the jobs of ``cluster`` that do not rest.
         """
         # A change of settings, cost limits or experiments may concern any job, so it wakes all.
-        shared_inputs = _shared_inputs(world, now)
+        shared_inputs = _shared_inputs(cluster, now)
         has_clock_gone_back = now < self._last_wake_at
         if shared_inputs != self._shared_inputs or has_clock_gone_back:
             self._forget(self.jobs)
             self.steady = {}
         # Parents are the jobs that others wait for with ``after``.
-        if world.parents != self._parents:
+        if cluster.awaited_jobs != self._parents:
             changed_parents = {
                 job_id
                 for job_id, parent in self._parents.items()
-                if world.parents.get(job_id) != parent
+                if cluster.awaited_jobs.get(job_id) != parent
             }
             self._forget(
                 job.id
@@ -114,53 +114,57 @@ class RestingJobs:
             self._forget(job_id for job_id, at in self._deadlines.items() if now >= at)
             self._first_deadline = min(self._deadlines.values(), default=math.inf)
         self._shared_inputs = shared_inputs
-        self._parents = world.parents
+        self._parents = cluster.awaited_jobs
         self._last_wake_at = now
         # Wake the jobs with locked secrets, a stray group, or a removed or changed attempt.
-        self._forget(world.locked)
-        self._forget(job_id for job_id, _ in world.orphaned_groups)
-        self._forget(self._attempts.keys() - world.attempts.keys())
+        self._forget(cluster.secret_problems)
+        self._forget(job_id for job_id, _ in cluster.orphaned_groups)
+        self._forget(self._attempts.keys() - cluster.attempts.keys())
         self._forget(
             job_id
-            for job_id, attempt in world.attempts.items()
+            for job_id, attempt in cluster.attempts.items()
             if self._attempts.get(job_id) is not attempt
         )
         # The store returns the same object for an unchanged job, so identity shows a change.
         get_resting_job = self.jobs.get
-        awake = tuple([job for job in world.jobs if get_resting_job(job.id) is not job])
+        awake = tuple([job for job in cluster.jobs if get_resting_job(job.id) is not job])
         self._forget(job.id for job in awake)
-        if len(self.jobs) + len(awake) > len(world.jobs):  # some resting jobs have left the world
-            self._forget(self.jobs.keys() - {job.id for job in world.jobs})
-        self._drop_changed_steady_jobs(awake, world)
+        if len(self.jobs) + len(awake) > len(cluster.jobs):  # some resting jobs have left the world
+            self._forget(self.jobs.keys() - {job.id for job in cluster.jobs})
+        self._drop_changed_steady_jobs(awake, cluster)
         return awake
 
-    def add(self, job: Job, step: JobUpdate, world: ClusterView, now: float) -> None:
-        """Let the job rest if it can. ``step``: what the full rules have just decided.
+    def add(self, job: Job, update: JobUpdate, cluster: ClusterView, now: float) -> None:
+        """Let the job rest if it can. ``update``: what the full rules have just decided.
 
         A job with a live attempt can only become steady. For a job in the queue, also remember its
         request, its last answer, and the time at which waiting changes its place.
         """
-        attempt = world.attempts.get(job.id)
-        if step.changed or step.actions or _has_timer(job):
+        attempt = cluster.attempts.get(job.id)
+        if update.changed or update.actions or _has_timer(job):
             return
         if attempt is not None and attempt.state is not AttemptState.ENDED:
-            self._add_steady(job, attempt, step, world, now)
+            self._add_steady(job, attempt, update, cluster, now)
             return
         if is_waiting_for_nodes(job):
             if now < waiting_since(job, attempt):  # another server's clock is ahead
                 return
-            self.requests[job.id] = build_waiting_request(job, attempt, world.rules, now)
+            self.requests[job.id] = build_waiting_request(
+                job, attempt, cluster.scheduler_config, now
+            )
             self.answers[job.id] = saved_explanation(job)
-            self._deadlines[job.id] = standing_changes_at(job, attempt, world.rules, now)
+            self._deadlines[job.id] = standing_changes_at(
+                job, attempt, cluster.scheduler_config, now
+            )
             self._first_deadline = min(self._first_deadline, self._deadlines[job.id])
         if attempt is not None:
             self._attempts[job.id] = attempt
         self.jobs[job.id] = job
 
     def _add_steady(
-        self, job: Job, attempt: Attempt, step: JobUpdate, world: ClusterView, now: float
+        self, job: Job, attempt: Attempt, update: JobUpdate, cluster: ClusterView, now: float
     ) -> None:
-        """Remember the step of a job that simply trains, so that later plans can reuse it."""
+        """Remember the update of a job that simply trains, so that later plans can reuse it."""
         if (
             not is_training(job)
             or attempt.state is not AttemptState.ACTIVE
@@ -168,7 +172,7 @@ class RestingJobs:
             or cannot_save(job, now)
         ):
             return
-        view = world.groups[job.id, job.attempt]
+        view = cluster.groups[job.id, job.attempt]
         if view.report is None or view.report.phase is not GroupPhase.RUNNING:
             return
         inputs = _report_inputs(view)
@@ -177,18 +181,22 @@ class RestingJobs:
         # The scheduler's view of the job can be cached only if nothing in it depends on the clock:
         # neither its level in the queue, nor the end of its minimum run, nor its expected end.
         is_timeless = (
-            world.rules.order == "fifo" and job.turn.trains_since and remaining_s(job) is None
+            cluster.scheduler_config.order == "fifo"
+            and job.turn.trains_since
+            and remaining_s(job) is None
         )
-        holder = build_running_job(job, attempt, world, self._nodes, now) if is_timeless else None
-        self.steady[job.id] = SteadyJob(step, inputs, holder)
+        running_job = (
+            build_running_job(job, attempt, cluster, self._nodes, now) if is_timeless else None
+        )
+        self.steady[job.id] = SteadyJob(update, inputs, running_job)
 
-    def _drop_changed_steady_jobs(self, jobs: Iterable[Job], world: ClusterView) -> None:
+    def _drop_changed_steady_jobs(self, jobs: Iterable[Job], cluster: ClusterView) -> None:
         """Keep only the steady jobs whose job, attempt and report are unchanged.
 
         Keep none if a node has come or gone, or has changed its desired state or its labels.
         """
         old_nodes = self._nodes
-        self._nodes = {node.id: node for node in world.nodes or ()}
+        self._nodes = {node.id: node for node in cluster.nodes or ()}
         previously_steady = self.steady
         self.steady = {}
         if old_nodes.keys() != self._nodes.keys():
@@ -202,11 +210,13 @@ class RestingJobs:
             steady_job = previously_steady.get(job.id)
             if (
                 steady_job is None
-                or steady_job.step.job is not job
-                or steady_job.step.attempt is not world.attempts.get(job.id)
+                or steady_job.update.job is not job
+                or steady_job.update.attempt is not cluster.attempts.get(job.id)
             ):
                 continue
-            if steady_job.report_inputs == _report_inputs(world.groups.get((job.id, job.attempt))):
+            if steady_job.report_inputs == _report_inputs(
+                cluster.groups.get((job.id, job.attempt))
+            ):
                 self.steady[job.id] = steady_job
 
     def _forget(self, job_ids: Iterable[str]) -> None:
@@ -241,22 +251,22 @@ def _has_timer(job: Job) -> bool:
     return any(timer is not None for timer in timers)
 
 
-def _shared_inputs(world: ClusterView, now: float) -> object:
+def _shared_inputs(cluster: ClusterView, now: float) -> object:
     """Return what the rules for resting jobs read of sets, projects and settings.
 
     It changes rarely.
     """
-    rules = world.rules
+    config = cluster.scheduler_config
     # The members of an experiment share a run time, but only its level in the queue matters.
     levels = {
         set_id: level
-        for set_id, run_s in rules.sets_run_s.items()
+        for set_id, run_s in config.sets_run_s.items()
         if (level := bisect_right(LEVELS_S, run_s))
     }
     return (
-        list_hold_causes(world.sets, rules.projects, now),
+        list_hold_causes(cluster.experiments, config.projects, now),
         levels,
-        rules.order,
-        rules.max_wait_s,
-        rules.min_run_s,
+        config.order,
+        config.max_wait_s,
+        config.min_run_s,
     )

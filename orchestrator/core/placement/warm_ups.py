@@ -98,7 +98,7 @@ class WarmRequest:
     """The jobs of a workload that accept the same nodes. ``job_id``: the first of them."""
 
     workload: WarmUpKey
-    need: NodeRequirements
+    requirements: NodeRequirements
     barred: frozenset[str] = frozenset()
     job_id: str = field(default="", compare=False)
 
@@ -122,18 +122,20 @@ def warm_up_key(job: Job) -> WarmUpKey:
     )
 
 
-def find_jobs(world: ClusterView, frameworks: Collection[str], now: float) -> list[Job]:
+def find_jobs(cluster: ClusterView, frameworks: Collection[str], now: float) -> list[Job]:
     """Return the jobs that gain from warm nodes, the most important first.
 
     That includes those that wait for a relaunch.
     """
     started = (
-        job for job in world.jobs if job.started_at is not None and now - job.started_at >= AFTER_S
+        job
+        for job in cluster.jobs
+        if job.started_at is not None and now - job.started_at >= AFTER_S
     )
     active = (
         job
         for job in started
-        if job.desired is DesiredJobState.RUN and not job.state.final and _needs_nodes(job, world)
+        if job.desired is DesiredJobState.RUN and not job.state.final and _needs_nodes(job, cluster)
     )
     gaining = (
         job
@@ -143,25 +145,25 @@ def find_jobs(world: ClusterView, frameworks: Collection[str], now: float) -> li
     return sorted(gaining, key=lambda job: (-job.spec.priority, job.created_at))
 
 
-def _needs_nodes(job: Job, world: ClusterView) -> bool:
+def _needs_nodes(job: Job, cluster: ClusterView) -> bool:
     """Return whether the job holds nodes, or waits for new ones after a failure."""
-    attempt = world.attempts.get(job.id)
+    attempt = cluster.attempts.get(job.id)
     return attempt is not None and (
         attempt.state is not AttemptState.ENDED or bool(job.open_incidents)
     )
 
 
-def find_free_nodes(world: ClusterView) -> dict[str, Node]:
+def find_free_nodes(cluster: ClusterView) -> dict[str, Node]:
     """Return by id the healthy nodes on which nothing trains, so that an import disturbs no job."""
     held_ids = {
         place.node_id
-        for attempt in world.attempts.values()
+        for attempt in cluster.attempts.values()
         if attempt.state is not AttemptState.ENDED
         for place in attempt.nodes
     }
     healthy = (
         node
-        for node in world.nodes or ()
+        for node in cluster.nodes or ()
         if node.state is NodeState.READY and node.wish is Wish.SCHEDULABLE
     )
     return {
@@ -171,24 +173,24 @@ def find_free_nodes(world: ClusterView) -> dict[str, Node]:
     }
 
 
-def list_requests(jobs: Sequence[Job], world: ClusterView) -> list[WarmRequest]:
+def list_requests(jobs: Sequence[Job], cluster: ClusterView) -> list[WarmRequest]:
     """Return what the training ones of these jobs would ask for after a lost node."""
-    labels = {node.id: node.labels for node in world.nodes or ()}
+    labels = {node.id: node.labels for node in cluster.nodes or ()}
     requests = []
     for job in filter(is_training, jobs):
-        attempt = world.attempts[job.id]
-        need = node_requirements(job.spec.resources)
-        if need.selector.same:
+        attempt = cluster.attempts[job.id]
+        requirements = node_requirements(job.spec.resources)
+        if requirements.selector.same:
             # A replacement must agree with the job's nodes in these labels.
             held = [labels[place.node_id] for place in attempt.nodes if place.node_id in labels]
-            need = need.with_selector(need.selector.agreeing_with(held))
-        report = node_report(job, attempt, world)
+            requirements = requirements.with_selector(requirements.selector.agreeing_with(held))
+        report = node_report(job, attempt, cluster)
         # Skip the nodes that the job avoids, that are barred for its project, or that it cannot
         # use.
         barred = frozenset(job.turn.node_history.avoided).union(
-            world.barred.get(job.project, ()), report.shunned if report else ()
+            cluster.barred_nodes_by_project.get(job.project, ()), report.shunned if report else ()
         )
-        requests.append(WarmRequest(warm_up_key(job), need, barred, job.id))
+        requests.append(WarmRequest(warm_up_key(job), requirements, barred, job.id))
     return list(dict.fromkeys(requests))  # of equal requests, only the first stays
 
 
@@ -234,7 +236,7 @@ def _propose_warm_ups(
             if running_by_project[request.workload.project] >= MOST_PER_PROJECT:
                 continue
             workload_nodes = nodes_of.setdefault(request.workload, [])
-            fitting = pool.nodes_with_capacity(request.need, request.barred)
+            fitting = pool.nodes_with_capacity(request.requirements, request.barred)
             has_workload = pool.mask(workload_nodes)
             candidates = fitting & available & ~has_workload
             # The request has enough suitable warm nodes for this round, or no node is left for it.

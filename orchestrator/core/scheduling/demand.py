@@ -16,7 +16,7 @@ ClusterDemand = tuple[tuple[NodeRequirements, int], ...]
 MOST_WANTED = 2048
 
 
-def compute_demand(decided: SchedulingResult, holders: Iterable[RunningJob]) -> ClusterDemand:
+def compute_demand(schedule: SchedulingResult, running_jobs: Iterable[RunningJob]) -> ClusterDemand:
     """Return what the cluster must have so that its waiting jobs can start.
 
     Include the jobs that run, because the autoscaler compares the demand with all resources,
@@ -26,7 +26,7 @@ def compute_demand(decided: SchedulingResult, holders: Iterable[RunningJob]) -> 
     """
     wanted: Counter[NodeRequirements] = Counter()
     nodes_left = MOST_WANTED
-    accounts = decided.shares.accounts
+    accounts = schedule.accounts.accounts
     # By project: the GPUs that its limit, and its quota, still allow.
     below_limit = {name: max(0.0, account.gpus_below_limit) for name, account in accounts.items()}
     in_quota = {
@@ -35,12 +35,12 @@ def compute_demand(decided: SchedulingResult, holders: Iterable[RunningJob]) -> 
         else math.inf
         for name, one in accounts.items()
     }
-    for request in decided.queue:
+    for request in schedule.queue:
         if nodes_left <= 0:
             break
         # A job with a claim on capacity is charged to its project already, so it takes nothing
         # more.
-        gpus_per_node = 0 if request.id in decided.claims else request.need.gpus
+        gpus_per_node = 0 if request.id in schedule.claims else request.requirements.gpus
         limit_left = below_limit.get(request.project, math.inf)
         quota_left = in_quota.get(request.project, math.inf)
         # A preemptible job may borrow GPUs beyond the quota, so only the limit caps it.
@@ -48,16 +48,16 @@ def compute_demand(decided: SchedulingResult, holders: Iterable[RunningJob]) -> 
         nodes = request.nodes
         if gpus_per_node and gpus_per_node * nodes > allowed_gpus:
             nodes = int(allowed_gpus / gpus_per_node)
-        if nodes >= request.fewest:
-            wanted[request.need] += nodes
+        if nodes >= request.min_nodes:
+            wanted[request.requirements] += nodes
             nodes_left -= nodes
             below_limit[request.project] = limit_left - gpus_per_node * nodes
             if not request.preemptible:
                 in_quota[request.project] = quota_left - gpus_per_node * nodes
     if not wanted:
         return ()
-    for holder in holders:
-        if holder.nodes and not holder.leaving:
-            wanted[holder.need] += len(holder.nodes)
-    demand = [(need, count) for need, count in wanted.items() if count > 0]
+    for running_job in running_jobs:
+        if running_job.nodes and not running_job.leaving:
+            wanted[running_job.requirements] += len(running_job.nodes)
+    demand = [(requirements, count) for requirements, count in wanted.items() if count > 0]
     return tuple(sorted(demand, key=repr))  # any stable order will do

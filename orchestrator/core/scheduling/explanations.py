@@ -41,7 +41,7 @@ NO_BORROWING = {
 
 
 def explain_schedule(
-    decided: SchedulingResult, jobs: Mapping[str, Job], pending: Collection[str], any_grows: bool
+    schedule: SchedulingResult, jobs: Mapping[str, Job], pending: Collection[str], any_grows: bool
 ) -> dict[str, JobPlacement | WaitExplanation]:
     """Return by id the nodes of each ``pending`` job, or the reason why it waits.
 
@@ -49,18 +49,18 @@ def explain_schedule(
     too.
     """
     answers: dict[str, JobPlacement | WaitExplanation] = {
-        job_id: JobPlacement(decided.pool.places(nodes, first_index=0))
-        for job_id, nodes in decided.placed.items()
+        job_id: JobPlacement(schedule.pool.places(nodes, first_index=0))
+        for job_id, nodes in schedule.placed.items()
         if job_id in pending
     }
     queue = (
-        [request for request in decided.queue if request.id in pending]
+        [request for request in schedule.queue if request.id in pending]
         if any_grows
-        else decided.queue
+        else schedule.queue
     )
     first_ids = [request.id for request in queue[:MAX_NAMED_JOBS]]
-    with_claim_or_obstacle = decided.claims.keys() | decided.obstacles.keys()
-    explainer = _WaitExplainer(decided, jobs)
+    with_claim_or_obstacle = schedule.claims.keys() | schedule.obstacles.keys()
+    explainer = _WaitExplainer(schedule, jobs)
     for ahead, end in _split_by_position(len(queue)):
         position = _describe_position(first_ids, ahead)
         # Requests of one shape share their answer, which keeps a long queue fast.
@@ -71,7 +71,7 @@ def explain_schedule(
             if job_id in with_claim_or_obstacle:
                 answers[job_id] = explainer.answer_special(request, position)
                 continue
-            cached = answers_in_quota if job_id in decided.in_quota else answers_borrowing
+            cached = answers_in_quota if job_id in schedule.in_quota else answers_borrowing
             shape_id = id(request.shape)  # equal shapes are one object
             if shape_id not in cached:
                 cached[shape_id] = explainer.answer(request, position)
@@ -85,11 +85,11 @@ class _WaitExplainer:
     Words each reason once, because many jobs wait for the same one.
     """
 
-    def __init__(self, decided: SchedulingResult, jobs: Mapping[str, Job]) -> None:
-        self._decided = decided
+    def __init__(self, schedule: SchedulingResult, jobs: Mapping[str, Job]) -> None:
+        self._schedule = schedule
         self._jobs = jobs
         self._cached_reasons: dict[tuple[object, ...], tuple[Reason, str]] = {}
-        self._explain_no_placement = cache(partial(explain_no_placement, decided.pool))
+        self._explain_no_placement = cache(partial(explain_no_placement, schedule.pool))
 
     def answer(
         self, request: PlacementRequest, position: str, obstacle: SchedulingObstacle | None = None
@@ -98,27 +98,27 @@ class _WaitExplainer:
         # The text depends only on these. The setting `preemptible` matters only with an obstacle.
         key = (
             id(request.shape),
-            request.id in self._decided.in_quota,
+            request.id in self._schedule.in_quota,
             obstacle,
             obstacle and self._jobs[request.id].spec.preemptible,
         )
         if key not in self._cached_reasons:
             self._cached_reasons[key] = _explain_wait(
-                self._decided,
+                self._schedule,
                 request,
                 self._jobs[request.id],
-                *self._explain_no_placement(request.need, request.fewest),
+                *self._explain_no_placement(request.requirements, request.min_nodes),
             )
         reason, text = self._cached_reasons[key]
         return WaitExplanation(reason, f"{text}; {position}")
 
     def answer_special(self, request: PlacementRequest, position: str) -> WaitExplanation:
         """Answer a request that has a claim or an obstacle."""
-        claim = self._decided.claims.get(request.id)
+        claim = self._schedule.claims.get(request.id)
         if claim is not None:
             text = (
-                f"{describe_requirements(request.need, len(claim.nodes))}; "
-                f"{describe_victims(claim, self._jobs)}{_describe_quota(self._decided, request)}"
+                f"{describe_requirements(request.requirements, len(claim.nodes))}; "
+                f"{describe_victims(claim, self._jobs)}{_describe_quota(self._schedule, request)}"
             )
             return WaitExplanation(
                 Reason.WAITING_FOR_ROOM,
@@ -126,7 +126,7 @@ class _WaitExplainer:
                 # Only a claim with victims is saved with the job.
                 claim=claim if claim.evictions else None,
             )
-        obstacle = self._decided.obstacles[request.id]
+        obstacle = self._schedule.obstacles[request.id]
         answer = self.answer(request, position, obstacle)
         if answer.reason is Reason.WAITING_FOR_QUOTA and obstacle is not SchedulingObstacle.LIMIT:
             return WaitExplanation(
@@ -197,19 +197,19 @@ def _describe_project(job: Job | None) -> str:
 
 
 def _explain_wait(
-    decided: SchedulingResult, request: PlacementRequest, job: Job, reason: Reason, text: str
+    schedule: SchedulingResult, request: PlacementRequest, job: Job, reason: Reason, text: str
 ) -> tuple[Reason, str]:
     """Return the reason and the message for a request that got neither nodes nor a claim.
 
     ``reason`` and ``text`` say why the nodes have no capacity for it. An obstacle such as the quota
     takes their place, unless the cluster has too few suitable nodes anyway.
     """
-    account = decided.shares.account_of(request.project)
-    wanted = describe_requirements(request.need, request.fewest)
+    account = schedule.accounts.account_of(request.project)
+    wanted = describe_requirements(request.requirements, request.min_nodes)
     project = account.project
-    obstacle = decided.obstacles.get(request.id)
+    obstacle = schedule.obstacles.get(request.id)
     if reason is Reason.WAITING_FOR_NODES or obstacle is None:
-        return reason, text + _describe_quota(decided, request)
+        return reason, text + _describe_quota(schedule, request)
     if obstacle is SchedulingObstacle.NEXT_PASS:
         return reason, f"{wanted}; KeepStep is starting the jobs ahead of it"
     if obstacle is SchedulingObstacle.LIMIT:
@@ -234,12 +234,12 @@ def _explain_wait(
     return Reason.WAITING_FOR_QUOTA, f"{wanted}; {text}; {NO_BORROWING[job.spec.preemptible]}"
 
 
-def _describe_quota(decided: SchedulingResult, request: PlacementRequest) -> str:
+def _describe_quota(schedule: SchedulingResult, request: PlacementRequest) -> str:
     """Return the clause on whether a job fits its quota or borrows; empty if none applies."""
-    if not (decided.shares.has_quotas and request.need.gpus):
+    if not (schedule.accounts.has_quotas and request.requirements.gpus):
         return ""
-    project = decided.shares.account_of(request.project).project
-    if request.id in decided.in_quota:
+    project = schedule.accounts.account_of(request.project).project
+    if request.id in schedule.in_quota:
         return (
             f"; it fits into the quota of project {project.name}, "
             f"which is {project.quota_in_words()}"
@@ -255,8 +255,8 @@ def _format_list(first: Sequence[str], count: int) -> str:
 
 def explain_unschedulable(resources: Resources, pool: NodePool) -> WaitExplanation | None:
     """Return why these nodes cannot run a job, however long it waits; None if they can."""
-    need = node_requirements(resources)
+    requirements = node_requirements(resources)
     count = resources.min_nodes or resources.nodes
-    if pool.count_large_enough_in_domain(need) >= count:
+    if pool.count_large_enough_in_domain(requirements) >= count:
         return None
-    return WaitExplanation(*explain_no_placement(pool, need, count))
+    return WaitExplanation(*explain_no_placement(pool, requirements, count))

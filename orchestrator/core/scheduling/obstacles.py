@@ -16,26 +16,28 @@ from orchestrator.core.scheduling.pool import NodePool
 LISTED = 8  # a message lists at most this many values or labels
 
 
-def describe_requirements(need: NodeRequirements, count: int) -> str:
+def describe_requirements(requirements: NodeRequirements, count: int) -> str:
     nodes = f"{count} nodes, each" if count > 1 else "1 node"
-    capacity = describe_capacity(need.capacity, need.capacity)
-    return f"needs {nodes} with {capacity}{need.selector.in_words()}"
+    capacity = describe_capacity(requirements.capacity, requirements.capacity)
+    return f"needs {nodes} with {capacity}{requirements.selector.in_words()}"
 
 
-def explain_no_placement(pool: NodePool, need: NodeRequirements, count: int) -> tuple[Reason, str]:
+def explain_no_placement(
+    pool: NodePool, requirements: NodeRequirements, count: int
+) -> tuple[Reason, str]:
     """Explain why ``pool.take`` finds no ``count`` nodes."""
-    wanted = describe_requirements(need, count)
-    if pool.count_large_enough_in_domain(need) < count:
-        return Reason.WAITING_FOR_NODES, f"{wanted}; {_explain_too_few(pool, need, count)}"
-    return Reason.WAITING_FOR_ROOM, f"{wanted}; {_explain_too_full(pool, need, count)}"
+    wanted = describe_requirements(requirements, count)
+    if pool.count_large_enough_in_domain(requirements) < count:
+        return Reason.WAITING_FOR_NODES, f"{wanted}; {_explain_too_few(pool, requirements, count)}"
+    return Reason.WAITING_FOR_ROOM, f"{wanted}; {_explain_too_full(pool, requirements, count)}"
 
 
-def _explain_too_few(pool: NodePool, need: NodeRequirements, count: int) -> str:
+def _explain_too_few(pool: NodePool, requirements: NodeRequirements, count: int) -> str:
     """Say why the cluster has no ``count`` suitable nodes, even if all were idle."""
-    if need.gpus and pool.nodes and not pool.gpus_by_type:
+    if requirements.gpus and pool.nodes and not pool.gpus_by_type:
         return "the nodes that take jobs have no GPUs"
-    selector = need.selector
-    large_count = pool.count_large_enough(need)
+    selector = requirements.selector
+    large_count = pool.count_large_enough(requirements)
     matching_count = pool.count_matching(selector)
     label_values = _describe_label_values(pool, selector)
     if large_count >= count:  # there are enough, but not in one domain
@@ -43,7 +45,7 @@ def _explain_too_few(pool: NodePool, need: NodeRequirements, count: int) -> str:
         if GPU_TYPE in selector.same and len(selector.gpu_types) < 2:
             advice = "; to mix GPU types, list them in resources.gpu_type"
         return (
-            f"{_format_node_count(pool.count_large_enough_in_domain(need), 'is', 'are')} "
+            f"{_format_node_count(pool.count_large_enough_in_domain(requirements), 'is', 'are')} "
             f"suitable with the same {_format_label_names(selector.same)}{label_values}{advice}"
         )
     if large_count == len(pool.nodes):  # all are suitable, so the cluster is too small
@@ -52,17 +54,19 @@ def _explain_too_few(pool: NodePool, need: NodeRequirements, count: int) -> str:
         return f"{_format_node_count(matching_count, 'matches', 'match')}{label_values}"
     largest = ""
     if not large_count:
-        capacity = describe_capacity(pool.largest_capacity(selector, free=False), need.capacity)
+        capacity = describe_capacity(
+            pool.largest_capacity(selector, free=False), requirements.capacity
+        )
         largest = f"; the largest has {capacity}"
     nodes_are = _format_node_count(large_count, "is", "are", _matching_qualifier(selector))
     return f"{nodes_are} large enough, even when idle{largest}{label_values}"
 
 
-def _explain_too_full(pool: NodePool, need: NodeRequirements, count: int) -> str:
+def _explain_too_full(pool: NodePool, requirements: NodeRequirements, count: int) -> str:
     """Say why no ``count`` nodes are free now, although the cluster has enough suitable ones."""
-    selector = need.selector
-    qualifier = _matching_qualifier(need.selector)
-    fitting_count = pool.count_fitting(need)
+    selector = requirements.selector
+    qualifier = _matching_qualifier(requirements.selector)
+    fitting_count = pool.count_fitting(requirements)
     if fitting_count >= count:
         return "the free nodes are reserved for a job that is ahead in the queue"
     if fitting_count:
@@ -71,7 +75,7 @@ def _explain_too_full(pool: NodePool, need: NodeRequirements, count: int) -> str
         return (
             f"{_format_node_count(fitting_count, 'has', 'have', qualifier)} enough free{in_domain}"
         )
-    best = describe_capacity(pool.largest_capacity(selector, free=True), need.capacity)
+    best = describe_capacity(pool.largest_capacity(selector, free=True), requirements.capacity)
     return (
         f"no{qualifier} node has enough free; "
         f"the{qualifier} node with the most room has {best} free"

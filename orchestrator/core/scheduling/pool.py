@@ -93,11 +93,11 @@ class NodePool:
 
     def nodes_with_capacity(
         self,
-        need: NodeRequirements,
+        requirements: NodeRequirements,
         barred: Collection[str] = (),
         kept: CapacityTable | None = None,
     ) -> NodeMask:
-        """Return the nodes on which ``need`` fits now without touching claimed capacity.
+        """Return the nodes on which ``requirements`` fits now without touching claimed capacity.
 
         ``barred``: ids of nodes to leave out. ``kept``: capacity that must stay free for
         reservations.
@@ -106,12 +106,12 @@ class NodePool:
         usable = self._free + np.minimum(self._coming, 0.0)
         if kept is not None:
             usable = np.minimum(usable, self._free - kept)
-        nodes = self._mask_sufficient(usable, need)
+        nodes = self._mask_sufficient(usable, requirements)
         return nodes & ~self.mask(barred) if barred else nodes
 
     def take(
         self,
-        need: NodeRequirements,
+        requirements: NodeRequirements,
         count: int,
         avoided: Collection[str] = (),
         spares: int = 0,
@@ -130,7 +130,7 @@ class NodePool:
         ``machines``: the name of each node that the job already has. Unless it has preferred nodes,
         a domain goes first that also has capacity for ``spares``.
         """
-        fitting = self.nodes_with_capacity(need) if among is None else among
+        fitting = self.nodes_with_capacity(requirements) if among is None else among
         # Each sort key has one value per node, and lower is better.
         sort_keys: list[NodeMask | IndexArray] = [~self.mask(preferred)] if preferred else []
         cold_keys = [~self.mask(warm)] if warm else []
@@ -143,13 +143,15 @@ class NodePool:
         by = self._stack_above_free(sort_keys) if sort_keys else None
         wanted_spares = 0 if preferred else spares
         # A job that may mix GPU types first tries to get a single type.
-        for selector in need.selector.choices():
+        for selector in requirements.selector.choices():
             if self.count_in_largest_domain(fitting, selector) >= count:
                 columns = self._choose_columns(
                     fitting, selector, count, self.mask(avoided), wanted_spares, by
                 )
                 ids = self._get_ids(columns)
-                self._add_capacity(self._free, ((need, node_id) for node_id in ids), sign=-1.0)
+                self._add_capacity(
+                    self._free, ((requirements, node_id) for node_id in ids), sign=-1.0
+                )
                 return ids
         return None
 
@@ -162,13 +164,13 @@ class NodePool:
         """Free capacity for each pair of need and node id. Ignore nodes outside the pool."""
         self._add_capacity(self._free, seats, sign=1.0)
 
-    def expect_free(self, need: NodeRequirements, ids: Iterable[str]) -> None:
+    def expect_free(self, requirements: NodeRequirements, ids: Iterable[str]) -> None:
         """Note that capacity on these nodes becomes free soon, or is no longer claimed."""
-        self._add_capacity(self._coming, ((need, node_id) for node_id in ids), sign=1.0)
+        self._add_capacity(self._coming, ((requirements, node_id) for node_id in ids), sign=1.0)
 
-    def claim(self, need: NodeRequirements, ids: Iterable[str]) -> None:
+    def claim(self, requirements: NodeRequirements, ids: Iterable[str]) -> None:
         """Keep capacity on these nodes from everyone, including capacity that is not free yet."""
-        self._add_capacity(self._coming, ((need, node_id) for node_id in ids), sign=-1.0)
+        self._add_capacity(self._coming, ((requirements, node_id) for node_id in ids), sign=-1.0)
 
     def split_by_domain(
         self, nodes: NodeMask, selector: NodeSelector, count: int
@@ -182,38 +184,40 @@ class NodePool:
         ]
 
     def find_closest_to_fitting(
-        self, need: NodeRequirements, count: int, barred: Collection[str]
+        self, requirements: NodeRequirements, count: int, barred: Collection[str]
     ) -> list[str]:
-        """Return the ids of the ``count`` nodes of one domain that lack the least for ``need``.
+        """Return the ids of ``count`` nodes of one domain that lack least for ``requirements``.
 
         The list is empty if too few nodes are large enough, even when idle.
         """
-        eligible = self._mask_large_enough(need) & ~self.mask(barred)
-        if self.count_in_largest_domain(eligible, need.selector) < count:
+        eligible = self._mask_large_enough(requirements) & ~self.mask(barred)
+        if self.count_in_largest_domain(eligible, requirements.selector) < count:
             return []
-        lacking = np.maximum(np.array(self.vector(need))[:, None] - self._free, 0.0)
+        lacking = np.maximum(np.array(self.vector(requirements))[:, None] - self._free, 0.0)
         columns = self._choose_columns(
-            eligible, need.selector, count, avoided=~eligible, spares=0, by=lacking
+            eligible, requirements.selector, count, avoided=~eligible, spares=0, by=lacking
         )
         return self._get_ids(columns)
 
     def capacity_to_keep(
-        self, now: NodePool, need: NodeRequirements, ids: Sequence[str]
+        self, now: NodePool, requirements: NodeRequirements, ids: Sequence[str]
     ) -> CapacityTable:
-        """Return what must stay free in the pool ``now`` for a later start of ``need``.
+        """Return what must stay free in the pool ``now`` for a later start of ``requirements``.
 
         This pool is the outlook at that start, and ``ids`` are the nodes that the job will use.
         """
-        needed = np.array(self.vector(need))[:, None]
+        needed = np.array(self.vector(requirements))[:, None]
         freed_meanwhile = self._free - now._free
         return np.maximum(needed - freed_meanwhile, 0.0) * self.mask(ids)
 
-    def vector(self, need: NodeRequirements) -> tuple[float, ...]:
-        """Return how much of each resource ``need`` takes on one node, in the order of the rows."""
-        amounts = self._vectors.get(need)
+    def vector(self, requirements: NodeRequirements) -> tuple[float, ...]:
+        """Return how much of each resource ``requirements`` takes on one node, row by row."""
+        amounts = self._vectors.get(requirements)
         if amounts is None:
-            amounts = tuple(float(need.capacity.get(name, 0.0)) for name in self._resource_names)
-            self._vectors[need] = amounts
+            amounts = tuple(
+                float(requirements.capacity.get(name, 0.0)) for name in self._resource_names
+            )
+            self._vectors[requirements] = amounts
         return amounts
 
     def free_on(self, node_id: str) -> list[float]:
@@ -234,11 +238,13 @@ class NodePool:
             for index, node in enumerate(nodes, first_index)
         )
 
-    def find_usable_nodes(self, need: NodeRequirements, count: int) -> set[str]:
+    def find_usable_nodes(self, requirements: NodeRequirements, count: int) -> set[str]:
         """Return the ids of all nodes on which a job of ``count`` nodes could run."""
         return {
             node_id
-            for domain in self.split_by_domain(self._mask_large_enough(need), need.selector, count)
+            for domain in self.split_by_domain(
+                self._mask_large_enough(requirements), requirements.selector, count
+            )
             for node_id in domain
         }
 
@@ -246,17 +252,21 @@ class NodePool:
         """Return how many nodes have the right labels."""
         return int(np.count_nonzero(self._mask_matching(selector)))
 
-    def count_large_enough(self, need: NodeRequirements) -> int:
+    def count_large_enough(self, requirements: NodeRequirements) -> int:
         """Return how many nodes have the right labels, and are large enough when idle."""
-        return int(np.count_nonzero(self._mask_large_enough(need)))
+        return int(np.count_nonzero(self._mask_large_enough(requirements)))
 
-    def count_large_enough_in_domain(self, need: NodeRequirements) -> int:
+    def count_large_enough_in_domain(self, requirements: NodeRequirements) -> int:
         """Like ``count_large_enough``, but in one domain."""
-        return self.count_in_largest_domain(self._mask_large_enough(need), need.selector)
+        return self.count_in_largest_domain(
+            self._mask_large_enough(requirements), requirements.selector
+        )
 
-    def count_fitting(self, need: NodeRequirements) -> int:
+    def count_fitting(self, requirements: NodeRequirements) -> int:
         """Return how many nodes of one domain have enough free now, including reserved ones."""
-        return self.count_in_largest_domain(self._mask_sufficient(self._free, need), need.selector)
+        return self.count_in_largest_domain(
+            self._mask_sufficient(self._free, requirements), requirements.selector
+        )
 
     def largest_capacity(self, selector: NodeSelector, *, free: bool) -> Capacity:
         """Return the ``free`` or else the total capacity of the matching node that has the most.
@@ -346,8 +356,8 @@ class NodePool:
         Nodes that are not in the pool are ignored.
         """
         changes = [
-            (self._columns[node_id], self.vector(need))
-            for need, node_id in allocations
+            (self._columns[node_id], self.vector(requirements))
+            for requirements, node_id in allocations
             if node_id in self._columns
         ]
         if changes:
@@ -365,11 +375,13 @@ class NodePool:
             return int(np.count_nonzero(nodes))
         return int(np.bincount(domain_of_node[nodes], minlength=1).max())
 
-    def _mask_large_enough(self, need: NodeRequirements) -> NodeMask:
+    def _mask_large_enough(self, requirements: NodeRequirements) -> NodeMask:
         """Return the nodes that have the right labels, and are large enough when idle."""
-        if need not in self._large_enough_masks:
-            self._large_enough_masks[need] = self._mask_sufficient(self._total, need)
-        return self._large_enough_masks[need]
+        if requirements not in self._large_enough_masks:
+            self._large_enough_masks[requirements] = self._mask_sufficient(
+                self._total, requirements
+            )
+        return self._large_enough_masks[requirements]
 
     def _mask_matching(self, selector: NodeSelector) -> NodeMask:
         """Return the nodes whose labels the selector accepts."""
@@ -409,15 +421,22 @@ class NodePool:
         rows = [[capacity.get(name, 0.0) for capacity in capacities] for name in names]
         return np.array(rows, float).reshape(len(names), len(capacities))  # 2D even if it is empty
 
-    def _mask_sufficient(self, table: CapacityTable, need: NodeRequirements) -> NodeMask:
+    def _mask_sufficient(self, table: CapacityTable, requirements: NodeRequirements) -> NodeMask:
         """Return the nodes that have the right labels, and enough of everything in ``table``."""
-        cached = self._thresholds.get(need)
+        cached = self._thresholds.get(requirements)
         if cached is None:
             # A resource that is not needed must not rule out a node, even if its amount is
             # negative.
-            least = [amount - ROUNDING if amount else -np.inf for amount in self.vector(need)]
-            all_exist = all(name in self._resource_names for name, amount in need.amounts if amount)
-            cached = np.array(least).reshape(-1, 1), self._mask_matching(need.selector) & all_exist
-            self._thresholds[need] = cached
+            least = [
+                amount - ROUNDING if amount else -np.inf for amount in self.vector(requirements)
+            ]
+            all_exist = all(
+                name in self._resource_names for name, amount in requirements.amounts if amount
+            )
+            cached = (
+                np.array(least).reshape(-1, 1),
+                self._mask_matching(requirements.selector) & all_exist,
+            )
+            self._thresholds[requirements] = cached
         minimums, matching = cached
         return np.asarray(np.logical_and.reduce(table >= minimums) & matching)

@@ -8,10 +8,9 @@ Invariants
   the GPUs that are in no quota.
 
 A quota guarantees a project some GPUs, of one type or of any. Its limit caps all its GPUs,
-including borrowed ones. A holder is a job that holds nodes, and a victim is one that must leave
-them. A holder's ``lendable`` GPUs are those that it borrows unless a quota covers them, and
-``surplus_nodes`` is how many nodes it can give up by shrinking. A request can start with as few as
-``fewest`` nodes.
+including borrowed ones. A victim is a running job that must leave its nodes. A running job's
+``lendable`` GPUs are those that it borrows unless a quota covers them, and ``surplus_nodes`` is how
+many nodes it can give up by shrinking. A request can start with as few as ``min_nodes`` nodes.
 """
 
 from __future__ import annotations
@@ -57,17 +56,17 @@ class _UnassignedGpus(NamedTuple):
 class QuotaAccount:
     """One project's use of GPUs, measured against its quota and its limit.
 
-    ``holders``: its jobs that hold nodes, in the project's order. ``used_gpus``: their GPUs.
+    ``running_jobs``: its jobs that hold nodes, in the project's order. ``used_gpus``: their GPUs.
     ``types``: the GPU type of each node.
     """
 
     def __init__(
-        self, project: Project, holders: Iterable[RunningJob], types: Mapping[str, str]
+        self, project: Project, running_jobs: Iterable[RunningJob], types: Mapping[str, str]
     ) -> None:
         self.project = project
         self._gpu_type_by_node = types
-        self.holders = sorted(holders, key=_KEY)
-        self.used_gpus: float = sum(map(attrgetter("gpus"), self.holders))
+        self.running_jobs = sorted(running_jobs, key=_KEY)
+        self.used_gpus: float = sum(map(attrgetter("gpus"), self.running_jobs))
         self._evicted_gpus = 0.0  # GPUs that victims still hold
         self._guaranteed_gpus = sum(project.quota.values())
         # True if no quota of the project names a GPU type.
@@ -75,27 +74,31 @@ class QuotaAccount:
         self._cached_usage: _QuotaUsage | None = None
         self._cached_unpreemptible: Counter[str] | None = None
 
-    def add(self, holder: RunningJob) -> None:
-        insort(self.holders, holder, key=_KEY)
-        self.used_gpus += holder.gpus
+    def add(self, running_job: RunningJob) -> None:
+        insort(self.running_jobs, running_job, key=_KEY)
+        self.used_gpus += running_job.gpus
         self._cached_usage = None
-        if self._cached_unpreemptible is not None and not holder.preemptible:
-            self._cached_unpreemptible.update(self._count_gpus_by_type(holder, holder.nodes))
+        if self._cached_unpreemptible is not None and not running_job.preemptible:
+            self._cached_unpreemptible.update(
+                self._count_gpus_by_type(running_job, running_job.nodes)
+            )
 
-    def remove(self, holder: RunningJob, nodes: Collection[str]) -> None:
+    def remove(self, running_job: RunningJob, nodes: Collection[str]) -> None:
         """Free the quota that these nodes of a victim use. They still count toward the limit.
 
-        If it keeps other nodes, it is added again with ``stays``, so that it is not asked for more
-        until it has left these.
+        If it keeps other nodes, it is added again with ``cannot_yield``, so that it is not asked
+        for more until it has left these.
         """
-        self.holders.remove(holder)
-        self.used_gpus -= holder.gpus
-        self._evicted_gpus += holder.need.gpus * len(nodes)
+        self.running_jobs.remove(running_job)
+        self.used_gpus -= running_job.gpus
+        self._evicted_gpus += running_job.requirements.gpus * len(nodes)
         self._cached_usage = None
         self._cached_unpreemptible = None
-        kept_nodes = tuple(node for node in holder.nodes if node not in nodes)
+        kept_nodes = tuple(node for node in running_job.nodes if node not in nodes)
         if kept_nodes:
-            self.add(replace(holder, nodes=kept_nodes, idle=frozenset(), stays=True))
+            self.add(
+                replace(running_job, nodes=kept_nodes, spare_nodes=frozenset(), cannot_yield=True)
+            )
 
     @property
     def gpus_below_limit(self) -> float:
@@ -113,35 +116,37 @@ class QuotaAccount:
 
     def quota_left(self, key: QueueKey) -> GpuCounts:
         """Return the GPUs of each quota that are left for a job at the queue position ``key``."""
-        jobs_ahead = bisect_right(self.holders, key, key=_KEY)
+        jobs_ahead = bisect_right(self.running_jobs, key, key=_KEY)
         return self._get_usage().left(jobs_ahead)
 
-    def borrows(self, holder: RunningJob) -> bool:
+    def borrows(self, running_job: RunningJob) -> bool:
         """Return whether the quota does not cover a job. It covers none without GPUs."""
         return (
             not self.project.quota
-            or (holder.preemptible and not holder.gpus)
-            or holder in self._get_usage().borrowed
+            or (running_job.preemptible and not running_job.gpus)
+            or running_job in self._get_usage().borrowed
         )
 
-    def has_no_quota_for(self, holder: RunningJob) -> bool:
+    def has_no_quota_for(self, running_job: RunningJob) -> bool:
         """Return whether all GPUs of a job are of types that the project can only borrow."""
         return not any(
             self.project.quota.get(name)
-            for name in self._sum_by_quota(self._count_gpus_by_type(holder, holder.nodes))
+            for name in self._sum_by_quota(self._count_gpus_by_type(running_job, running_job.nodes))
         )
 
-    def count_covered_nodes(self, holder: RunningJob) -> int:
+    def count_covered_nodes(self, running_job: RunningJob) -> int:
         """Return how many nodes of a borrower are within the quota."""
-        return self._get_usage().borrowed.get(holder, 0)
+        return self._get_usage().borrowed.get(running_job, 0)
 
     @property
     def unpreemptible_gpus(self) -> Counter[str]:
         """The GPUs of the jobs that cannot be preempted, by type."""
         if self._cached_unpreemptible is None:
             self._cached_unpreemptible = Counter()
-            for holder in filterfalse(attrgetter("preemptible"), self.holders):
-                self._cached_unpreemptible.update(self._count_gpus_by_type(holder, holder.nodes))
+            for running_job in filterfalse(attrgetter("preemptible"), self.running_jobs):
+                self._cached_unpreemptible.update(
+                    self._count_gpus_by_type(running_job, running_job.nodes)
+                )
         return self._cached_unpreemptible
 
     def left_for_unpreemptible(self) -> GpuCounts:
@@ -149,12 +154,14 @@ class QuotaAccount:
         return self._get_usage().left(0)
 
     def _get_usage(self) -> _QuotaUsage:
-        """Return how the quota is shared out. Compute it only if the holders have changed."""
+        """Return how the quota is shared out. Compute it only if the running jobs have changed."""
         if self._cached_usage is None:
             # The jobs that cannot be preempted come first.
             left = _subtract_gpus(self.project.quota, self._sum_by_quota(self.unpreemptible_gpus))
             if self.has_untyped_quota:
-                self._cached_usage = _assign_single_quota(self.holders, left.get(ANY_TYPE, 0.0))
+                self._cached_usage = _assign_single_quota(
+                    self.running_jobs, left.get(ANY_TYPE, 0.0)
+                )
             else:
                 self._cached_usage = self._assign_typed_quotas(left)
         return self._cached_usage
@@ -163,37 +170,37 @@ class QuotaAccount:
         """Give the GPUs that are ``left`` of the quotas to the preemptible jobs, in their order."""
         left_after = [left]  # item N is what the first N jobs leave
         borrowed = dict[RunningJob, int]()
-        for holder in self.holders:
-            if holder.preemptible:
-                covered, left = self._cover_job(left, holder)
-                if covered < len(holder.training_nodes):
-                    borrowed[holder] = covered
+        for running_job in self.running_jobs:
+            if running_job.preemptible:
+                covered, left = self._cover_job(left, running_job)
+                if covered < len(running_job.training_nodes):
+                    borrowed[running_job] = covered
             left_after.append(left)
         return _QuotaUsage(left_after.__getitem__, borrowed)
 
-    def _cover_job(self, left: GpuCounts, holder: RunningJob) -> tuple[int, GpuCounts]:
+    def _cover_job(self, left: GpuCounts, running_job: RunningJob) -> tuple[int, GpuCounts]:
         """Return how many training nodes of a job the quotas cover, and what is left of them.
 
         Idle spares never displace a job.
         """
-        if not holder.gpus:
+        if not running_job.gpus:
             return 0, left
-        size = len(holder.training_nodes)
-        smallest_size = size - holder.surplus_nodes
+        size = len(running_job.training_nodes)
+        smallest_size = size - running_job.surplus_nodes
         # Try all its nodes first, then each size that it can shrink to.
         for count in range(size, smallest_size - 1, -1):
             used = self._sum_by_quota(
-                self._count_gpus_by_type(holder, holder.training_nodes[:count])
+                self._count_gpus_by_type(running_job, running_job.training_nodes[:count])
             )
             if all(left.get(name, 0.0) >= gpus for name, gpus in used.items()):
                 return count, _subtract_gpus(left, used)
         return 0, left
 
-    def _count_gpus_by_type(self, holder: RunningJob, nodes: Iterable[str]) -> GpuCounts:
+    def _count_gpus_by_type(self, running_job: RunningJob, nodes: Iterable[str]) -> GpuCounts:
         gpus: dict[str, float] = {}
         for node in nodes:
             gpu_type = self._gpu_type_by_node.get(node, "")
-            gpus[gpu_type] = gpus.get(gpu_type, 0.0) + holder.need.gpus
+            gpus[gpu_type] = gpus.get(gpu_type, 0.0) + running_job.requirements.gpus
         return gpus
 
     def _sum_by_quota(self, by_type: GpuCounts) -> GpuCounts:
@@ -204,34 +211,34 @@ class QuotaAccount:
         return gpus
 
 
-def _assign_single_quota(holders: Sequence[RunningJob], left: float) -> _QuotaUsage:
+def _assign_single_quota(running_jobs: Sequence[RunningJob], left: float) -> _QuotaUsage:
     """Give the ``left`` GPUs of a quota for any GPU type to the preemptible jobs, in their order.
 
     This is the fast form of ``QuotaAccount._assign_typed_quotas``. It runs after each change, so it
     loops only from the first borrower until nothing is left.
     """
     # Item N is what the first N jobs leave. At first, assume that the quota covers all of them.
-    left_after = list(accumulate(map(attrgetter("lendable"), holders), sub, initial=left))
+    left_after = list(accumulate(map(attrgetter("lendable"), running_jobs), sub, initial=left))
     # The values fall, so a binary search finds the first job that overdraws the quota.
     first_negative = bisect_right(left_after, 0.0, key=neg)
     covered_count = max(0, first_negative - 1)
     del left_after[covered_count + 1 :]
-    later_holders = holders[covered_count:]
+    later_jobs = running_jobs[covered_count:]
     # These borrow all their GPUs, except those that still fit into the remainder.
-    borrowed = dict.fromkeys(filter(attrgetter("lendable"), later_holders), 0)
+    borrowed = dict.fromkeys(filter(attrgetter("lendable"), later_jobs), 0)
     left = left_after[-1]
-    for holder in later_holders:
+    for running_job in later_jobs:
         if left <= 0:
             break
-        if holder.lendable <= left:
-            borrowed.pop(holder, None)
-            left -= holder.lendable
-        elif holder.surplus_nodes:
-            covered_nodes = int(left // holder.need.gpus)
+        if running_job.lendable <= left:
+            borrowed.pop(running_job, None)
+            left -= running_job.lendable
+        elif running_job.surplus_nodes:
+            covered_nodes = int(left // running_job.requirements.gpus)
             # It can shrink to them.
-            if covered_nodes >= len(holder.training_nodes) - holder.surplus_nodes:
-                borrowed[holder] = covered_nodes
-                left -= holder.need.gpus * covered_nodes
+            if covered_nodes >= len(running_job.training_nodes) - running_job.surplus_nodes:
+                borrowed[running_job] = covered_nodes
+                left -= running_job.requirements.gpus * covered_nodes
         left_after.append(left)
 
     def get_left(job_count: int) -> GpuCounts:
@@ -249,31 +256,34 @@ class QuotaAccounts:
 
     def __init__(
         self,
-        rules: SchedulerConfig,
-        holders: Iterable[RunningJob],
+        config: SchedulerConfig,
+        running_jobs: Iterable[RunningJob],
         types: Mapping[str, str],
         capacity: GpuCounts,
     ) -> None:
-        self._rules = rules
+        self._config = config
         self._gpu_type_by_node = types
         self.capacity = capacity
-        holders_by_project: defaultdict[str, list[RunningJob]] = defaultdict(list)
-        for holder in holders:
-            holders_by_project[holder.project].append(holder)
+        jobs_by_project: defaultdict[str, list[RunningJob]] = defaultdict(list)
+        for running_job in running_jobs:
+            jobs_by_project[running_job.project].append(running_job)
         self.accounts = {
-            name: QuotaAccount(rules.project(name), jobs, types)
-            for name, jobs in holders_by_project.items()
+            name: QuotaAccount(config.project(name), jobs, types)
+            for name, jobs in jobs_by_project.items()
         }
-        self.holders_with_spares = [
-            holder for jobs in holders_by_project.values() for holder in jobs if holder.idle
+        self.jobs_with_spares = [
+            running_job
+            for jobs in jobs_by_project.values()
+            for running_job in jobs
+            if running_job.spare_nodes
         ]
-        self.has_quotas = any(project.quota for project in rules.projects.values())
+        self.has_quotas = any(project.quota for project in config.projects.values())
 
     def account_of(self, project: str) -> QuotaAccount:
         """Return the account of a project. Open an empty one if it has none yet."""
         if project not in self.accounts:
             self.accounts[project] = QuotaAccount(
-                self._rules.project(project), (), self._gpu_type_by_node
+                self._config.project(project), (), self._gpu_type_by_node
             )
         return self.accounts[project]
 
@@ -315,20 +325,25 @@ class QuotaAccounts:
         else:
             max_by_type = self.unassigned.by_type
             max_total = self.unassigned.total
-        gpus_by_job = {holder.id: holder.gpus for holder in account.holders}
+        gpus_by_job = {running_job.id: running_job.gpus for running_job in account.running_jobs}
         is_limit_awaited = False
         awaited_types = set[str]()  # an earlier request waits for the quota of these GPU types
         must_wait = dict[str, bool]()
         for request in queue:
             # Skip requests without GPUs, for replacements or spares, and those with a claim on
             # capacity.
-            if not request.need.gpus or request.replaces or request.only_spares or request.claim:
+            if (
+                not request.requirements.gpus
+                or request.is_replacement
+                or request.only_spares
+                or request.claim
+            ):
                 continue
             # A running job that wants to grow also has the GPUs that it holds already.
-            new_gpus = request.need.gpus * request.fewest
+            new_gpus = request.requirements.gpus * request.min_nodes
             total_gpus = new_gpus + gpus_by_job.get(request.id, 0.0)
             if not request.preemptible:
-                gpu_types = set(filter(request.need.selector.allows_gpu, quota_left))
+                gpu_types = set(filter(request.requirements.selector.allows_gpu, quota_left))
                 if is_limit_awaited or (gpu_types and gpu_types <= awaited_types):
                     must_wait[request.id] = is_limit_awaited
                 elif all(new_gpus > quota_left[kind] for kind in gpu_types):
@@ -349,14 +364,14 @@ class QuotaAccounts:
         return Counter(
             node
             for account in self.accounts.values()
-            for holder in account.holders
-            for node in holder.nodes
+            for running_job in account.running_jobs
+            for node in running_job.nodes
         )
 
     @cached_property
     def unassigned(self) -> _UnassignedGpus:
         """The GPUs that are in no project's quota."""
-        projects = self._rules.projects.values()
+        projects = self._config.projects.values()
         by_type = {}
         for gpu_type, gpus in self.capacity.items():
             in_typed_quotas = 0

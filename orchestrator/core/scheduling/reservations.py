@@ -3,8 +3,8 @@
 PURE. A job reserves only the nodes that it will use, and there only what it needs. Others may use
 that capacity if they will make way for it, or end before it can start (Lifka, EASY, 1995).
 
-A bid is a job's request for nodes, cut down to the GPUs that its quota allows. It can start with as
-few as ``fewest`` nodes.
+``capped`` is a job's request for nodes, cut down to the GPUs that its quota allows. It can start
+with as few as ``min_nodes`` nodes.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ from orchestrator.core.scheduling.victims import CappedRequest
 class BackfillReservation:
     """Keeps capacity for a waiting job, so that smaller jobs cannot starve it.
 
-    ``outlook``: the capacity that ``bid`` could get by preempting. ``ending``: the holders that it
-    cannot preempt, with a known end.
+    ``outlook``: the capacity that ``capped`` could get by preempting. ``ending``: the running jobs
+    that it cannot preempt, with a known end.
     """
 
     def __init__(
-        self, bid: CappedRequest, pool: NodePool, outlook: NodePool, ending: Iterable[RunningJob]
+        self, capped: CappedRequest, pool: NodePool, outlook: NodePool, ending: Iterable[RunningJob]
     ) -> None:
-        self.bid = bid
+        self.capped = capped
         self._pool = pool.snapshot()
         self._outlook = outlook
-        self._ending = sorted(ending, key=lambda holder: holder.ends_at)
+        self._ending = sorted(ending, key=lambda running_job: running_job.ends_at)
 
     def admits(self, other: CappedRequest, now: float) -> bool:
         """Return whether a job that is behind may start in the reserved capacity."""
-        same_project = other.request.project == self.bid.request.project
+        same_project = other.request.project == self.capped.request.project
         # The waiting job can preempt it later, unless another project's quota protects it.
         makes_way = (
             other.request.preemptible
@@ -53,13 +53,15 @@ class BackfillReservation:
     @cached_property
     def _ends_needed(self) -> int:
         """How many of ``_ending`` must end; one more than there are if all are not enough."""
-        need = self.bid.need
-        request = self.bid.request
+        requirements = self.capped.requirements
+        request = self.capped.request
 
         def fits(ended: int) -> bool:
             pool = self._pool_after_ends(ended)
-            free_nodes = pool.nodes_with_capacity(need, request.barred)
-            return pool.count_in_largest_domain(free_nodes, need.selector) >= request.fewest
+            free_nodes = pool.nodes_with_capacity(requirements, request.barred_nodes)
+            return (
+                pool.count_in_largest_domain(free_nodes, requirements.selector) >= request.min_nodes
+            )
 
         # Binary search for the lowest count with which the job fits.
         return bisect_left(range(len(self._ending) + 1), True, key=fits)
@@ -68,7 +70,9 @@ class BackfillReservation:
         """Return the pool as it will be when the first ``ended`` jobs of ``_ending`` have ended."""
         pool = self._outlook.outlook()
         pool.give_back(
-            (holder.need, node) for holder in self._ending[:ended] for node in holder.nodes
+            (running_job.requirements, node)
+            for running_job in self._ending[:ended]
+            for node in running_job.nodes
         )
         return pool
 
@@ -89,34 +93,38 @@ class BackfillReservation:
     def nodes(self) -> list[str]:
         """The ids of the reserved nodes: those that will be closest to fitting at its start."""
         return self._pool_at_start.find_closest_to_fitting(
-            self.bid.need, self.bid.request.fewest, self.bid.request.barred
+            self.capped.requirements,
+            self.capped.request.min_nodes,
+            self.capped.request.barred_nodes,
         )
 
     @cached_property
     def kept_capacity(self) -> CapacityTable:
         """The free capacity that others must leave."""
-        return self._pool_at_start.capacity_to_keep(self._pool, self.bid.need, self.nodes)
+        return self._pool_at_start.capacity_to_keep(
+            self._pool, self.capped.requirements, self.nodes
+        )
 
 
 def find_barred_nodes(
-    bid: CappedRequest, reservations: Sequence[BackfillReservation], now: float
+    capped: CappedRequest, reservations: Sequence[BackfillReservation], now: float
 ) -> frozenset[str]:
-    """Return the nodes on which ``bid`` must not claim capacity."""
-    return bid.request.barred.union(
-        *(reservation.nodes for reservation in reservations if not reservation.admits(bid, now))
+    """Return the nodes on which ``capped`` must not claim capacity."""
+    return capped.request.barred_nodes.union(
+        *(reservation.nodes for reservation in reservations if not reservation.admits(capped, now))
     )
 
 
 def reserved_capacity(
-    bid: CappedRequest, reservations: Sequence[BackfillReservation], now: float
+    capped: CappedRequest, reservations: Sequence[BackfillReservation], now: float
 ) -> CapacityTable | None:
-    """Return the free capacity that ``bid`` must leave.
+    """Return the free capacity that ``capped`` must leave.
 
     Reservations overlap, because their jobs can use the same nodes in turn.
     """
     tables = [
         reservation.kept_capacity
         for reservation in reservations
-        if not reservation.admits(bid, now)
+        if not reservation.admits(capped, now)
     ]
     return reduce(np.maximum, tables) if tables else None

@@ -1,22 +1,23 @@
 """One pass of the gang scheduler. PURE.
 
 Invariants
-- A job gets at least ``fewest`` nodes of one domain or none, and never more than a node has free.
+- A job gets at least ``min_nodes`` nodes of one domain or none, and never more than a node has
+  free.
 - Replacements come first. Then come jobs within their project's quota, then borrowers, the project
   with the lowest share first.
 - A job that does not fit claims capacity from jobs behind it. If that is not enough, it reserves
   capacity.
 - Claimed capacity belongs to the job until it starts, stops waiting, or a victim cannot leave.
 
-A holder is a job that holds nodes, and a victim is a holder that must make room. A claimant is a
-job whose claim waits for its victims to leave. A bid is a request, cut down to the GPUs that it may
-have. A borrower uses GPUs beyond its project's quota.
+A victim is a running job that must make room. A claimant is a
+job whose claim waits for its victims to leave. A ``capped`` request is cut down to the GPUs that it
+may have. A borrower uses GPUs beyond its project's quota.
 
 A quota guarantees a project some GPUs, and its limit caps all its GPUs. A share is a project's
-borrowed GPUs per weight. A request wants ``nodes`` nodes, and can start with ``fewest``. Requests
-with equal needs have the same ``shape``. A replacement takes the place of a running job's lost or
-draining node, and a spare is a node that a job holds in reserve. A job cannot be preempted during
-its minimum run, and a claim binds only once that is over for all its victims. A reservation
+borrowed GPUs per weight. A request wants ``nodes`` nodes, and can start with ``min_nodes``.
+Requests with equal needs have the same ``shape``. A replacement takes the place of a running job's
+lost or draining node, and a spare is a node that a job holds in reserve. A job cannot be preempted
+during its minimum run, and a claim binds only once that is over for all its victims. A reservation
 preempts no job, but keeps later jobs from delaying a waiting one.
 """
 
@@ -76,7 +77,7 @@ class SchedulingResult:
     """
 
     pool: NodePool
-    shares: QuotaAccounts
+    accounts: QuotaAccounts
     placed: dict[str, list[str]] = field(default_factory=dict)
     claims: dict[str, CapacityClaim] = field(default_factory=dict)
     obstacles: dict[str, SchedulingObstacle] = field(default_factory=dict)
@@ -87,10 +88,10 @@ class SchedulingResult:
 
 def schedule_jobs(
     requests: Sequence[PlacementRequest],
-    holders: Sequence[RunningJob],
+    running_jobs: Sequence[RunningJob],
     pool: NodePool,
     gpu_types: Mapping[str, str],
-    rules: SchedulerConfig,
+    config: SchedulerConfig,
     now: float,
     warm: WarmNodesByJob | None = None,
 ) -> SchedulingResult:
@@ -99,7 +100,7 @@ def schedule_jobs(
     Changes ``pool``. ``gpu_types``: the GPU type of each node that has GPUs, also if it takes no
     jobs. ``warm``: by job id, the free nodes that are ready to take over that job.
     """
-    return _SchedulerPass(holders, pool, gpu_types, rules, now, warm or {}).run(requests)
+    return _SchedulerPass(running_jobs, pool, gpu_types, config, now, warm or {}).run(requests)
 
 
 class _SchedulerPass:
@@ -107,33 +108,42 @@ class _SchedulerPass:
 
     def __init__(
         self,
-        holders: Sequence[RunningJob],
+        running_jobs: Sequence[RunningJob],
         pool: NodePool,
         gpu_types: Mapping[str, str],
-        rules: SchedulerConfig,
+        config: SchedulerConfig,
         now: float,
         warm: WarmNodesByJob,
     ) -> None:
         self._warm_nodes = warm
         self.pool = pool
-        self.rules = rules
+        self.config = config
         self.now = now
-        self.holders = {holder.id: holder for holder in holders if not holder.leaving}
-        for holder in holders:
-            if holder.leaving:
-                pool.expect_free(holder.need, holder.releasing + holder.nodes)
-            elif holder.releasing:
-                pool.expect_free(holder.need, holder.releasing)
-        self.shares = QuotaAccounts(rules, self.holders.values(), gpu_types, pool.gpus_by_type)
-        self.result = SchedulingResult(pool, self.shares)
-        self._holders_with_known_end = [
-            holder for holder in self.holders.values() if holder.ends_at < math.inf
+        self.running_jobs = {
+            running_job.id: running_job for running_job in running_jobs if not running_job.leaving
+        }
+        for running_job in running_jobs:
+            if running_job.leaving:
+                pool.expect_free(
+                    running_job.requirements, running_job.releasing_nodes + running_job.nodes
+                )
+            elif running_job.releasing_nodes:
+                pool.expect_free(running_job.requirements, running_job.releasing_nodes)
+        self.accounts = QuotaAccounts(
+            config, self.running_jobs.values(), gpu_types, pool.gpus_by_type
+        )
+        self.result = SchedulingResult(pool, self.accounts)
+        self._jobs_with_known_end = [
+            running_job
+            for running_job in self.running_jobs.values()
+            if running_job.ends_at < math.inf
         ]
         # By job id: each claimant as if it held its claimed nodes. Its project pays for them
         # already.
         self._claimants: dict[str, RunningJob] = {}
-        # The holders and claimants on each claimed node. Saved claims are checked against them.
-        self._holders_by_node: dict[str, list[RunningJob]] = {}
+        # The running jobs and claimants on each claimed node. Saved claims are checked against
+        # them.
+        self._jobs_by_node: dict[str, list[RunningJob]] = {}
         # By job id: requests that must wait, so that a larger one ahead of them gets its turn.
         self._held_back: dict[str, SchedulingObstacle] = {}
         # By node id: when the minimum run of the victims on that node ends.
@@ -153,7 +163,7 @@ class _SchedulerPass:
         self._continue_saved_claims(ordered)
         queues = self._serve_replacements(ordered)
         self._hold_back_requests(queues)
-        borrowers = self._serve_quotas(queues) if self.shares.has_quotas else queues
+        borrowers = self._serve_quotas(queues) if self.accounts.has_quotas else queues
         # Borrowers may preempt other jobs than requests within a quota, so search afresh.
         self._searched_shapes = set()
         self._hopeless_shapes = set()
@@ -175,9 +185,9 @@ class _SchedulerPass:
         claimed_nodes = {node for _, claim in claims for node in claim.nodes}
         # ``_is_binding`` needs to know which jobs are on the claimed nodes.
         if claimed_nodes:
-            for holder in self.holders.values():
-                if not claimed_nodes.isdisjoint(holder.nodes):
-                    self._index_by_node(holder)
+            for running_job in self.running_jobs.values():
+                if not claimed_nodes.isdisjoint(running_job.nodes):
+                    self._index_by_node(running_job)
         for request, claim in claims:
             if self._is_binding(request, claim):
                 self._continue_claim(request, claim)
@@ -191,9 +201,9 @@ class _SchedulerPass:
         """
         queues: dict[str, list[PlacementRequest]] = {}
         for request in requests:
-            if request.replaces:
-                bid = CappedRequest(request, request.need, request.nodes, in_quota=True)
-                if self._place(bid, reservations=()):
+            if request.is_replacement:
+                capped = CappedRequest(request, request.requirements, request.nodes, in_quota=True)
+                if self._place(capped, reservations=()):
                     continue
             queues.setdefault(request.project, []).append(request)
         return queues
@@ -201,11 +211,11 @@ class _SchedulerPass:
     def _hold_back_requests(self, queues: dict[str, list[PlacementRequest]]) -> None:
         """Note the requests that would take the quota or limit that one ahead of them waits for."""
         for project, queue in queues.items():
-            is_capped = self.shares.has_quotas or self.rules.project(project).limit is not None
+            is_capped = self.accounts.has_quotas or self.config.project(project).limit is not None
             # Preemptible jobs are never held back, because they can make room later.
             if not is_capped or all(request.preemptible for request in queue):
                 continue
-            for job_id, is_at_limit in self.shares.find_held_back(queue).items():
+            for job_id, is_at_limit in self.accounts.find_held_back(queue).items():
                 self._held_back[job_id] = (
                     SchedulingObstacle.LIMIT if is_at_limit else SchedulingObstacle.QUOTA
                 )
@@ -218,7 +228,7 @@ class _SchedulerPass:
         """Serve the requests that fit into their quota, and return the others by project."""
         # In a project without a quota, every request must borrow.
         borrowers = {
-            name: [] if self.rules.project(name).quota else queue for name, queue in queues.items()
+            name: [] if self.config.project(name).quota else queue for name, queue in queues.items()
         }
         # These generators are lazy, so each sees the quota that earlier placements have left. They
         # append to ``borrowers`` while the merge runs.
@@ -228,7 +238,7 @@ class _SchedulerPass:
             if not borrowers[name]
         ]
         for request in heapq.merge(*quota_queues, key=lambda request: request.key.across_projects):
-            account = self.shares.account_of(request.project)
+            account = self.accounts.account_of(request.project)
             claimant = self._claimants.get(request.id)
             # This shortcut keeps long queues fast: an equal request has just got nothing.
             if (
@@ -240,13 +250,13 @@ class _SchedulerPass:
                 self.result.in_quota.add(request.id)
                 self.result.queue.append(request)
                 continue
-            quota_left = self.shares.by_type(account, account.quota_left(request.key))
-            bid = self._cap_request(request, quota_left)
+            quota_left = self.accounts.by_type(account, account.quota_left(request.key))
+            capped = self._cap_request(request, quota_left)
             # Anything but a CappedRequest means that the quota does not cover the request. A
-            # claimant's bid is never capped, so its account must say whether it borrows.
-            if isinstance(bid, CappedRequest) and not (claimant and account.borrows(claimant)):
+            # claimant's request is never capped, so its account must say whether it borrows.
+            if isinstance(capped, CappedRequest) and not (claimant and account.borrows(claimant)):
                 self.result.in_quota.add(request.id)
-                self._serve(bid, request)
+                self._serve(capped, request)
             else:
                 borrowers[request.project].append(request)
         return borrowers
@@ -258,11 +268,11 @@ class _SchedulerPass:
 
         Append the others to ``borrowers``.
         """
-        account = self.shares.account_of(queue[0].project)
+        account = self.accounts.account_of(queue[0].project)
         # What is left only shrinks along the queue, so a larger request needs no new lookup.
         most_gpus_left = math.inf
         for request in queue:
-            gpus = request.need.gpus * request.fewest
+            gpus = request.requirements.gpus * request.min_nodes
             if gpus <= most_gpus_left:
                 most_gpus_left = max(account.quota_left(request.key).values())
             elif request.claim is None:
@@ -270,9 +280,9 @@ class _SchedulerPass:
                 continue
             # A running job that borrows already can grow only as a borrower.
             is_growing_borrower = (
-                request.id in self.holders
-                and not request.replaces
-                and account.borrows(self.holders[request.id])
+                request.id in self.running_jobs
+                and not request.is_replacement
+                and account.borrows(self.running_jobs[request.id])
             )
             fits_quota = 0 < gpus <= most_gpus_left and not request.only_spares
             # The account has deducted a claimant's GPUs already, so the caller checks those.
@@ -299,7 +309,9 @@ class _SchedulerPass:
             request = queues[project][index]
             if request.overdue:
                 return _OVERDUE_SHARE, request.key.submission_order, project, index
-            share = self.shares.account_of(project).share(request.need.gpus * request.fewest)
+            share = self.accounts.account_of(project).share(
+                request.requirements.gpus * request.min_nodes
+            )
             return share, request.key.across_projects, project, index
 
         # The heap has the first remaining request of each project.
@@ -317,126 +329,145 @@ class _SchedulerPass:
 
         ``quota_left``: the GPUs that its quota has left, by type; None for a borrower.
         """
-        need = request.need
+        requirements = request.requirements
         nodes = request.nodes
         in_quota = quota_left is not None
         if request.id in self._claimants:  # the account counts it already
-            return CappedRequest(request, need, len(self._claimants[request.id].nodes), in_quota)
+            return CappedRequest(
+                request, requirements, len(self._claimants[request.id].nodes), in_quota
+            )
         if request.id in self._held_back:
             return self._held_back[request.id]
         allowed_gpus = quota_left
-        may_borrow = request.preemptible or request.replaces
+        may_borrow = request.preemptible or request.is_replacement
         # A job that cannot be preempted must not borrow. It gets only what is left for such jobs:
         # of its project's quota, or without one, of the GPUs that are in no quota.
-        if not in_quota and not may_borrow and need.gpus and self.shares.has_quotas:
-            allowed_gpus = self.shares.left_for_unpreemptible(
-                self.shares.account_of(request.project)
+        if not in_quota and not may_borrow and requirements.gpus and self.accounts.has_quotas:
+            allowed_gpus = self.accounts.left_for_unpreemptible(
+                self.accounts.account_of(request.project)
             )
         if allowed_gpus is None:  # no quota restricts it
-            return CappedRequest(request, need, nodes, in_quota)
+            return CappedRequest(request, requirements, nodes, in_quota)
         allowed_nodes_by_type = {
-            gpu_type: int(gpus // need.gpus)
+            gpu_type: int(gpus // requirements.gpus)
             for gpu_type, gpus in allowed_gpus.items()
-            if need.selector.allows_gpu(gpu_type)
+            if requirements.selector.allows_gpu(gpu_type)
         }
         if allowed_nodes_by_type:
             nodes = min(nodes, max(allowed_nodes_by_type.values()))
         elif in_quota:  # no node has a GPU type that it accepts
             nodes = 0
-        if nodes < request.fewest:
+        if nodes < request.min_nodes:
             return SchedulingObstacle.QUOTA
         # Keep it off the GPU types of which it may not have that many nodes.
         if min(allowed_nodes_by_type.values(), default=nodes) < nodes:
             gpu_types = frozenset(
                 gpu_type for gpu_type, allowed in allowed_nodes_by_type.items() if allowed >= nodes
             )
-            need = need.with_selector(need.selector.only_gpu_types(gpu_types))
-        return CappedRequest(request, need, nodes, in_quota)
+            requirements = requirements.with_selector(
+                requirements.selector.only_gpu_types(gpu_types)
+            )
+        return CappedRequest(request, requirements, nodes, in_quota)
 
     # one request
 
-    def _serve(self, bid: CappedRequest | SchedulingObstacle, request: PlacementRequest) -> None:
+    def _serve(self, capped: CappedRequest | SchedulingObstacle, request: PlacementRequest) -> None:
         """Try to get nodes for a request. If it gets none, queue it and record any obstacle."""
-        obstacle = bid if isinstance(bid, SchedulingObstacle) else self._place_or_claim(bid)
+        obstacle = (
+            capped if isinstance(capped, SchedulingObstacle) else self._place_or_claim(capped)
+        )
         if obstacle is not None:
             self.result.obstacles[request.id] = obstacle
         if request.id not in self.result.placed:
             self.result.queue.append(request)
 
-    def _place_or_claim(self, bid: CappedRequest) -> SchedulingObstacle | None:
-        """Place a bid on free nodes, or else claim or reserve capacity for it.
+    def _place_or_claim(self, capped: CappedRequest) -> SchedulingObstacle | None:
+        """Place a request on free nodes, or else claim or reserve capacity for it.
 
         Return the obstacle in its way. None means that it was placed, or only lacks capacity.
         """
-        request = bid.request
-        account = self.shares.account_of(bid.request.project)
+        request = capped.request
+        account = self.accounts.account_of(capped.request.project)
         if len(self.result.placed) >= MOST_STARTS:
             return SchedulingObstacle.NEXT_PASS
         # A claimant has its victims already, so only see whether it can start now.
         if request.id in self._claimants:
             if account.gpus_below_limit >= 0:  # else its victims in the project must leave first
-                self._place(bid, self.result.reservations)
+                self._place(capped, self.result.reservations)
             return None
-        # Shrink the bid to the project's limit. If even its fewest nodes exceed that, other jobs of
-        # the project must end first.
-        if account.gpus_below_limit < bid.need.gpus * bid.nodes and bid.need.gpus:
-            nodes_within_limit = int(account.gpus_below_limit // bid.need.gpus)
-            bid = bid._replace(nodes=max(request.fewest, min(bid.nodes, nodes_within_limit)))
-            if nodes_within_limit < request.fewest:
-                return None if self._claim_within_limit(bid) else SchedulingObstacle.LIMIT
-        if self._place(bid, self.result.reservations):
+        # Shrink the request to the project's limit. If even its fewest nodes exceed that, other
+        # jobs of the project must end first.
+        if (
+            account.gpus_below_limit < capped.requirements.gpus * capped.nodes
+            and capped.requirements.gpus
+        ):
+            nodes_within_limit = int(account.gpus_below_limit // capped.requirements.gpus)
+            capped = capped._replace(
+                nodes=max(request.min_nodes, min(capped.nodes, nodes_within_limit))
+            )
+            if nodes_within_limit < request.min_nodes:
+                return None if self._claim_within_limit(capped) else SchedulingObstacle.LIMIT
+        if self._place(capped, self.result.reservations):
             return None
         if request.only_spares:  # no job makes room for spares
             return None
-        may_preempt = bid.in_quota or request.preemptible or request.replaces
-        if account.project.quota and bid.need.gpus and not may_preempt:
+        may_preempt = capped.in_quota or request.preemptible or request.is_replacement
+        if account.project.quota and capped.requirements.gpus and not may_preempt:
             # This job cannot be preempted, so it would push jobs ahead of it out of the quota. That
             # is allowed for GPUs that are idle, but not by preempting or reserving.
             return SchedulingObstacle.QUOTA
-        self._claim_or_reserve(bid, limit_victims=())
+        self._claim_or_reserve(capped, limit_victims=())
         return None
 
-    def _claim_within_limit(self, bid: CappedRequest) -> bool:
-        """Preempt jobs of the bid's own project, so that it fits under the project's GPU limit.
+    def _claim_within_limit(self, capped: CappedRequest) -> bool:
+        """Preempt jobs of the request's own project, so that it fits under the project's GPU limit.
 
         Return whether it has got a claim.
         """
-        if bid.request.only_spares:  # no job makes room for spares
+        if capped.request.only_spares:  # no job makes room for spares
             return False
         limit_victims = victims.find_victims_over_limit(
-            bid, self.shares.account_of(bid.request.project)
+            capped, self.accounts.account_of(capped.request.project)
         )
-        return limit_victims is not None and self._claim_or_reserve(bid, limit_victims)
+        return limit_victims is not None and self._claim_or_reserve(capped, limit_victims)
 
-    def _place(self, bid: CappedRequest, reservations: Sequence[BackfillReservation]) -> bool:
+    def _place(self, capped: CappedRequest, reservations: Sequence[BackfillReservation]) -> bool:
         """Place a request on free capacity, and return whether that has worked.
 
-        It gets as many nodes as it wants and can have, but never fewer than ``request.fewest``.
+        It gets as many nodes as it wants and can have, but never fewer than ``request.min_nodes``.
         """
-        request = bid.request
-        claim = self.result.claims.get(bid.request.id)
+        request = capped.request
+        claim = self.result.claims.get(capped.request.id)
         if claim is not None:
-            return self._place_claimant(bid, claim, reservations)
+            return self._place_claimant(capped, claim, reservations)
         # First test without barred nodes and reservations. A failure then holds for all requests
         # with equal needs, and can be remembered.
-        if (bid.need, request.fewest) in self._needs_without_capacity:
+        if (capped.requirements, request.min_nodes) in self._needs_without_capacity:
             return False
-        free_nodes = self.pool.nodes_with_capacity(bid.need)
-        if self.pool.count_in_largest_domain(free_nodes, bid.need.selector) < request.fewest:
-            self._needs_without_capacity.add((bid.need, request.fewest))
+        free_nodes = self.pool.nodes_with_capacity(capped.requirements)
+        if (
+            self.pool.count_in_largest_domain(free_nodes, capped.requirements.selector)
+            < request.min_nodes
+        ):
+            self._needs_without_capacity.add((capped.requirements, request.min_nodes))
             return False
-        reserved = reserved_capacity(bid, reservations, self.now)
-        allowed_nodes = self.pool.nodes_with_capacity(bid.need, request.barred, reserved)
-        count = min(bid.nodes, self.pool.count_in_largest_domain(allowed_nodes, bid.need.selector))
-        if count < request.fewest:
+        reserved = reserved_capacity(capped, reservations, self.now)
+        allowed_nodes = self.pool.nodes_with_capacity(
+            capped.requirements, request.barred_nodes, reserved
+        )
+        count = min(
+            capped.nodes,
+            self.pool.count_in_largest_domain(allowed_nodes, capped.requirements.selector),
+        )
+        if count < request.min_nodes:
             return False
         taken = self.pool.take(
-            bid.need,
+            capped.requirements,
             count,
-            avoided=request.avoided,
+            avoided=request.avoided_nodes,
             spares=request.spares,
             among=allowed_nodes,
-            preferred=request.preferred,
+            preferred=request.preferred_nodes,
             machines=request.machines,
             warm=self._warm_nodes.get(request.id, ()),
         )
@@ -446,27 +477,34 @@ class _SchedulerPass:
         return True
 
     def _place_claimant(
-        self, bid: CappedRequest, claim: CapacityClaim, reservations: Sequence[BackfillReservation]
+        self,
+        capped: CappedRequest,
+        claim: CapacityClaim,
+        reservations: Sequence[BackfillReservation],
     ) -> bool:
         """Place a claimant on its claimed nodes, or on others of their GPU types, if free sooner.
 
         Return whether it was placed. If not, it keeps its claim.
         """
-        request = bid.request
+        request = capped.request
         count = len(claim.nodes)
         # Its project is charged for the claimed nodes, so it must stay with their GPU types.
         claimed_types = frozenset(self.pool.gpu_type(node) for node in claim.nodes)
-        need = request.need.with_selector(request.need.selector.only_gpu_types(claimed_types))
+        requirements = request.requirements.with_selector(
+            request.requirements.selector.only_gpu_types(claimed_types)
+        )
         # Lift the claim for now, or it would keep the capacity from its own job too.
-        self.pool.expect_free(need, claim.nodes)
-        among = self.pool.nodes_with_capacity(need) & self.pool.mask(claim.nodes)
+        self.pool.expect_free(requirements, claim.nodes)
+        among = self.pool.nodes_with_capacity(requirements) & self.pool.mask(claim.nodes)
         if among.sum() < count:
             among |= self.pool.nodes_with_capacity(
-                need, request.barred, reserved_capacity(bid, reservations, self.now)
+                requirements,
+                request.barred_nodes,
+                reserved_capacity(capped, reservations, self.now),
             )
-        nodes = self.pool.take(need, count, among=among)
+        nodes = self.pool.take(requirements, count, among=among)
         if nodes is None:
-            self.pool.claim(need, claim.nodes)
+            self.pool.claim(requirements, claim.nodes)
             return False
         self.result.placed[request.id] = nodes
         del self.result.claims[request.id]
@@ -477,47 +515,56 @@ class _SchedulerPass:
 
         Return the request as a job that holds them. Nothing takes them away in this pass.
         """
-        holder = RunningJob(
-            **{name: getattr(request, name) for name in _WORKLOAD_FIELDS}, nodes=nodes, stays=True
+        running_job = RunningJob(
+            **{name: getattr(request, name) for name in _WORKLOAD_FIELDS},
+            nodes=nodes,
+            cannot_yield=True,
         )
-        self.shares.account_of(request.project).add(holder)
-        return holder
+        self.accounts.account_of(request.project).add(running_job)
+        return running_job
 
     # claims
 
-    def _claim_or_reserve(self, bid: CappedRequest, limit_victims: Sequence[RunningJob]) -> bool:
-        """Search for victims and claim their capacity, or else reserve capacity for the bid.
+    def _claim_or_reserve(self, capped: CappedRequest, limit_victims: Sequence[RunningJob]) -> bool:
+        """Search for victims and claim their capacity, or else reserve capacity for the request.
 
         ``limit_victims``: jobs that must end in any case, because of the project's GPU limit.
         Return whether there is a claim.
         """
-        request = bid.request
+        request = capped.request
         # Skip the search if it has been in vain for an equal request, if this pass has searched too
         # much, or if the cluster is too small anyway.
         skips_search = (
             request.shape in self._searched_shapes
             or self._candidates_examined > MAX_CANDIDATES_PER_PASS
-            or self.pool.count_large_enough_in_domain(bid.need) < request.fewest
+            or self.pool.count_large_enough_in_domain(capped.requirements) < request.min_nodes
         )
         if skips_search:
-            lacks_capacity = (request.need, request.fewest) in self._needs_without_capacity
+            lacks_capacity = (
+                request.requirements,
+                request.min_nodes,
+            ) in self._needs_without_capacity
             if lacks_capacity and not limit_victims:
                 self._hopeless_shapes.add(request.shape)
             return False
         self._candidates_examined += SEARCH_COST_IN_CANDIDATES
         # Listed lazily, because earlier victims may already leave enough capacity.
-        get_tiers = cache(partial(self._list_candidates, bid, limit_victims))
+        get_tiers = cache(partial(self._list_candidates, capped, limit_victims))
         # ``before`` is the capacity once the jobs that leave in any case have left. The search
         # frees the candidates in a copy, ``after``.
         before = self.pool.outlook()
-        before.give_back((holder.need, node) for holder in limit_victims for node in holder.nodes)
-        barred = find_barred_nodes(bid, self.result.reservations, self.now)
+        before.give_back(
+            (running_job.requirements, node)
+            for running_job in limit_victims
+            for node in running_job.nodes
+        )
+        barred = find_barred_nodes(capped, self.result.reservations, self.now)
         # Try for all wanted nodes first, then for the fewest that it can use.
-        for count in dict.fromkeys((bid.nodes, request.fewest)):
+        for count in dict.fromkeys((capped.nodes, request.min_nodes)):
             after = before.snapshot()
-            choice = victims.choose_victims(before, after, bid, count, get_tiers, barred)
+            choice = victims.choose_victims(before, after, capped, count, get_tiers, barred)
             if choice is not None:
-                claim = self._make_claim(bid, choice, limit_victims)
+                claim = self._make_claim(capped, choice, limit_victims)
                 if not claim.binds:
                     # Jobs behind it would only find victims in their minimum run too.
                     self._searched_shapes.add(request.shape)
@@ -525,66 +572,70 @@ class _SchedulerPass:
         self._searched_shapes.add(request.shape)
         # Even all candidates together are not enough. Reserve capacity, counting on them and on the
         # jobs that will end by themselves.
-        awaited_holders = self._find_awaited_holders(get_tiers)
+        awaited_jobs = self._find_awaited_jobs(get_tiers)
         if not limit_victims:
-            reservation = BackfillReservation(bid, self.pool, after, awaited_holders)
+            reservation = BackfillReservation(capped, self.pool, after, awaited_jobs)
             self.result.reservations.append(reservation)
         return False
 
-    def _find_awaited_holders(
+    def _find_awaited_jobs(
         self, get_tiers: Callable[[], victims.CandidateTiers]
     ) -> list[RunningJob]:
-        """Return the holders with a known end that are neither candidates nor victims already.
+        """Return the running jobs with a known end that are neither candidates nor victims already.
 
-        A bid can only wait for these. ``get_tiers`` lists its preemption candidates.
+        A request can only wait for these. ``get_tiers`` lists its preemption candidates.
         """
-        if not self._holders_with_known_end:
+        if not self._jobs_with_known_end:
             return []
         # A candidate without a cost is only an idle spare, so its job keeps running.
         preemptible_ids = {
-            candidate.holder.id for tier in get_tiers() for candidate in tier if candidate.cost
+            candidate.running_job.id for tier in get_tiers() for candidate in tier if candidate.cost
         }
         return [
-            holder
-            for holder in self._holders_with_known_end
-            if holder.id not in preemptible_ids and holder.id not in self._vacated_nodes
+            running_job
+            for running_job in self._jobs_with_known_end
+            if running_job.id not in preemptible_ids and running_job.id not in self._vacated_nodes
         ]
 
     def _list_candidates(
-        self, bid: CappedRequest, limit_victims: Sequence[RunningJob]
+        self, capped: CappedRequest, limit_victims: Sequence[RunningJob]
     ) -> list[list[victims.PreemptionCandidate]]:
-        """Return the bid's preemption candidates in tiers, and count them against the pass's limit.
+        """Return the preemption candidates in tiers, and count them against the pass's limit.
 
         Leave out the ``limit_victims``, which end in any case.
         """
-        tiers = victims.list_candidates(bid, self.shares, self.now)
+        tiers = victims.list_candidates(capped, self.accounts, self.now)
         self._candidates_examined += sum(map(len, tiers))
         if not limit_victims:
             return tiers
         return [
-            [candidate for candidate in tier if candidate.holder not in limit_victims]
+            [candidate for candidate in tier if candidate.running_job not in limit_victims]
             for tier in tiers
         ]
 
     def _make_claim(
         self,
-        bid: CappedRequest,
+        capped: CappedRequest,
         choice: victims.VictimSelection,
         limit_victims: Sequence[RunningJob],
     ) -> CapacityClaim:
-        """Plan how each victim leaves, and give the bid a claim on the chosen nodes.
+        """Plan how each victim leaves, and give the request a claim on the chosen nodes.
 
         The claim binds only once no victim is in its minimum run.
         """
         evictions = victims.plan_evictions(self.pool, choice)
-        evictions += [(holder, victims.plan_suspension(holder)) for holder in limit_victims]
+        evictions += [
+            (running_job, victims.plan_suspension(running_job)) for running_job in limit_victims
+        ]
         interrupted = [
-            holder for holder, eviction in evictions if eviction.remedy is not EvictionKind.SPARE
+            running_job
+            for running_job, eviction in evictions
+            if eviction.remedy is not EvictionKind.SPARE
         ]
         # Find the end of the last minimum run. The nodes may also depend on the victims of an
         # earlier claim.
         protected_until = max(
-            *(holder.protected_until for holder in interrupted),
+            *(running_job.protected_until for running_job in interrupted),
             *(self._node_free_at.get(node, 0.0) for node in choice.nodes),
             0,
         )
@@ -600,11 +651,11 @@ class _SchedulerPass:
         claim = CapacityClaim(
             choice.nodes, tuple(eviction for _, eviction in evictions), due_at, binds
         )
-        for holder, eviction in evictions:
-            self._evict(holder, eviction)
+        for running_job, eviction in evictions:
+            self._evict(running_job, eviction)
             if not binds:
                 self._node_free_at |= dict.fromkeys(eviction.nodes, due_at)
-        self._grant_claim(bid.request, claim)
+        self._grant_claim(capped.request, claim)
         return claim
 
     def _continue_claim(self, request: PlacementRequest, claim: CapacityClaim) -> None:
@@ -613,58 +664,66 @@ class _SchedulerPass:
         A victim that moves gets its new nodes once the claim is due and they are free. Until then,
         they are kept for it.
         """
-        for holder, eviction in self._find_remaining_victims(claim):
-            self._evict(holder, eviction)
+        for running_job, eviction in self._find_remaining_victims(claim):
+            self._evict(running_job, eviction)
             destinations = [
                 node
                 for node in eviction.to
-                if node not in holder.nodes and node not in holder.barred and node in self.pool
+                if node not in running_job.nodes
+                and node not in running_job.barred_nodes
+                and node in self.pool
             ]
-            free_nodes = self.pool.nodes_with_capacity(holder.need) & self.pool.mask(destinations)
+            free_nodes = self.pool.nodes_with_capacity(running_job.requirements) & self.pool.mask(
+                destinations
+            )
             taken = None
             if destinations and claim.due_at <= self.now:
-                taken = self.pool.take(holder.need, len(destinations), among=free_nodes)
+                taken = self.pool.take(
+                    running_job.requirements, len(destinations), among=free_nodes
+                )
             if taken:
-                self.result.placed[holder.id] = taken
+                self.result.placed[running_job.id] = taken
             else:
-                self.pool.claim(holder.need, destinations)
+                self.pool.claim(running_job.requirements, destinations)
         self._grant_claim(request, claim)
 
     def _grant_claim(self, request: PlacementRequest, claim: CapacityClaim) -> None:
         """Keep the claimed capacity from other jobs, and count it against the request's project."""
-        self.pool.claim(request.need, claim.nodes)
+        self.pool.claim(request.requirements, claim.nodes)
         self.result.claims[request.id] = claim
         self._claimants[request.id] = self._charge_project(request, claim.nodes)
         self._index_by_node(self._claimants[request.id])
 
-    def _index_by_node(self, holder: RunningJob) -> None:
-        for node in holder.nodes:
-            self._holders_by_node.setdefault(node, []).append(holder)
+    def _index_by_node(self, running_job: RunningJob) -> None:
+        for node in running_job.nodes:
+            self._jobs_by_node.setdefault(node, []).append(running_job)
 
-    def _evict(self, holder: RunningJob, eviction: PlannedEviction) -> None:
+    def _evict(self, running_job: RunningJob, eviction: PlannedEviction) -> None:
         """Book that a victim will leave nodes: they become free soon, and its project uses less."""
-        leaving = set(holder.nodes)
+        leaving = set(running_job.nodes)
         if eviction.remedy is not EvictionKind.SUSPEND:
             leaving &= set(eviction.nodes)
-        self._vacated_nodes[holder.id] = leaving
-        self.pool.expect_free(holder.need, leaving)
+        self._vacated_nodes[running_job.id] = leaving
+        self.pool.expect_free(running_job.requirements, leaving)
         # A victim that moves will use as many GPUs elsewhere. So for each new node that it gets,
         # one old node stays in its project's account.
-        new_node_count = len(set(eviction.to) - set(holder.nodes))
-        self.shares.account_of(holder.project).remove(holder, sorted(leaving)[new_node_count:])
+        new_node_count = len(set(eviction.to) - set(running_job.nodes))
+        self.accounts.account_of(running_job.project).remove(
+            running_job, sorted(leaving)[new_node_count:]
+        )
 
     def _find_remaining_victims(
         self, claim: CapacityClaim
     ) -> Iterator[tuple[RunningJob, PlannedEviction]]:
         """Yield the victims that have not left yet."""
         for eviction in claim.evictions:
-            holder = self.holders.get(eviction.job_id)
+            running_job = self.running_jobs.get(eviction.job_id)
             if (
-                holder is not None
-                and holder.attempt == eviction.attempt
-                and not set(holder.nodes).isdisjoint(eviction.nodes)
+                running_job is not None
+                and running_job.attempt == eviction.attempt
+                and not set(running_job.nodes).isdisjoint(eviction.nodes)
             ):
-                yield holder, eviction
+                yield running_job, eviction
 
     def _is_binding(self, request: PlacementRequest, claim: CapacityClaim) -> bool:
         """Return whether a saved claim still holds.
@@ -675,17 +734,17 @@ class _SchedulerPass:
         has_expired = self.now - claim.due_at > CLAIM_TIMEOUT_S
         if has_expired or not claim.evictions:
             return False
-        suits_request = request.fewest <= len(claim.nodes) <= request.nodes
+        suits_request = request.min_nodes <= len(claim.nodes) <= request.nodes
         if not suits_request or not all(node in self.pool for node in claim.nodes):
             return False
         staying = list(self._find_remaining_victims(claim))
-        for holder, eviction in staying:
-            is_victim_of_other_claim = holder.id in self._vacated_nodes
-            if is_victim_of_other_claim or _cannot_leave(holder, eviction):
+        for running_job, eviction in staying:
+            is_victim_of_other_claim = running_job.id in self._vacated_nodes
+            if is_victim_of_other_claim or _cannot_leave(running_job, eviction):
                 return False
         if not self._is_entitled(request, claim, staying):
             return False
-        leaving = {holder.id: set(eviction.nodes) for holder, eviction in staying}
+        leaving = {running_job.id: set(eviction.nodes) for running_job, eviction in staying}
         return self._has_capacity(request, claim, leaving)
 
     def _is_entitled(
@@ -699,9 +758,11 @@ class _SchedulerPass:
         The claimant must stay within its project's limit, and its victims in other projects must
         still be borrowers. ``staying``: the victims that have not left yet.
         """
-        freed_gpus = sum(holder.gpus for holder, _ in staying if holder.project == request.project)
-        account = self.shares.account_of(request.project)
-        gpus = request.need.gpus * len(claim.nodes)
+        freed_gpus = sum(
+            running_job.gpus for running_job, _ in staying if running_job.project == request.project
+        )
+        account = self.accounts.account_of(request.project)
+        gpus = request.requirements.gpus * len(claim.nodes)
         if (
             gpus
             and account.project.limit is not None
@@ -709,13 +770,13 @@ class _SchedulerPass:
         ):
             return False
         victims_in_other_projects = (
-            holder
-            for holder, eviction in staying
-            if holder.project != request.project and eviction.remedy is not EvictionKind.SPARE
+            running_job
+            for running_job, eviction in staying
+            if running_job.project != request.project and eviction.remedy is not EvictionKind.SPARE
         )
         return all(
-            self.shares.account_of(holder.project).borrows(holder)
-            for holder in victims_in_other_projects
+            self.accounts.account_of(running_job.project).borrows(running_job)
+            for running_job in victims_in_other_projects
         )
 
     def _has_capacity(
@@ -728,17 +789,23 @@ class _SchedulerPass:
         """
         capacities = {node: self.pool.node(node).total for node in claim.nodes}
         for node in claim.nodes:
-            for holder in self._holders_by_node.get(node, ()):
-                vacated_for_others = self._vacated_nodes.get(holder.id, ())
-                # A holder keeps its capacity unless it leaves this node, for this claim or another.
-                if node not in leaving.get(holder.id, vacated_for_others):
-                    capacities[node] = subtract_capacity(capacities[node], holder.need.capacity)
-        fits = all(has_capacity(free, request.need.capacity) for free in capacities.values())
-        return fits and request.barred.isdisjoint(claim.nodes)
+            for running_job in self._jobs_by_node.get(node, ()):
+                vacated_for_others = self._vacated_nodes.get(running_job.id, ())
+                # A running job keeps its capacity unless it leaves this node, for this claim or
+                # another.
+                if node not in leaving.get(running_job.id, vacated_for_others):
+                    capacities[node] = subtract_capacity(
+                        capacities[node], running_job.requirements.capacity
+                    )
+        fits = all(
+            has_capacity(free, request.requirements.capacity) for free in capacities.values()
+        )
+        return fits and request.barred_nodes.isdisjoint(claim.nodes)
 
 
-def _cannot_leave(holder: RunningJob, eviction: PlannedEviction) -> bool:
+def _cannot_leave(running_job: RunningJob, eviction: PlannedEviction) -> bool:
     """Return whether a victim can no longer give up the nodes that ``eviction`` takes from it."""
     if eviction.remedy is EvictionKind.SPARE:
-        return holder.stays and not holder.idle  # it needs the spare itself by now
-    return holder.refused or not holder.preemptible
+        # It needs the spare itself by now.
+        return running_job.cannot_yield and not running_job.spare_nodes
+    return running_job.failed_to_yield or not running_job.preemptible

@@ -6,15 +6,15 @@ Invariants
 - There are victims only if the job then fits.
 - Those furthest behind are offered first. Among them, the cheapest go.
 
-The waiting job's request is the ``bid``. A holder is a job that holds nodes. A project's share is
+``capped`` is the waiting job's request, as far as its quota allows it. A project's share is
 its borrowed GPUs per weight.
 
-A borrower uses GPUs beyond its project's quota. A holder's ``key`` is its place in its project's
-queue: by priority, then level, then age. The level rises with a job's run time, if the queue's
-order uses that. A request is overdue after the longest allowed wait. A job cannot be preempted
-during its minimum run. A holder ``stays`` if it cannot make room at the moment, ``moves`` if it can
-change nodes without losing a step, and can give up ``surplus_nodes`` by shrinking. Its ``idle``
-nodes are spares.
+A borrower uses GPUs beyond its project's quota. A running job's ``key`` is its place in its
+project's queue: by priority, then level, then age. The level rises with a job's run time, if the
+queue's order uses that. A request is overdue after the longest allowed wait. A job cannot be
+preempted during its minimum run. A job ``cannot_yield`` if it cannot make room at the moment,
+``can_move`` if it can change nodes without losing a step, and can give up ``surplus_nodes`` by
+shrinking. Its ``spare_nodes`` nodes are spares.
 """
 
 from __future__ import annotations
@@ -42,24 +42,24 @@ _MINIMUM_RUN_TIER = 3
 class CappedRequest(NamedTuple):
     """A request as far as its quota allows it.
 
-    ``need`` may name fewer GPU types than the request, and ``nodes`` may be lower. ``in_quota``:
-    False if it borrows.
+    ``requirements`` may name fewer GPU types than the request, and ``nodes`` may be lower.
+    ``in_quota``: False if it borrows.
     """
 
     request: PlacementRequest
-    need: NodeRequirements
+    requirements: NodeRequirements
     nodes: int
     in_quota: bool
 
 
 class PreemptionCandidate(NamedTuple):
-    """The capacity of one holder on one node.
+    """The capacity of one running job on one node.
 
-    ``cost``: of interrupting the whole holder; 0 for an idle spare. ``free_at``: the end of the
-    holder's minimum run, in Unix seconds; 0 if that is over.
+    ``cost``: of interrupting the whole running job; 0 for an idle spare. ``free_at``: the end of
+    the running job's minimum run, in Unix seconds; 0 if that is over.
     """
 
-    holder: RunningJob
+    running_job: RunningJob
     node: str
     cost: float
     free_at: float
@@ -89,162 +89,190 @@ _FREE = _EvictionPrice(0.0, 0.0, 0, 0.0, "")  # the price of evicting no job
 
 
 def list_candidates(
-    bid: CappedRequest, shares: QuotaAccounts, now: float
+    capped: CappedRequest, accounts: QuotaAccounts, now: float
 ) -> list[list[PreemptionCandidate]]:
-    """Return the candidates that ``bid`` may take, in tiers.
+    """Return the candidates that ``capped`` may take, in tiers.
 
     The order is: idle spares, borrowers, jobs within the quota, jobs in their minimum run.
     Borrowers and jobs within the quota have one tier per priority and level.
     """
     tiers: dict[tuple[int, ...], list[PreemptionCandidate]] = {}
-    bid_account = shares.account_of(bid.request.project)
-    for account in shares.accounts.values():
+    requester_account = accounts.account_of(capped.request.project)
+    for account in accounts.accounts.values():
         behind: Iterable[tuple[RunningJob, tuple[str, ...]]]
-        if account is bid_account:
-            behind = [(holder, holder.training_nodes) for holder in _find_jobs_behind(bid, account)]
+        if account is requester_account:
+            behind = [
+                (running_job, running_job.training_nodes)
+                for running_job in _find_jobs_behind(capped, account)
+            ]
         else:
-            behind = _find_preemptible_borrowers(bid, shares, account)
-        for holder, nodes in behind:
-            if not holder.preemptible or holder.stays:
+            behind = _find_preemptible_borrowers(capped, accounts, account)
+        for running_job, nodes in behind:
+            if not running_job.preemptible or running_job.cannot_yield:
                 continue
-            free_at = holder.protected_until if holder.protected_until > now else 0.0
+            free_at = running_job.protected_until if running_job.protected_until > now else 0.0
             if free_at:
                 tier = tiers.setdefault((_MINIMUM_RUN_TIER,), [])
             else:
-                kind = _BORROWERS_TIER if account.borrows(holder) else _IN_QUOTA_TIER
+                kind = _BORROWERS_TIER if account.borrows(running_job) else _IN_QUOTA_TIER
                 # A priority means nothing outside its project, so other projects' jobs get the
-                # bid's. Tiers sort by their keys: low priorities and high levels go first.
-                priority = holder.priority if account is bid_account else bid.request.priority
-                tier = tiers.setdefault((kind, priority, -holder.level), [])
-            cost = holder.cost
-            tier += [PreemptionCandidate(holder, node, cost, free_at) for node in nodes]
-    for holder in shares.holders_with_spares:
-        account = shares.account_of(holder.project)
-        # A holder that is a victim already has been removed from its account.
-        if holder in account.holders and _must_give_up_spares(bid, bid_account, account, holder):
+                # request's. Tiers sort by their keys: low priorities and high levels go first.
+                priority = (
+                    running_job.priority
+                    if account is requester_account
+                    else capped.request.priority
+                )
+                tier = tiers.setdefault((kind, priority, -running_job.level), [])
+            cost = running_job.cost
+            tier += [PreemptionCandidate(running_job, node, cost, free_at) for node in nodes]
+    for running_job in accounts.jobs_with_spares:
+        account = accounts.account_of(running_job.project)
+        # A running job that is a victim already has been removed from its account.
+        if running_job in account.running_jobs and _must_give_up_spares(
+            capped, requester_account, account, running_job
+        ):
             tiers.setdefault((_SPARES_TIER,), []).extend(
-                PreemptionCandidate(holder, node, cost=0.0, free_at=0.0)
-                for node in sorted(holder.idle)
+                PreemptionCandidate(running_job, node, cost=0.0, free_at=0.0)
+                for node in sorted(running_job.spare_nodes)
             )
     return [candidates for _, candidates in sorted(tiers.items())]
 
 
 def _must_give_up_spares(
-    bid: CappedRequest, bid_account: QuotaAccount, holder_account: QuotaAccount, holder: RunningJob
+    capped: CappedRequest,
+    requester_account: QuotaAccount,
+    owner_account: QuotaAccount,
+    running_job: RunningJob,
 ) -> bool:
-    """Return whether ``bid`` may take the idle spares of ``holder``."""
-    request = bid.request
-    is_same_project = holder_account is bid_account
-    if request.replaces:  # urgent, because it keeps all its other nodes waiting
-        return not is_same_project or holder.priority <= request.priority
+    """Return whether ``capped`` may take the idle spares of ``running_job``."""
+    request = capped.request
+    is_same_project = owner_account is requester_account
+    if request.is_replacement:  # urgent, because it keeps all its other nodes waiting
+        return not is_same_project or running_job.priority <= request.priority
     if is_same_project:
-        return holder.key > request.key  # the holder is behind it in the queue's order
-    if bid.in_quota or request.overdue:
+        return running_job.key > request.key  # the running job is behind it in the queue's order
+    if capped.in_quota or request.overdue:
         # It beats all that no quota covers: a project that borrows, or a job without GPUs.
-        return holder_account.share() > 0 or not holder.gpus
+        return owner_account.share() > 0 or not running_job.gpus
     # Among borrowers, its project must still have the lower share afterward.
-    return 0 < bid_account.share(bid.need.gpus * bid.nodes) < holder_account.share()
+    return (
+        0 < requester_account.share(capped.requirements.gpus * capped.nodes) < owner_account.share()
+    )
 
 
-def _find_jobs_behind(bid: CappedRequest, account: QuotaAccount) -> Iterator[RunningJob]:
-    """Return the holders of the bid's own project that rank behind it, the last first."""
-    key = bid.request.key
+def _find_jobs_behind(capped: CappedRequest, account: QuotaAccount) -> Iterator[RunningJob]:
+    """Return the running jobs of the request's own project that rank behind it, the last first."""
+    key = capped.request.key
     # If the queue has levels, a job of the same priority and level is not behind just for being
     # younger. It soon reaches the next level anyway.
     if key.level:
         key = key._replace(created_at=math.inf)
-    first_behind = bisect_right(account.holders, key, key=attrgetter("key"))
-    behind = account.holders[first_behind:]
-    if account.project.quota and not bid.in_quota:  # a borrower displaces only borrowers
+    first_behind = bisect_right(account.running_jobs, key, key=attrgetter("key"))
+    behind = account.running_jobs[first_behind:]
+    if account.project.quota and not capped.in_quota:  # a borrower displaces only borrowers
         behind = list(filter(account.borrows, behind))
     return reversed(behind)
 
 
 def _find_preemptible_borrowers(
-    bid: CappedRequest, shares: QuotaAccounts, other: QuotaAccount
+    capped: CappedRequest, accounts: QuotaAccounts, other: QuotaAccount
 ) -> Iterator[tuple[RunningJob, tuple[str, ...]]]:
     """Yield the borrowers of the ``other`` project that must make room, the last first.
 
-    Each comes with the nodes that it may lose. A bid within its quota beats every borrower. An
-    overdue bid beats all but those that are overdue too, and older. Any other bid takes only so
-    much that the other project keeps at least as high a share as its own.
+    Each comes with the nodes that it may lose. A request within its quota beats every borrower. An
+    overdue request beats all but those that are overdue too, and older. Any other request takes
+    only so much that the other project keeps at least as high a share as its own.
     """
-    request = bid.request
-    bid_share = shares.account_of(bid.request.project).share(bid.need.gpus * bid.nodes)
+    request = capped.request
+    bid_share = accounts.account_of(capped.request.project).share(
+        capped.requirements.gpus * capped.nodes
+    )
     # The other project can lose this many GPUs, and still have no lower share.
     excess_gpus = (other.share() - bid_share) * other.project.weight + ROUNDING
-    if not (bid.in_quota or request.overdue or 0 < bid_share <= other.share()):
+    if not (capped.in_quota or request.overdue or 0 < bid_share <= other.share()):
         return
-    for holder in filter(other.borrows, reversed(other.holders)):
-        nodes = holder.training_nodes
+    for running_job in filter(other.borrows, reversed(other.running_jobs)):
+        nodes = running_job.training_nodes
         # A job that can shrink keeps as many nodes as its quota covers. It offers those that it
         # shares with the fewest other jobs, because they are of most use.
-        if holder.surplus_nodes:
-            most_shared_first = sorted(nodes, key=lambda node: -shares.job_count_by_node[node])
-            nodes = tuple(most_shared_first[other.count_covered_nodes(holder) :])
+        if running_job.surplus_nodes:
+            most_shared_first = sorted(nodes, key=lambda node: -accounts.job_count_by_node[node])
+            nodes = tuple(most_shared_first[other.count_covered_nodes(running_job) :])
         is_more_overdue = request.overdue and (
-            not holder.overdue or holder.key.submission_order > request.key.submission_order
+            not running_job.overdue
+            or running_job.key.submission_order > request.key.submission_order
         )
-        if bid.in_quota or is_more_overdue:
-            yield holder, nodes
+        if capped.in_quota or is_more_overdue:
+            yield running_job, nodes
         elif excess_gpus < 1:
             return
-        elif holder.preemptible and holder.gpus and not holder.overdue:
-            excess_nodes = int(excess_gpus // holder.need.gpus)
+        elif running_job.preemptible and running_job.gpus and not running_job.overdue:
+            excess_nodes = int(excess_gpus // running_job.requirements.gpus)
             if excess_nodes >= len(nodes):
                 count = len(nodes)
             else:  # it may only shrink
-                count = min(excess_nodes, holder.surplus_nodes, bid.nodes)
+                count = min(excess_nodes, running_job.surplus_nodes, capped.nodes)
             if count:
-                excess_gpus -= holder.need.gpus * count
-                yield holder, nodes[-count:]
+                excess_gpus -= running_job.requirements.gpus * count
+                yield running_job, nodes[-count:]
 
 
-def find_victims_over_limit(bid: CappedRequest, account: QuotaAccount) -> list[RunningJob] | None:
-    """Return the project's jobs that must end so that ``bid`` stays within the limit.
+def find_victims_over_limit(
+    capped: CappedRequest, account: QuotaAccount
+) -> list[RunningJob] | None:
+    """Return the project's jobs that must end so that ``capped`` stays within the limit.
 
     None: too few are behind it.
     """
     assert account.project.limit is not None
-    excess_gpus = account.used_gpus + bid.need.gpus * bid.nodes - account.project.limit
+    excess_gpus = (
+        account.used_gpus + capped.requirements.gpus * capped.nodes - account.project.limit
+    )
     chosen = list[RunningJob]()
-    # A bid within the quota also beats jobs ahead of it whose GPU types have no quota.
-    borrowers = filter(account.has_no_quota_for, reversed(account.holders)) if bid.in_quota else ()
-    candidates = dict.fromkeys((*borrowers, *_find_jobs_behind(bid, account)))  # each only once
-    for holder in candidates:
-        if excess_gpus > 0 and holder.preemptible and not holder.stays and holder.need.gpus:
-            excess_gpus -= holder.gpus
-            chosen.append(holder)
+    # A request within the quota also beats jobs ahead of it whose GPU types have no quota.
+    borrowers = (
+        filter(account.has_no_quota_for, reversed(account.running_jobs)) if capped.in_quota else ()
+    )
+    candidates = dict.fromkeys((*borrowers, *_find_jobs_behind(capped, account)))  # each only once
+    for running_job in candidates:
+        if (
+            excess_gpus > 0
+            and running_job.preemptible
+            and not running_job.cannot_yield
+            and running_job.requirements.gpus
+        ):
+            excess_gpus -= running_job.gpus
+            chosen.append(running_job)
     return chosen if excess_gpus <= 0 else None
 
 
 def choose_victims(
     before: NodePool,
     after: NodePool,
-    bid: CappedRequest,
+    capped: CappedRequest,
     count: int,
     tiers: Callable[[], CandidateTiers],
     barred: Collection[str],
 ) -> VictimSelection | None:
-    """Return ``count`` nodes for ``bid`` and the candidates to evict there; None if it cannot fit.
+    """Return ``count`` nodes and the candidates to evict there; None if ``capped`` won't fit.
 
-    Frees one tier of candidates after the other in the pool ``after``, until the bid fits. Then it
-    picks the cheapest nodes. The pool ``before`` starts out equal, and is not changed. Both come
+    Frees one tier of candidates after the other in the pool ``after``, until the request fits. Then
+    it picks the cheapest nodes. The pool ``before`` starts out equal, and is not changed. Both come
     from ``NodePool.outlook``.
     """
     offered: list[PreemptionCandidate] = []
     for tier in _yield_empty_tier_first(tiers):
         offered += tier
-        after.give_back((candidate.holder.need, candidate.node) for candidate in tier)
-        fitting = after.nodes_with_capacity(bid.need, barred)
-        if after.count_in_largest_domain(fitting, bid.need.selector) >= count:
+        after.give_back((candidate.running_job.requirements, candidate.node) for candidate in tier)
+        fitting = after.nodes_with_capacity(capped.requirements, barred)
+        if after.count_in_largest_domain(fitting, capped.requirements.selector) >= count:
             candidates_by_node: dict[str, list[PreemptionCandidate]] = {}
             for candidate in offered:
                 candidates_by_node.setdefault(candidate.node, []).append(candidate)
-            domains = after.split_by_domain(fitting, bid.need.selector, count)
+            domains = after.split_by_domain(fitting, capped.requirements.selector, count)
             return min(
                 (
-                    _choose_cheapest(before, bid, count, nodes, candidates_by_node)
+                    _choose_cheapest(before, capped, count, nodes, candidates_by_node)
                     for nodes in domains
                 ),
                 key=lambda choice: _compute_price(choice.candidates),
@@ -265,30 +293,30 @@ def _yield_empty_tier_first(
 
 def _choose_cheapest(
     pool: NodePool,
-    bid: CappedRequest,
+    capped: CappedRequest,
     count: int,
     nodes: list[str],
     candidates_by_node: dict[str, list[PreemptionCandidate]],
 ) -> VictimSelection:
-    """Choose the ``count`` nodes of one domain that are the cheapest to free for ``bid``.
+    """Choose the ``count`` nodes of one domain that are the cheapest to free for ``capped``.
 
     A victim that frees several useful nodes spreads its cost over them.
     """
     to_evict = {
-        node: _choose_on_node(pool, bid.need, node, candidates_by_node.get(node, []))
+        node: _choose_on_node(pool, capped.requirements, node, candidates_by_node.get(node, []))
         for node in nodes
     }
     nodes_freed_by = Counter(
-        candidate.holder.id for candidates in to_evict.values() for candidate in candidates
+        candidate.running_job.id for candidates in to_evict.values() for candidate in candidates
     )
 
     def rank_node(node: str) -> tuple[object, ...]:
         free_at, _whole_cost, *tie_breakers = _compute_price(to_evict[node])
         spread_cost = sum(
-            candidate.cost / min(count, nodes_freed_by[candidate.holder.id])
+            candidate.cost / min(count, nodes_freed_by[candidate.running_job.id])
             for candidate in to_evict[node]
         )
-        return free_at, node in bid.request.avoided, spread_cost, *tie_breakers
+        return free_at, node in capped.request.avoided_nodes, spread_cost, *tie_breakers
 
     chosen = sorted(nodes, key=rank_node)[:count]
     evicted = tuple(candidate for node in chosen for candidate in to_evict[node])
@@ -301,33 +329,35 @@ def _compute_price(candidates: Sequence[PreemptionCandidate]) -> _EvictionPrice:
         return _FREE
     # Each job counts once, with its dearest candidate.
     cheapest_first = sorted(candidates, key=attrgetter("cost"))
-    cost_by_job = {candidate.holder.id: candidate.cost for candidate in cheapest_first}
+    cost_by_job = {candidate.running_job.id: candidate.cost for candidate in cheapest_first}
     return _EvictionPrice(
         free_at=max(candidate.free_at for candidate in candidates),
         cost=sum(cost_by_job.values()),
         victim_count=len(cost_by_job),
-        negated_created_at=-min(candidate.holder.created_at for candidate in candidates),
-        first_victim_id=candidates[0].holder.id,
+        negated_created_at=-min(candidate.running_job.created_at for candidate in candidates),
+        first_victim_id=candidates[0].running_job.id,
     )
 
 
 def _choose_on_node(
-    pool: NodePool, need: NodeRequirements, node: str, candidates: list[PreemptionCandidate]
+    pool: NodePool, requirements: NodeRequirements, node: str, candidates: list[PreemptionCandidate]
 ) -> list[PreemptionCandidate]:
-    """Return cheap candidates on one node whose eviction makes room for ``need``.
+    """Return cheap candidates on one node whose eviction makes room for ``requirements``.
 
     All of them together must be enough. Amounts have one value per resource of the pool.
     """
     lacking = [
         wanted - free - ROUNDING
-        for wanted, free in zip(pool.vector(need), pool.free_on(node), strict=True)
+        for wanted, free in zip(pool.vector(requirements), pool.free_on(node), strict=True)
     ]
     if max(lacking) <= 0:
         return []
     if len(candidates) == 1:
         return candidates
-    candidates = sorted(candidates, key=lambda one: (one.free_at, one.cost, -one.holder.created_at))
-    amounts = [pool.vector(candidate.holder.need) for candidate in candidates]
+    candidates = sorted(
+        candidates, key=lambda one: (one.free_at, one.cost, -one.running_job.created_at)
+    )
+    amounts = [pool.vector(candidate.running_job.requirements) for candidate in candidates]
     # One option is the cheapest candidate that is enough by itself.
     single_victim = None
     for candidate, freed in zip(candidates, amounts, strict=True):
@@ -357,43 +387,58 @@ def plan_evictions(
     """Return the cheapest remedy for each victim. Claims the capacity to which victims move."""
     nodes_by_victim: dict[RunningJob, list[str]] = {}
     for candidate in choice.candidates:
-        nodes_by_victim.setdefault(candidate.holder, []).append(candidate.node)
+        nodes_by_victim.setdefault(candidate.running_job, []).append(candidate.node)
     return [
-        (holder, _plan_eviction(pool, holder, tuple(nodes), choice.nodes))
-        for holder, nodes in nodes_by_victim.items()
+        (running_job, _plan_eviction(pool, running_job, tuple(nodes), choice.nodes))
+        for running_job, nodes in nodes_by_victim.items()
     ]
 
 
 def _plan_eviction(
-    pool: NodePool, holder: RunningJob, nodes: tuple[str, ...], claimed: tuple[str, ...]
+    pool: NodePool, running_job: RunningJob, nodes: tuple[str, ...], claimed: tuple[str, ...]
 ) -> PlannedEviction:
-    """Return the mildest way for ``holder`` to leave ``nodes``.
+    """Return the mildest way for ``running_job`` to leave ``nodes``.
 
     ``claimed``: all nodes of the waiting job, to which the victim must not move.
 
     In that order, it gives up only spares, moves to other nodes, shrinks, or is suspended.
     """
-    lost_training_count = len(set(nodes) - holder.idle)
+    lost_training_count = len(set(nodes) - running_job.spare_nodes)
     if not lost_training_count:
-        return PlannedEviction(holder.id, holder.attempt, EvictionKind.SPARE, nodes)
-    if holder.moves:
+        return PlannedEviction(running_job.id, running_job.attempt, EvictionKind.SPARE, nodes)
+    if running_job.can_move:
         # New nodes must agree with its old ones in their labels. It uses its own spares first.
-        need = holder.need.with_selector(holder.need.selector.agreeing_with(holder.labels))
-        elsewhere = pool.nodes_with_capacity(need, {*claimed, *holder.nodes, *holder.barred})
-        remaining_spares = holder.idle - set(nodes)
+        requirements = running_job.requirements.with_selector(
+            running_job.requirements.selector.agreeing_with(running_job.labels)
+        )
+        elsewhere = pool.nodes_with_capacity(
+            requirements, {*claimed, *running_job.nodes, *running_job.barred_nodes}
+        )
+        remaining_spares = running_job.spare_nodes - set(nodes)
         new_node_count = max(0, lost_training_count - len(remaining_spares))
-        if pool.count_in_largest_domain(elsewhere, need.selector) >= new_node_count:
+        if pool.count_in_largest_domain(elsewhere, requirements.selector) >= new_node_count:
             destinations: list[str] = []
             if new_node_count:  # choose them in a copy of the pool, because they are only claimed
-                destinations = pool.outlook().take(need, new_node_count, among=elsewhere) or []
-            pool.claim(need, destinations)
+                destinations = (
+                    pool.outlook().take(requirements, new_node_count, among=elsewhere) or []
+                )
+            pool.claim(requirements, destinations)
             return PlannedEviction(
-                holder.id, holder.attempt, EvictionKind.MOVE, nodes, to=tuple(destinations)
+                running_job.id,
+                running_job.attempt,
+                EvictionKind.MOVE,
+                nodes,
+                to=tuple(destinations),
             )
-        if holder.fewest is not None and len(holder.nodes) - len(nodes) >= holder.fewest:
-            return PlannedEviction(holder.id, holder.attempt, EvictionKind.SHRINK, nodes)
-    return plan_suspension(holder)
+        if (
+            running_job.min_nodes is not None
+            and len(running_job.nodes) - len(nodes) >= running_job.min_nodes
+        ):
+            return PlannedEviction(running_job.id, running_job.attempt, EvictionKind.SHRINK, nodes)
+    return plan_suspension(running_job)
 
 
-def plan_suspension(holder: RunningJob) -> PlannedEviction:
-    return PlannedEviction(holder.id, holder.attempt, EvictionKind.SUSPEND, holder.nodes)
+def plan_suspension(running_job: RunningJob) -> PlannedEviction:
+    return PlannedEviction(
+        running_job.id, running_job.attempt, EvictionKind.SUSPEND, running_job.nodes
+    )

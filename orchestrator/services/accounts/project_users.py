@@ -33,10 +33,10 @@ class ProjectUsers:
     """
 
     def __init__(
-        self, store: SqlStore, roots: StorageLayout, uids: range, isolate_admins: bool = False
+        self, store: SqlStore, layout: StorageLayout, uids: range, isolate_admins: bool = False
     ) -> None:
         self._store = store
-        self._roots = roots
+        self._layout = layout
         self._uids = uids
         self._isolate_admins = isolate_admins
 
@@ -114,7 +114,7 @@ class ProjectUsers:
         starts_from_parent = job.origin is not None and job.origin.job_id == parent.id
         if parent.spec.checkpoint.storage != job.spec.checkpoint.storage and not starts_from_parent:
             return None  # the old storage may be why it failed
-        return self._roots.folder_of(parent)
+        return self._layout.folder_of(parent)
 
     def _find_trusted_job(self, job_id: str | None, project: str) -> Job | None:
         """Return a job if ``project`` may trust its files, else None.
@@ -149,7 +149,7 @@ class ProjectUsers:
         """Let the job's Unix user read its bundle and its uploads."""
         uploads = [given.url for given in spec.inputs if given.kind == "upload"]
         with suppress(OSError):  # the job then fails with the path that it cannot open
-            storage, _, _ = self._roots.jobs.rpartition("/")
+            storage, _, _ = self._layout.jobs.rpartition("/")
             open_passages(storage)
             for url in filter(None, (spec.bundle_url, *uploads)):
                 share_by_name(url)
@@ -165,7 +165,7 @@ class ProjectUsers:
             spec.origin.url if spec.origin else None,
             *(given.url for given in spec.inputs),
         ]
-        prefix = f"{self._roots.jobs}/"
+        prefix = f"{self._layout.jobs}/"
         job_ids = {
             url.removeprefix(prefix).partition("/")[0]
             for url in urls
@@ -185,8 +185,8 @@ class ProjectUsers:
         return tuple(folders)
 
     def _is_in_local_server_storage(self, job: Job) -> bool:
-        url = storage_url(job.id, job.spec, self._roots)
-        return url == f"{self._roots.jobs}/{job.id}" and local_path(url) is not None
+        url = storage_url(job.id, job.spec, self._layout)
+        return url == f"{self._layout.jobs}/{job.id}" and local_path(url) is not None
 
     def _find_job(self, job_id: str | None) -> Job | None:
         return self._store.queries(SERVER).job(job_id) if job_id else None

@@ -67,12 +67,16 @@ class ProjectService(ScopedService):
     """
 
     def __init__(
-        self, store: SqlStore, wake: threading.Event, roots: StorageLayout, unix_users: ProjectUsers
+        self,
+        store: SqlStore,
+        wake: threading.Event,
+        layout: StorageLayout,
+        unix_users: ProjectUsers,
     ) -> None:
         self._store = store
         self._wake = wake
         self._unix_users = unix_users
-        self._storage = roots.jobs.rpartition("/")[0]
+        self._storage = layout.jobs.rpartition("/")[0]
 
     def all(self) -> list[ProjectView]:
         """Return all projects with the GPUs that their jobs hold, sorted by name."""

@@ -114,10 +114,10 @@ def _account_for_attempts(
     owner = read_owner(url)
     if owner and owner.job_id == job.id:
         # One step ends the backup's attempt, and another adds the newest one as lost.
-        while step := catch_up_job(job, attempt, owner.attempt, owner.generation, time.time()):
-            job = store.save_step(step, fence)
-            attempt = step.attempt
+        while update := catch_up_job(job, attempt, owner.attempt, owner.generation, time.time()):
+            job = store.save_update(update, fence)
+            attempt = update.attempt
     if attempt is None:
         return job
     takedown = begin_takedown(job, attempt, time.time())
-    return job if takedown is None else store.save_step(takedown, fence)
+    return job if takedown is None else store.save_update(takedown, fence)

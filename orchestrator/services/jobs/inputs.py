@@ -35,8 +35,8 @@ class InputChecks:
     ``one_machine``: the nodes see the same paths as the server.
     """
 
-    def __init__(self, roots: StorageLayout, one_machine: bool) -> None:
-        self._roots = roots
+    def __init__(self, layout: StorageLayout, one_machine: bool) -> None:
+        self._layout = layout
         self._one_machine = one_machine
         self._calls = BoundedExecutor(16)
 
@@ -82,7 +82,9 @@ class InputChecks:
 
         def check() -> None:
             # Each stored output has a manifest, ``outputs/<name>.json``.
-            files = open_folder(storage_url(job.id, job.spec, self._roots)).child("outputs").files()
+            files = (
+                open_folder(storage_url(job.id, job.spec, self._layout)).child("outputs").files()
+            )
             names = sorted(
                 file.name.removesuffix(".json") for file in files if file.name.endswith(".json")
             )
@@ -104,7 +106,7 @@ class InputChecks:
             )
 
         def check() -> None:
-            if not UploadStore(self._roots.uploads).get(upload_id).complete:
+            if not UploadStore(self._layout.uploads).get(upload_id).complete:
                 raise _UnusableInputError(
                     f"upload {upload_id} is incomplete; "
                     "run `keepstep upload` with the same folder again to finish it"
@@ -148,7 +150,7 @@ class InputChecks:
 
     def _is_missing_on_nodes(self, path: Path) -> bool:
         """Return whether a path is missing here, on a disk that the nodes see too."""
-        storage = local_path(self._roots.jobs)
+        storage = local_path(self._layout.jobs)
         # The nodes see the disk that holds the storage, unless that is the root disk, of which each
         # machine has its own.
         on_shared_disk = storage is not None and (

@@ -46,13 +46,15 @@ class JobPlanner(ScopedService):
         """
         spec = self._validator.admit(spec)
         # Without a fence (the leader's lease number), observing changes nothing.
-        world = self._observer.world(None)
+        cluster = self._observer.observe(None)
         now = self._clock.now()
         projects = self._store.projects.all()
         # The observer reads no projects while no job is active.
-        world = replace(world, rules=replace(world.rules, projects=projects))
+        cluster = replace(
+            cluster, scheduler_config=replace(cluster.scheduler_config, projects=projects)
+        )
         # See the groups and nodes as the reconciler's next pass would.
-        world = apply_cordons(with_newest_reports(world), self._store.nodes.records(), now)
+        cluster = apply_cordons(with_newest_reports(cluster), self._store.nodes.records(), now)
         without_secrets, _ = split_secret_values(spec)
         job = new_job(PLANNED_JOB_ID, without_secrets, now, project=spec.project)
         job = initialize_job(job, original=None)
@@ -69,5 +71,5 @@ class JobPlanner(ScopedService):
             )
         # This only computes, so several at once would just slow other requests.
         with self._planning_lock:
-            queue = [*filter(is_waiting_for_nodes, world.jobs), job]
-            return decide_queue(world, queue, now).answers[job.id]
+            queue = [*filter(is_waiting_for_nodes, cluster.jobs), job]
+            return decide_queue(cluster, queue, now).answers[job.id]

@@ -64,9 +64,9 @@ class DataReferences(ScopedService):
     Those that ask about needed data raise RefusedError ``checkpoint_in_use`` or ``input_in_use``.
     """
 
-    def __init__(self, store: SqlStore, roots: StorageLayout) -> None:
+    def __init__(self, store: SqlStore, layout: StorageLayout) -> None:
         self._store = store
-        self._roots = roots
+        self._layout = layout
         self._calls = BoundedExecutor(64)
 
     def resolve_paths(self, paths: Iterable[tuple[ReferenceKind, str]]) -> set[DataReference]:
@@ -95,10 +95,10 @@ class DataReferences(ScopedService):
 
     def _find_sources(self, kind: ReferenceKind, place: str) -> Iterator[DataReference]:
         """Yield a reference for each upload, bundle or job folder that contains ``place``."""
-        names = _split_below(place, self._roots.uploads)
+        names = _split_below(place, self._layout.uploads)
         if names:
             yield DataReference(kind, SCHEME + names[0])
-        names = _split_below(place, self._roots.bundles)
+        names = _split_below(place, self._layout.bundles)
         if names:
             yield DataReference(ReferenceKind.BUNDLE, names[0].removesuffix(".zip"))
         for owner in self._store.references.read_definitions(JOB_ID.findall(place)):
@@ -106,7 +106,7 @@ class DataReferences(ScopedService):
             # which this user may not run jobs.
             if not self.principal.may(Permission.RUN, owner.project):
                 continue
-            names = _split_below(place, storage_url(owner.id, owner.spec, self._roots))
+            names = _split_below(place, storage_url(owner.id, owner.spec, self._layout))
             if names is not None:
                 yield DataReference(kind, owner.id, _find_checkpoint(kind, names))
 
@@ -185,7 +185,7 @@ class DataReferences(ScopedService):
         """
         references = set(list_named_references(job.spec, job.origin))
         for kind, url in list_paths(job.spec, job.origin):
-            if job.ended_at is None or url.startswith(self._roots.bundles):
+            if job.ended_at is None or url.startswith(self._layout.bundles):
                 references |= self.acting_for(SERVER).resolve_paths([(kind, url)])
             elif kind is ReferenceKind.STORAGE:
                 references |= resolve_storage(url)

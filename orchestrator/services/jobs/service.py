@@ -270,11 +270,11 @@ class JobService(ScopedService):
 
         def apply_changes(job: Job) -> tuple[Job, str]:
             # End a pause after lost attempts. The new revision sends the change to a running job.
-            turn = replace(job.turn, retry_at=None, revision=job.turn.revision + 1)
+            scheduling = replace(job.turn, retry_at=None, revision=job.turn.revision + 1)
             # The stored spec holds no secret values. ``_save_intent`` encrypts and saves those.
             fields = {name: value for name, value in changes.items() if name in LIVE_FIELDS}
             spec, _ = with_live_changes(job.spec, fields)
-            return replace(job, spec=spec, turn=turn), text
+            return replace(job, spec=spec, turn=scheduling), text
 
         try:
             self._change_with_members(

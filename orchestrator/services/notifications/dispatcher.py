@@ -46,12 +46,12 @@ class NotificationDispatcher:
     def __init__(
         self,
         outbox: SqlOutbox,
-        targets: ReceiverService,
+        receivers: ReceiverService,
         clock: WallClock,
         fence: Callable[[], int | None],
     ) -> None:
         self._outbox = outbox
-        self._targets = targets
+        self._receivers = receivers
         self._clock = clock
         self._get_fence = fence
         self._stopping = threading.Event()
@@ -81,13 +81,13 @@ class NotificationDispatcher:
             return []
         # A target whose last try has failed is due only after a pause.
         due = [
-            target
-            for target in self._outbox.targets()
-            if target.id in waiting_ids and target.health.is_due(now)
+            receiver
+            for receiver in self._outbox.receivers()
+            if receiver.id in waiting_ids and receiver.health.is_due(now)
         ]
-        for target in due:
-            self._running_sends[target.id] = start_thread(self._send_pending, target, fence)
-        return [self._running_sends[target.id] for target in due]
+        for receiver in due:
+            self._running_sends[receiver.id] = start_thread(self._send_pending, receiver, fence)
+        return [self._running_sends[receiver.id] for receiver in due]
 
     def sending(self) -> AbstractContextManager[None]:
         """Send in threads until the context ends."""
@@ -95,7 +95,7 @@ class NotificationDispatcher:
 
     def _build_setting_receiver(self) -> NotificationReceiver | None:
         """Return the target that stands for the server's webhook setting; None if that is unset."""
-        url = self._targets.webhook_url
+        url = self._receivers.webhook_url
         if url is None:
             return None
         return NotificationReceiver(
@@ -112,7 +112,7 @@ class NotificationDispatcher:
             with self._pause_after_error():
                 self.once()
 
-    def _send_pending(self, target: NotificationReceiver, fence: int) -> None:
+    def _send_pending(self, receiver: NotificationReceiver, fence: int) -> None:
         """Send the notifications that wait for a target, until one fails and must be repeated.
 
         Related ones go out as one message, a digest. Those that repeat what the target has already
@@ -120,9 +120,9 @@ class NotificationDispatcher:
         """
         with self._pause_after_error():
             digests, repeats = plan_digests(
-                self._outbox.pending(target), target.health.heard, self._clock.now()
+                self._outbox.pending(receiver), receiver.health.heard, self._clock.now()
             )
-            self._outbox.discard(target, repeats, fence)
+            self._outbox.discard(receiver, repeats, fence)
             for digest in digests:
                 if self._stopping.is_set() or self._get_fence() != fence:
                     return
@@ -131,24 +131,24 @@ class NotificationDispatcher:
                 age_s = now - max(part.at for part in digest.parts)
                 if age_s > GIVE_UP_S:
                     cause = (
-                        target.health.error
-                        if target.health.failures
+                        receiver.health.error
+                        if receiver.health.failures
                         else "a notice could not be sent for a day"
                     )
                     result = DeliveryResult(now, cause, is_final=True)
                 else:
-                    result = self._targets.send(target, notification)
-                self._outbox.save_result(target, digest, result, fence)
+                    result = self._receivers.send(receiver, notification)
+                self._outbox.save_result(receiver, digest, result, fence)
                 if result.is_final:
                     _log.error(
                         "target %s: %s; KeepStep dropped this notice: %s",
-                        target.name,
+                        receiver.name,
                         result.error,
                         notification.text,
                     )
                 elif result.error:
                     _log.warning(
-                        "target %s: %s; KeepStep tries again later", target.name, result.error
+                        "target %s: %s; KeepStep tries again later", receiver.name, result.error
                     )
                     return
 

@@ -58,7 +58,7 @@ class ReceiverService(ScopedService):
         self._calls: dict[int | None, BoundedExecutor] = {}
 
     def all(self) -> list[NotificationReceiver]:
-        return self._outbox.targets()
+        return self._outbox.receivers()
 
     def waiting(self) -> dict[int | None, int]:
         """Return by target id how many notifications wait, if any do."""
@@ -93,7 +93,7 @@ class ReceiverService(ScopedService):
             sealed = self._vault.seal(values)
         except Locked as error:
             raise Unavailable(f"the URL cannot be encrypted: {error}") from error
-        target = NotificationReceiver(
+        receiver = NotificationReceiver(
             name,
             project,
             events=(),
@@ -102,15 +102,15 @@ class ReceiverService(ScopedService):
             created_at=self._clock.now(),
             created_with=self.principal.token_id,
         )
-        target = self._with_events(target, events)
-        self._outbox.add_target(target)
-        return target, secret
+        receiver = self._with_events(receiver, events)
+        self._outbox.add_target(receiver)
+        return receiver, secret
 
     def change(self, name: str, events: Sequence[str]) -> NotificationReceiver:
         """Replace the events of a target. Raises RefusedError."""
-        target = self._with_events(self._require_changeable(name), events)
-        self._outbox.save_events(target)
-        return target
+        receiver = self._with_events(self._require_changeable(name), events)
+        self._outbox.save_events(receiver)
+        return receiver
 
     def remove(self, name: str) -> None:
         """Remove a target. Raises RefusedError."""
@@ -122,8 +122,8 @@ class ReceiverService(ScopedService):
 
         A success ends the pause before the next retry.
         """
-        target = self._require_target(name)
-        project = None if target.project == ALL_PROJECTS else target.project
+        receiver = self._require_target(name)
+        project = None if receiver.project == ALL_PROJECTS else receiver.project
         notification = Notification(
             self._clock.now(),
             TEST,
@@ -131,16 +131,16 @@ class ReceiverService(ScopedService):
             project=project,
         )
         # A failed test must not count as a dropped notification in the target's health.
-        result = replace(self.send(target, notification), is_final=False)
-        self._outbox.save_result(target, NotificationDigest(notification), result, fence=None)
+        result = replace(self.send(receiver, notification), is_final=False)
+        self._outbox.save_result(receiver, NotificationDigest(notification), result, fence=None)
         self.principal.audit(detail=result.error or "sent")
         return result
 
-    def send(self, target: NotificationReceiver, notification: Notification) -> DeliveryResult:
+    def send(self, receiver: NotificationReceiver, notification: Notification) -> DeliveryResult:
         """Try once to send a notification, for at most SEND_S."""
         try:
-            url, secret = self._read_url_and_secret(target)
-            self._calls.setdefault(target.id, BoundedExecutor(MAX_CALLS_PER_TARGET)).wait(
+            url, secret = self._read_url_and_secret(receiver)
+            self._calls.setdefault(receiver.id, BoundedExecutor(MAX_CALLS_PER_TARGET)).wait(
                 senders.send_notification, notification, url, secret, limit_s=SEND_S
             )
         except senders.DeliveryError as error:
@@ -151,16 +151,16 @@ class ReceiverService(ScopedService):
             )
         return DeliveryResult(self._clock.now())
 
-    def _read_url_and_secret(self, target: NotificationReceiver) -> tuple[str, str | None]:
+    def _read_url_and_secret(self, receiver: NotificationReceiver) -> tuple[str, str | None]:
         """Return a target's URL, and its signing secret if it has one. Raises DeliveryError."""
-        if target.sealed is None:  # it stands for the server's setting
+        if receiver.sealed is None:  # it stands for the server's setting
             if self.webhook_url is None:
                 raise senders.DeliveryError(
                     "this server lacks KEEPSTEP_WEBHOOK_URL; set it on every server"
                 )
             return self.webhook_url, None
         try:
-            values = self._vault.open(target.sealed)
+            values = self._vault.open(receiver.sealed)
         except Locked as error:
             raise senders.DeliveryError(
                 f"its secrets cannot be decrypted: {error}; {LOCKED_REMEDY}"
@@ -168,30 +168,30 @@ class ReceiverService(ScopedService):
         return values["url"], values.get("secret")
 
     def _require_target(self, name: str) -> NotificationReceiver:
-        target = next((target for target in self.all() if target.name == name), None)
-        if target is None:
+        receiver = next((receiver for receiver in self.all() if receiver.name == name), None)
+        if receiver is None:
             raise NotFoundError(
                 "target_not_found", f"target {name!r} does not exist; see `keepstep target list`"
             )
-        self.principal.audit(project=target.project)
-        return target
+        self.principal.audit(project=receiver.project)
+        return receiver
 
     def _require_changeable(self, name: str) -> NotificationReceiver:
-        target = self._require_target(name)
+        receiver = self._require_target(name)
         if name == SETTING:
             raise RefusedError(
                 "target_is_setting",
                 f"{SETTING} is a setting; to end it, remove KEEPSTEP_WEBHOOK_URL and restart the "
                 "servers",
             )
-        return target
+        return receiver
 
     def _with_events(
-        self, target: NotificationReceiver, events: Sequence[str]
+        self, receiver: NotificationReceiver, events: Sequence[str]
     ) -> NotificationReceiver:
         """Return the target with these events. Raises RefusedError for one that it cannot get."""
         cluster_events = [event for event in events if event in CLUSTER_EVENTS]
-        if cluster_events and target.project != ALL_PROJECTS:
+        if cluster_events and receiver.project != ALL_PROJECTS:
             raise RefusedError(
                 "bad_target",
                 f"{cluster_events[0]} is about the whole cluster; "
@@ -200,6 +200,6 @@ class ReceiverService(ScopedService):
             )
         unique_events = tuple(dict.fromkeys(map(str, events)))
         self.principal.audit(
-            detail=f"service = {target.service}, events = {', '.join(unique_events) or 'all'}"
+            detail=f"service = {receiver.service}, events = {', '.join(unique_events) or 'all'}"
         )
-        return replace(target, events=unique_events)
+        return replace(receiver, events=unique_events)

@@ -24,12 +24,12 @@ for step in range(1, 11):
             file.write(b"damage")
     before = count("pinned_bytes")
     run.step()
-    if background.flight:
-        background.flight.join()
+    if background.async_copy:
+        background.async_copy.join()
     downloads.append((count("pinned_bytes") - before) // base.nbytes)
     if step != 6:
         assert {one.step: one.valid for one in list_snapshots(shm, [0], verify=True)}[step]
         with open_slot(shm, 0, step) as slot:
             assert slot.shared.arrays["shared/model/base"] == base.numpy().tobytes(), step
 print("downloads=", *downloads)
-print("in_background=", background.flight is not None)
+print("in_background=", background.async_copy is not None)

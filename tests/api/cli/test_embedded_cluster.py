@@ -91,7 +91,7 @@ def left_running(settings: ServerSettings, cluster: str) -> SqlStore:
     lease = leases.take(leases.lease(), "a server", cluster)
     assert lease is not None
     runs = replace(job, state=JobState.RUNNING, attempt=1, turn=SchedulingStatus(site=SnapshotSite(1, 0, ("local-1",))))
-    store.save_step(JobUpdate(runs, attempt(job_id=job.id)), lease.fence)
+    store.save_update(JobUpdate(runs, attempt(job_id=job.id)), lease.fence)
     leases.release(lease.fence)
     return store
 

@@ -67,7 +67,7 @@ def test_clients_that_keep_the_server_waiting(server: Running, monkeypatch: pyte
 def long_log(server: Running) -> str:
     """Path of a log over REST that no socket buffer holds."""
     job_id = server.submit()["id"]
-    folder = Path(server.control.roots.jobs) / job_id / "logs" / "a1" / "g0"
+    folder = Path(server.control.layout.jobs) / job_id / "logs" / "a1" / "g0"
     folder.mkdir(parents=True)
     (folder / "rank-0.log").write_bytes(LINE * (LENGTH // len(LINE)))
     return f"/api/v1/jobs/{job_id}/logs?rank=0"
@@ -114,7 +114,7 @@ def test_the_operator_gets_a_response_while_others_hold_connections(
         assert httpx.get(f"{server.address}/api/v1/jobs", headers=dict(server.http.headers), trust_env=False).status_code == 200
         held = [found for found in psutil.Process().net_connections("tcp4") if found.raddr and found.laddr.port == server.port]
         assert len(held) <= 25  # those that were just closed may still be there
-        log = Path(server.control.roots.jobs) / long_log.split("/")[4] / "logs" / "a1" / "g0" / "rank-0.log"
+        log = Path(server.control.layout.jobs) / long_log.split("/")[4] / "logs" / "a1" / "g0" / "rank-0.log"
         with log.open("ab") as file:
             file.write(b"still here\n")
         assert any(b"still here" in line for line in follower.makefile("rb"))

@@ -27,7 +27,7 @@ def swept(server: Running, text: str = "tune") -> str:
             loss = build_series(steps, steps, abs(float(job.spec.env["LR"]) - 2) + 9 / steps)
             SegmentStore(str(server.state_dir / "storage" / "jobs" / job.id)).write(1, 0, 1, {text: loss})
             ended = replace(job, state=JobState.SUCCEEDED, step=200, ended_at=control.clock.now())
-            control.store.save_step(JobUpdate(ended, None), control.leadership.require())
+            control.store.save_update(JobUpdate(ended, None), control.leadership.require())
     deadline = time.monotonic() + 60
     while control.set_loop.once():
         assert time.monotonic() < deadline

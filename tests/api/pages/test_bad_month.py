@@ -50,7 +50,7 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
     repair = Rollback("replicas_differ", 1, 9, good_step=50, bad_step=60, is_done=True)
     events += [JobEvent(job.id, at - 2, "GroupLost", text, attempt=n) for n in (1, 2, 3) for text in ("lost", "waiting")]
     job = replace(job, best_step=1000, checkpoint_step=1000, protection=replace(job.protection, rollbacks=(repair,)))
-    control.store.save_step(JobUpdate(job, None, tuple(events), incidents=tuple(incidents)), fence)
+    control.store.save_update(JobUpdate(job, None, tuple(events), incidents=tuple(incidents)), fence)
     returned = [NodeChange(NodeRecord(name, make.node(name), at), at) for name in ("n0", "n396")]
     for change in returned:
         change.set(ids=(change.record.seen.id,))
@@ -82,7 +82,7 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
 def test_people_get_plain_words_and_json_keeps_its_values(server: Running) -> None:
     job = server.control.store.job(server.submit()["id"])
     failure = incident(job, kind=FailureClass.UNKNOWN, restored_from=Source.NONE, resumed_step=0)
-    server.control.store.save_step(JobUpdate(job, None, (), incidents=(failure,)), server.control.leadership.require())
+    server.control.store.save_update(JobUpdate(job, None, (), incidents=(failure,)), server.control.leadership.require())
     assert re.search(" start .* cause unclear: ", keepstep("incidents", job.id).stdout)
     assert '"none"' in keepstep("incidents", job.id, "--json").stdout
 

@@ -86,9 +86,9 @@ def fill(server: Running, cluster: SimCluster) -> list[str]:
         folder.mkdir(parents=True)
         (folder / MANIFEST).write_text("{")
         made = checkpoint(job, STEP, url=str(folder))
-        server.control.store.save_step(JobUpdate(known, attempt, events, (incident(job),), (made,)), server.control.leadership.require())
+        server.control.store.save_update(JobUpdate(known, attempt, events, (incident(job),), (made,)), server.control.leadership.require())
         if state is JobState.RUNNING:
-            group = SimGroup(build_group_spec(known, attempt, server.control.roots), 1, cluster.clock.now(), cluster.dice, cluster.storage)
+            group = SimGroup(build_group_spec(known, attempt, server.control.layout), 1, cluster.clock.now(), cluster.dice, cluster.storage)
             cluster.groups[group.key] = group
             while not group.ranks:
                 cluster.clock.at += 1

@@ -32,7 +32,7 @@ def store_job(server: Running, **fields: str) -> Job:
 
 
 def choose_user(server: Running, job: Job) -> UnixUser | None:
-    return ProjectUsers(server.control.store, server.control.roots, range(5000, 5001)).choose_user(job)
+    return ProjectUsers(server.control.store, server.control.layout, range(5000, 5001)).choose_user(job)
 
 
 def retry_job(server: Running, job_id: str, changes: dict[str, str]) -> GroupSpec:
@@ -41,8 +41,8 @@ def retry_job(server: Running, job_id: str, changes: dict[str, str]) -> GroupSpe
     change_job(server, job_id, state=JobState.FAILED)
     answer = server.http.post(f"/api/v1/jobs/{job_id}/retry", json={"set": changes})
     retry = control.service.job(answer.raise_for_status().json()["id"])
-    spec = build_group_spec(retry, attempt(), control.roots)
-    return ProjectUsers(control.store, control.roots, range(5000, 5001)).with_user(spec)
+    spec = build_group_spec(retry, attempt(), control.layout)
+    return ProjectUsers(control.store, control.layout, range(5000, 5001)).with_user(spec)
 
 
 def test_admins_and_viewers_change_nothing(team: Team) -> None:
@@ -53,7 +53,7 @@ def test_admins_and_viewers_change_nothing(team: Team) -> None:
 
 
 def test_admins_can_be_isolated_too(server: Running) -> None:
-    users = ProjectUsers(server.control.store, server.control.roots, range(5000, 5001), isolate_admins=True)
+    users = ProjectUsers(server.control.store, server.control.layout, range(5000, 5001), isolate_admins=True)
     user = users.choose_user(store_job(server))
     assert (user.uid, user.optional, list_uids(server)) == (5000, False, {"default": 5000})
 
@@ -96,7 +96,7 @@ def test_a_retry_does_not_look_for_its_original_in_a_new_storage(server: Running
     first = server.submit()["id"]
     store_checkpoints(server, first, steps, 1)
     retry = retry_job(server, first, {"checkpoint.storage": str(tmp_path / "scratch")})
-    assert retry.parent_url == (f"{server.control.roots.jobs}/{first}" if steps else None)
+    assert retry.parent_url == (f"{server.control.layout.jobs}/{first}" if steps else None)
 
 
 def test_a_job_is_refused_when_no_uid_is_left(server: Running) -> None:

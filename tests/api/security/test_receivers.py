@@ -41,7 +41,7 @@ class Post:
     def __init__(self, server: Running, receiver: Receiver) -> None:
         self.server, self.receiver, self.clock = server, receiver, SimClock(server.control.clock.now())
         self.place = f"127.0.0.1:{receiver.server_port}/hush"
-        self.restart(server.control.targets._vault)
+        self.restart(server.control.receivers._vault)
 
     def restart(self, vault: FernetVault) -> None:
         outbox, leadership = self.server.control.store.outbox, self.server.control.leadership
@@ -51,7 +51,7 @@ class Post:
         control = self.server.control
         failing = JobDecision(control.store.job(self.server.submit(**spec)["id"]), None, self.clock.now())
         failing.set_job_state(JobState.FAILED, "UserError", "private output")
-        return control.store.save_step(failing.build_update(), control.leadership.require()).id
+        return control.store.save_update(failing.build_update(), control.leadership.require()).id
 
     def deliver(self, after_s: float = 0.0) -> dict[str, Any]:
         """Return the targets afterwards, by name."""
@@ -81,7 +81,7 @@ def test_a_webhook_is_signed_and_repeated_with_the_same_id(post: Post) -> None:
     failed = post.deliver()["hook"]
     assert (failed["failing"], failed["waiting"], failed["last_error"]) == (True, 1, "the receiver answered with status 503")
     post.receiver.status = 204
-    post.restart(post.server.control.targets._vault)
+    post.restart(post.server.control.receivers._vault)
     assert post.deliver(3)["hook"] == failed
     healed = post.deliver(1)["hook"]
     assert healed == failed | {"failing": False, "waiting": 0, "last_sent_at": healed["last_sent_at"]}
@@ -102,7 +102,7 @@ def test_a_switch_that_fails_twice_sends_one_message(post: Post) -> None:
             control.store.nodes.save(NodePlan(events=losses), control.leadership.require())
             post.deliver(10)
         assert post.deliver(3600)["hook"]["waiting"] == 0
-        post.restart(control.targets._vault)
+        post.restart(control.receivers._vault)
     (message,) = post.receiver.received
     assert [message["node"], *message["others"]] == names
     assert "NodeLost also for 13 more: gpu-1, " in message["text"]

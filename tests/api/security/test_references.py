@@ -72,7 +72,7 @@ def expire(server: Running) -> None:
         control.references,
         control.store,
         control.bundles,
-        UploadStore(control.roots.uploads),
+        UploadStore(control.layout.uploads),
         control.clock,
         lambda: True,
         1,
@@ -159,7 +159,7 @@ def test_a_url_into_a_job_in_a_bucket_keeps_it(server: Running) -> None:
 
 
 def test_a_bundle_stays_for_its_code_and_for_a_checkpoint_in_it(server: Running) -> None:
-    code, checkpoint, unused = (Path(server.control.roots.bundles, f"{digit * 64}.zip") for digit in "abc")
+    code, checkpoint, unused = (Path(server.control.layout.bundles, f"{digit * 64}.zip") for digit in "abc")
     code.parent.mkdir(parents=True, exist_ok=True)
     for bundle in (code, checkpoint, unused):
         bundle.touch()
@@ -171,7 +171,7 @@ def test_a_bundle_stays_for_its_code_and_for_a_checkpoint_in_it(server: Running)
 
 def test_a_path_into_an_upload_keeps_it_and_a_deleted_one_can_come_back(server: Running, source: SourceJob) -> None:
     upload = Client().upload(source.folder / "outputs")
-    reader = server.submit(inputs={"data": f"{server.control.roots.uploads}/{upload['id']}"})["id"]
+    reader = server.submit(inputs={"data": f"{server.control.layout.uploads}/{upload['id']}"})["id"]
     assert reader in conflict(server.http.delete(f"/api/v1/uploads/{upload['id']}"))
     end(server, reader)
     Client().delete_upload(upload["id"])

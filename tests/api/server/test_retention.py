@@ -39,7 +39,7 @@ class Yard:
 
     def look(self, keep_days: float | None) -> None:
         control = self.server.control
-        uploads = UploadStore(control.roots.uploads)
+        uploads = UploadStore(control.layout.uploads)
         RetentionLoop(
             control.deletion, control.references, control.store, control.bundles, uploads, SteadyClock(), lambda: self.leads, keep_days
         ).once()
@@ -151,7 +151,7 @@ def test_a_pinned_checkpoint_keeps_its_job(yard: Yard) -> None:
     job_id = yard.ended_job(8)
     record = CheckpointRecord(job_id, 1, 0, 10, str(yard.folder(job_id)), 1, 1, 1, time.time(), 0.1)
     store = yard.server.control.store
-    store.save_step(
+    store.save_update(
         JobUpdate(yard.server.control.service.job(job_id), None, checkpoints=(record,)), yard.server.control.leadership.require()
     )
     store.save_pin(job_id, record.url, time.time())

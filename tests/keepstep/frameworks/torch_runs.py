@@ -16,4 +16,4 @@ def torch_run(shm: Path, restored: int | None = None) -> Run:
     if restored:
         variables["KEEPSTEP_RESTORE"] = f'{{"step": {restored}, "source": "memory", "staged": null}}'
     environment = read_environment(variables)
-    return Run(environment, TorchAdapter(environment.place, launched=False))
+    return Run(environment, TorchAdapter(environment.position, launched=False))

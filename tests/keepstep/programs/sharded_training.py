@@ -86,7 +86,7 @@ def step_and_fail(run, step=keepstep.run.Run.step, **values):
     step(run, **values)
     print(f"\nstep={run.job_steps} {float(values['loss'].detach())}", flush=True)
     if "background" in options and run._session.snapshots.writer and not run._session.stage.window.steps:
-        assert run._session.snapshots.background.flight, run._session.snapshots.background.problem
+        assert run._session.snapshots.background.async_copy, run._session.snapshots.background.problem
     if f"kill:{run.job_steps}" in options:
         run._session.snapshots.wait_for_copy()
         torch.distributed.barrier()

@@ -214,14 +214,15 @@ class Driver:
             self.group = decision.group
             if self.group.is_fetching and await fetch(self.nodes, self.group):
                 self.group = replace(
-                    self.group.enter_stage(CoordinatorState.LOCATING, NOW), unfetched=(*self.group.unfetched, self.group.restore.step)
+                    self.group.enter_stage(CoordinatorState.LOCATING, NOW),
+                    unfetchable_steps=(*self.group.unfetchable_steps, self.group.restore.step),
                 )
                 continue
             if self.group.result.outcome is not None or any(isinstance(a, LaunchGeneration) for a in decision.actions):
                 return decision
             for action in decision.actions:
                 await self._do(action)
-        raise AssertionError(f"no decision: {self.group.stage} {[e.message for e in self.group.log.events]}")
+        raise AssertionError(f"no decision: {self.group.stage} {[e.message for e in self.group.event_log.events]}")
 
     async def _do(self, action: Any) -> None:
         match action:

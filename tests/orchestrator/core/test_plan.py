@@ -20,20 +20,20 @@ def test_one_bad_job_does_not_block_others() -> None:
     decided = plan_jobs(world, NOW, ROOTS)
     assert list(decided.broken) == [A]
     assert "leaves it alone" in decided.broken[A]
-    assert [(s.job.id, s.job.state) for s in decided.steps] == [(B, JobState.STARTING)]
+    assert [(s.job.id, s.job.state) for s in decided.updates] == [(B, JobState.STARTING)]
 
 
 def test_a_job_with_a_broken_ledger_is_still_managed() -> None:
     cancelled = job(JobState.RUNNING, A, attempt=1, desired=DesiredJobState.CANCEL)
     decided = plan_jobs(ClusterView((cancelled,), {A: attempt(meter=AttemptMeter(0.0, ()))}, {(A, 1): seen()}, (node("n1"),)), NOW, ROOTS)
     assert decided.broken[A].startswith("KeepStep still manages this job, but cannot update its ledger")
-    assert [step.job.state for step in decided.steps] == [JobState.CANCELLING]
+    assert [step.job.state for step in decided.updates] == [JobState.CANCELLING]
 
 
 def test_a_job_gets_one_step_and_capacity_in_order() -> None:
     young, old = job(id=B, created_at=NOW), job(id=C, created_at=NOW - 9)
     world = ClusterView((young, old), {}, {}, (node("n1", cpus=1),))
-    steps = {s.job.id: s for s in plan_jobs(world, NOW, ROOTS).steps}
+    steps = {s.job.id: s for s in plan_jobs(world, NOW, ROOTS).updates}
     assert len(steps) == 2
     assert [isinstance(a, CreateGroup) for a in steps[C].actions] == [True]
     assert (steps[B].job.reason, steps[B].actions) == ("WaitingForRoom", ())
@@ -41,14 +41,14 @@ def test_a_job_gets_one_step_and_capacity_in_order() -> None:
 
 def test_a_cancelled_job_takes_no_capacity() -> None:
     world = ClusterView((job(id=B, desired=DesiredJobState.CANCEL, created_at=1.0), job(id=C)), {}, {}, (node("n1", cpus=1),))
-    steps = {s.job.id: s.job.state for s in plan_jobs(world, NOW, ROOTS).steps}
+    steps = {s.job.id: s.job.state for s in plan_jobs(world, NOW, ROOTS).updates}
     assert steps == {B: JobState.CANCELLED, C: JobState.STARTING}
 
 
 def test_an_earlier_reason_survives_a_pass_without_an_answer() -> None:
     waits = job(id=B, reason="WaitingForRoom", message="needs more")
     new = job(id=C)
-    steps = {s.job.id: s for s in plan_jobs(ClusterView((waits, new), {}, {}, None), NOW, ROOTS).steps}
+    steps = {s.job.id: s for s in plan_jobs(ClusterView((waits, new), {}, {}, None), NOW, ROOTS).updates}
     assert not steps[B].changed
     assert steps[C].job.reason == "Unreachable"
 

@@ -159,7 +159,7 @@ def test_rows_that_an_earlier_release_has_spoiled_stay_usable(hostile: HostileJo
 def test_the_store_writes_no_row_that_it_cannot_read(hostile: HostileJob) -> None:
     before = hostile.job
     with pytest.raises(UnreadableRecordError):
-        hostile.store.save_step(JobUpdate(replace(before, metrics={"loss": "x"}), None), hostile.lease.fence)
+        hostile.store.save_update(JobUpdate(replace(before, metrics={"loss": "x"}), None), hostile.lease.fence)
     assert hostile.job == before
 
 
@@ -205,7 +205,7 @@ def test_saved_records_are_not_validated_again(hostile: HostileJob) -> None:
     }
     hostile.report(**{name: records[:3] for name, records in history.items()})
     hostile.forged = history
-    report = hostile.loop._observer.world(None).groups[hostile.id, 1].report
+    report = hostile.loop._observer.observe(None).groups[hostile.id, 1].report
     for name, records in history.items():
         assert getattr(report, name) == records[2:]
 

@@ -48,10 +48,10 @@ def test_a_job_that_cannot_be_saved_does_not_block_others(place: Place) -> None:
     bad, good = place.submit(), place.submit()
 
     class Picky(SqlStore):
-        def save_step(self, step: Any, fence: int) -> Job:
+        def save_update(self, step: Any, fence: int) -> Job:
             if step.job.id == bad.id:
                 raise ValueError("a poisoned row")
-            return super().save_step(step, fence)
+            return super().save_update(step, fence)
 
     loop = place.reconciler(store=Picky(place.store._engine))
     loop.once()
@@ -155,7 +155,7 @@ def test_a_step_that_finds_another_version_does_nothing(place: Place) -> None:
     job = place.submit()
 
     class Late(SqlStore):
-        def save_step(self, step: Any, fence: int) -> Job:
+        def save_update(self, step: Any, fence: int) -> Job:
             raise VersionConflictError("changed")
 
     loop = place.reconciler(store=Late(place.store._engine))

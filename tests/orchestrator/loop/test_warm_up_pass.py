@@ -94,7 +94,7 @@ def test_nothing_is_warmed_in_vain(running: Job, free: Node) -> None:
     assert Cluster([running], [free]).run() == []
 
 
-@pytest.mark.parametrize("changes", [{"in_check": frozenset("x")}, {"barred": {"default": {"x"}}}])
+@pytest.mark.parametrize("changes", [{"nodes_in_check": frozenset("x")}, {"barred_nodes_by_project": {"default": {"x"}}}])
 def test_a_doubtful_node_is_left_out(changes: dict[str, Any]) -> None:
     cluster = Cluster([training()], [node("x"), node("y")])
     cluster.world = replace(cluster.world, **changes)
@@ -177,9 +177,9 @@ def test_a_warm_up_that_hangs_leaves_its_node_alone_most_of_the_time() -> None:
 
 def test_a_warm_up_gives_way_to_a_health_check_and_is_repeated_soon() -> None:
     cluster = hang_for_an_hour()
-    cluster.world = replace(cluster.world, in_check=frozenset("x"))
+    cluster.world = replace(cluster.world, nodes_in_check=frozenset("x"))
     assert (cluster.run(2 * RETRY_S), cluster.ended) == ([], ["x"])
-    cluster.world = replace(cluster.world, in_check=frozenset())
+    cluster.world = replace(cluster.world, nodes_in_check=frozenset())
     assert cluster.run() == [("a", "x")]
 
 
@@ -192,7 +192,7 @@ def test_the_warm_node_takes_over(warm: str, is_relaunch: bool) -> None:
     groups = {} if is_relaunch else {(lost.id, 1): seen(nodes=report)}
     (step,) = plan_jobs(
         ClusterView((lost,), {lost.id: last}, groups, (node("x"), node("y")), warm_nodes={lost.id: [warm]}), NOW, ROOTS
-    ).steps
+    ).updates
     assert step.attempt is not None
     assert step.attempt.nodes[-1].node_id == warm
 

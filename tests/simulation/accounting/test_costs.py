@@ -146,7 +146,7 @@ def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failure
         AxisScale(job.created_at, run.clock.now()), run.store.attempts(job.id), [incident], [], TimelineCurve(), run.clock.now()
     ).marks
     assert (mark.shape, "The job left a sick node" in mark.text) == ("drill" if is_recorded else "move", True)
-    assert any(event.message.startswith("training continues after") for event in group.group.log.events)
+    assert any(event.message.startswith("training continues after") for event in group.group.event_log.events)
 
 
 @pytest.mark.slow

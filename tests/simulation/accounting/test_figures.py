@@ -59,7 +59,7 @@ def test_coordinator_and_agents_are_away_together(run: Run) -> None:
     for agent in group.agents:
         agent.dies(stopped_at, 100)
     assert_figures(run, 1, stopped_at)
-    assert any("recovered in at least 10" in event.message for event in group.group.log.events)
+    assert any("recovered in at least 10" in event.message for event in group.group.event_log.events)
 
 
 def test_a_rank_fails_while_steps_are_repeated(run: Run) -> None:
@@ -75,7 +75,7 @@ def test_a_rank_fails_while_steps_are_repeated(run: Run) -> None:
 def test_nodes_are_lost_during_a_suspend(run: Run) -> None:
     group = training(run, "sharded", nodes=3)
     run.service.suspend(run.jobs[0])
-    until(run, lambda: group.group.end)
+    until(run, lambda: group.group.end_request)
     run.cluster.down |= {agent.node_id for agent in group.agents[1:]}
     until(run, lambda: run.job(run.jobs[0]).state is JobState.SUSPENDED)
     run.cluster.down.clear()

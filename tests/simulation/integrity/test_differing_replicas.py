@@ -48,7 +48,7 @@ def test_a_difference_that_returns_trains_on_and_the_agreeing_checkpoint_stays(r
     group.bit_flips(1)
     trains_again(run, group)
     group.bit_flips(1)
-    until(run, lambda: len(group.group.stored.checkpoints) > 8)
+    until(run, lambda: len(group.group.inventory.checkpoints) > 8)
     assert (group.group.generation.number, group.group.replicas.blames_script) == (1, True)
     assert agreeing in [found.step for found in group.storage.found(group.spec.job_id)]
 

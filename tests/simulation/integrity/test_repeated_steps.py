@@ -28,7 +28,7 @@ def start_repeat(run: Run, result: Verification) -> tuple[SimGroup, int]:
 @pytest.mark.parametrize("fault", ["rank", "agent", "coordinator"])
 def test_the_state_before_a_differing_resume_is_saved_despite_another_fault(run: Run, fault: str) -> None:
     group, newest = start_repeat(run, Verification.DIFFERS)
-    until(run, lambda: group.group.stored.kept_step)
+    until(run, lambda: group.group.inventory.kept_step)
     group.tasks.running = dict.fromkeys(group.tasks.running, run.clock.at + 3)
     until(run, lambda: group.ranks[0].step > newest)
     assert group.group.step_to_keep == newest
@@ -36,8 +36,11 @@ def test_the_state_before_a_differing_resume_is_saved_despite_another_fault(run:
         group.rank_fails("kill", run.clock.at)
     else:
         (group.agent_dies if fault == "agent" else group.coordinator_dies)(run.clock.at, 2.0)
-    until(run, lambda: group.group.generation.training and newest in [checkpoint.step for checkpoint in group.group.stored.checkpoints])
-    assert group.group.stored.kept_step == newest
+    until(
+        run,
+        lambda: group.group.generation.has_progressed and newest in [checkpoint.step for checkpoint in group.group.inventory.checkpoints],
+    )
+    assert group.group.inventory.kept_step == newest
 
 
 def test_the_checker_finds_a_state_that_is_released_before_its_verdict(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,7 @@ def test_a_rollback_survives(run: Run, fault: str) -> None:
     until(run, lambda: run.job(job_id).protection.rollbacks)
     if fault == "suspend":
         run.service.suspend(job_id)
-        until(run, lambda: group.group.end)
+        until(run, lambda: group.group.end_request)
     group.watch, group.orders = lambda group, acted: None, "done"
     if fault == "rank":
         until(run, lambda: group.agents[0].generation == 1)
@@ -54,7 +54,7 @@ def test_the_checker_finds_a_deleted_good_state(run: Run, monkeypatch: pytest.Mo
     group = training(run, nodes=1)
     group.reports_nan = False  # so that it is saved
     group.gets_nan()
-    until(run, lambda: len(group.group.stored.pruned) >= 2)
+    until(run, lambda: len(group.group.inventory.pruned) >= 2)
     monkeypatch.setattr("workers.policy.checkpoints.retention._find_ways_back", lambda *_: ())
     with pytest.raises(Violation, match="the last good state"):
         until(run, lambda: False)

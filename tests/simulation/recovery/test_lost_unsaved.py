@@ -88,7 +88,7 @@ def test_a_second_loss_before_the_first_step(run: Run, launched: bool) -> None:
 def test_a_loss_during_a_suspend(run: Run) -> None:
     group, job_id = training(run, nodes=2), run.jobs[0]
     run.service.suspend(job_id)
-    until(run, lambda: group.group.end)
+    until(run, lambda: group.group.end_request)
     step = lose(run, group)
     until(run, lambda: run.job(job_id).state is JobState.SUSPENDED)
     run.service.resume(job_id)
@@ -134,7 +134,7 @@ def test_nodes_are_cut_off_while_the_job_leaves_them(why: str, cut: int) -> None
         run.service.suspend(job_id)
     else:
         submit(run, nodes=3, priority=90)
-    until(run, lambda: group.group.end or group.group.stage is CoordinatorState.SAVING)
+    until(run, lambda: group.group.end_request or group.group.stage is CoordinatorState.SAVING)
     step = group.ranks[0].step
     run.cluster.unplugged = {agent.node_id: run.clock.now() for agent in group.agents[-cut:]}
     until(run, lambda: run.job(job_id).state in (JobState.SUSPENDED, JobState.PENDING))

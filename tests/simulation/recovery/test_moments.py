@@ -63,7 +63,7 @@ class Scene:
         if self.moment.way is not None and not self.led:
             if (
                 group.group.stage is CoordinatorState.TRAINING
-                and group.group.generation.training
+                and group.group.generation.has_progressed
                 and (group.group.progress.best_step or 0) >= LED_AT
             ):
                 self.led = True
@@ -80,7 +80,7 @@ def _fails(how: str) -> Callable[[Scene, SimGroup], None]:
     def happen(scene: Scene, group: SimGroup) -> None:
         restore = group.group.restore
         is_repeat = (
-            restore is not None and restore.newest_step is not None and not group.group.generation.training
+            restore is not None and restore.newest_step is not None and not group.group.generation.has_progressed
         )  # its errors cost no budget
         is_running = any(rank.ended_at is None for rank in group.ranks) and group.group.stage != CoordinatorState.STOPPING
         scene.bug |= how == "bug" and is_running and not is_repeat

@@ -21,12 +21,12 @@ def test_a_job_keeps_its_state_through_a_long_outage(run: Run, meanwhile: str, t
     else:
         group.rank_fails(meanwhile, run.clock.now())
     until(run, lambda: run.job(job_id).reason == "StorageUnavailable")
-    step, events = run.job(job_id).best_step, group.group.log.events
+    step, events = run.job(job_id).best_step, group.group.event_log.events
     for _ in range(20):
         run.clock.at += 59
         until(run, lambda: True)
     assert "waiting for storage: " in run.job(job_id).message
-    assert group.group.log.events == events
+    assert group.group.event_log.events == events
     if then == "CANCELLED":
         run.service.cancel(job_id, None)
     until(run, lambda: run.job(job_id).state is JobState(then))

@@ -24,10 +24,10 @@ def test_the_move_shows_whether_node_or_rank_has_the_flaw(run: Run, nodes: int, 
     assert [name for name, record in records.items() if record.suspicion] == [name for name in records if name == where]
     assert not any(record.cordon for record in records.values())
     assert (len(group.everyone), len(group.reserved)) == (nodes + 1, nodes)
-    restores = [event.message for event in group.group.log.events if event.message.startswith("training continues after")]
+    restores = [event.message for event in group.group.event_log.events if event.message.startswith("training continues after")]
     assert restores or any(incident.action == "replace_node" for incident in group.group.history.incidents)
     assert not any(incident.lost_steps for incident in group.group.history.incidents)
-    assert not any(event.reason == "WorkSkipped" for event in group.group.log.events)
+    assert not any(event.reason == "WorkSkipped" for event in group.group.event_log.events)
     assert all("; 0 steps lost" in message for message in restores)
 
 
@@ -35,7 +35,7 @@ def test_without_a_free_node_the_job_trains_on_and_disturbs_no_other(run: Run) -
     group = training(run, "elastic", nodes=2, min_nodes=1, priority=90)
     other = training(run, nodes=2, preemptible=True)
     run.cluster.flaws["node1"] = "slow"
-    until(run, lambda: group.group.membership.unwanted == 1)
+    until(run, lambda: group.group.membership.suspect_index == 1)
     group.coordinator_dies(asked_at := run.clock.now(), back_in=1, forgets=True)
     until(run, lambda: run.clock.now() > asked_at + 40)
     assert (group.group.generation.number, other.group.generation.number, run.job(run.jobs[0]).turn.claim) == (0, 0, None)

@@ -33,7 +33,7 @@ def test_two_lost_nodes_of_one_parity_group_send_the_job_back_to_storage(run: Ru
         "storage",
         CHECKPOINT_EVERY,
     )
-    assert any("Two nodes of one parity group were lost" in event.message for event in group.group.log.events)
+    assert any("Two nodes of one parity group were lost" in event.message for event in group.group.event_log.events)
 
 
 @pytest.mark.parametrize("nodes", [1, 2])
@@ -41,7 +41,7 @@ def test_a_drain_loses_no_step_of_sharded_state_either(run: Run, nodes: int) -> 
     group = training(run, "sharded", nodes=nodes)
     run.cluster.draining = {"node0", "node1"}
     trains_again(run, group)
-    moves = [event.message for event in group.group.log.events if event.message.startswith("training continues after")]
+    moves = [event.message for event in group.group.event_log.events if event.message.startswith("training continues after")]
     assert [message.partition(", ")[2] for message in moves] == ["from peer; 0 steps lost"]
     assert not run.cluster.draining & {agent.node_id for agent in group.reserved}
 

@@ -55,7 +55,7 @@ def test_a_victim_saves_its_last_step_waits_and_continues(run: Run) -> None:
     assert messages(run, 1, "Preempting") == [f"to make room, {run.jobs[0]} of project default saves and waits"]
     assert [entry.action for entry in run.store.audit.page({}, None, 9, None)[0]] == ["Preempted", "Preempting"]
     run.service.cancel(run.jobs[1])
-    until(run, lambda: (run.jobs[0], 2) in run.cluster.groups and run.cluster.groups[run.jobs[0], 2].group.generation.training)
+    until(run, lambda: (run.jobs[0], 2) in run.cluster.groups and run.cluster.groups[run.jobs[0], 2].group.generation.has_progressed)
     assert run.cluster.groups[run.jobs[0], 2].group.restore.step == step
 
 
@@ -138,10 +138,10 @@ def test_the_wait_of_a_victim_is_not_run_time(run: Run) -> None:
 def test_an_elastic_victim_shrinks_and_grows_back(run: Run) -> None:
     group = training(run, "elastic", nodes=2, min_nodes=1)
     submit(run, nodes=1, priority=90)
-    until(run, lambda: job(run, 1).state is JobState.RUNNING and group.group.generation.training)
+    until(run, lambda: job(run, 1).state is JobState.RUNNING and group.group.generation.has_progressed)
     assert len(group.group.spec.nodes) == 1
     run.service.cancel(run.jobs[1])
-    until(run, lambda: len(group.group.spec.nodes) == 2 and group.group.generation.training)
+    until(run, lambda: len(group.group.spec.nodes) == 2 and group.group.generation.has_progressed)
     resumed = [text for text in messages(run, 0, "Restoring") if text.startswith("training continues")]
     assert [text.rpartition("; ")[2] for text in resumed] == ["0 steps lost"] * 2
 
@@ -169,7 +169,7 @@ def test_a_job_starts_small_and_grows_unless_its_script_forbids_it(run: Run, scr
         lambda: (
             (group := run.cluster.groups.get((run.jobs[1], attempt)))
             and len(group.group.spec.nodes) == 2
-            and group.group.generation.training
+            and group.group.generation.has_progressed
         ),
     )
 
@@ -284,7 +284,7 @@ def test_a_job_without_storage_makes_room_in_the_end(run: Run, monkeypatch: pyte
         run.service.suspend(run.jobs[0])
     submit(run, nodes=2, priority=90)
     until(run, lambda: run.clock.now() > began + 24)
-    assert (group.group.end is None) == (meanwhile != "is suspended")
+    assert (group.group.end_request is None) == (meanwhile != "is suspended")
     until(run, lambda: job(run, 1).attempt)
     (text,) = messages(run, 0, "Suspended" if meanwhile == "is suspended" else "Preempted")
     assert "keep its snapshots" in text

@@ -29,13 +29,19 @@ def crowd(seed: int) -> ClusterView:
     jobs[-1] = replace(jobs[-1], spec=spec(after=[{"job": PARENT}]), chain=JobDependencies((PARENT,)))
     jobs[-2] = replace(jobs[-2], desired=DesiredJobState.SUSPEND)
     jobs[-3] = replace(jobs[-3], turn=replace(jobs[-3].turn, retry_at=NOW + 100))
-    rules = replace(world.rules, order="least_run_time" if seed % 2 else "fifo", max_wait_s=2000.0)
-    return replace(world, jobs=tuple(jobs), rules=rules, sets={SET: job(id=SET)}, parents={PARENT: AwaitedJob("first", JobState.RUNNING)})
+    rules = replace(world.scheduler_config, order="least_run_time" if seed % 2 else "fifo", max_wait_s=2000.0)
+    return replace(
+        world,
+        jobs=tuple(jobs),
+        scheduler_config=rules,
+        experiments={SET: job(id=SET)},
+        awaited_jobs={PARENT: AwaitedJob("first", JobState.RUNNING)},
+    )
 
 
 def disturb(world: ClusterView, dice: Random, now: float) -> dict[str, Any]:
     """Return fields of the world that change for a while."""
-    one, limit, rules = dice.choice(world.jobs), replace(CostLimit(5).in_month(now), reached=True), world.rules
+    one, limit, rules = dice.choice(world.jobs), replace(CostLimit(5).in_month(now), reached=True), world.scheduler_config
     first, *others = world.nodes or ()
     key, view = dice.choice([(key, view) for key, view in world.groups.items() if view.report])
     assert view.report is not None
@@ -45,19 +51,23 @@ def disturb(world: ClusterView, dice: Random, now: float) -> dict[str, Any]:
         {"nodes": replace(view.report.nodes, draining=frozenset({0}))},
     ]  # fmt: skip
     choices: list[dict[str, Any]] = [
-        {"sets": {SET: job(id=SET, desired=DesiredJobState.SUSPEND)}},
-        {"sets": {SET: job(id=SET, cost_limit=limit)}},
-        {"rules": replace(rules, projects={**rules.projects, one.project: replace(rules.project(one.project), cost_limit=limit)})},
-        {"rules": replace(rules, sets_run_s={SET: 5000.0})},
-        {"parents": dice.choice([{}, {PARENT: AwaitedJob("first", JobState.SUCCEEDED)}])},
+        {"experiments": {SET: job(id=SET, desired=DesiredJobState.SUSPEND)}},
+        {"experiments": {SET: job(id=SET, cost_limit=limit)}},
+        {
+            "scheduler_config": replace(
+                rules, projects={**rules.projects, one.project: replace(rules.project(one.project), cost_limit=limit)}
+            )
+        },
+        {"scheduler_config": replace(rules, sets_run_s={SET: 5000.0})},
+        {"awaited_jobs": dice.choice([{}, {PARENT: AwaitedJob("first", JobState.SUCCEEDED)}])},
         {"jobs": tuple(other for other in world.jobs if other is not one)},
         {"jobs": tuple(replace(one, desired=DesiredJobState.SUSPEND) if other is one else other for other in world.jobs)},
-        {"locked": {one.id: "no key"}},
+        {"secret_problems": {one.id: "no key"}},
         {"orphaned_groups": frozenset({(one.id, 7)})},
         {"nodes": dice.choice([None, tuple(others), (replace(first, outdated=True), *others)])},
         {"nodes": (replace(first, wish=Wish.DRAINING), *others)},
         {"nodes": (first, *others, replace(first, id=f"new{now}", free_gpus=2))},
-        {"sick": {first.id: "hot"}, "barred": {one.project: {first.id}}},
+        {"fault_by_node": {first.id: "hot"}, "barred_nodes_by_project": {one.project: {first.id}}},
         {"groups": world.groups | {key: dice.choice([SILENT, replace(view, invalid="odd")])}},
         {"groups": world.groups | {key: replace(view, report=replace(view.report, **dice.choice(reports)))}},
     ]
@@ -66,7 +76,7 @@ def disturb(world: ClusterView, dice: Random, now: float) -> dict[str, Any]:
 
 def run_passes(world: ClusterView, changes: dict[str, Any], now: float, memory: RestingJobs) -> ClusterView:
     for _ in range(3):
-        saved = {step.job.id: step for step in checked_plan(replace(world, **changes), now, ROOTS, memory).steps if step.changed}
+        saved = {step.job.id: step for step in checked_plan(replace(world, **changes), now, ROOTS, memory).updates if step.changed}
         attempts = world.attempts | {job_id: step.attempt for job_id, step in saved.items() if step.attempt}
         groups = {(one.job_id, one.number): GroupView(GroupPresence.UNKNOWN) for one in attempts.values()} | world.groups
         jobs = tuple(saved[one.id].job if one.id in saved else one for one in world.jobs)
@@ -103,7 +113,7 @@ def test_a_forgotten_input_is_found(name: str, result: object, monkeypatch: pyte
 def test_queued_suspended_and_awaiting_jobs_are_not_decided_again() -> None:
     memory = RestingJobs()
     world = run_passes(crowd(0), {}, NOW, memory)
-    decided = {step.job.id for step in plan_jobs(world, NOW + 1, ROOTS, resting=memory).steps}
+    decided = {step.job.id for step in plan_jobs(world, NOW + 1, ROOTS, resting=memory).updates}
     assert decided == {one.id for one in world.jobs if one.attempt or one.turn.retry_at}
     assert memory.steady.keys() == world.attempts.keys()
 
@@ -122,4 +132,4 @@ def test_an_error_in_the_choice_of_copy_holders_stops_no_job() -> None:
     world.groups[key] = replace(view, report=replace(view.report, nodes=replace(view.report.nodes, copy_bytes=10**400)))
     decided = plan_jobs(world, NOW, ROOTS)
     assert "cannot choose copy holders" in decided.broken[""]
-    assert len(decided.steps) == len(world.jobs)
+    assert len(decided.updates) == len(world.jobs)

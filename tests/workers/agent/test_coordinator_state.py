@@ -17,14 +17,14 @@ from workers.policy.restart import decide_group
 
 
 def test_everything_comes_back_as_it_was(tmp_path: Path) -> None:
-    failed = decide_group(group(CoordinatorState.TRAINING, training=True), ranks_seen(rank(0), ended(1, -9, NOW - 0.1)), NOW).group
+    failed = decide_group(group(CoordinatorState.TRAINING, has_progressed=True), ranks_seen(rank(0), ended(1, -9, NOW - 0.1)), NOW).group
     record = CheckpointRecord("job-x", 1, 3, 40, "/c/40", 9, 2, 2, NOW, 0.1)
     full = change_group(
         failed,
         checkpoints=(record,),
         excluded=(CatalogEntry("/c/30", 30, CheckpointProblem(RestoreRejection.DAMAGED, "flipped")),),
         restore=RestoreOrder(Source.STORAGE, 40, "/c/40"),
-        end=EndRequest(NOW, 5.0),
+        end_request=EndRequest(NOW, 5.0),
     )
     kept = SavedGroup(3, 17, full)
     keeper = StateKeeper(tmp_path)

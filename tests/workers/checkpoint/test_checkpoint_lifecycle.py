@@ -50,14 +50,14 @@ def test_a_checkpoint_is_committed_tried_and_checked(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path, nodes=2, every_steps=20, keep_last=2)) as group:
             await group.launch()
-            await group.until(lambda: len(group.group.stored.checkpoints) >= 4 and group.group.stored.pruned)
+            await group.until(lambda: len(group.group.inventory.checkpoints) >= 4 and group.group.inventory.pruned)
             (tried,) = group.heard("RestoreTested")
             assert tried.startswith("step 20: read back in ")
             assert "identical to the snapshot" in tried
-            assert group.group.stored.checks
-            assert {c.problem for c in group.group.stored.checks} == {None}
+            assert group.group.inventory.checks
+            assert {c.problem for c in group.group.inventory.checks} == {None}
             assert 2 <= len(list_checkpoints(str(tmp_path))) <= 4
-            assert not group.group.stored.damaged_urls
+            assert not group.group.inventory.damaged_urls
             await group.until(lambda: sum_save_progress(group.seen().agents) is None)
             assert read_owner(str(tmp_path)) == FolderOwner(group.spec.job_id, 1, 0)
 
@@ -68,12 +68,12 @@ def test_a_pinned_one_outlives_retention(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
             await group.launch()
-            await group.until(lambda: group.group.stored.checkpoints)
-            first = group.group.stored.checkpoints[0]
+            await group.until(lambda: group.group.inventory.checkpoints)
+            first = group.group.inventory.checkpoints[0]
             assert pin_checkpoint(first.url)
-            await group.until(lambda: len(group.group.stored.checkpoints) >= 6 and group.group.stored.pruned)
+            await group.until(lambda: len(group.group.inventory.checkpoints) >= 6 and group.group.inventory.pruned)
             assert first.url in [c.url for c in list_checkpoints(str(tmp_path))]
-            assert first.url not in group.group.stored.pruned
+            assert first.url not in group.group.inventory.pruned
 
     asyncio.run(run())
 
@@ -92,7 +92,7 @@ def test_one_that_cannot_be_removed_keeps_no_other_and_is_tried_again(tmp_path: 
     async def run() -> None:
         async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
             await group.launch()
-            await group.until(lambda: len(group.group.stored.pruned) >= 2)
+            await group.until(lambda: len(group.group.inventory.pruned) >= 2)
             (message,) = group.heard("RetentionFailed")
             assert folder_name(10, 1, 0) in message
             first = tmp_path / FOLDER / folder_name(10, 1, 0)
@@ -109,14 +109,14 @@ def test_the_one_that_is_being_restored_outlives_retention(tmp_path: Path) -> No
     async def run() -> None:
         async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:
             await group.launch()
-            await group.until(lambda: group.group.stored.checkpoints)
-            first = group.group.stored.checkpoints[0]
+            await group.until(lambda: group.group.inventory.checkpoints)
+            first = group.group.inventory.checkpoints[0]
             restoring = RestoreOrder(Source.STORAGE, first.step, first.url)
-            group.group = change_group(group.group, restore=restoring, training=False)
-            await group.until(lambda: len(group.group.stored.checkpoints) >= 5 and group.group.stored.pruned)
+            group.group = change_group(group.group, restore=restoring, has_progressed=False)
+            await group.until(lambda: len(group.group.inventory.checkpoints) >= 5 and group.group.inventory.pruned)
             assert first.url in [c.url for c in list_checkpoints(str(tmp_path))]
-            group.group = group.group.with_generation(training=True)
-            await group.until(lambda: first.url in group.group.stored.pruned)
+            group.group = group.group.with_generation(has_progressed=True)
+            await group.until(lambda: first.url in group.group.inventory.pruned)
 
     asyncio.run(run())
 
@@ -130,7 +130,7 @@ def test_by_time_at_the_interval_that_cost_and_failures_ask_for(tmp_path: Path, 
     async def run() -> None:
         async with led(led_spec(tmp_path, every_seconds="auto")) as group:
             await group.launch()
-            await group.until(lambda: len(group.group.stored.checkpoints) >= 2)
+            await group.until(lambda: len(group.group.inventory.checkpoints) >= 2)
 
     asyncio.run(run())
 
@@ -183,8 +183,8 @@ def test_storage_that_hangs_holds_up_neither_the_next_nor_the_end(tmp_path: Path
             assert message.startswith(f"step 20: {tmp_path} accepted no data for ")
             assert "(0 of 40" in message
             assert len(group.agents[0].snapshots.shares.hanging_writes) == 1
-            await group.until(lambda: len(group.group.stored.checkpoints) >= 2)
-            assert 20 not in [c.step for c in group.group.stored.checkpoints]
+            await group.until(lambda: len(group.group.inventory.checkpoints) >= 2)
+            assert 20 not in [c.step for c in group.group.inventory.checkpoints]
             await let_go(group, pipe)
             assert [c.step for c in list_checkpoints(str(tmp_path)) if c.step == 20 and c.problem is None] == []
 
@@ -224,7 +224,7 @@ def test_the_final_save_of_a_cancelled_job_times_out_with_a_reason(tmp_path: Pat
             await group.launch()
             await ended(group)
             pipe = hang(tmp_path, 30)
-            group.group = replace(group.group, end=EndRequest(time.time(), 0.0, save=True))
+            group.group = replace(group.group, end_request=EndRequest(time.time(), 0.0, save=True))
             problem = await group.save_last()
             assert problem is not None
             assert "accepted no data" in problem
@@ -262,9 +262,9 @@ def test_a_replaced_attempt_commits_nothing(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path, every_steps=20)) as group:
             await group.launch()
-            await group.until(lambda: group.group.stored.checkpoints)
+            await group.until(lambda: group.group.inventory.checkpoints)
             claim_ownership(str(tmp_path), FolderOwner(group.spec.job_id, 2, 1))
-            before = len(group.group.stored.checkpoints)
+            before = len(group.group.inventory.checkpoints)
             await group.until(lambda: group.heard("CheckpointFailed"))
             assert "attempt 1, generation 0 was replaced by attempt 2, generation 1" in group.heard("CheckpointFailed")[0]
             assert len([c for c in list_checkpoints(str(tmp_path)) if c.problem is None]) <= before
@@ -278,16 +278,16 @@ def test_the_drill_damages_for_real_and_is_found(tmp_path: Path) -> None:
             await group.launch()
             with pytest.raises(ValueError, match="no intact checkpoint to damage"):
                 await group.tasks.corrupt_newest(())
-            await group.until(lambda: len(group.group.stored.checkpoints) >= 3 and not group.tasks.running)
-            assert "was changed" in await group.tasks.corrupt_newest(group.group.stored.damaged_urls)
-            await group.until(lambda: group.group.stored.damaged_urls)
+            await group.until(lambda: len(group.group.inventory.checkpoints) >= 3 and not group.tasks.running)
+            assert "was changed" in await group.tasks.corrupt_newest(group.group.inventory.damaged_urls)
+            await group.until(lambda: group.group.inventory.damaged_urls)
             (found,) = group.heard("StateUnusable")
             assert "does not match its checksum" in found
             assert "is damaged, caused by a drill: " in found
             for _ in range(2):
-                await group.tasks.corrupt_newest(group.group.stored.damaged_urls)
-            await group.until(lambda: len(group.group.stored.damaged_urls) == 3)
-            assert None not in [verify_checkpoint(url) for url in group.group.stored.damaged_urls]
+                await group.tasks.corrupt_newest(group.group.inventory.damaged_urls)
+            await group.until(lambda: len(group.group.inventory.damaged_urls) == 3)
+            assert None not in [verify_checkpoint(url) for url in group.group.inventory.damaged_urls]
 
     asyncio.run(run())
 
@@ -296,8 +296,8 @@ def test_damaging_twice_does_not_repair(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path, every_steps=20)) as group:
             await group.launch()
-            await group.until(lambda: group.group.stored.checkpoints)
-            url = group.group.stored.checkpoints[0].url
+            await group.until(lambda: group.group.inventory.checkpoints)
+            url = group.group.inventory.checkpoints[0].url
             for _ in range(3):
                 corrupt_byte(url)
                 assert verify_checkpoint(url) is not None
@@ -343,7 +343,7 @@ def test_a_disk_that_takes_no_more_costs_the_checkpoint_and_nothing_else(small: 
     async def run() -> None:
         async with led(led_spec(small, every_steps=10, keep_last=2)) as group:
             await group.launch()
-            await group.until(lambda: len(group.group.stored.checkpoints) >= 2)
+            await group.until(lambda: len(group.group.inventory.checkpoints) >= 2)
             expected = spoil(small)
             await group.until(lambda: group.heard("CheckpointFailed"))
             assert expected in group.heard("CheckpointFailed")[-1]

@@ -134,21 +134,21 @@ def test_the_next_attempt_learns_of_a_final_outcome(tmp_path: Path, outcome: Out
     )
     asyncio.run(CatalogReader(first, lambda: over).store_outcome())
     listing = CatalogReader(second, lambda: ASKED)
-    asyncio.run(listing.read(ASKED.since))
+    asyncio.run(listing.read(ASKED.stage_since))
     left = RunEnded(
         first.job_id, 1, GENERATION, outcome, Reason.INCOMPLETE, "so it was", NOW, build_timesheet(over, over.time_account.until)
     )
     assert listing.run_ended == (left if outcome in (Outcome.SUCCEEDED, Outcome.FAILED) else None)
     other = CatalogReader(spec(storage_url=str(tmp_path), job_id="job-y"), lambda: ASKED)
-    asyncio.run(other.read(ASKED.since))
+    asyncio.run(other.read(ASKED.stage_since))
     assert (other.run_ended, other.refused is not None) == (None, True)
 
 
 def test_an_attempt_that_was_replaced_does_not_say_how_the_run_ended(tmp_path: Path) -> None:
     first, second = (spec(storage_url=str(tmp_path), attempt=number) for number in (1, 2))
     listing = CatalogReader(second, lambda: ASKED)
-    asyncio.run(listing.read(ASKED.since))
+    asyncio.run(listing.read(ASKED.stage_since))
     over = group(CoordinatorState.ENDED, given=first).with_result(outcome=Outcome.FAILED, reason=Reason.INCOMPLETE, ended_at=NOW)
     asyncio.run(CatalogReader(first, lambda: over).store_outcome())
-    asyncio.run(listing.read(ASKED.since))
+    asyncio.run(listing.read(ASKED.stage_since))
     assert (listing.run_ended, listing.entries) == (None, ())

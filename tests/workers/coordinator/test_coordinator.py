@@ -35,7 +35,7 @@ def coordinated(spec: GroupSpec, patch: pytest.MonkeyPatch) -> AbstractAsyncCont
 
 
 async def trains(group: Group) -> None:
-    await group.until(lambda: group.coordinator.group.generation.training)
+    await group.until(lambda: group.coordinator.group.generation.has_progressed)
 
 
 def test_ray_sends_all_that_a_coordinator_is_made_with(tmp_path: Path) -> None:
@@ -51,7 +51,7 @@ def test_report_and_event_numbers_keep_rising_after_all_state_is_lost(tmp_path: 
     async def run() -> None:
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:
             await trains(group)
-            before, unused = await group.coordinator.report(), group.coordinator.group.log.next_seq
+            before, unused = await group.coordinator.report(), group.coordinator.group.event_log.next_seq
             group.kill()
             await group.lose_agents()
             a_minute_later = SimpleNamespace(**vars(time) | {"time": lambda: time.time() + 60})
@@ -60,7 +60,7 @@ def test_report_and_event_numbers_keep_rising_after_all_state_is_lost(tmp_path: 
             await trains(group)
             after = await group.coordinator.report()
             assert after.version > before.version
-            assert min([group.coordinator.group.log.next_seq, *(e.seq for e in after.events)]) > unused
+            assert min([group.coordinator.group.event_log.next_seq, *(e.seq for e in after.events)]) > unused
 
     asyncio.run(run())
 

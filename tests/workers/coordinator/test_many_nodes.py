@@ -93,7 +93,7 @@ def test_an_outdated_state_is_not_continued() -> None:
 
 def training(nodes: int) -> tuple[CoordinatorCore, GroupObservation]:
     leader = CoordinatorCore(spec(nodes), 1, NOW)
-    leader.group = group(CoordinatorState.TRAINING, given=spec(nodes), training=True, incarnations={n: f"i{n}" for n in range(nodes)})
+    leader.group = group(CoordinatorState.TRAINING, given=spec(nodes), has_progressed=True, incarnations={n: f"i{n}" for n in range(nodes)})
     return leader, look(*(status(n, rank(n)) for n in range(nodes)))
 
 
@@ -116,8 +116,8 @@ def test_the_server_gets_many_ranks_seldom_but_at_once_in_a_new_phase() -> None:
 @pytest.mark.parametrize(("nodes", "lost", "step"), [(2, {1}, 42), (1024, set(), 56)])
 def test_rules_allow_for_slower_heartbeats(nodes: int, lost: set[int], step: int) -> None:
     port = PeerAddress("10.0.0.2", 1, "t")
-    witness = status(0, inbox=PeerAddress("10.0.0.1", 1, "t"), broken_links=(BrokenLink(port, 2.5),))
-    others = (AgentObservation(n, status(n, inbox=replace(port, port=n)), heard_at=NOW - 2.1) for n in range(1, nodes))
+    witness = status(0, peer_address=PeerAddress("10.0.0.1", 1, "t"), broken_links=(BrokenLink(port, 2.5),))
+    others = (AgentObservation(n, status(n, peer_address=replace(port, port=n)), heard_at=NOW - 2.1) for n in range(1, nodes))
     seen = look(AgentObservation(0, witness, heard_at=NOW), *others)
     assert find_lost_nodes(group(CoordinatorState.TRAINING, given=spec(nodes)), seen, NOW).keys() == lost
     assert choose_future_step([rank(n) for n in range(nodes)]) == step
@@ -173,7 +173,7 @@ def test_an_agent_remembers_its_lineup_and_hosts(tmp_path: Path) -> None:
             await one.until(lambda: agent.parts.launcher.ready)
             await agent.apply(1, AdoptActiveNodes((1, 9), (0, 1), (new,)))
             late = await agent.apply(1, AdoptActiveNodes((1, 8), (0,), ()))
-            assert late.lineup == replace(one.spec, nodes=(first, new)).active_nodes_hash
+            assert late.active_nodes_hash == replace(one.spec, nodes=(first, new)).active_nodes_hash
             await one.until(lambda: StateKeeper(agent.context.shm).kept.nodes == (first, new), look=False)
             for one.generation, hosts in ((GENERATION, ("10.9.9.9",)), (GENERATION + 1, ())):
                 launched = await agent.apply(1, LaunchRanks(LaunchOrder(one.generation, NOTHING, 1, "127.0.0.1", 1, False, hosts=hosts)))

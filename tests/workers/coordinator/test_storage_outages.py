@@ -73,7 +73,7 @@ async def ends(group: Group) -> GroupReport:
 
 async def reaches(group: Group, step: int) -> None:
     await group.until(
-        lambda: group.coordinator.group.generation.training and {r.step for r in group.coordinator.group.ranks} == {step}, within=100
+        lambda: group.coordinator.group.generation.has_progressed and {r.step for r in group.coordinator.group.ranks} == {step}, within=100
     )
 
 

@@ -58,7 +58,7 @@ async def stop(group: Group, *, preempts: bool = False) -> int:
 
 
 async def last_ranks_verdict(group: Group) -> StepVerdict:
-    await group.until(lambda: group.coordinator.group.generation.training)
+    await group.until(lambda: group.coordinator.group.generation.has_progressed)
     shm = group.actors[group.spec.active_indexes[-1]].agent.context.shm
     return await group.until(lambda: read_verdict(shm, group.spec.world_size - 1, group.spec.first_generation))
 
@@ -92,7 +92,7 @@ def test_the_state_before_a_resume_that_differs_outlives_its_attempt(tmp_path: P
             assert (await last_ranks_verdict(group)).verification is Verification.DIFFERS
             step = await stop(group)
         async with coordinated(following(group.spec, step), monkeypatch, SCRIPT) as group:
-            await group.until(lambda: any(".a3." in url for url in group.coordinator.group.stored.pruned))
+            await group.until(lambda: any(".a3." in url for url in group.coordinator.group.inventory.pruned))
         assert list_checkpoints(str(tmp_path))[-1] == kept
 
     asyncio.run(run())
@@ -104,7 +104,7 @@ def test_a_sketch_that_arrives_after_the_commit_verifies_the_next_attempt(tmp_pa
     async def run() -> None:
         async with coordinated(spec, monkeypatch, SCRIPT) as group:
             (tmp_path / "work/wait-5").touch()
-            (checkpoint,) = await group.until(lambda: group.coordinator.group.stored.checkpoints)
+            (checkpoint,) = await group.until(lambda: group.coordinator.group.inventory.checkpoints)
             (tmp_path / "work/wait-8").touch()
             (tmp_path / "work/wait-5").unlink()
             await group.until(group.actors[0].agent.snapshots.shares._late_sketches.done)

@@ -202,18 +202,22 @@ def test_stacks_are_taken_from_sleeping_busy_and_stopped_processes_and_their_chi
                 found = await asyncio.to_thread(take_stacks, one.ranks.pids())
                 asleep, busy, stopped = found
                 children = [frame for child in stopped.children for frame in child.frames[:1]]
-                if "read_sample" in f"{asleep.own.place}" and "stuck" in f"{busy.own.place}" and "read_sample" in f"{children}":
+                if (
+                    "read_sample" in f"{asleep.main_process.place}"
+                    and "stuck" in f"{busy.main_process.place}"
+                    and "read_sample" in f"{children}"
+                ):
                     return found
             raise AssertionError(found)
 
     asleep, busy, stopped = asyncio.run(run())
-    assert asleep.own.frames[0].startswith("read_sample (case.py:")
-    assert "stuck (case.py:" in asleep.own.frames[1]
-    assert not any("launcher" in frame or "runpy" in frame for frame in asleep.own.frames)
-    assert busy.own.place is not None
-    assert busy.own.place.startswith("stuck (case.py:")
+    assert asleep.main_process.frames[0].startswith("read_sample (case.py:")
+    assert "stuck (case.py:" in asleep.main_process.frames[1]
+    assert not any("launcher" in frame or "runpy" in frame for frame in asleep.main_process.frames)
+    assert busy.main_process.place is not None
+    assert busy.main_process.place.startswith("stuck (case.py:")
     assert "holds the GIL" in busy.text
-    assert (stopped.own.os_state, len(stopped.children)) == ("T", 1)
+    assert (stopped.main_process.os_state, len(stopped.children)) == ("T", 1)
     assert stopped.children[0].frames[0].startswith("read_sample (case.py:")
     assert f"process {stopped.children[0].pid} (S)" in stopped.text
 
@@ -225,7 +229,7 @@ def test_a_process_that_is_gone_or_no_python_has_no_stack_and_says_why() -> None
         process.kill()
     (gone,) = take_stacks({4: process.pid})
     for found in (other, gone):
-        assert found.own.frames == ()
+        assert found.main_process.frames == ()
         assert "no Python stack: " in found.text
 
 
@@ -361,7 +365,7 @@ def test_the_hang_drill_pauses_a_process_that_still_lives(tmp_path: Path) -> Non
             one.ranks.drill("hang", 0)
             await one.until(lambda: one.ranks.seconds_since_activity()[0] > 1.5)
             (found,) = await asyncio.to_thread(take_stacks, one.ranks.pids())
-            assert found.own.os_state == "S"
+            assert found.main_process.os_state == "S"
             verdict = judge_hang(one.ranks.reports(), {0: found}, SILENT)
             assert (verdict.rank, verdict.kind, verdict.drill) == (0, FailureClass.INFRASTRUCTURE, "hang")
 

@@ -190,7 +190,9 @@ def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_u
             os.kill(group.actors[0].agent.ranks.pids()[0], signal.SIGKILL)
             await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED)
             assert group.coordinator.group.result.outcome is Outcome.SUCCEEDED
-            assert any("may be incomplete" in event.message and "half.pt" in event.message for event in group.coordinator.group.log.events)
+            assert any(
+                "may be incomplete" in event.message and "half.pt" in event.message for event in group.coordinator.group.event_log.events
+            )
             assert printed(1) == [b"done"] * 2
         finally:
             monkeypatch.setattr(processes, "USERS_TMP", tmp_path / "n0")

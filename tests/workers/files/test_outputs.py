@@ -27,7 +27,7 @@ from workers.storage.folders import LocalFolder
 from workers.storage.owner import Fenced, FolderOwner, claim_ownership
 
 OUTPUTS = {"model": "out/model"}
-TRAINS = group(CoordinatorState.TRAINING, training=True, started_at=NOW - 15, given=spec(outputs=OUTPUTS))
+TRAINS = group(CoordinatorState.TRAINING, has_progressed=True, started_at=NOW - 15, given=spec(outputs=OUTPUTS))
 EXITED = ranks_seen(ended(0), ended(1))
 WRITES = "import os; os.makedirs('out/model', exist_ok=True); open('out/model/w', 'w').write(os.environ['KEEPSTEP_GENERATION'])"
 
@@ -48,7 +48,7 @@ def test_success_waits_for_the_outputs_of_this_generation(result: OutputsResult 
 
 
 def test_a_job_that_is_stopped_while_it_stores_does_not_succeed() -> None:
-    assert decide_group(TRAINS, replace(EXITED, end=replace(END, save=False)), NOW).group.result.outcome is Outcome.STOPPED
+    assert decide_group(TRAINS, replace(EXITED, end_request=replace(END, save=False)), NOW).group.result.outcome is Outcome.STOPPED
 
 
 @pytest.fixture

@@ -68,7 +68,7 @@ class Jobs:
         asyncio.run(self._run())
         if spec.storage_url.startswith("s3:"):
             shutil.rmtree(job_home(spec.storage_url, spec.job_id), ignore_errors=True)
-        self.events = "\n".join(f"{event.reason}: {event.message}" for event in self.group.log.events)
+        self.events = "\n".join(f"{event.reason}: {event.message}" for event in self.group.event_log.events)
         return self.group.result.outcome
 
     async def _run(self) -> None:

@@ -201,8 +201,8 @@ def test_where_a_rank_restores_from(restore: RestoreOrder, staged: str | None, e
 
 def test_user_code_reads_the_environment_back() -> None:
     read = read_environment(of_rank(restore=RestoreOrder(Source.MEMORY, 40), every_steps=100))
-    assert (read.place.rank, read.place.world_size, read.place.local_rank, read.place.local_world_size) == (3, 4, 1, 2)
-    assert (read.place.generation, read.framework, read.strategy) == (GENERATION, "pytorch", "ddp")
+    assert (read.position.rank, read.position.world_size, read.position.local_rank, read.position.local_world_size) == (3, 4, 1, 2)
+    assert (read.position.generation, read.framework, read.strategy) == (GENERATION, "pytorch", "ddp")
     assert (str(read.shm), read.every_steps, read.snapshot_every, read.devices) == ("/shm/x", 100, None, None)
     assert read.store_secret == "of 3"
     assert read.restore is not None

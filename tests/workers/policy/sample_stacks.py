@@ -16,6 +16,6 @@ ON_A_LOCK = ("wait (threading.py:324)", "save (train.py:7)", "main (train.py:19)
 def still(number: int, frames: tuple[str, ...], waits_for: KernelWait = KernelWait.LOCK, **changes: Any) -> RankStacks:
     """A rank whose processes did not run while they were watched."""
     place = next((f for f in frames if "train.py" in f), None)
-    own = ProcessStack(100 + number, "S", frames, place, works=False, waits_for=waits_for)
-    found = RankStacks(number, own, changes.pop("children", ()), "\n".join(frames), changes.pop("pending", None))
-    return replace(found, own=replace(own, **changes))
+    own = ProcessStack(100 + number, "S", frames, place, is_active=False, waits_for=waits_for)
+    found = RankStacks(number, own, changes.pop("children", ()), "\n".join(frames), changes.pop("pending_collective", None))
+    return replace(found, main_process=replace(own, **changes))

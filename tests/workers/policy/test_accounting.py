@@ -143,7 +143,7 @@ def test_counted_steps_are_repeated_only_if_the_optimizer_says_so(loaded: int, e
 
 def test_an_evaluation_that_a_suspension_cuts_short(story: Story) -> None:
     story.ranks(11, phase=RankPhase.EVAL)
-    story.at(100, stage=CoordinatorState.ENDING, since=100)
+    story.at(100, stage=CoordinatorState.ENDING, stage_since=100)
     assert story.end(130) == START | {"between_steps": 90, "ending": 30}
 
 

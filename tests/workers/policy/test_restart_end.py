@@ -66,7 +66,7 @@ from workers.policy.restart import decide_group
         pytest.param(look(status(0), status(1, stopped=False)), LATE, CoordinatorState.STOPPING, STOP, "StoppingRanks", id="slow survey"),
         pytest.param(idle(ready=False, catalog=()), NOW - 1, CoordinatorState.WARMING, (), "Warming", id="launchers warm up"),
         pytest.param(
-            look(status(0, holdings=(held(0, 40),)), status(1, holdings=(held(1, 40),))),
+            look(status(0, own_snapshots=(held(0, 40),)), status(1, own_snapshots=(held(1, 40),))),
             NOW - 1,
             CoordinatorState.LAUNCHING,
             (LaunchGeneration(GENERATION + 1, RestoreOrder(Source.MEMORY, 40), 41),),
@@ -100,7 +100,7 @@ def test_when_all_had_stopped_is_kept_for_the_incident() -> None:
         (look(*LEFT_40), NOW - 1, CoordinatorState.FINISHING, SAVE, "WritingFinalCheckpoint", []),
         (idle(), NOW - 1, CoordinatorState.CLOSING, STOP, "Completed", []),
         (look(*LEFT_40), NOW - FINAL_SAVE_S - 1, CoordinatorState.CLOSING, STOP, "Completed", ["CheckpointFailed"]),
-        (look(*LEFT_40, end=END), NOW - 1, CoordinatorState.FINISHING, SAVE, "WritingFinalCheckpoint", []),
+        (look(*LEFT_40, end_request=END), NOW - 1, CoordinatorState.FINISHING, SAVE, "WritingFinalCheckpoint", []),
     ],
 )
 def test_finishing(seen: GroupObservation, since: float, stage: CoordinatorState, actions: Any, reason: str, events: list[str]) -> None:
@@ -113,10 +113,10 @@ def test_finishing(seen: GroupObservation, since: float, stage: CoordinatorState
 @pytest.mark.parametrize(
     ("seen", "stage", "actions", "reason"),
     [
-        (ranks_seen(rank(0), rank(1), end=END), CoordinatorState.ENDING, TERMINATE, "EndRequested"),
-        (ranks_seen(ended(0), rank(1), end=END), CoordinatorState.ENDING, TERMINATE, "EndRequested"),
-        (ranks_seen(rank(0), RAISED, end=END), CoordinatorState.ENDING, TERMINATE, "EndRequested"),
-        (ranks_seen(ended(0), ended(1), end=END), CoordinatorState.FINISHING, STOP, "WritingFinalCheckpoint"),
+        (ranks_seen(rank(0), rank(1), end_request=END), CoordinatorState.ENDING, TERMINATE, "EndRequested"),
+        (ranks_seen(ended(0), rank(1), end_request=END), CoordinatorState.ENDING, TERMINATE, "EndRequested"),
+        (ranks_seen(rank(0), RAISED, end_request=END), CoordinatorState.ENDING, TERMINATE, "EndRequested"),
+        (ranks_seen(ended(0), ended(1), end_request=END), CoordinatorState.FINISHING, STOP, "WritingFinalCheckpoint"),
     ],
 )
 def test_end_of_a_group_that_trains(seen: GroupObservation, stage: CoordinatorState, actions: Any, reason: str) -> None:
@@ -176,10 +176,10 @@ def test_end_of_a_group_that_trains(seen: GroupObservation, stage: CoordinatorSt
 def test_grace(
     seen: GroupObservation, since: float, grace_s: float, stage: CoordinatorState, actions: Any, reason: str, look_again_at: float
 ) -> None:
-    decision = decide_group(group(CoordinatorState.ENDING, since, end=EndRequest(since, grace_s)), seen, NOW)
+    decision = decide_group(group(CoordinatorState.ENDING, since, end_request=EndRequest(since, grace_s)), seen, NOW)
     assert (*short(decision), decision.look_again_at) == (stage, actions, reason, look_again_at)
     assert decision.group.result.outcome == (Outcome.STOPPED if stage == CoordinatorState.CLOSING else None)
-    killed = ["sent SIGKILL" in e.message for e in decision.group.log.events if e.reason == "Ending" and "grace period" in e.message]
+    killed = ["sent SIGKILL" in e.message for e in decision.group.event_log.events if e.reason == "Ending" and "grace period" in e.message]
     by_themselves = all(r.ended_at is not None for a in seen.agents if a.status for r in a.status.ranks)
     assert killed == ([] if stage == CoordinatorState.ENDING else [not by_themselves])
 
@@ -187,15 +187,15 @@ def test_grace(
 @pytest.mark.parametrize(("code", "remark"), [(-9, "died of signal 9"), (3, "exited with code 3"), (-15, None), (0, None)])
 def test_the_end_of_the_grace_names_a_rank_that_crashed(code: int, remark: str | None) -> None:
     decision = decide_group(
-        group(CoordinatorState.ENDING, NOW - 30, end=EndRequest(NOW - 30, 30)), ranks_seen(rank(0), ended(1, code)), NOW
+        group(CoordinatorState.ENDING, NOW - 30, end_request=EndRequest(NOW - 30, 30)), ranks_seen(rank(0), ended(1, code)), NOW
     )
-    (message,) = (event.message for event in decision.group.log.events if "grace period" in event.message)
+    (message,) = (event.message for event in decision.group.event_log.events if "grace period" in event.message)
     assert message.endswith(f"rank 1, which had {remark}" if remark else "sent SIGKILL")
 
 
 def test_zero_grace_kills_at_once() -> None:
     """SIGKILL follows SIGTERM at once, regardless of what the ranks are doing."""
-    seen = ranks_seen(rank(0), rank(1), end=EndRequest(NOW, 0.0))
+    seen = ranks_seen(rank(0), rank(1), end_request=EndRequest(NOW, 0.0))
     first = decide_group(TRAINS, seen, NOW)
     assert (*short(first), first.look_again_at) == (CoordinatorState.ENDING, TERMINATE, "EndRequested", NOW)
     second = decide_group(first.group, seen, NOW)
@@ -268,7 +268,7 @@ AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
     ],
 )
 def test_end_with_the_state_saved(before: Group, seen: GroupObservation, stage: CoordinatorState, actions: Any, reason: str) -> None:
-    decision = decide_group(replace(before, end=KEEP), seen, NOW)
+    decision = decide_group(replace(before, end_request=KEEP), seen, NOW)
     assert short(decision) == (stage, actions, reason)
     assert decision.group.result.outcome == (Outcome.STOPPED if stage in (CoordinatorState.CLOSING, CoordinatorState.ENDED) else None)
 
@@ -276,7 +276,9 @@ def test_end_with_the_state_saved(before: Group, seen: GroupObservation, stage: 
 @pytest.mark.parametrize(("checkpoints", "problem"), [((AT_40,), None), ((), "full")])
 def test_a_failed_final_checkpoint_is_reported_with_its_cause(checkpoints: tuple[CheckpointRecord, ...], problem: str | None) -> None:
     state = CheckpointState(read_back=AT_40.url, last_problem=problem)
-    decision = decide_group(group(CoordinatorState.SAVING, end=KEEP, checkpoints=checkpoints, checkpointing=state), look(*LEFT_40), NOW)
+    decision = decide_group(
+        group(CoordinatorState.SAVING, end_request=KEEP, checkpoints=checkpoints, checkpointing=state), look(*LEFT_40), NOW
+    )
     assert (decision.group.result.outcome, decision.group.result.unsaved) == (Outcome.STOPPED, problem)
     assert said(decision) == (["CheckpointFailed"] if problem else [])
 
@@ -289,14 +291,24 @@ FAILS = decide_group(TRAINS, ranks_seen(rank(0), RAISED), NOW).group
     [
         pytest.param(FAILS, ranks_seen(rank(0), RAISED), CoordinatorState.SAVING, STOP, None, id="ranks end first"),
         pytest.param(FAILS, look(*LEFT_40), CoordinatorState.SAVING, SAVE, None, id="then it saves"),
-        pytest.param(FAILS, look(*LEFT_40, end=KEEP), CoordinatorState.SAVING, SAVE, None, id="a cancel changes nothing"),
-        pytest.param(FAILS, look(*LEFT_40, end=END), CoordinatorState.CLOSING, STOP, None, id="a forced cancel skips it"),
+        pytest.param(FAILS, look(*LEFT_40, end_request=KEEP), CoordinatorState.SAVING, SAVE, None, id="a cancel changes nothing"),
+        pytest.param(FAILS, look(*LEFT_40, end_request=END), CoordinatorState.CLOSING, STOP, None, id="a forced cancel skips it"),
         pytest.param(replace(FAILS, checkpointing=FULL), look(*LEFT_40), CoordinatorState.CLOSING, STOP, "full", id="storage fails"),
         pytest.param(
-            replace(FAILS, since=NOW - FINAL_SAVE_S - 1), look(*LEFT_40), CoordinatorState.CLOSING, STOP, "not written", id="storage hangs"
+            replace(FAILS, stage_since=NOW - FINAL_SAVE_S - 1),
+            look(*LEFT_40),
+            CoordinatorState.CLOSING,
+            STOP,
+            "not written",
+            id="storage hangs",
         ),
         pytest.param(
-            replace(FAILS, since=LATE), look(status(0), STUCK), CoordinatorState.CLOSING, STOP, "processes", id="a rank cannot be killed"
+            replace(FAILS, stage_since=LATE),
+            look(status(0), STUCK),
+            CoordinatorState.CLOSING,
+            STOP,
+            "processes",
+            id="a rank cannot be killed",
         ),
         pytest.param(
             TRAINS.with_progress(reports_steps=False),
@@ -332,7 +344,7 @@ def test_a_later_request_shortens_and_one_that_saves_nothing_stays() -> None:
     assert asked == KEEP
     assert asked.merge(5, save=False) == EndRequest(KEEP.at, 5, save=False)
     assert asked.merge(5, save=False).merge(30, save=True) == EndRequest(KEEP.at, 5, save=False)
-    cancelled = decide_group(group(CoordinatorState.SAVING, end=replace(KEEP, save=False)), idle(), NOW)
+    cancelled = decide_group(group(CoordinatorState.SAVING, end_request=replace(KEEP, save=False)), idle(), NOW)
     assert (short(cancelled), cancelled.group.result.message) == ((CoordinatorState.CLOSING, STOP, "Stopped"), "ended on request")
 
 
@@ -354,21 +366,21 @@ def test_closing(seen: GroupObservation, stage: CoordinatorState, actions: Any, 
 
 def test_the_end_is_when_the_last_rank_ended() -> None:
     after = decide_group(CLOSES, ranks_seen(ended(0, -9, NOW - 50), ended(1, 1, NOW - 60)), NOW).group
-    assert (after.result.ended_at, after.result.message, after.log.events) == (NOW - 50, "rank 1 raised", CLOSES.log.events)
+    assert (after.result.ended_at, after.result.message, after.event_log.events) == (NOW - 50, "rank 1 raised", CLOSES.event_log.events)
 
 
 @pytest.mark.parametrize("outcome", list(Outcome))
-@pytest.mark.parametrize("seen", [ranks_seen(rank(0), KILLED), idle(end=END), idle(catalog=(found(3),)), look(DIED)])
+@pytest.mark.parametrize("seen", [ranks_seen(rank(0), KILLED), idle(end_request=END), idle(catalog=(found(3),)), look(DIED)])
 @pytest.mark.parametrize("stage", [CoordinatorState.CLOSING, CoordinatorState.ENDED])
 def test_an_outcome_never_changes(stage: CoordinatorState, seen: GroupObservation, outcome: Outcome) -> None:
     before = group(stage, outcome=outcome, reason="Why", message="so it is")
     after = decide_group(before, seen, NOW).group
-    assert (after.result.outcome, after.result.reason, after.result.message, after.end) == (outcome, "Why", "so it is", None)
+    assert (after.result.outcome, after.result.reason, after.result.message, after.end_request) == (outcome, "Why", "so it is", None)
 
 
 def test_nothing_follows_the_end() -> None:
     over = group(CoordinatorState.ENDED, outcome=Outcome.LOST, reason="NodeLost")
-    decision = decide_group(over, ranks_seen(rank(0), KILLED, end=END), NOW)
+    decision = decide_group(over, ranks_seen(rank(0), KILLED, end_request=END), NOW)
     assert (*short(decision), decision.look_again_at) == (CoordinatorState.ENDED, (), "NodeLost", None)
 
 
@@ -392,12 +404,12 @@ STAGED = RestoreOrder(Source.STORAGE, 30, found(30).url)
         (TRAINS, ranks_seen(rank(0), KILLED)),
         (TRAINS, ranks_seen(VICTIM, rank(1))),
         (TRAINS, look(status(0, rank(0)), DIED)),
-        (TRAINS, ranks_seen(rank(0), rank(1), end=END)),
+        (TRAINS, ranks_seen(rank(0), rank(1), end_request=END)),
         (TRAINS, ranks_seen(ended(0), ended(1))),
         (group(CoordinatorState.STOPPING, recovery=recovery()), look(status(0), STUCK)),
         (group(CoordinatorState.STOPPING, recovery=recovery()), idle(catalog=(found(30),))),
         (group(CoordinatorState.FINISHING), look(*LEFT_40)),
-        (group(CoordinatorState.ENDING, end=END), ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True))),
+        (group(CoordinatorState.ENDING, end_request=END), ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True))),
         (CLOSES, ranks_seen(rank(0), RAISED)),
         (CLOSES, idle()),
     ],
@@ -410,7 +422,7 @@ def test_a_coordinator_that_takes_over_decides_the_same(before: Group, seen: Gro
     assert again.actions == first.actions
     assert again.group.generation.number == first.group.generation.number
     assert (again.group.history.failures, again.group.history.incidents) == (first.group.history.failures, first.group.history.incidents)
-    assert again.group.log.events == first.group.log.events
+    assert again.group.event_log.events == first.group.event_log.events
 
 
 def test_a_spent_budget_ends_the_group() -> None:
@@ -424,19 +436,21 @@ def test_a_spent_budget_ends_the_group() -> None:
 def test_a_lost_agent_is_blamed_not_its_victim(node_lost: bool, cause: str) -> None:
     victim = ended(0, 1, NOW - 0.1, error=error("RuntimeError", PEER_GONE))
     died = AgentObservation(1, status(1, rank(1)), NOW - 0.05, died=True, node_lost=node_lost)
-    incident = decide_group(group(CoordinatorState.TRAINING, training=True), look(status(0, victim), died), NOW).group.history.incidents[-1]
+    incident = decide_group(
+        group(CoordinatorState.TRAINING, has_progressed=True), look(status(0, victim), died), NOW
+    ).group.history.incidents[-1]
     assert (incident.cause, incident.blamed_rank, incident.blamed_node) == (cause, None, "n1")
 
 
 def test_stuck_processes_do_not_hide_the_outcome() -> None:
-    stuck = look(status(0), status(1, rank(1, signaled_by_us=True), stuck=(101,)))
+    stuck = look(status(0), status(1, rank(1, signaled_by_us=True), stuck_pids=(101,)))
     after = decide_group(group(CoordinatorState.STOPPING, NOW - AGENT_RETURN_S - 1, recovery=recovery()), stuck, NOW).group
     assert decide_group(after, stuck, NOW + AGENT_RETURN_S + 1).group.stage == CoordinatorState.ENDED
 
 
 def test_grace_lasts_while_an_agent_is_not_heard() -> None:
     seen = look(status(0, ended(0, -15, signaled_by_us=True)), AgentObservation(1, None, NOW - 1))
-    assert decide_group(group(CoordinatorState.ENDING, NOW - 1, end=END), seen, NOW).group.stage == CoordinatorState.ENDING
+    assert decide_group(group(CoordinatorState.ENDING, NOW - 1, end_request=END), seen, NOW).group.stage == CoordinatorState.ENDING
 
 
 def test_repeats_without_a_step_gained_wait_longer_each_time() -> None:

@@ -143,7 +143,7 @@ def test_launch_records_the_lost_steps_in_the_incident() -> None:
     "seen",
     [
         pytest.param(idle(catalog=(), past_generation=7), id="storage knows later ones"),
-        pytest.param(look(status(0, holdings=(replace(held(0, 40), generation=7),)), status(1), catalog=()), id="snapshots do"),
+        pytest.param(look(status(0, own_snapshots=(replace(held(0, 40), generation=7),)), status(1), catalog=()), id="snapshots do"),
     ],
 )
 def test_generation_numbers_never_start_over(seen: GroupObservation) -> None:
@@ -214,7 +214,7 @@ def test_launched_everywhere_is_training() -> None:
     "agent", [status(1, stopped=False), status(1, rank(1)), DIED, AgentObservation(1, None), AgentObservation(1, status(1), NOW - 9)]
 )
 def test_nothing_is_launched_while_a_node_is_not_stopped(stage: CoordinatorState, agent: Any) -> None:
-    seen = look(status(0, holdings=(held(0, 40),)), agent, catalog=())
+    seen = look(status(0, own_snapshots=(held(0, 40),)), agent, catalog=())
     decision = decide_group(group(stage, recovery=recovery(), restore=MEMORY_40), seen, NOW)
     assert not [a for a in decision.actions if isinstance(a, LaunchGeneration)]
     assert decision.group.stage is not CoordinatorState.LAUNCHING
@@ -266,7 +266,7 @@ def test_a_recovery_that_ends_an_agent_each_time_is_given_up(stage: CoordinatorS
     ],
 )
 def test_an_end_before_the_ranks_run_is_immediate(stage: CoordinatorState) -> None:
-    decision = decide_group(group(stage, restore=STORAGE_30), look(status(0), status(1, rank(1)), end=END), NOW)
+    decision = decide_group(group(stage, restore=STORAGE_30), look(status(0), status(1, rank(1)), end_request=END), NOW)
     assert short(decision) == (CoordinatorState.CLOSING, STOP, "StoppingRanks")
     assert (decision.group.result.outcome, decision.group.result.reason, said(decision)) == (Outcome.STOPPED, "Stopped", ["Ending"])
 
@@ -283,7 +283,9 @@ def test_a_node_that_left_the_cluster_is_not_awaited(stage: CoordinatorState) ->
 
 
 def test_an_end_that_was_asked_for_comes_before_the_loss_of_a_node() -> None:
-    assert decide_group(group(CoordinatorState.STOPPING), look(status(0), LEFT, end=END), NOW).group.result.outcome == Outcome.STOPPED
+    assert (
+        decide_group(group(CoordinatorState.STOPPING), look(status(0), LEFT, end_request=END), NOW).group.result.outcome == Outcome.STOPPED
+    )
 
 
 def test_staging_launches_only_when_all_are_stopped() -> None:

@@ -105,7 +105,7 @@ def test_training(seen: GroupObservation, stage: CoordinatorState, actions: Any,
         (TRAINS, ranks_seen(silent(0, started_at=NOW), silent(1)), NOW + 8.05),
         (TRAINS, ranks_seen(VICTIM, rank(1)), NOW - 0.1 + REAL_CAUSE_S),
         (TRAINS, ranks_seen(rank(0), KILLED), NOW + 1),
-        (TRAINS, ranks_seen(rank(0), rank(1), end=END), NOW + 30),
+        (TRAINS, ranks_seen(rank(0), rank(1), end_request=END), NOW + 30),
         (STARTS, ranks_seen(rank(0, new_step_at=None), rank(1)), NOW - 0.1 + 8.05),
         (STARTS.with_progress(reports_steps=False), ranks_seen(silent(0, started_at=NOW - 0.4), silent(1)), NOW + 0.6),
         (STARTS.with_progress(reports_steps=False), ranks_seen(silent(0)), NOW + 60),
@@ -140,7 +140,7 @@ def test_repeated_steps_are_shown_and_may_be_saved() -> None:
     starting = decide_group(again, ranks_seen(rank(0, step=25, new_step_at=None), rank(1, **FRESH)), NOW).group
     assert (starting.is_stepping, describe_phase(starting)[1]) == (False, "waiting for the first new step")
     stepping = decide_group(again, ranks_seen(*(rank(n, step=25, new_step_at=None) for n in (0, 1))), NOW).group
-    assert (stepping.stage, stepping.generation.training, stepping.is_stepping) == (CoordinatorState.TRAINING, False, True)
+    assert (stepping.stage, stepping.generation.has_progressed, stepping.is_stepping) == (CoordinatorState.TRAINING, False, True)
     assert describe_phase(stepping) == (GroupPhase.RECOVERING, "repeating steps 21 to 40")
     assert not stepping.with_generation(number=GENERATION + 1).is_stepping
 
@@ -177,7 +177,7 @@ def test_a_later_attempt_expects_steps_where_an_earlier_one_reported_them() -> N
             incarnations=STARTS.incarnations,
         )
         decision = decide_group(before, launched, NOW)
-        assert decision.group.generation.training is training
+        assert decision.group.generation.has_progressed is training
         assert (decision.look_again_at is not None) is (not training)
 
 
@@ -203,7 +203,12 @@ def test_a_consequence_is_not_judged_before_the_other_node_has_answered() -> Non
 
 def test_first_step_starts_the_training() -> None:
     decision = decide_group(STARTS, ranks_seen(rank(0), rank(1)), NOW)
-    assert (decision.reason, decision.group.generation.training, decision.group.started_at, said(decision)) == ("Training", True, NOW, [])
+    assert (decision.reason, decision.group.generation.has_progressed, decision.group.started_at, said(decision)) == (
+        "Training",
+        True,
+        NOW,
+        [],
+    )
     assert describe_phase(decision.group)[0] == GroupPhase.RUNNING
 
 
@@ -216,9 +221,9 @@ def test_first_new_step_ends_the_recovery() -> None:
     assert [i.generation for i in decision.group.history.incidents] == [GENERATION - 2, GENERATION - 1]
     assert (decision.reason, decision.group.recovery, said(decision)) == ("Training", None, ["Recovered"])
     assert decision.group.history.incidents[-1].recovery_seconds == pytest.approx(0.5)
-    assert decision.group.log.events[-1].message == "signal: recovered in 0.500 s from memory, 0 steps lost"
+    assert decision.group.event_log.events[-1].message == "signal: recovered in 0.500 s from memory, 0 steps lost"
     warned = decide_group(before.with_event(NOW - 9, EventReason.STATE_NOT_SAVED, "an average"), ranks_seen(*ranks), NOW)
-    assert warned.group.log.events[-1].message.endswith("0 steps repeated, but the resume may be wrong: see StateNotSaved")
+    assert warned.group.event_log.events[-1].message.endswith("0 steps repeated, but the resume may be wrong: see StateNotSaved")
 
 
 def test_a_finished_job_that_reported_no_step_has_still_run() -> None:
@@ -240,5 +245,7 @@ def test_best_step_and_attachment_are_remembered() -> None:
 )
 def test_a_jump_counts_only_after_an_unverified_resume(verdict: str, age: int, warns: bool) -> None:
     group = TRAINS.with_verification(resumes=(ResumeResult(GENERATION - age, Verification(verdict)),))
-    seen = replace(ranks_seen(rank(0), rank(1)), notes=(AgentEvent(EventReason.CURVE_JUMPED, "it jumped", generation=GENERATION - 1),))
+    seen = replace(
+        ranks_seen(rank(0), rank(1)), agent_events=(AgentEvent(EventReason.CURVE_JUMPED, "it jumped", generation=GENERATION - 1),)
+    )
     assert ("CurveJumped" in said(decide_group(group, seen, NOW))) == warns

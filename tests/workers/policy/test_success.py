@@ -29,7 +29,7 @@ from workers.policy.model.group import CoordinatorState
 from workers.policy.model.observation import GroupObservation
 from workers.policy.restart import decide_group
 
-TRAINS = group(CoordinatorState.TRAINING, training=True, started_at=NOW - 15)
+TRAINS = group(CoordinatorState.TRAINING, has_progressed=True, started_at=NOW - 15)
 LEFT_ALL = (ended(0), ended(1))
 
 
@@ -92,7 +92,7 @@ def test_a_non_finite_metric_is_reported_once_per_generation() -> None:
     first = decide_group(TRAINS, ranks_seen(rank(0, nonfinite=(("loss", 39),)), NAN), NOW)
     assert said(first).count("NonFinite") == 1
     again = decide_group(first.group, ranks_seen(rank(0), replace(NAN, nonfinite=(("loss", 38), ("norm", 40)))), NOW)
-    assert [e.message for e in again.group.log.events if e.reason == "NonFinite"] == [
+    assert [e.message for e in again.group.event_log.events if e.reason == "NonFinite"] == [
         "metric loss on rank 0 became NaN or infinite at step 39",
         "metric norm on rank 1 became NaN or infinite at step 40",
     ]
@@ -140,9 +140,9 @@ DONE = {"phase": RankPhase.DONE}
     ],
 )
 def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...], unsaved: str | None) -> None:
-    before = group(CoordinatorState.ENDING, NOW - 31, end=END, reports_steps=ranks[0].reports_steps)
+    before = group(CoordinatorState.ENDING, NOW - 31, end_request=END, reports_steps=ranks[0].reports_steps)
     after = decide_group(before, ranks_seen(*ranks), NOW)
-    messages = [e.message for e in after.group.log.events if e.reason == "Ending" and e.rank is not None]
+    messages = [e.message for e in after.group.event_log.events if e.reason == "Ending" and e.rank is not None]
     assert after.group.result.outcome == Outcome.STOPPED
     assert bool(messages) is (unsaved is not None)
     if unsaved is not None:
@@ -152,7 +152,7 @@ def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...]
 def test_a_script_without_steps_is_relaunched_not_recovered() -> None:
     before = group(CoordinatorState.TRAINING, reports_steps=False, recovery=recovery(last_step=None))
     after = decide_group(before, ranks_seen(silent(0, started_at=NOW - 0.5), silent(1, started_at=NOW - 0.5)), NOW)
-    (event,) = [e for e in after.group.log.events if e.reason == "Recovered"]
+    (event,) = [e for e in after.group.event_log.events if e.reason == "Recovered"]
     assert "relaunched in 0.500 s; the script reports no steps" in event.message
 
 

@@ -130,8 +130,10 @@ def is_seen_training(pid: int) -> bool:
 def test_a_job_recovers_in_its_container_and_leaves_nothing(podman: Podman, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> list[int]:
         async with coordinated(in_image(tmp_path), monkeypatch, SCRIPT) as group:
-            await group.until(lambda: group.coordinator.group.generation.training or group.coordinator.group.result.outcome, within=90)
-            assert group.coordinator.group.generation.training, group.coordinator.group
+            await group.until(
+                lambda: group.coordinator.group.generation.has_progressed or group.coordinator.group.result.outcome, within=90
+            )
+            assert group.coordinator.group.generation.has_progressed, group.coordinator.group
             ranks = group.actors[0].agent.ranks
             launcher = group.actors[0].agent.parts.launcher
             await group.until(lambda: ranks.all_training)
@@ -141,7 +143,7 @@ def test_a_job_recovers_in_its_container_and_leaves_nothing(podman: Podman, tmp_
                 (container,), rank, daemon = podman.containers()[-1:], ranks.pids()[0], facts(tmp_path)[3]
                 os.kill({"rank": rank, "launcher": psutil.Process(rank).ppid()}.get(victim, launcher.pid), signal.SIGKILL)
                 await group.until(
-                    lambda: ranks.generation == generation and ranks.all_training and group.coordinator.group.generation.training,  # noqa: B023
+                    lambda: ranks.generation == generation and ranks.all_training and group.coordinator.group.generation.has_progressed,  # noqa: B023
                     60,
                 )
                 assert have_ended(rank, daemon), victim

@@ -379,7 +379,7 @@ def test_an_elastic_job_has_a_copy_while_it_is_on_one_node(tmp_path: Path, monke
             await job.appoint()
             (tmp_path / "work/until").write_text(str(10**9))
             await job.grant(nodes=(NodePlace(3, "other"),))
-            await job.group.until(lambda: job.nodes.lineup == {0, 3} and job.group.coordinator.group.generation.training, WAIT_S)
+            await job.group.until(lambda: job.nodes.lineup == {0, 3} and job.group.coordinator.group.generation.has_progressed, WAIT_S)
             await job.group.until(lambda: not job.group.holders[2].agent.shm.exists())
             assert (job.nodes.copy_bytes, len(job.report.incidents)) == (0, 1)
             assert "StateUnusable" not in [event.reason for event in job.report.events]

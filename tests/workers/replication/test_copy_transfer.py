@@ -173,7 +173,7 @@ def test_a_sealed_store_does_not_change(pair: Pair) -> None:
 
 
 def test_rounds_keep_the_step_that_is_being_sent(pair: Pair) -> None:
-    rounds = RoundRunner(pair.node, SEAT, None, lambda: pair.writer.newest, print)
+    rounds = RoundRunner(pair.node, SEAT, None, lambda: pair.writer.newest_step, print)
     try:
         pair.write(1)
         until(lambda: rounds.request and rounds.request.verdict.safe == 1)
@@ -191,15 +191,15 @@ def test_rounds_keep_the_step_that_is_being_sent(pair: Pair) -> None:
 @pytest.mark.slow
 def test_a_sender_that_is_always_overtaken_asks_for_rounds_and_gives_up(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     def train() -> None:
-        pair.write(pair.writer.newest + 1)
-        pair.write(pair.writer.newest + 1)
+        pair.write(pair.writer.newest_step + 1)
+        pair.write(pair.writer.newest_step + 1)
 
     for name, value in (("ASIDE_BYTES", 0), ("LONG_STEP_S", 0.0), ("TRIES", 2)):
         monkeypatch.setattr(f"workers.replication.copy_sender.{name}", value)
     CopyStore(pair.holder, train, lambda: None).serve(pair.port)
     train()
     asked: list[bool] = []
-    sender = CopySender(pair.node, SEAT, pair.port.address, lambda: None, lambda: pair.writer.newest, lambda: asked.append(True))
+    sender = CopySender(pair.node, SEAT, pair.port.address, lambda: None, lambda: pair.writer.newest_step, lambda: asked.append(True))
     until(lambda: sender.problem)
     assert "overwrite their snapshots" in str(sender.problem)
     assert (asked, sender.confirmed_step, pair.store.list_steps()) == ([True], 0, [])

@@ -84,7 +84,7 @@ class Job:
         return [self.group.actors[index].agent for index in self.group.coordinator.group.spec.active_indexes if index in self.group.actors]
 
     def events(self, reason: EventReason) -> str:
-        return "\n".join(event.message for event in self.group.coordinator.group.log.events if event.reason == reason)
+        return "\n".join(event.message for event in self.group.coordinator.group.event_log.events if event.reason == reason)
 
     async def train(self) -> None:
         """Finish one more step, and wait until it is safe."""
@@ -137,7 +137,7 @@ def run(folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, story:
             await job.train()
             await job.train()
             await story(job)
-            assert group.coordinator.group.stored.checkpoints == () or group.coordinator.group.stage is CoordinatorState.ENDED
+            assert group.coordinator.group.inventory.checkpoints == () or group.coordinator.group.stage is CoordinatorState.ENDED
             assert all(incident.cause != "exception" for incident in group.coordinator.group.history.incidents)
 
     asyncio.run(main())
@@ -169,7 +169,7 @@ def test_survivors_save_the_share_of_a_lost_node(tmp_path: Path, monkeypatch: py
             await coordinator.end(0.0, True, 1)
         await job.group.until(lambda: coordinator.group.stage is CoordinatorState.ENDED, WAIT_S)
         assert coordinator.group.result.unsaved is None
-        (saved,) = coordinator.group.stored.checkpoints
+        (saved,) = coordinator.group.inventory.checkpoints
         assert (saved.step, verify_checkpoint(saved.url)) == (2, None)
         for rank in range(3):
             (weights,) = (array for array in load_file(f"{saved.url}/{rank_file(rank)}").values() if array.size == 2_500_000)

@@ -219,7 +219,7 @@ def test_a_slot_that_is_overwritten_during_the_transfer_gives_no_parity(make: Ma
     send = PeerChannel.send_file
 
     def overwrite_first(channel: PeerChannel, file: int, start: int, size: int) -> None:
-        if size == BLOCK and nodes.writers[1].newest == 1:
+        if size == BLOCK and nodes.writers[1].newest_step == 1:
             nodes.snapshot(2)
             nodes.snapshot(3)
         send(channel, file, start, size)

@@ -117,7 +117,7 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
         await job.until(
             lambda: all(a.snapshots.redundancy.rounds and a.snapshots.redundancy.safe_steps().on_peers == job.step for a in job.agents)
         )
-        with contextlib.closing(await asyncio.to_thread(PeerChannel.open, job.agents[1].parts.port.address)) as channel:
+        with contextlib.closing(await asyncio.to_thread(PeerChannel.open, job.agents[1].parts.peer_server.address)) as channel:
             channel.send(RoundRequest(0, 10**6, RoundVerdict(99, 99, 100)))
             with pytest.raises(StateError, match="generation 0 is out of date"):
                 await asyncio.to_thread(channel.receive, RoundResponse)
@@ -185,7 +185,7 @@ def test_small_ranks_have_no_rounds_and_a_neighbor_counts_only_while_it_receives
         await job.shows(3, 3)
         assert [RoundFiles(agent.context.shm).verdict() for agent in job.agents] == [None, None]
         for agent in job.agents:
-            for caller in agent.parts.port._callers:
+            for caller in agent.parts.peer_server._callers:
                 caller.cancel()
         await job.train(3)
         await job.shows(6, 0)

@@ -43,7 +43,7 @@ def source(request: pytest.FixtureRequest, shm: Path) -> Iterator[SnapshotSource
 def test_any_range_of_a_part_can_be_read_in_pieces(source: SnapshotSource, shm: Path, part: SectionKind) -> None:
     address = replace(OWN, part=part)
     with open_slot(shm, 1, 7) as slot:
-        whole = bytes(slot.part(part).image) + bytes(slot.part(part).text)
+        whole = bytes(slot.section(part).image) + bytes(slot.section(part).text)
     assert section_size(source.header(address), part) == len(whole)
     for start, end in [(0, len(whole)), (5, BLOCK + 9), (len(whole) - 1000, len(whole)), (3, 3)]:
         data = memoryview(bytearray(end - start))

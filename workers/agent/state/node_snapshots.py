@@ -63,15 +63,15 @@ class NodeSnapshots:
         self.shares = ShareWriter(spec, context.index, context.shm, context.storage.require_mounted)
         self.fetch = StateFetch(context.shm, context.index, spec, context.notify_change)
 
-    def serve_peers(self, port: PeerServer) -> None:
+    def serve_peers(self, peer_server: PeerServer) -> None:
         """Answer the job's other nodes. A job on one node needs this too, when it moves."""
         shm = self._context.shm
-        serve_snapshots(port, MemorySource(shm))
-        serve_pieces(port, shm)
-        serve_stripes(port, MemorySource(shm))
-        serve_sketches(port, shm)
-        serve_parity(port, shm)
-        serve_rounds(port, lambda: self.redundancy.rounds)
+        serve_snapshots(peer_server, MemorySource(shm))
+        serve_pieces(peer_server, shm)
+        serve_stripes(peer_server, MemorySource(shm))
+        serve_sketches(peer_server, shm)
+        serve_parity(peer_server, shm)
+        serve_rounds(peer_server, lambda: self.redundancy.rounds)
 
     def stop_transfers(self) -> None:
         self.redundancy.end()

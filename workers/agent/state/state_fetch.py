@@ -122,8 +122,8 @@ class StateFetch:
         # With a ``held_step``, the ranks verify their resume against the older step's sketch, a
         # sample of the original results. If we lacked the snapshot, fetch its sketch too.
         if has_fetched and restore.held_step is not None and not fetch.is_newest:
-            ports = [source.port for source in fetch.own if isinstance(source, SnapshotHolder)]
-            fetch_sketch(self._shm, ReadSketch(fetch.rank, step), ports)
+            addresses = [source.port for source in fetch.own if isinstance(source, SnapshotHolder)]
+            fetch_sketch(self._shm, ReadSketch(fetch.rank, step), addresses)
         return has_fetched
 
 

@@ -93,7 +93,7 @@ def has_tried_saving(group: Group, step: int) -> bool:
     generation_and_step = (group.generation.number, step)
     is_saved = any(
         (record.generation, record.step) == generation_and_step
-        for record in group.stored.checkpoints
+        for record in group.inventory.checkpoints
     )
     return is_saved or generation_and_step == group.checkpointing.failed
 
@@ -238,7 +238,7 @@ def plan_read_back(group: Group) -> VerifyCheckpoint | None:
 
 def _newest_checkpoint(group: Group) -> CheckpointRecord | None:
     """Return the last checkpoint that this attempt committed, unless a rollback abandoned it."""
-    checkpoints = group.stored.checkpoints
+    checkpoints = group.inventory.checkpoints
     if not checkpoints or group.has_abandoned(checkpoints[-1]):
         return None
     return checkpoints[-1]
@@ -260,7 +260,7 @@ def apply_task_results(group: Group, observation: GroupObservation, now: float) 
     Return also the tasks that follow at once.
     """
     next_tasks: tuple[CheckpointTask, ...] = ()
-    for result in observation.results:
+    for result in observation.task_results:
         match result:
             case CheckpointSaved():
                 group, tasks = _apply_saved(group, observation, result, now)
@@ -300,13 +300,13 @@ def _apply_saved(
     # A success ends the backoff after failed saves.
     group = _with_checkpointing(group, failures=0, retry_at=0.0, missed=False)
     if group.storage_wait is not None and group.stage in COMMITS_IN:  # storage works again
-        group = replace(group, storage_wait=None, since=now)
-    if any(known.url == record.url for known in group.stored.checkpoints):
+        group = replace(group, storage_wait=None, stage_since=now)
+    if any(known.url == record.url for known in group.inventory.checkpoints):
         return group, ()
     # ``step_to_keep`` is ``differing_step`` until that has a checkpoint, and then None. Copy it
     # back, or a saved step would look unsaved again once its record drops out of the list.
     group = group.with_verification(differing_step=group.step_to_keep)
-    group = group.with_stored(checkpoints=(*group.stored.checkpoints, record)[-KEPT_RECORDS:])
+    group = group.with_stored(checkpoints=(*group.inventory.checkpoints, record)[-KEPT_RECORDS:])
     summary = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
     # Frozen arrays never change, so all checkpoints of the job share one copy.
     if record.frozen_bytes:
@@ -416,14 +416,14 @@ def _apply_pruned(group: Group, result: CheckpointsPruned, now: float) -> Group:
             EventReason.RETENTION_FAILED,
             f"{problem}. KeepStep tries again after each checkpoint",
         )
-    pruned = (*group.stored.pruned, *result.urls)[-KEPT_RECORDS:]
+    pruned = (*group.inventory.pruned, *result.urls)[-KEPT_RECORDS:]
     # Forget old records of removed checkpoints, or each save and report would carry them.
-    forgotten = {c.url for c in group.stored.checkpoints[:-RECENT_RECORDS]}.intersection(pruned)
-    checkpoints = tuple(c for c in group.stored.checkpoints if c.url not in forgotten)
+    forgotten = {c.url for c in group.inventory.checkpoints[:-RECENT_RECORDS]}.intersection(pruned)
+    checkpoints = tuple(c for c in group.inventory.checkpoints if c.url not in forgotten)
     return group.with_stored(
         pruned=pruned,
         checkpoints=checkpoints,
-        checks=tuple(c for c in group.stored.checks if c.url not in forgotten),
+        checks=tuple(c for c in group.inventory.checks if c.url not in forgotten),
     )
 
 
@@ -520,6 +520,6 @@ def _add_event_once(group: Group, now: float, reason: EventReason, text: str) ->
     """Add an event, unless this generation has the same one already."""
     is_recorded = any(
         (event.reason, event.message, event.generation) == (reason, text, group.generation.number)
-        for event in group.log.events
+        for event in group.event_log.events
     )
     return group if is_recorded else group.with_event(now, reason, text)

@@ -80,10 +80,10 @@ def _wants_base(group: Group, observation: GroupObservation, now: float) -> bool
         return False
     # An urgent request means that the nodes go away soon in any case.
     is_urgent = group.membership.vacate is not None and group.membership.vacate.urgent
-    if is_urgent or list_lost_agents(observation, now) or now - group.since > FINAL_SAVE_S:
+    if is_urgent or list_lost_agents(observation, now) or now - group.stage_since > FINAL_SAVE_S:
         return False
     # ``will_resume`` marks a suspension, and ``should_vacate`` a preemption.
-    return group.end.will_resume if group.end else group.membership.should_vacate
+    return group.end_request.will_resume if group.end_request else group.membership.should_vacate
 
 
 def _plan_base_save(
@@ -95,10 +95,10 @@ def _plan_base_save(
     compare the repeated one with. Returns None if no step has both, or if the newest checkpoint is
     damaged or from another generation.
     """
-    if not group.stored.checkpoints:
+    if not group.inventory.checkpoints:
         return None
-    newest = group.stored.checkpoints[-1]
-    if newest.generation != group.generation.number or newest.url in group.stored.damaged_urls:
+    newest = group.inventory.checkpoints[-1]
+    if newest.generation != group.generation.number or newest.url in group.inventory.damaged_urls:
         return None
     sketches = [
         sketch for agent in observation.agents if agent.status for sketch in agent.status.sketches
@@ -162,29 +162,29 @@ def _is_overdue(group: Group, observation: GroupObservation, now: float) -> bool
     """Return whether to give up on the final checkpoint, because FINAL_SAVE_S have passed.
 
     A write in progress may take longer, since it ends by itself if it stalls. It is cut short only
-    if a request to end the group (``group.end``) is also older than that limit.
+    if a request to end the group (``group.end_request``) is also older than that limit.
     """
-    is_cut_short = group.end is not None and now - group.end.at > FINAL_SAVE_S
+    is_cut_short = group.end_request is not None and now - group.end_request.at > FINAL_SAVE_S
     is_writing = any(isinstance(task, SaveCheckpoint) for task in observation.tasks)
-    return now - group.since > FINAL_SAVE_S and (is_cut_short or not is_writing)
+    return now - group.stage_since > FINAL_SAVE_S and (is_cut_short or not is_writing)
 
 
 def _find_absent_nodes(group: Group, observation: GroupObservation, now: float) -> dict[int, str]:
     """Return the nodes for which the final checkpoint no longer waits, each with the reason.
 
     A node that has left the cluster is absent at once. One whose agent is lost, or whose processes
-    survive SIGKILL (``stuck``), first gets AGENT_RETURN_S. It gets no time if the group ends
+    survive SIGKILL (``stuck_pids``), first gets AGENT_RETURN_S. It gets no time if the group ends
     because it has already waited for its nodes.
     """
     # The replacement node has not got the state yet, so only the copy holder can save it.
     if group.depends_on_holder and group.membership.has_just_changed:
         return dict.fromkeys(group.spec.active_indexes, GONE)
     has_waited_before = group.result.reason in AFTER_WAITING
-    is_late = has_waited_before or now - group.since > AGENT_RETURN_S
+    is_late = has_waited_before or now - group.stage_since > AGENT_RETURN_S
     absent = {}
     for agent in observation.agents:
         status = agent.status
-        if is_late and status and (status.stuck or (has_waited_before and not status.stopped)):
+        if is_late and status and (status.stuck_pids or (has_waited_before and not status.stopped)):
             absent[agent.index] = STUCK
     for agent in list_lost_agents(observation, now):
         if is_late or agent.node_lost:
@@ -222,8 +222,10 @@ def _plan_preparation(
     """
     for agent in observation.agents:
         status = agent.status
-        # ``fenced`` is the newest generation that can never start again on this node.
-        has_stopped = status and status.stopped and status.fenced >= group.generation.number
+        # ``fenced_generation`` is the newest generation that can never start again on this node.
+        has_stopped = (
+            status and status.stopped and status.fenced_generation >= group.generation.number
+        )
         if agent.missing_since is not None or not has_stopped:
             return (StopRanks(group.generation.number),)
     if has_running_task(observation):
@@ -233,8 +235,11 @@ def _plan_preparation(
             return ()
     for agent in list_state_holders(group, observation):
         # When a node learns the active nodes, it sets aside the snapshots of ranks that now run
-        # elsewhere. ``lineup`` is the hash of the active nodes for which it last did so.
-        if agent.status and agent.status.lineup not in (None, group.spec.active_nodes_hash):
+        # elsewhere. ``active_nodes_hash`` is the hash of the active nodes for which it last did so.
+        if agent.status and agent.status.active_nodes_hash not in (
+            None,
+            group.spec.active_nodes_hash,
+        ):
             return (ChangeActiveNodes(group.spec.active_indexes),)
     # Last, remove outdated snapshots that earlier attempts have left.
     return drop_stale_snapshots(group, observation) or None
@@ -273,7 +278,7 @@ def _plan_final_save(
     generation = group.generation.number
     # A usable checkpoint of this step would not have led here. So if one exists, it is unusable,
     # and KeepStep never overwrites a checkpoint.
-    for checkpoint in group.stored.checkpoints:
+    for checkpoint in group.inventory.checkpoints:
         if (checkpoint.generation, checkpoint.step) == (generation, step):
             return f"step {step}: the checkpoint at {checkpoint.url} is damaged"
     # Nodes must first fetch the snapshots that they lack, and those of the absent nodes.

@@ -52,17 +52,17 @@ def plan_pruning(
     if newest in abandoned:
         return ()
     entries = [entry for entry in found if not group.has_abandoned(entry)]
-    damaged = group.stored.damaged_urls | {
+    damaged = group.inventory.damaged_urls | {
         entry.url
         for entry in entries
         if entry.problem is not None and entry.problem.why is RestoreRejection.DAMAGED
     }
     # Once the ranks train, they no longer need the restored checkpoint.
-    is_restoring = not group.generation.training
+    is_restoring = not group.generation.has_progressed
     restored_url = group.restore.url if group.restore is not None and is_restoring else None
     valid = [entry for entry in entries if entry.manifest and entry.url not in damaged]
     ways_back = _find_ways_back(group, valid, older)
-    kept_urls = _find_urls_of_kept_steps(entries, {*kept_steps, group.stored.kept_step})
+    kept_urls = _find_urls_of_kept_steps(entries, {*kept_steps, group.inventory.kept_step})
     in_use = {restored_url, *ways_back, *kept_urls}
     removable = select_removable(
         [entry.url for entry in entries if entry.manifest],

@@ -93,7 +93,7 @@ def choose_checkpoint_step(
     if interval_s is None or not steps or len(steps) < group.spec.world_size:
         return None
     started_at = group.started_at or max(rank.first_step_at or now for rank in ranks)
-    checkpoints = group.stored.checkpoints
+    checkpoints = group.inventory.checkpoints
     last_saved_at = checkpoints[-1].committed_at if checkpoints else started_at
     asked_generation, asked_step = asked
     is_pending = asked_generation == group.generation.number and min(steps) <= asked_step
@@ -169,6 +169,6 @@ def checkpoint_interval_s(group: Group, now: float) -> float | None:
     started_at = group.started_at if group.started_at is not None else now
     # Failures of earlier attempts count too, so the observed time must reach back to them.
     observed_since = min([failure.at for failure in failures] + [started_at])
-    write_seconds = [checkpoint.write_seconds for checkpoint in group.stored.checkpoints]
+    write_seconds = [checkpoint.write_seconds for checkpoint in group.inventory.checkpoints]
     auto_s = auto_interval(write_seconds, now - observed_since, len(failures))
     return auto_s if fixed_s is None else min(auto_s, fixed_s)

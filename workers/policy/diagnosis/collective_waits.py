@@ -3,8 +3,8 @@
 A pending collective proves nothing by itself: the CPU queues it and goes on, and the GPU may
 compute for minutes before it gets there.
 
-A rank's ``pending`` is its oldest collective that has not ended, and ``entered`` has the number of
-its last collective in each process group.
+A rank's ``pending_collective`` is its oldest collective that has not ended, and ``entered`` has the
+number of its last collective in each process group.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def are_collectives_stuck(stacks: Collection[RankStacks]) -> bool:
     for rank in stacks:
         for group, number in rank.entered.items():
             entered_by_all[group] = min(number, entered_by_all.get(group, number))
-    pending = {rank.pending for rank in stacks if rank.pending is not None}
+    pending = {rank.pending_collective for rank in stacks if rank.pending_collective is not None}
     operations = {(call.group, call.number, call.name) for call in pending}
     name_counts = Counter((group, number) for group, number, _ in operations)
     for call in pending:
@@ -62,12 +62,14 @@ def blame_by_collectives(stacks: Collection[RankStacks]) -> tuple[int | None, st
     rank waits in another collective than the rest, or a single rank's GPU has not reached the
     collective that others have started.
     """
-    pending = {rank.rank: rank.pending for rank in stacks if rank.pending is not None}
+    pending = {
+        rank.rank: rank.pending_collective for rank in stacks if rank.pending_collective is not None
+    }
     if not pending:
         return None
     oldest_first = sorted(pending.values(), key=lambda call: call.number)
     newest_by_group = {call.group: call for call in oldest_first}
-    idle_ranks = [rank for rank in stacks if rank.pending is None]
+    idle_ranks = [rank for rank in stacks if rank.pending_collective is None]
     for idle in idle_ranks:
         missed = [
             newest_by_group[group]

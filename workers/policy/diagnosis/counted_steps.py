@@ -105,7 +105,7 @@ def find_resumed_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
     has_started_over = (
         starts.kind is StartKind.STARTED_OVER
         and starts.counts_from_zero
-        and any(r.counted for r in ranks)
+        and any(report.counted for report in ranks)
     )
     return 0 if has_started_over else find_loaded_step(ranks)
 

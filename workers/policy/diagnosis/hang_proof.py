@@ -5,9 +5,9 @@ other ranks in a collective, a lock, or a file on an idle machine. A rank that w
 waits for a reply may continue, so only the job's time limit ends it. On GPUs, only PyTorch's flight
 recorder proves a wait, because waiting ranks look busy and computing ranks may look idle.
 
-In a rank's stacks, ``own`` is its main process, ``pending`` the collective that it waits in, and
-``works`` whether a process used the CPU or moved data while it was observed. A drill is a fault
-that is injected on purpose.
+In a rank's stacks, ``main_process`` is its main process, ``pending_collective`` the collective that
+it waits in, and ``is_active`` whether a process used the CPU or moved data while it was observed. A
+drill is a fault that is injected on purpose.
 """
 
 from __future__ import annotations
@@ -111,24 +111,24 @@ def classify_activity(
     ``files``: whether waiting for a file counts as stuck.
     """
     # Tools such as cpulimit stop a process only briefly, so it must not have worked meanwhile.
-    if rank.os_state == STOPPED and not (stacks and stacks.own.works):
+    if rank.os_state == STOPPED and not (stacks and stacks.main_process.is_active):
         return RankActivity.STOPPED
     if stacks is None:
         return RankActivity.BUSY
     # The drill "hang" blocks the main thread until a signal comes. Any other wait for a signal
     # proves nothing, because a timer may end it.
-    if rank.drill == "hang" and stacks.own.waits_for is KernelWait.SIGNAL:
+    if rank.drill == "hang" and stacks.main_process.waits_for is KernelWait.SIGNAL:
         return RankActivity.STUCK
-    if stacks.pending is not None:
+    if stacks.pending_collective is not None:
         return RankActivity.IN_COLLECTIVE
-    main = stacks.own
+    main = stacks.main_process
     children = [child for child in stacks.children if child.os_state not in (None, "Z")]  # alive
     awaited_workers = None  # the data loader's workers that have work, if the rank waits for it
     if _has_frame(_list_library_frames(main), LOADER_FRAMES):
         awaited_workers = [child for child in children if not _is_idle_worker(child)]
     if awaited_workers and any(worker.os_state == STOPPED for worker in awaited_workers):
         return RankActivity.STOPPED
-    if any(process.works is not False for process in (main, *children)):  # None: unknown
+    if any(process.is_active is not False for process in (main, *children)):  # None: unknown
         return RankActivity.BUSY
     if _has_frame(main.frames[:1], PEER_WAIT_FRAMES):
         # On GPUs, the process may as well be waiting for its own computation.
@@ -158,7 +158,7 @@ def _is_stuck(process: ProcessStack, counts_file_waits: bool) -> bool:
     library proves nothing, because we cannot see native threads. The caller checks an awaited
     process.
     """
-    if process.helper is not None:
+    if process.busy_thread_place is not None:
         return False
     if process.waits_for is KernelWait.LOCK:
         is_in_stdlib = all(_find_package(frame) is None for frame in _list_library_frames(process))
@@ -196,7 +196,10 @@ def is_hang_proven(
         if rank.ended_at or rank.phase is RankPhase.DONE or has_made_final_step:
             return False
     on_gpus = spec.resources.gpus_per_node > 0
-    activities = [classify_activity(r, stacks.get(r.rank), on_gpus, files=not again) for r in ranks]
+    activities = [
+        classify_activity(report, stacks.get(report.rank), on_gpus, files=not again)
+        for report in ranks
+    ]
     if RankActivity.STOPPED in activities:
         return True
     if RankActivity.BUSY in activities:
@@ -264,7 +267,7 @@ def describe_pause(
         for rank in ranks
         if rank.rank in stacks
         and classify_activity(rank, stacks[rank.rank], on_gpus=False) is RankActivity.BUSY
-        and not is_in_collective(stacks[rank.rank].own)
+        and not is_in_collective(stacks[rank.rank].main_process)
     ]
     slowest = min(busy_ranks or ranks, key=lambda rank: (rank.step or 0, rank.rank))
     place = _find_user_frame(stacks, slowest)
@@ -349,7 +352,7 @@ def is_in_collective(stack: ProcessStack) -> bool:
 
 def _waits_for_peers(stacks: RankStacks) -> bool:
     """Return whether a rank seems to wait for others. On a GPU, its stack may be anywhere."""
-    return stacks.pending is not None or is_in_collective(stacks.own)
+    return stacks.pending_collective is not None or is_in_collective(stacks.main_process)
 
 
 def _list_library_frames(stack: ProcessStack) -> Sequence[str]:
@@ -380,10 +383,12 @@ def _choose_blamed_rank(ranks: Sequence[RankReport], stacks: Mapping[int, RankSt
         return HangBlame(stopped[0], why, FailureClass.INFRASTRUCTURE)
     running = [rank for rank in ranks if rank.ended_at is None]
     exited = [rank for rank in ranks if rank.exit_code == 0]
-    if exited and all(r.rank in stacks and _waits_for_peers(stacks[r.rank]) for r in running):
+    if exited and all(
+        report.rank in stacks and _waits_for_peers(stacks[report.rank]) for report in running
+    ):
         why = "it exited with code 0, and the others wait for it in a collective"
         return HangBlame(exited[0], why)
-    has_pending_collective = any(rank_stacks.pending for rank_stacks in stacks.values())
+    has_pending_collective = any(rank_stacks.pending_collective for rank_stacks in stacks.values())
     if len(running) == 1 and not has_pending_collective:
         return _blame_outside_rank(running, stacks, alone=True)
     # Some ranks are still restoring, while others are past that.
@@ -393,7 +398,9 @@ def _choose_blamed_rank(ranks: Sequence[RankReport], stacks: Mapping[int, RankSt
         return HangBlame(restoring[0], why, place=_find_user_frame(stacks, restoring[0]))
     # Some ranks are in a collective, and others are not. Blame the slowest of those outside.
     by_step = sorted(running, key=lambda rank: (rank.step or 0, rank.rank))
-    with_frames = [rank for rank in by_step if rank.rank in stacks and stacks[rank.rank].own.frames]
+    with_frames = [
+        rank for rank in by_step if rank.rank in stacks and stacks[rank.rank].main_process.frames
+    ]
     outside_collective = [rank for rank in with_frames if not _waits_for_peers(stacks[rank.rank])]
     if outside_collective and len(outside_collective) < len(with_frames):
         return _blame_outside_rank(outside_collective, stacks)
@@ -403,7 +410,9 @@ def _choose_blamed_rank(ranks: Sequence[RankReport], stacks: Mapping[int, RankSt
         return HangBlame(drilled[0], why, FailureClass.INFRASTRUCTURE)
     # The stacks show no difference, so ask the flight recorders. Then try the steps, and last the
     # lines of the user's code.
-    by_collectives = blame_by_collectives([stacks[r.rank] for r in by_step if r.rank in stacks])
+    by_collectives = blame_by_collectives(
+        [stacks[report.rank] for report in by_step if report.rank in stacks]
+    )
     if by_collectives:
         blamed_number, why = by_collectives
         blamed = next((rank for rank in running if rank.rank == blamed_number), None)
@@ -425,7 +434,9 @@ def _blame_by_place(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks
     rank_counts = Counter(place for place in places if place is not None)
     if len(rank_counts) <= 1:
         return HangBlame(rank=None, why="no rank stands out", place=min(rank_counts, default=None))
-    listed = ", ".join(f"rank {r.rank} at {_find_user_frame(stacks, r)}" for r in ranks[:4])
+    listed = ", ".join(
+        f"rank {report.rank} at {_find_user_frame(stacks, report)}" for report in ranks[:4]
+    )
     rarest_place, count = rank_counts.most_common()[-1]
     if count == 1 and max(rank_counts.values()) > 1:
         why = f"it waits in a different place than the others: {listed}"
@@ -442,7 +453,7 @@ def _blame_outside_rank(
     If it waits for its data loader, name the worker process. ``alone``: no other rank is running.
     """
     rank = outside[0]
-    main = stacks[rank.rank].own if rank.rank in stacks else None
+    main = stacks[rank.rank].main_process if rank.rank in stacks else None
     if main is None or not main.frames:
         return HangBlame(rank, "its Python stack could not be read")
     other_names = ", ".join(f"rank {other.rank}" for other in outside[1:5])
@@ -475,4 +486,4 @@ def _blame_outside_rank(
 def _find_user_frame(stacks: Mapping[int, RankStacks], rank: RankReport) -> str | None:
     """Return the innermost frame of the user's own code in a rank, or None if it is unknown."""
     rank_stacks = stacks.get(rank.rank)
-    return rank_stacks.own.place if rank_stacks is not None else None
+    return rank_stacks.main_process.place if rank_stacks is not None else None

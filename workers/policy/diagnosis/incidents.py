@@ -216,20 +216,26 @@ def correct_outage(
 def _list_open_incidents(group: Group) -> list[Incident]:
     """Return the incidents that ended a generation and are still open, oldest first."""
     return sorted(
-        (i for i in group.history.incidents if i.recovered_at is None and not i.number),
-        key=lambda i: i.key,
+        (
+            incident
+            for incident in group.history.incidents
+            if incident.recovered_at is None and not incident.number
+        ),
+        key=lambda incident: incident.key,
     )
 
 
 def _replace_incidents(group: Group, incidents: Iterable[Incident]) -> Group:
     """Put new versions of incidents into the group's history, and into its open recovery."""
-    changed_by_key = {i.key: i for i in incidents}
+    changed_by_key = {incident.key: incident for incident in incidents}
     recovery = group.recovery
     if recovery is not None:
         recovery = replace(
             recovery, incident=changed_by_key.get(recovery.incident.key, recovery.incident)
         )
-    incidents = tuple(changed_by_key.get(i.key, i) for i in group.history.incidents)
+    incidents = tuple(
+        changed_by_key.get(incident.key, incident) for incident in group.history.incidents
+    )
     return replace(group, recovery=recovery).with_history(incidents=incidents)
 
 
@@ -260,7 +266,7 @@ def needs_last_step(group: Group) -> bool:
     That is needed while new ranks start, if the previous ones may have trained unseen: they
     belonged to an earlier attempt, or no agent saw them end.
     """
-    if group.stage is not CoordinatorState.TRAINING or group.generation.training:
+    if group.stage is not CoordinatorState.TRAINING or group.generation.has_progressed:
         return False
     if group.has_never_trained and group.spec.attempt > 1:
         return True
@@ -272,7 +278,7 @@ def remember_last_step(group: Group, last: LastStep | None) -> Group:
 
     If an earlier attempt made that step, the server has the incident, so it is passed on.
     """
-    if last is None or group.generation.training:
+    if last is None or group.generation.has_progressed:
         return group
     if last.attempt < group.spec.attempt and group.first_restore is not None:
         return replace(group, first_restore=replace(group.first_restore, last=last))
@@ -295,7 +301,9 @@ def describe_lost_steps(group: Group, steps: int, differs: bool = False) -> str:
     these steps. The text then says so.
     """
     count = f"{steps} step{'' if steps == 1 else 's'}"
-    doubts = (EventReason.RESUME_DIFFERS, *group.log.doubts) if differs else group.log.doubts
+    doubts = (
+        (EventReason.RESUME_DIFFERS, *group.event_log.doubts) if differs else group.event_log.doubts
+    )
     return f"{count} repeated, but {describe_doubt(doubts)}" if doubts else f"{count} lost"
 
 
@@ -303,8 +311,8 @@ def _describe_cost(group: Group, incident: Incident) -> str:
     """Return the end of a recovery's message: the lost steps, and the verdict on the resume.
 
     A resume may repeat steps on purpose, to compare them with the original run. Those are named
-    apart from the lost ones, unless the comparison has failed or warnings (``log.doubts``) cast
-    doubt on all resumes.
+    apart from the lost ones, unless the comparison has failed or warnings (``event_log.doubts``)
+    cast doubt on all resumes.
     """
     if incident.lost_steps is None:
         return ""
@@ -316,7 +324,7 @@ def _describe_cost(group: Group, incident: Incident) -> str:
     if verification is Verification.DIFFERS:
         return f", {at_least}{describe_lost_steps(group, all_repeated_steps, differs=True)}"
     on_purpose = ""
-    if group.log.doubts:
+    if group.event_log.doubts:
         text = f", {at_least}{describe_lost_steps(group, all_repeated_steps)}"
     else:
         text = f", {at_least}{describe_lost_steps(group, incident.lost_steps)}"
@@ -425,7 +433,7 @@ def mark_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gr
         last_trained_size=None,
         failed_sizes=frozenset() if has_full_size else group.membership.failed_sizes,
     )
-    return group.with_generation(training=True)
+    return group.with_generation(has_progressed=True)
 
 
 def _report_recovery(group: Group, incident: Incident, now: float) -> Group:

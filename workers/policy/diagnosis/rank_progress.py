@@ -83,7 +83,7 @@ def report_nonfinite(group: Group, ranks: tuple[RankReport, ...], now: float) ->
     """Record an event for each metric that became NaN or infinite, once per generation."""
     for rank in ranks:
         for name, step in rank.nonfinite:
-            if name not in group.generation.nonfinite:
+            if name not in group.generation.nonfinite_metrics:
                 text = f"metric {name} on rank {rank.rank} became NaN or infinite at step {step}"
                 # A script that never calls ``run.restore`` has no snapshots.
                 if not rank.restored_at and not group.spec.restart.stop_on_nan:
@@ -91,7 +91,9 @@ def report_nonfinite(group: Group, ranks: tuple[RankReport, ...], now: float) ->
                         ". Without snapshots, KeepStep cannot check the weights. "
                         "Set restart.stop_on_nan to end such a job"
                     )
-                group = group.with_generation(nonfinite=(*group.generation.nonfinite, name))
+                group = group.with_generation(
+                    nonfinite_metrics=(*group.generation.nonfinite_metrics, name)
+                )
                 group = group.with_event(now, Reason.NON_FINITE, text, rank.rank)
     return group
 
@@ -113,11 +115,17 @@ def measure_silence(
     # After its trainer, a script without KeepStep's calls cannot announce its remaining work.
     if has_auto_limit and any(rank.has_left_trainer for rank in running.values()):
         return _measure_unreported_silence(group, observation, running, now)
-    silent_s = _measure_age_s(group, observation, running, now, lambda status: status.silent)
+    silent_s = _measure_age_s(
+        group, observation, running, now, lambda status: status.seconds_since_report
+    )
     idle_s = silent_s
     if has_auto_limit:  # batches and output count as progress too
         idle_s = _measure_age_s(
-            group, observation, running, now, lambda status: status.silent | status.idle
+            group,
+            observation,
+            running,
+            now,
+            lambda status: status.seconds_since_report | status.seconds_since_progress,
         )
     # The rank with the most generous limit decides.
     limit_s, setting = max(_choose_silence_limit(group, rank) for rank in running.values())
@@ -151,14 +159,18 @@ def _measure_unreported_silence(
     inactivity = None
     limit_s = group.spec.timeouts.silence_s
     if limit_s:
-        quiet_s = _measure_age_s(group, observation, running, now, lambda status: status.quiet)
+        quiet_s = _measure_age_s(
+            group, observation, running, now, lambda status: status.seconds_since_activity
+        )
         inactivity = GroupSilence(
             quiet_s, now - quiet_s, limit_s, "timeouts.silence_s", is_about_steps=False
         )
     has_steps = group.progress.counted_step is not None or group.progress.reports_steps
     if not has_steps or (inactivity and inactivity.is_over_limit):
         return inactivity
-    silent_s = _measure_age_s(group, observation, running, now, lambda status: status.silent)
+    silent_s = _measure_age_s(
+        group, observation, running, now, lambda status: status.seconds_since_report
+    )
     return GroupSilence(silent_s, now - silent_s, math.inf, "timeouts.silence_s")
 
 
@@ -194,7 +206,9 @@ def stack_check_delay_s(group: Group, ranks: tuple[RankReport, ...]) -> float:
     """Return the seconds without a step after which stacks are checked."""
     if group.spec.timeouts.deadlock_s != "auto":
         return group.spec.timeouts.deadlock_s
-    step_s = max((r.step_seconds for r in ranks if r.step_seconds is not None), default=0.0)
+    step_s = max(
+        (report.step_seconds for report in ranks if report.step_seconds is not None), default=0.0
+    )
     return max(SUSPICIOUS_S, SUSPICIOUS_STEPS * step_s)
 
 

@@ -190,13 +190,13 @@ def has_only_secondary_failures(ranks: Sequence[RankReport]) -> bool:
 
     It may appear in a rank that still runs, unless one has exited with code 0, which explains them.
     """
-    failures = [r for r in ranks if has_failed(r)]
-    running = [r for r in ranks if r.exit_code is None and r.signal is None]
+    failures = [report for report in ranks if has_failed(report)]
+    running = [report for report in ranks if report.exit_code is None and report.signal is None]
     return (
         bool(failures)
         and bool(running)
-        and all(is_secondary_failure(r) for r in failures)
-        and not any(r.exit_code == 0 for r in ranks)
+        and all(is_secondary_failure(report) for report in failures)
+        and not any(report.exit_code == 0 for report in ranks)
     )
 
 
@@ -228,7 +228,7 @@ def judge_success(
     if missing:
         problems.append(f"success.files not found: {', '.join(missing[:5])}")
     evidence = f"all ranks exited with code 0, but the job is incomplete: {'; '.join(problems)}"
-    at = max((r.ended_at or now for r in ranks), default=now)
+    at = max((report.ended_at or now for report in ranks), default=now)
     return FailureVerdict(
         FailureClass.USER,
         FailureCause.INCOMPLETE,

@@ -4,8 +4,8 @@ Ranks check a sample of their weights. ``finite_step`` in a report is the last s
 sample, and ``nan_since`` the step since which the samples are NaN. ``nonfinite`` is about metrics.
 
 An alarm is the reaction to either sign. It may start a rollback, which abandons the states after
-the last good step and restarts from a checkpoint. ``log.nan_generation`` is the generation that has
-been warned about NaN and trains on, because of ``restart.divergence: warn``.
+the last good step and restarts from a checkpoint. ``event_log.nan_generation`` is the generation
+that has been warned about NaN and trains on, because of ``restart.divergence: warn``.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from workers.policy.model.observation import GroupObservation
 # For a script to restore its weights; learning-rate finders usually make 100 steps in all.
 PATIENCE_STEPS = 100
 PATIENCE_S = 600.0
-_WEIGHTS_KEY = "keepstep:weights"  # in ``Generation.nonfinite``
+_WEIGHTS_KEY = "keepstep:weights"  # in ``Generation.nonfinite_metrics``
 _MAY_RESTART = (CoordinatorState.TRAINING, CoordinatorState.FINISHING)
 # The group has chosen its next state, or its outcome.
 _HAS_CHOSEN = (
@@ -73,7 +73,7 @@ def handle_divergence(group: Group, observation: GroupObservation, now: float) -
         or _find_nan_in_checkpoint(group, ranks)
         or _find_nan_in_metrics(group, ranks)
     )
-    has_warned = group.log.nan_generation == group.generation.number
+    has_warned = group.event_log.nan_generation == group.generation.number
     if nan and not has_warned and not _may_recover(group, ranks):
         # Let a checkpoint from before the NaN finish first. A later decision finds the NaN again.
         if _is_saving_good_state(group, observation, nan.step - nan.lag):
@@ -85,7 +85,7 @@ def handle_divergence(group: Group, observation: GroupObservation, now: float) -
             continue
         # Agents repeat their newest rise in each status, so act only on one after the last
         # reported.
-        is_new = (rise.generation, rise.good_step) > group.log.last_rise
+        is_new = (rise.generation, rise.good_step) > group.event_log.last_rise
         if is_new and not _had_alarm(group, rise):
             return _handle_rise(group, rise, now)
     return _mention_nan(group, ranks, now)
@@ -98,7 +98,7 @@ def is_nan_in_doubt(group: Group, step: int) -> bool:
     """
     # No rollback follows if the job only warns. And ``step_to_keep``, the state from before a
     # resume that did not reproduce the original run, is saved in any case.
-    trains_on_with_nan = group.log.nan_generation == group.generation.number
+    trains_on_with_nan = group.event_log.nan_generation == group.generation.number
     if trains_on_with_nan or step == group.step_to_keep:
         return False
     return any(0 < rank.nan_since <= step for rank in group.ranks)
@@ -142,10 +142,10 @@ def _mention_nan(group: Group, ranks: list[RankReport], now: float) -> Group | N
     Returns None if there is nothing to add.
     """
     rank = next((rank for rank in ranks if rank.nan_step), None)
-    has_warned = group.log.nan_generation == group.generation.number
+    has_warned = group.event_log.nan_generation == group.generation.number
     # ``generation.nonfinite`` lists the metrics that have had their event. The weights have a key
     # there too.
-    is_mentioned = _WEIGHTS_KEY in group.generation.nonfinite
+    is_mentioned = _WEIGHTS_KEY in group.generation.nonfinite_metrics
     if rank is None or is_mentioned or has_warned:
         return None
     if rank.nan_since:
@@ -153,7 +153,9 @@ def _mention_nan(group: Group, ranks: list[RankReport], now: float) -> Group | N
     else:
         result = "The script has restored them"
     text = f"the weights of rank {rank.rank} were NaN at step {rank.nan_step}. {result}"
-    group = group.with_generation(nonfinite=(*group.generation.nonfinite, _WEIGHTS_KEY))
+    group = group.with_generation(
+        nonfinite_metrics=(*group.generation.nonfinite_metrics, _WEIGHTS_KEY)
+    )
     return group.with_event(now, Reason.NON_FINITE, text, rank.rank)
 
 
@@ -189,11 +191,11 @@ def _find_nan_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFindin
     A large buffer may hold NaN on purpose, so that takes two of three further signs: no sample has
     cleared the weights, an earlier checkpoint was clean, or the metrics are NaN too.
     """
-    if not group.stored.checkpoints:
+    if not group.inventory.checkpoints:
         return None
     if not ranks and group.stage is not CoordinatorState.SAVING:
         return None  # a new coordinator waits for reports, if any can come
-    newest = group.stored.checkpoints[-1]
+    newest = group.inventory.checkpoints[-1]
     if not newest.ruined or newest.generation != group.generation.number:
         return None
     # No rank has had a valid sample at or after the checkpoint's step.
@@ -203,7 +205,7 @@ def _find_nan_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFindin
         return None
     # Without rank reports, compare only with the previous checkpoint. The lost reports may have
     # shown that NaN in older ones was harmless.
-    compared = group.stored.checkpoints if ranks else group.stored.checkpoints[-2:]
+    compared = group.inventory.checkpoints if ranks else group.inventory.checkpoints[-2:]
     was_clean = any(not checkpoint.ruined for checkpoint in compared)
     signs = [is_unsampled, was_clean, not newest.finite]
     if signs.count(True) < 2:

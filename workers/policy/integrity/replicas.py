@@ -132,7 +132,7 @@ def compare_replicas(
 
     Also returns the task that finds the differing arrays, if it must be started.
     """
-    for result in observation.results:
+    for result in observation.task_results:
         if isinstance(result, DifferenceNamed):
             group = _report_difference(group, result.arrays, now)
     if _is_difference_over(group):
@@ -232,7 +232,7 @@ def _choose_comparable(
         for agent in observation.agents
         if agent.status and agent.missing_since is None and not agent.node_lost
     )
-    have_ranks_stopped = all(status.stopped or status.stuck for status in responding)
+    have_ranks_stopped = all(status.stopped or status.stuck_pids for status in responding)
     # Separate replicas cannot get mixed, so they need no further comparison.
     if _has_separate_replicas(by_step) or not have_ranks_stopped:
         return comparable
@@ -288,7 +288,7 @@ def note_uncompared(group: Group, observation: GroupObservation, restore: Restor
     mixes_ranks = restore.source is Source.PEER or group.spec.resources.processes_per_node > 1
     is_unsaved = restore.source in (Source.MEMORY, Source.PEER) and restore.step > stored_step
     # An earlier start of this recovery may have noted it, and then failed.
-    was_noted = not group.generation.training and group.replicas.uncompared_after is not None
+    was_noted = not group.generation.has_progressed and group.replicas.uncompared_after is not None
     may_hide_difference = is_unsaved and (
         was_noted or (mixes_ranks and is_uncompared(group, observation, restore.step))
     )

@@ -103,7 +103,7 @@ def _report_lost_hold(group: Group, step: int, now: float) -> Group:
         "left the nodes' memory before it could be saved"
     )
     group = group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
-    if group.stored.kept_step == step:
+    if group.inventory.kept_step == step:
         group = group.with_stored(kept_step=None)
     return group
 
@@ -150,7 +150,7 @@ def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
     A repeated step may overwrite a file, such as a best model, that a later step had written.
     """
     restore = before.restore
-    if restore is None or restore.newest_step is None or before.generation.training:
+    if restore is None or restore.newest_step is None or before.generation.has_progressed:
         return group
     stops_ranks = before.stage in _RANKS_RUN and group.stage not in _RANKS_RUN
     if not stops_ranks:
@@ -183,8 +183,8 @@ def is_doubtful_repeat(group: Group, step: int) -> bool:
     The attempt has then bypassed the checkpoint of that step, which has the original state.
     """
     return (
-        group.stored.bypassed is not None
-        and group.stored.bypassed.step == step
+        group.inventory.bypassed is not None
+        and group.inventory.bypassed.step == step
         and last_clear_verdict(group) in (None, Verification.DIFFERS)
     )
 
@@ -200,7 +200,7 @@ def has_hold_skipped_checkpoint(group: Group) -> bool:
     if restore is None or restore.held_step is None or not isinstance(every_steps, int):
         return False
     due_step = (restore.reached_step // every_steps + 1) * every_steps
-    saved = [(checkpoint.generation, checkpoint.step) for checkpoint in group.stored.checkpoints]
+    saved = [(checkpoint.generation, checkpoint.step) for checkpoint in group.inventory.checkpoints]
     last_tried = max(group.checkpointing.asked, group.checkpointing.failed, *saved)
     if last_tried >= (group.generation.number, due_step):
         return False

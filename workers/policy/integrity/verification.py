@@ -168,7 +168,7 @@ def judge_resume(
 
 def _is_verdict_overdue(group: Group) -> bool:
     """Return whether all ranks have trained on for so long that no verdict will come."""
-    if not group.generation.training or not group.ranks:
+    if not group.generation.has_progressed or not group.ranks:
         return False
     return all(_is_past_verdict(rank) for rank in group.ranks)
 
@@ -219,7 +219,7 @@ def _record_verdict(group: Group, now: float, verification: Verification, detail
         if step_before_resume:
             # Retention keeps ``kept_step``, which stays that of the first resume that differed.
             # ``differing_step`` gets the held step saved.
-            kept_step = group.stored.kept_step or step_before_resume
+            kept_step = group.inventory.kept_step or step_before_resume
             group = group.with_stored(kept_step=kept_step)
             group = group.with_verification(differing_step=restore.held_step)
             which = "the restart" if kept_step == restore.reached_step else "the first such restart"

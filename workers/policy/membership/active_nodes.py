@@ -37,22 +37,22 @@ def update_membership(group: Group, observation: GroupObservation, now: float) -
         group = _report_new_drains(group, observation.grant, now)
         membership = _apply_grant(membership, observation.grant, now)
     lost = frozenset(find_lost_nodes(group, observation, now))
-    # ``short_since`` measures for how long an active node has been lost or draining.
+    # ``short_of_nodes_since`` measures for how long an active node has been lost or draining.
     is_short = any(
         place.index in lost or place.index in membership.draining for place in group.spec.nodes
     )
     membership = replace(
         membership,
         lost=lost,
-        short_since=(membership.short_since or now) if is_short else None,
+        short_of_nodes_since=(membership.short_of_nodes_since or now) if is_short else None,
         retired=tuple(
             place for place in membership.retired if place.index not in observation.released
         ),
-        shunned=_list_still_shunned(membership, now),
+        avoided_until=_list_still_shunned(membership, now),
     )
     if membership != group.membership:
         group = replace(group, membership=membership)
-    other_agents = {agent.index: agent for agent in observation.others}
+    other_agents = {agent.index: agent for agent in observation.inactive_agents}
     # The server may take back only spares that the job does not need.
     recalled = (
         observation.grant.recalled & _find_idle_spares(group) if observation.grant else frozenset()
@@ -82,7 +82,7 @@ def _apply_grant(membership: GroupMembership, grant: Grant, now: float) -> Group
     """Take the grant's new nodes as spares, and its lists of the nodes to give up."""
     # This is a new request to give up nodes, so the refusal of the last one no longer holds.
     if grant.vacate != membership.vacate:
-        membership = replace(membership, vacate=grant.vacate, refusal="")
+        membership = replace(membership, vacate=grant.vacate, vacate_refusal="")
     # Grants are repeated. Only a node with an index that we have not seen is new.
     new_nodes = [place for place in grant.nodes if place.index >= membership.next_index]
     return replace(
@@ -91,8 +91,8 @@ def _apply_grant(membership: GroupMembership, grant: Grant, now: float) -> Group
         + tuple(SpareNode(place, warming_since=now) for place in new_nodes),
         next_index=max([membership.next_index, *(place.index + 1 for place in new_nodes)]),
         draining=grant.draining,
-        sick=grant.sick,
-        unwanted=grant.unwanted,
+        fault_by_index=grant.sick,
+        suspect_index=grant.unwanted,
     )
 
 
@@ -102,11 +102,11 @@ def _list_still_shunned(membership: GroupMembership, now: float) -> dict[str, fl
     A job that stands still, and has got no other node for SHORT_SHUN_S, refuses none.
     """
     # The wait counts from when the job became short of nodes, or from its newest shunning if later.
-    shunned_times = (until - SHUN_S for until in membership.shunned.values())
-    waiting_since = max([membership.short_since or now, *shunned_times])
+    shunned_times = (until - SHUN_S for until in membership.avoided_until.values())
+    waiting_since = max([membership.short_of_nodes_since or now, *shunned_times])
     if membership.lost and not membership.spares and now - waiting_since > SHORT_SHUN_S:
         return {}
-    return {node: until for node, until in membership.shunned.items() if until > now}
+    return {node: until for node, until in membership.avoided_until.items() if until > now}
 
 
 def _retire_gone_nodes(group: Group, agents: Mapping[int, AgentObservation], now: float) -> Group:
@@ -133,7 +133,7 @@ def _can_await_holder(group: Group) -> bool:
 
 def _is_ending(group: Group) -> bool:
     has_outcome = group.result.outcome is not None
-    return group.end is not None or has_outcome or group.membership.should_vacate
+    return group.end_request is not None or has_outcome or group.membership.should_vacate
 
 
 def _retire_spares(
@@ -207,7 +207,9 @@ def _is_ready(agent: AgentObservation) -> bool:
 
 def shun_node(group: Group, place: NodePlace, now: float) -> Group:
     """Ask the server not to grant this node to the job again for SHUN_S."""
-    return group.with_membership(shunned=group.membership.shunned | {place.node_id: now + SHUN_S})
+    return group.with_membership(
+        avoided_until=group.membership.avoided_until | {place.node_id: now + SHUN_S}
+    )
 
 
 def build_node_report(group: Group) -> NodeReport:
@@ -226,15 +228,15 @@ def build_node_report(group: Group) -> NodeReport:
         held=(members | retired) - membership.copy.indexes,
         next_index=membership.next_index,
         draining=membership.draining,
-        sick=membership.sick,
+        sick=membership.fault_by_index,
         idle=_find_idle_spares(group),
         missing=0 if is_ending else max(0, missing_count),
         wanted=0 if is_ending else max(0, missing_count + _count_wanted_spares(group)),
-        shunned=frozenset(membership.shunned),
+        shunned=frozenset(membership.avoided_until),
         gone=membership.lost | (retired - membership.copy.indexes),
         vacate=membership.vacate,
-        refusal=membership.refusal,
-        unwanted=membership.unwanted,
+        refusal=membership.vacate_refusal,
+        unwanted=membership.suspect_index,
         lineup=frozenset(place.index for place in group.spec.nodes),
         copy_holder=membership.copy.granted,
         copy_bytes=membership.copy.wanted_bytes,
@@ -279,8 +281,8 @@ def _count_wanted_spares(group: Group) -> int:
     """Return how many spares the job wants: at least one if a slow or failing node should go."""
     membership = group.membership
     needs_successor = (
-        membership.unwanted in group.spec.positions
-        and membership.unwanted not in membership.lost | membership.draining
+        membership.suspect_index in group.spec.positions
+        and membership.suspect_index not in membership.lost | membership.draining
     )
     return max(group.spec.resources.spare_nodes, 1 if needs_successor else 0)
 
@@ -307,9 +309,9 @@ def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
     has_warming_spare = any(spare.warming_since is not None for spare in membership.spares)
     # Don't wait for ``shrink_s`` if no node is lost or draining, or if the job must give up nodes.
     may_shrink_now = (
-        membership.short_since is None
+        membership.short_of_nodes_since is None
         or membership.vacate is not None
-        or now - membership.short_since >= group.spec.timeouts.shrink_s
+        or now - membership.short_of_nodes_since >= group.spec.timeouts.shrink_s
     )
     if len(healthy) < allowed_sizes[0] and (has_warming_spare or not may_shrink_now):
         # More nodes may come, so don't change the size yet.
@@ -341,7 +343,7 @@ def _list_healthy_nodes(group: Group) -> list[NodePlace]:
     ready_spares = [spare.place for spare in membership.spares if spare.warming_since is None]
     nodes_per_machine = Counter(place.name for place in staying if place.name)
     healthy = staying + sorted(ready_spares, key=lambda place: nodes_per_machine[place.name])
-    return sorted(healthy, key=lambda place: place.index == membership.unwanted)
+    return sorted(healthy, key=lambda place: place.index == membership.suspect_index)
 
 
 def _list_draining_nodes(group: Group) -> list[NodePlace]:
@@ -354,7 +356,8 @@ def _list_draining_nodes(group: Group) -> list[NodePlace]:
     ]
     blamed = group.recovery.incident.blamed_node if group.recovery else None
     return sorted(
-        draining, key=lambda place: (place.index in membership.sick, place.node_id == blamed)
+        draining,
+        key=lambda place: (place.index in membership.fault_by_index, place.node_id == blamed),
     )
 
 

@@ -61,8 +61,8 @@ def list_link_failures(observation: GroupObservation, now: float) -> list[LinkFa
     ]
     if not links:
         return []
-    # A link names its other end by ``inbox``, the address of that node's agent.
-    peers = {agent.status.inbox: agent for agent in observation.agents if agent.status}
+    # A link names its other end by ``peer_address``, the address of that node's agent.
+    peers = {agent.status.peer_address: agent for agent in observation.agents if agent.status}
     return [
         LinkFailure(witness, peers[link.to], link) for witness, link in links if link.to in peers
     ]
@@ -125,7 +125,7 @@ def describe_broken_link(group: Group, witness: AgentObservation, link: BrokenLi
     """Name both ends of a broken link."""
     assert witness.status is not None
     return (
-        f"node {_node_label(group, witness)} at {witness.status.inbox.host} "
+        f"node {_node_label(group, witness)} at {witness.status.peer_address.host} "
         f"cannot reach its neighbor at {link.to.host}"
     )
 
@@ -143,8 +143,8 @@ def _have_ranks_ended(
         return True
     if status is None:
         return False
-    # ``fenced`` is the newest generation that can never start again on that node.
-    if status.stopped and status.fenced >= group.generation.number:
+    # ``fenced_generation`` is the newest generation that can never start again on that node.
+    if status.stopped and status.fenced_generation >= group.generation.number:
         return True
     # An agent ends its ranks itself once a link is silent for ``network_s``. That proves their end
     # only if it has launched this generation, or a late order could still start them.
@@ -161,7 +161,7 @@ def _has_holder_seen_end(
     The holder notices when a connection from that agent closes. If the agent answered us after
     that, a proxy has closed the connection, which proves nothing.
     """
-    for holder in observation.others:
+    for holder in observation.inactive_agents:
         agent_end = holder.status.copy.sender_end if holder.status else None
         if not (agent_end and holder.heard_at and agent.heard_at):
             continue

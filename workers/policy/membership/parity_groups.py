@@ -43,12 +43,12 @@ def form_parity_groups(racks: Sequence[str], names: Sequence[str] = ()) -> list[
 
 
 def covered_members(
-    spec: GroupSpec, ports: Sequence[PeerAddress]
+    spec: GroupSpec, addresses: Sequence[PeerAddress]
 ) -> list[tuple[ParityMember, ...]]:
     """Return for each active node the other nodes of its parity group, in the order of stripes.
 
     A node's parity covers stripe 0 of the first of them, stripe 1 of the second, and so on.
-    ``ports`` are those of the active nodes.
+    ``addresses`` are those of the active nodes.
     """
     covered: list[tuple[ParityMember, ...]] = [()] * len(spec.nodes)
     training_ranks = range(spec.world_size)
@@ -61,7 +61,7 @@ def covered_members(
             first_rank = position * per_node
             members.append(
                 ParityMember(
-                    ports[position], tuple(training_ranks[first_rank : first_rank + per_node])
+                    addresses[position], tuple(training_ranks[first_rank : first_rank + per_node])
                 )
             )
         # Each node starts with the member after it, so each stripe of a member is covered once.

@@ -74,29 +74,29 @@ class Group:
 
     spec: GroupSpec
     stage: CoordinatorState
-    since: float  # Unix time from which the time limits of the stage count
+    stage_since: float  # Unix time from which the time limits of the stage count
     generation: Generation  # the newest one launched
     membership: GroupMembership
     time_account: TimeAccount
     progress: StepProgress = field(default_factory=StepProgress)
     history: FailureHistory = field(default_factory=FailureHistory)
-    stored: CheckpointInventory = field(default_factory=CheckpointInventory)
-    log: EventLog = field(default_factory=EventLog)
+    inventory: CheckpointInventory = field(default_factory=CheckpointInventory)
+    event_log: EventLog = field(default_factory=EventLog)
     result: GroupResult = field(default_factory=GroupResult)
     # By node: the agent process that launched this generation.
     incarnations: dict[int, str] = field(default_factory=dict)
     recovery: RecoveryProgress | None = None  # from a failure until a later generation trains
     first_restore: FirstRestore | None = None
     restore: RestoreOrder | None = None  # the state that the newest start has chosen
-    away_since: float | None = None  # since when a listed checkpoint cannot be read
+    unreadable_since: float | None = None  # since when a listed checkpoint cannot be read
     storage_wait: StorageWait | None = None
     # Steps that could not be completed from the nodes' memory in this recovery.
-    unfetched: tuple[int, ...] = ()
+    unfetchable_steps: tuple[int, ...] = ()
     checkpointing: CheckpointState = field(default_factory=CheckpointState)
     # Newest reports of training ranks, also while agents do not respond.
     ranks: tuple[RankReport, ...] = ()
-    serving: tuple[RankReport, ...] = ()  # the same for serving ranks
-    end: EndRequest | None = None
+    serving_ranks: tuple[RankReport, ...] = ()  # the same for serving ranks
+    end_request: EndRequest | None = None
     started_at: float | None = None  # when this attempt first trained
     fence: int = 0  # highest fencing token of any server; lower ones are refused
     preparing: str = ""  # what an active node does before it can get ready
@@ -106,11 +106,13 @@ class Group:
 
     def enter_stage(self, stage: CoordinatorState, now: float) -> Group:
         """Return the group in a new stage, whose time limits count from ``now``."""
-        return replace(self, stage=stage, since=now, away_since=None)
+        return replace(self, stage=stage, stage_since=now, unreadable_since=None)
 
     def stop_training(self, stage: CoordinatorState, now: float) -> Group:
         """Go to a stage that stops the ranks of this generation."""
-        return self.enter_stage(stage, now).with_generation(training=False, stacks_asked_at=None)
+        return self.enter_stage(stage, now).with_generation(
+            has_progressed=False, stacks_asked_at=None
+        )
 
     def with_storage_wait(self, now: float, problem: str, **changes: Any) -> Group:
         """Begin or continue a wait for storage. ``changes`` are fields of ``StorageWait``.
@@ -129,8 +131,8 @@ class Group:
         on instead.
         """
         # On a request to end, only a job that is being suspended waits.
-        if self.end is not None:
-            return self.end.will_resume
+        if self.end_request is not None:
+            return self.end_request.will_resume
         # The ranks have succeeded, or the attempt has its outcome, so the group cannot train on.
         if self.stage is CoordinatorState.FINISHING or self.result.outcome is not None:
             return True
@@ -162,10 +164,10 @@ class Group:
         return replace(self, history=replace(self.history, **changes))
 
     def with_stored(self, **changes: Any) -> Group:
-        return replace(self, stored=replace(self.stored, **changes))
+        return replace(self, inventory=replace(self.inventory, **changes))
 
     def with_log(self, **changes: Any) -> Group:
-        return replace(self, log=replace(self.log, **changes))
+        return replace(self, event_log=replace(self.event_log, **changes))
 
     def with_result(self, **changes: Any) -> Group:
         return replace(self, result=replace(self.result, **changes))
@@ -198,8 +200,8 @@ class Group:
         step = self.verification.differing_step
         if step is None:
             return None
-        for checkpoint in self.stored.checkpoints:
-            if checkpoint.step == step and checkpoint.url not in self.stored.damaged_urls:
+        for checkpoint in self.inventory.checkpoints:
+            if checkpoint.step == step and checkpoint.url not in self.inventory.damaged_urls:
                 return None
         return step
 
@@ -228,7 +230,7 @@ class Group:
 
     def report_of(self, rank: int | None) -> RankReport | None:
         """Return the newest report of a training or serving rank, or None if there is none."""
-        reports = (*self.ranks, *self.serving)
+        reports = (*self.ranks, *self.serving_ranks)
         return next((report for report in reports if report.rank == rank), None)
 
     def with_event(
@@ -242,18 +244,18 @@ class Group:
         """Add an event for users. It belongs to the current generation, unless one is given."""
         generation = self.generation.number if generation is None else generation
         event = GroupEvent(
-            self.log.next_seq,
+            self.event_log.next_seq,
             now,
             str(reason),
             message,
             generation if generation >= 0 else None,  # it is -1 before the job's first launch
             rank,
         )
-        log = self.log.with_event(event)
+        log = self.event_log.with_event(event)
         # Some warnings cast doubt on every later resume, whose message then refers to them.
         if WARNINGS.get(reason) is WarningScope.EVERY_RESUME and reason not in log.doubts:
             log = replace(log, doubts=(*log.doubts, event.reason))
-        return replace(self, log=log)
+        return replace(self, event_log=log)
 
     def close(self, now: float, outcome: Outcome, reason: Reason, message: str) -> Group:
         """Set the outcome. Remaining processes must still be stopped."""
@@ -263,7 +265,7 @@ class Group:
     def with_check_result(self, now: float, url: str, problem: str | None) -> Group:
         """Record the result of reading a checkpoint back; ``problem``: its damage."""
         return self.with_stored(
-            checks=(*self.stored.checks, CheckpointCheck(url, now, problem))[-KEPT_RECORDS:]
+            checks=(*self.inventory.checks, CheckpointCheck(url, now, problem))[-KEPT_RECORDS:]
         )
 
     @property
@@ -272,10 +274,10 @@ class Group:
 
         That is one that it has committed, or the one that it has bypassed to verify its resume.
         """
-        unusable_urls = self.stored.damaged_urls | self.stored.excluded_urls
+        unusable_urls = self.inventory.damaged_urls | self.inventory.excluded_urls
         stored: list[CheckpointRecord | CatalogEntry | None] = [
-            *self.stored.checkpoints,
-            self.stored.bypassed,
+            *self.inventory.checkpoints,
+            self.inventory.bypassed,
         ]
         valid = (entry for entry in stored if entry and entry.url not in unusable_urls)
         return max((entry.step for entry in valid if not self.has_abandoned(entry)), default=None)

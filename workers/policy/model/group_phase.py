@@ -83,7 +83,7 @@ def describe_phase(group: Group) -> tuple[GroupPhase, str]:
         return GroupPhase.RECOVERING, text
     if group.stage == CoordinatorState.TRAINING:
         # The stage TRAINING begins at the launch, but this flag is set only at the first new step.
-        if group.generation.training:
+        if group.generation.has_progressed:
             return GroupPhase.RUNNING, _describe_training(group)
         phase = GroupPhase.STARTING if is_first_start else GroupPhase.RECOVERING
         return phase, _describe_start(group)
@@ -130,7 +130,7 @@ def _describe_training(group: Group) -> str:
     if size < full_size:
         text += f" on {size} of {full_size} nodes"
     # The group was asked to give up nodes, and has not refused.
-    if group.membership.vacate is not None and not group.membership.refusal:
+    if group.membership.vacate is not None and not group.membership.vacate_refusal:
         return f"{text}; it is giving up nodes, because {group.membership.vacate.why}"
     draining = ", ".join(
         place.label for place in group.spec.nodes if place.index in group.membership.draining

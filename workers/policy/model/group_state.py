@@ -125,9 +125,9 @@ class Generation:
     """One start of all ranks. Each launch begins with a new one, which resets these fields."""
 
     number: int  # ``spec.first_generation - 1`` before the first launch
-    training: bool = False  # it has made progress
+    has_progressed: bool = False  # it has made progress
     move: PlannedMove | None = None
-    nonfinite: tuple[str, ...] = ()  # metrics that an event reported as NaN or infinite
+    nonfinite_metrics: tuple[str, ...] = ()  # metrics that an event reported as NaN or infinite
     stacks_asked_at: float | None = None  # when the stacks of silent ranks were requested
     rank_restarts: tuple[RankRestart, ...] = ()
 

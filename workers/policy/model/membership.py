@@ -75,17 +75,18 @@ class GroupMembership:
     # Indexes of active nodes; a node that is cut off may come back.
     lost: frozenset[int] = frozenset()
     draining: frozenset[int] = frozenset()  # indexes
-    sick: dict[int, str] = field(default_factory=dict)  # index of a draining node -> its fault
-    short_since: float | None = None  # since when an active node is lost or draining
+    # Index of a draining node -> its fault.
+    fault_by_index: dict[int, str] = field(default_factory=dict)
+    short_of_nodes_since: float | None = None  # since when an active node is lost or draining
     # Node id -> until when the job does not want it.
-    shunned: dict[str, float] = field(default_factory=dict)
+    avoided_until: dict[str, float] = field(default_factory=dict)
     elastic: bool = False  # the script allows another number of ranks
     # How many nodes trained last; None: the current active nodes have trained.
     last_trained_size: int | None = None
     failed_sizes: frozenset[int] = frozenset()  # numbers of nodes with which the script failed
     vacate: Vacate | None = None
-    refusal: str = ""  # why the group does not follow ``vacate``
-    unwanted: int | None = None  # index of a node that seems slow or keeps failing
+    vacate_refusal: str = ""  # why the group does not follow ``vacate``
+    suspect_index: int | None = None  # index of a node that seems slow or keeps failing
     copy: CopyState = field(default_factory=CopyState)
 
     @property
@@ -104,7 +105,7 @@ class GroupMembership:
     @property
     def should_vacate(self) -> bool:
         """Whether the group should save and end, to give up all its nodes, and has not refused."""
-        return self.vacate is not None and self.vacate.whole and not self.refusal
+        return self.vacate is not None and self.vacate.whole and not self.vacate_refusal
 
     @property
     def has_just_changed(self) -> bool:

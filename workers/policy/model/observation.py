@@ -74,24 +74,26 @@ class GroupObservation:
     agents: tuple[AgentObservation, ...]  # of the active nodes, in their order
     catalog: tuple[CatalogEntry, ...] | None = None
     catalog_problem: str | None = None
-    end: EndRequest | None = None
+    end_request: EndRequest | None = None
     past_generation: int = -1  # newest generation of this attempt found in storage
     # The first (attempt, generation) that no mark in storage abandons.
     after_rollbacks: tuple[int, int] = (0, 0)
-    refused: str | None = None  # why this attempt may not use the job's folder
+    folder_refusal: str | None = None  # why this attempt may not use the job's folder
     run_ended: RunEnded | None = None  # the outcome, if an earlier attempt stored one
     tasks: frozenset[CheckpointTask] = frozenset()  # running checkpoint tasks
     storage_hangs: bool = False  # an abandoned call to storage has not returned
     fence: int = 0  # fencing token of the newest server
-    others: tuple[AgentObservation, ...] = ()  # agents of spares, leaving nodes and the copy holder
+    inactive_agents: tuple[
+        AgentObservation, ...
+    ] = ()  # agents of spares, leaving nodes and the copy holder
     grant: Grant | None = None  # the newest one
     released: frozenset[int] = frozenset()  # retired nodes of which nothing is left
     outputs: OutputsResult | None = None
     last_step: LastStep | None = None  # before this generation, if ``incidents.needs_last_step``
     shutdowns: dict[str, NodeShutdown] = field(default_factory=dict)  # by node id
     # since the last decision
-    results: tuple[TaskResult, ...] = ()  # of checkpoint tasks
-    notes: tuple[AgentEvent, ...] = ()
+    task_results: tuple[TaskResult, ...] = ()  # of checkpoint tasks
+    agent_events: tuple[AgentEvent, ...] = ()
     lapse_s: float = 0.0  # time in which this process did not run; deadlines move by it
 
 
@@ -107,7 +109,10 @@ def list_lost_agents(observation: GroupObservation, now: float) -> list[AgentObs
 def list_state_holders(group: Group, observation: GroupObservation) -> tuple[AgentObservation, ...]:
     """Return the agents whose memory can be used: those of active and leaving nodes."""
     leaving = {place.index for place in group.membership.leaving}
-    return (*observation.agents, *(agent for agent in observation.others if agent.index in leaving))
+    return (
+        *observation.agents,
+        *(agent for agent in observation.inactive_agents if agent.index in leaving),
+    )
 
 
 def list_checkpoint_writers(

@@ -153,7 +153,9 @@ def _collect_complete_stacks(
     observation: GroupObservation, asked_at: float
 ) -> dict[int, RankStacks] | None:
     """Return the stacks by rank, or None until every agent has answered."""
-    if any(agent.status and agent.status.stacks_of != asked_at for agent in observation.agents):
+    if any(
+        agent.status and agent.status.stacks_asked_at != asked_at for agent in observation.agents
+    ):
         return None
     return _collect_received_stacks(observation, asked_at)
 
@@ -165,7 +167,7 @@ def _collect_received_stacks(
     return {
         stacks.rank: stacks
         for agent in observation.agents
-        if agent.status is not None and agent.status.stacks_of == asked_at
+        if agent.status is not None and agent.status.stacks_asked_at == asked_at
         for stacks in agent.status.stacks
     }
 
@@ -182,7 +184,7 @@ def _report_pause(
     has_stepped = any(report.step or report.updates for report in ranks)
     is_loading = expects_no_steps(group, ranks) and not has_stepped
     shortest_s = group.spec.timeouts.start_s if is_loading else MIN_PAUSE_S
-    if silence.age_s < shortest_s or place in group.log.pauses:
+    if silence.age_s < shortest_s or place in group.event_log.pauses:
         return group
-    group = group.with_log(pauses=(*group.log.pauses, place)[-KEPT_PAUSES:])
+    group = group.with_log(pauses=(*group.event_log.pauses, place)[-KEPT_PAUSES:])
     return group.with_event(now, EventReason.LONG_PAUSE, text, rank)

@@ -40,7 +40,9 @@ def must_save_copy(group: Group, now: float) -> bool:
     does not apply if saving fails and a new node can take the copy.
     """
     membership = group.membership
-    no_node_is_coming = not membership.spares and now - (membership.short_since or now) > GRANT_S
+    no_node_is_coming = (
+        not membership.spares and now - (membership.short_of_nodes_since or now) > GRANT_S
+    )
     must_give_way = membership.copy.is_urgent or (membership.copy.must_go and no_node_is_coming)
     return membership.needs_copy and must_give_way and not _prefers_new_node(group, now)
 
@@ -64,7 +66,8 @@ def save_copy(group: Group, observation: GroupObservation, now: float) -> Transi
         return GroupDecision(group, save_result, "WritingFinalCheckpoint", now + REPEAT_S)
     # The copy is saved or given up, so the attempt ends.
     lost_group = lose_group(group, now, Reason.NODE_LOST, _explain_end(group, now)).group
-    return replace(lost_group, since=group.since)  # the time limit for saving does not start over
+    # The time limit for saving does not start over.
+    return replace(lost_group, stage_since=group.stage_since)
 
 
 def _prefers_new_node(group: Group, now: float) -> bool:
@@ -117,7 +120,7 @@ def _explain_end(group: Group, now: float) -> str:
     when = "yet"
     if group.membership.copy.must_go:
         when = "before the copy of its state had to give way"
-    elif now - (group.membership.short_since or now) > limit_s:
+    elif now - (group.membership.short_of_nodes_since or now) > limit_s:
         when = f"within timeouts.replace_s = {limit_s:g} s"
     return (
         f"the job has lost node {group.spec.nodes[0].label}, and no replacement was ready {when}, "

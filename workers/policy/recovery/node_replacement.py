@@ -155,7 +155,7 @@ def _failed_on_sick_node(group: Group, now: float) -> bool:
     """
     if group.recovery is None or now - group.recovery.decided_at > group.spec.timeouts.replace_s:
         return False
-    sick = (place for place in group.spec.nodes if place.index in group.membership.sick)
+    sick = (place for place in group.spec.nodes if place.index in group.membership.fault_by_index)
     return any(place.node_id == group.recovery.incident.blamed_node for place in sick)
 
 
@@ -169,7 +169,7 @@ def replace_nodes(group: Group, observation: GroupObservation, now: float) -> Tr
             group = amend_incident(group, action=FollowUp.RESTART)
         return group.enter_stage(CoordinatorState.STOPPING, now)
     running_agents = [agent for agent in observation.agents if not _has_stopped(group, agent, lost)]
-    waited_s = now - group.since
+    waited_s = now - group.stage_since
     replace_s = group.spec.timeouts.replace_s
     if running_agents and waited_s > max(replace_s, STOP_LIMIT_S):
         names = format_node_names(group, running_agents)
@@ -211,7 +211,9 @@ def replace_nodes(group: Group, observation: GroupObservation, now: float) -> Tr
 def _judge_changed_input(observation: GroupObservation, now: float) -> FailureVerdict | None:
     """Return a verdict if a new node has found that an input of the job has changed."""
     changed = [
-        agent.status for agent in observation.others if agent.status and agent.status.input_changed
+        agent.status
+        for agent in observation.inactive_agents
+        if agent.status and agent.status.input_changed
     ]
     if not changed or not changed[0].problem:
         return None
@@ -242,7 +244,7 @@ def _needs_lost_nodes(group: Group, observation: GroupObservation) -> bool:
         return False
     survivors = tuple(agent for agent in observation.agents if agent.index not in membership.lost)
     statuses = [agent.status for agent in survivors if agent.status]
-    steps = (snapshot.step for status in statuses for snapshot in status.holdings)
+    steps = (snapshot.step for status in statuses for snapshot in status.own_snapshots)
     unsaved_steps = max(steps, default=0) - (group.checkpoint_step or group.spec.committed_step)
     has_broken_links = any(status.broken_links for status in statuses)
     if not has_broken_links or unsaved_steps <= FEW_STEPS:
@@ -258,7 +260,7 @@ def _await_lost_nodes(group: Group, observation: GroupObservation, now: float) -
     """
     lost = [agent for agent in observation.agents if agent.index in group.membership.lost]
     limit_s = min(CUT_OFF_S, group.spec.timeouts.replace_s)
-    if not all(agent.node_lost for agent in lost) and now - group.since < limit_s:
+    if not all(agent.node_lost for agent in lost) and now - group.stage_since < limit_s:
         return GroupDecision(group, (), "WaitingForNetwork", now + REPEAT_S)
     text = (
         "the newest state is incomplete without these nodes, so a new attempt waits for them: "
@@ -272,7 +274,11 @@ def _has_stopped(group: Group, agent: AgentObservation, lost: dict[int, NodeLoss
     if agent.index in lost:
         return lost[agent.index].ranks_ended
     status = agent.status
-    return status is not None and status.stopped and status.fenced >= group.generation.number
+    return (
+        status is not None
+        and status.stopped
+        and status.fenced_generation >= group.generation.number
+    )
 
 
 def _activate_nodes(group: Group, chosen: ActiveNodes, now: float) -> Group:
@@ -316,13 +322,16 @@ def _activate_nodes(group: Group, chosen: ActiveNodes, now: float) -> Group:
     # The new nodes get a fresh start: forget failed fetches, and a copy holder's failed saves.
     checkpointing = group.checkpointing.without_failed_final_save()
     group = replace(
-        group, spec=replace(group.spec, nodes=chosen), unfetched=(), checkpointing=checkpointing
+        group,
+        spec=replace(group.spec, nodes=chosen),
+        unfetchable_steps=(),
+        checkpointing=checkpointing,
     )
     return group.with_event(now, EventReason.NODES_CHANGED, text)
 
 
 def _describe_faults(group: Group, places: list[NodePlace]) -> list[str]:
-    sick = group.membership.sick
+    sick = group.membership.fault_by_index
     return [
         f"node {place.label} has a fault: {sick[place.index].rstrip('.')}"
         for place in places
@@ -333,7 +342,8 @@ def _describe_faults(group: Group, places: list[NodePlace]) -> list[str]:
 def _find_drill(group: Group, places: list[NodePlace]) -> str | None:
     """Return the drill's name if a drill has faked the faults of all these nodes, else None."""
     is_recorded = all(
-        group.membership.sick.get(place.index, "").endswith(RECORDED_MARK) for place in places
+        group.membership.fault_by_index.get(place.index, "").endswith(RECORDED_MARK)
+        for place in places
     )
     return "recorded_device" if is_recorded else None
 
@@ -420,7 +430,7 @@ def _seems_sick(group: Group, place: NodePlace) -> bool:
     Ranks restart on a broken GPU before the node's monitor reports it, and then fail with all
     kinds of errors.
     """
-    if place.index in group.membership.sick:
+    if place.index in group.membership.fault_by_index:
         return True
     return group.recovery is not None and _blames_hardware(group.recovery.incident, place)
 
@@ -469,9 +479,9 @@ def begin_move(
 
 def _explain_move(group: Group) -> str:
     membership = group.membership
-    if membership.vacate is not None and not membership.refusal:
+    if membership.vacate is not None and not membership.vacate_refusal:
         return membership.vacate.why
-    if membership.short_since is not None:
+    if membership.short_of_nodes_since is not None:
         return "a node is being drained"
     return "more nodes are ready"
 
@@ -485,16 +495,17 @@ def _find_better_nodes(
     group: Group, observation: GroupObservation, now: float
 ) -> ActiveNodes | None:
     """Return other active nodes that are worth a restart, or None to stay on the current ones."""
-    is_optional = group.membership.short_since is None  # no active node is lost or draining
+    # No active node is lost or draining.
+    is_optional = group.membership.short_of_nodes_since is None
     # An optional move needs spares, and is too risky if ranks may lack the memory for a snapshot.
     if is_optional and (not group.membership.spares or lacks_snapshot_memory(observation)):
         return None
     chosen = choose_active_nodes(group, now)
     # Swapping out a node that only seems slow or unreliable must lose no work. It might if warnings
-    # cast doubt on resumes (``log.doubts``), or if ranks have no snapshots. The swap then waits for
-    # the next failure.
+    # cast doubt on resumes (``event_log.doubts``), or if ranks have no snapshots. The swap then
+    # waits for the next failure.
     is_optional_swap = is_optional and len(chosen or ()) == len(group.spec.nodes)
-    if is_optional_swap and (group.log.doubts or not _can_pause(group.ranks)):
+    if is_optional_swap and (group.event_log.doubts or not _can_pause(group.ranks)):
         return None
     return None if chosen == group.spec.nodes else chosen
 
@@ -540,7 +551,7 @@ def _blame_sick_nodes(group: Group, stopped_at: float, now: float) -> Group:
     sick = [
         place
         for place in group.spec.nodes
-        if place.index in group.membership.sick and place not in chosen
+        if place.index in group.membership.fault_by_index and place not in chosen
     ]
     if not sick:
         return group

@@ -41,9 +41,9 @@ def follow_shutdowns(
     # A new coordinator may have no grant yet, so rebuild the last one from the saved state.
     grant = observation.grant or Grant(
         draining=membership.draining,
-        sick=membership.sick,
+        sick=membership.fault_by_index,
         vacate=membership.vacate,
-        unwanted=membership.unwanted,
+        unwanted=membership.suspect_index,
         copy_holder=membership.copy.granted,
     )
     stopping = {place.index for place in group.members if place.node_id in observation.shutdowns}
@@ -54,8 +54,8 @@ def follow_shutdowns(
         grant = replace(grant, vacate=_choose_vacate(group, observation, grant, now))
         # A group that could not save, and so trains on, tries again after a while.
         is_training = group.stage is CoordinatorState.TRAINING and not membership.lost
-        if membership.refusal and is_training and now - group.since > RETRY_S:
-            group = group.with_membership(refusal="")
+        if membership.vacate_refusal and is_training and now - group.stage_since > RETRY_S:
+            group = group.with_membership(vacate_refusal="")
     return group, replace(observation, grant=grant)
 
 
@@ -117,7 +117,7 @@ def _awaits_inherited_state(group: Group, observation: GroupObservation) -> bool
 
 def _estimate_save_s(group: Group) -> float:
     """Return the seconds to reserve for saving: two writes like the last one, and a margin."""
-    checkpoints = group.stored.checkpoints
+    checkpoints = group.inventory.checkpoints
     write_s = checkpoints[-1].write_seconds if checkpoints else 0.0
     return MARGIN_S + 2 * write_s
 
@@ -150,7 +150,7 @@ def must_save_now(group: Group, observation: GroupObservation, now: float) -> bo
     if not any(rank.restored_at for rank in ranks):  # they are starting, or have no snapshots
         # A script that trains without snapshots needs SIGTERM to save, and new nodes must first get
         # the state.
-        if group.generation.training or group.membership.has_just_changed:
+        if group.generation.has_progressed or group.membership.has_just_changed:
             return False
         # Ranks that repeat steps without snapshots need SIGTERM too.
         return not must_let_script_save(group, observation)
@@ -195,6 +195,8 @@ def have_all_ranks_ended(group: Group, observation: GroupObservation) -> bool:
     if group.generation.number < group.spec.first_generation:
         return group.membership.should_vacate
     return all(
-        agent.status and agent.status.stopped and agent.status.fenced >= group.generation.number
+        agent.status
+        and agent.status.stopped
+        and agent.status.fenced_generation >= group.generation.number
         for agent in observation.agents
     )

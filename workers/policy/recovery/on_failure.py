@@ -232,7 +232,7 @@ def _judge_broken_link(
         if agent.status is None or agent.status.generation != group.generation.number:
             continue
         # This is the link because of which the agent has ended its ranks, if any.
-        link = agent.status.severed
+        link = agent.status.severed_link
         if link is not None:
             evidence = (
                 f"{describe_broken_link(group, agent, link)}, so it ended its ranks after "
@@ -395,7 +395,7 @@ def lose_with_incident(
 
 def stop_ranks(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
     """Repeat the order until all ranks have ended. Give up after STOP_LIMIT_S."""
-    if now - group.since > STOP_LIMIT_S:
+    if now - group.stage_since > STOP_LIMIT_S:
         running = [
             agent for agent in observation.agents if not (agent.status and agent.status.stopped)
         ]

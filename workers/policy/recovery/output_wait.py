@@ -31,7 +31,7 @@ def await_outputs(group: Group, observation: GroupObservation, now: float) -> Tr
         return replace(group, storage_wait=None)
     if result is None or result.generation != group.generation.number:  # no answer yet
         # A request to end does not wait for the outputs.
-        if group.end is not None:
+        if group.end_request is not None:
             return group.enter_stage(CoordinatorState.ENDING, now)
         if storage_problem is not None:
             group = group.with_storage_wait(now, storage_problem)

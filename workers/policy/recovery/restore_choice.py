@@ -66,7 +66,7 @@ def decide_locating(group: Group, observation: GroupObservation, now: float) -> 
     # Nodes that leave the job offer their snapshots too, but we don't wait forever for them.
     awaited_agents = (
         list_state_holders(group, observation)
-        if now - group.since < STOP_LIMIT_S
+        if now - group.stage_since < STOP_LIMIT_S
         else observation.agents
     )
     if not all(_has_adopted_active_nodes(group, agent) for agent in awaited_agents):
@@ -87,8 +87,10 @@ def decide_locating(group: Group, observation: GroupObservation, now: float) -> 
         if is_current and not is_doubtful_repeat(group, newest_in_memory.step):
             return _launch_from(group, observation, now, newest_in_memory)
     # Reading the catalog may also show that we must not use the folder, or that the job has ended.
-    if observation.refused is not None:
-        return close_group(group, now, Outcome.FAILED, Reason.STORAGE_REFUSED, observation.refused)
+    if observation.folder_refusal is not None:
+        return close_group(
+            group, now, Outcome.FAILED, Reason.STORAGE_REFUSED, observation.folder_refusal
+        )
     ended = observation.run_ended
     if ended is not None:
         text = (
@@ -102,11 +104,13 @@ def decide_locating(group: Group, observation: GroupObservation, now: float) -> 
             text,
         )
     if observation.catalog is None:
-        if now - group.since > STORAGE_S:
+        if now - group.stage_since > STORAGE_S:
             problem = observation.catalog_problem or "storage does not respond"
             why = f"checkpoints cannot be listed: {problem}"
             return _handle_storage_outage(group, observation, now, why)
-        return GroupDecision(group, (ReadCatalog(group.since),), "ReadingCatalog", now + REPEAT_S)
+        return GroupDecision(
+            group, (ReadCatalog(group.stage_since),), "ReadingCatalog", now + REPEAT_S
+        )
     return _restore_from_storage(group, observation, now, observation.catalog, newest_in_memory)
 
 
@@ -114,7 +118,7 @@ def _has_adopted_active_nodes(group: Group, agent: AgentObservation) -> bool:
     """Return whether a node has no ranks, and has sorted its snapshots for the active nodes."""
     if agent.status is None or not agent.status.stopped:
         return False
-    return agent.status.lineup in (None, group.spec.active_nodes_hash)
+    return agent.status.active_nodes_hash in (None, group.spec.active_nodes_hash)
 
 
 def _restore_from_storage(
@@ -129,7 +133,7 @@ def _restore_from_storage(
     If there are only damaged ones, the job fails. If there are none, it starts from zero.
     """
     # Excluded checkpoints have turned out to be damaged in this attempt.
-    excluded_urls = group.stored.excluded_urls
+    excluded_urls = group.inventory.excluded_urls
     candidates = [
         entry for entry in drop_abandoned(group, catalog) if entry.url not in excluded_urls
     ]
@@ -142,9 +146,11 @@ def _restore_from_storage(
             group = skip_damaged(group, now, damaged)
         # It is not damaged, but it may be unreadable now, or unsuited to this job.
         if chosen.problem is not None:
-            return _handle_rejection(group, observation, now, chosen, ReadCatalog(group.since))
+            return _handle_rejection(
+                group, observation, now, chosen, ReadCatalog(group.stage_since)
+            )
         return _choose_checkpoint(group, chosen).enter_stage(CoordinatorState.STAGING, now)
-    damaged_entries = [*group.stored.excluded, *candidates]
+    damaged_entries = [*group.inventory.excluded, *candidates]
     if damaged_entries:
         listed = "; ".join(f"step {entry.step}: {entry.problem}" for entry in damaged_entries[:10])
         message = (
@@ -175,12 +181,12 @@ def _start_from_zero(
     # The checkpoints are not missing if a rollback has abandoned them.
     if group.spec.origin is None and any(map(group.has_abandoned, catalog)):
         return _launch_from(group, observation, now, RestoreOrder(Source.NONE, step=0))
-    steps = [checkpoint.step for checkpoint in group.stored.checkpoints]
+    steps = [checkpoint.step for checkpoint in group.inventory.checkpoints]
     committed_step = max([group.spec.committed_step, *steps])
     if committed_step:
         where = "storage"
         # The missing checkpoint is the one of another job that this job starts from.
-        if group.spec.origin is not None and not group.stored.checkpoints:
+        if group.spec.origin is not None and not group.inventory.checkpoints:
             where = f"storage of {group.spec.origin.source}"
         message = (
             f"the checkpoint of step {committed_step} is missing from {where}. "
@@ -203,7 +209,7 @@ def _choose_checkpoint(group: Group, entry: CatalogEntry) -> Group:
     try, at the start of an attempt with the same number of ranks.
     """
     # ``bypassed`` is the checkpoint whose base this attempt has tried already.
-    is_first_try = group.has_never_trained and group.stored.bypassed is None
+    is_first_try = group.has_never_trained and group.inventory.bypassed is None
     if entry.base is None or not is_first_try or entry.world_size != group.spec.world_size:
         return replace(group, restore=_build_restore_order(group, entry))
     group = group.with_stored(bypassed=entry)
@@ -235,13 +241,15 @@ def _handle_rejection(
     if entry.problem.why is RestoreRejection.NO_ROOM:
         return lose_group(group, now, Reason.NO_ROOM_FOR_CHECKPOINT, why)
     # Storage cannot read it. Tell the user once, and count STORAGE_S from now.
-    if group.away_since is None:
+    if group.unreadable_since is None:
         remedy = (
             "If it cannot be repaired, delete its folder, and KeepStep uses an older checkpoint"
         )
         text = f"{why}. KeepStep keeps trying for {STORAGE_S:.0f} s. {remedy}"
-        group = replace(group, away_since=now).with_event(now, EventReason.STATE_UNUSABLE, text)
-    if now - (group.away_since or now) > STORAGE_S:
+        group = replace(group, unreadable_since=now).with_event(
+            now, EventReason.STATE_UNUSABLE, text
+        )
+    if now - (group.unreadable_since or now) > STORAGE_S:
         return _handle_storage_outage(group, observation, now, why)
     return GroupDecision(group, (retry,), "CheckpointUnreadable", now + REPEAT_S)
 
@@ -281,7 +289,7 @@ def decide_staging(group: Group, observation: GroupObservation, now: float) -> T
     problems = [answer for answer in problem_by_node.values() if answer is not None]
     most_certain_first = list(RestoreRejection)
     problem = min(problems, key=lambda answer: most_certain_first.index(answer.why), default=None)
-    is_late = now - group.since > group.spec.timeouts.start_s
+    is_late = now - group.stage_since > group.spec.timeouts.start_s
     all_answered = len(problem_by_node) == len(observation.agents)
     # The checkpoint is only a base, and so optional. If it fails, choose again: a base gets only
     # one try.
@@ -345,8 +353,9 @@ def _describe_resume(
     recovery = group.recovery
     # Most recoveries need no event here, because their incident says where they resumed.
     is_planned = recovery is None or recovery.incident.cause == FailureCause.SICK_NODE
-    # After a failed fetch (``unfetched``), a planned move comes here again without ``move``.
-    if is_planned and (group.generation.move is not None or group.unfetched):
+    # After a failed fetch (``unfetchable_steps``), a planned move comes here again without
+    # ``move``.
+    if is_planned and (group.generation.move is not None or group.unfetchable_steps):
         return _describe_move(group, restore)
     if recovery is None and restore.source == Source.STORAGE:
         text = f"resuming from the checkpoint of step {restore.reached_step}"

@@ -37,7 +37,7 @@ def list_needed_serving_ranks(
     pending_restarts = {restart.order for restart in group.generation.rank_restarts}
     current = (
         rank
-        for rank in group.serving
+        for rank in group.serving_ranks
         if rank.generation == group.generation.number
         and _build_restart_order(rank) not in pending_restarts
     )
@@ -61,11 +61,14 @@ def restart_after_failure(
         has_failed(rank) and not _restarts_alone(rank) for rank in (*ranks, *serving)
     )
     awaits_step = group.progress.reports_steps and not group.is_stepping
-    is_still_connecting = not group.generation.training or awaits_step
+    is_still_connecting = not group.generation.has_progressed or awaits_step
     if blamed is None or others_failed or is_still_connecting:
         return handle_rank_failure(group, now, verdict)
     # Leaving a sick node takes a new generation.
-    if verdict.cause == FailureCause.HARDWARE or blamed.node_index in group.membership.sick:
+    if (
+        verdict.cause == FailureCause.HARDWARE
+        or blamed.node_index in group.membership.fault_by_index
+    ):
         return handle_rank_failure(group, now, verdict)
     charged, refusal = charge_failure(group, now, verdict)
     # Drop ``charged``, because ``handle_rank_failure`` charges the failure again.
@@ -109,7 +112,7 @@ def advance_rank_restarts(group: Group, now: float) -> tuple[Group, tuple[Restar
 
 
 def _find_new_process(group: Group, order: RestartRank) -> RankReport | None:
-    for rank in group.serving:
+    for rank in group.serving_ranks:
         if rank.rank == order.rank and rank.restarts > order.restarts:
             return rank
     return None

@@ -55,7 +55,7 @@ def await_state(group: Group, observation: GroupObservation, now: float) -> Tran
     ):
         from_peers = any(fetch.from_peers for fetch in fetch_by_node.values())
         return mark_state_ready(_report_source(group, restore, from_peers, now))
-    if now - group.since <= group.spec.timeouts.start_s:
+    if now - group.stage_since <= group.spec.timeouts.start_s:
         return GroupDecision(
             group, (FetchState(group.generation.number),), "FetchingState", now + REPEAT_S
         )
@@ -69,8 +69,8 @@ def _handle_failed_fetch(
     """Give up on a step that the nodes cannot complete from memory, and try the next best way.
 
     There are three cases: the step was only an older one for verification, it came from the copy
-    holder, or it was the job's newest. In the last case, ``unfetched`` keeps it from being fetched
-    again.
+    holder, or it was the job's newest. In the last case, ``unfetchable_steps`` keeps it from being
+    fetched again.
     """
     if restore.newest_step is not None:  # an older step, chosen only to verify the resume
         return abandon_repeat(group, now, problem)
@@ -90,7 +90,7 @@ def _handle_failed_fetch(
         group.with_event(now, EventReason.STATE_UNUSABLE, text).enter_stage(
             CoordinatorState.STOPPING, now
         ),
-        unfetched=(*group.unfetched, restore.step),
+        unfetchable_steps=(*group.unfetchable_steps, restore.step),
     )
     return GroupDecision(
         group, (StopRanks(group.generation.number),), "StateUnusable", now + REPEAT_S
@@ -111,7 +111,7 @@ def is_awaiting_state(group: Group, observation: GroupObservation) -> bool:
 def _allow_restore(group: Group, now: float) -> GroupDecision:
     """Order the nodes to let their waiting ranks restore, until a time limit."""
     # Hang detection ignores waiting ranks, so this wait needs its own limit.
-    if now - group.since > group.spec.timeouts.start_s + LAUNCH_S:
+    if now - group.stage_since > group.spec.timeouts.start_s + LAUNCH_S:
         return handle_failure(group, now, launch_timeout_verdict(now))
     return GroupDecision(
         group, (AllowRestore(group.generation.number),), "AllowingRestore", now + REPEAT_S
@@ -127,7 +127,7 @@ def mark_state_ready(group: Group) -> Group:
     return replace(
         group,
         restore=restore,
-        unfetched=(),
+        unfetchable_steps=(),
         checkpointing=group.checkpointing.without_failed_final_save(),
     )
 

@@ -4,8 +4,8 @@ The nodes' probes say so, never an error's text. A wait costs no budget and blam
 need only a readable folder to restart, unless they have failed while it took no writes.
 ``checkpointing`` begins the wait for a final checkpoint.
 
-``group.storage_wait`` is set during a wait, and ``group.since`` is when the time limits of the
-current stage began to count.
+``group.storage_wait`` is set during a wait, and ``group.stage_since`` is when the time limits of
+the current stage began to count.
 """
 
 from __future__ import annotations
@@ -90,8 +90,8 @@ def await_storage(group: Group, observation: GroupObservation, now: float) -> Tr
         return None
     is_saving = group.stage in (CoordinatorState.SAVING, CoordinatorState.FINISHING)
     is_blocked = group.stage in _BEFORE_RANKS or (is_saving and are_all_ranks_stopped(observation))
-    if wait is not None and is_blocked and now - group.since > RENEW_S:
-        return replace(group, since=now)  # the wait must not use up the stage's time limits
+    if wait is not None and is_blocked and now - group.stage_since > RENEW_S:
+        return replace(group, stage_since=now)  # the wait must not use up the stage's time limits
     if group.stage not in _BEFORE_RANKS:
         return None
     problem = find_storage_problem(
@@ -109,9 +109,9 @@ def await_storage(group: Group, observation: GroupObservation, now: float) -> Tr
         if group.recovery is not None and not group.recovery.incident.hint:
             group = amend_incident(group, hint="the restart had to wait for the storage")
         return group.with_storage_wait(now, problem)
-    # ``fenced`` is the newest generation that can never start again on a node.
+    # ``fenced_generation`` is the newest generation that can never start again on a node.
     is_stopped = are_all_ranks_stopped(observation) and all(
-        agent.status and agent.status.fenced >= group.generation.number
+        agent.status and agent.status.fenced_generation >= group.generation.number
         for agent in observation.agents
     )
     if is_stopped and now - wait.since > FREE_NODES_S:

@@ -68,7 +68,7 @@ def update_copy_holder(group: Group, observation: GroupObservation, now: float) 
     if _is_copy_needed(group, observation, agent, now):
         group = group.with_membership(leaving=(*group.membership.leaving, holder))
         # Steps that could not be fetched get another chance, now that there is a new source.
-        return replace(group, unfetched=()).with_copy(is_usable=False)
+        return replace(group, unfetchable_steps=()).with_copy(is_usable=False)
     # A holder that must go stays until the training node has answered, which proves that the copy
     # is not the last state.
     is_dismissed = group.membership.copy.must_go and _has_stopped_sending(observation)
@@ -95,7 +95,7 @@ def direct_copies(
         if group.stage in _ENDING_STAGES or _is_copy_discarded(group, _get_copy_status(agent).step):
             group = _retire_holder(group, now)
         elif agent.status and not group.membership.copy.must_go:
-            target = agent.status.inbox
+            target = agent.status.peer_address
     senders = observation.agents[:1]  # only a job on one node has a holder
     has_wrong_target = any(
         _is_responding(sender) and _get_copy_status(sender).to != target for sender in senders
@@ -118,7 +118,7 @@ def correct_safe_steps(group: Group, ranks: tuple[RankReport, ...]) -> tuple[Ran
 
 
 def _find_agent(holder: NodePlace, observation: GroupObservation) -> AgentObservation:
-    for agent in observation.others:
+    for agent in observation.inactive_agents:
         if agent.index == holder.index:
             return agent
     return AgentObservation(holder.index, status=None)
@@ -244,7 +244,7 @@ def _find_problem(observation: GroupObservation, holder: AgentObservation) -> st
     if holder.status.problem:
         return holder.status.problem
     for sender_status in map(_get_copy_status, observation.agents):
-        if sender_status.to == holder.status.inbox:
+        if sender_status.to == holder.status.peer_address:
             return sender_status.problem
     return None
 

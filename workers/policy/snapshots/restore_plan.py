@@ -10,8 +10,8 @@ Unverified parts count as valid. ``workers.policy.recovery.state_wait`` handles 
 are not.
 
 A slot holds a snapshot of a rank on that rank's own node, and an agent reports its slots as
-``holdings``. A copy is a snapshot anywhere else. A parity file has the XOR of stripes of several
-ranks' own parts. A restore is ``pending`` if nodes must still fetch or verify parts.
+``own_snapshots``. A copy is a snapshot anywhere else. A parity file has the XOR of stripes of
+several ranks' own parts. A restore is ``pending`` if nodes must still fetch or verify parts.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def find_state_in_memory(
         if step in unusable:
             continue
         parts = locations[step, world_size]
-        has_fetch_failed = step in group.unfetched
+        has_fetch_failed = step in group.unfetchable_steps
         # Each rank has its whole snapshot. But if fetching this step has failed before, it is
         # usable only if it needs no more verification.
         if len(parts.complete_ranks) == current_size and not (
@@ -101,11 +101,11 @@ def find_older_states(
         snapshot.rank
         for agent in observation.agents
         if agent.status
-        for snapshot in agent.status.holdings
+        for snapshot in agent.status.own_snapshots
     }
     # After a failed fetch, don't try for an older state.
     if (
-        group.unfetched
+        group.unfetchable_steps
         or locations[newest.step, current_size].complete_ranks != ranks_with_snapshots
     ):
         return {}
@@ -209,9 +209,9 @@ def _make_fetch_planner(
     per_node = group.spec.resources.processes_per_node
     active_nodes = group.spec.active_indexes
     holders = list_state_holders(group, observation)
-    ports = {agent.index: agent.status.inbox for agent in holders if agent.status}
+    addresses = {agent.index: agent.status.peer_address for agent in holders if agent.status}
     replicas_by_local_rank = {
-        local_rank: _ReplicaHolders(rank_by_node, ports)
+        local_rank: _ReplicaHolders(rank_by_node, addresses)
         for local_rank, rank_by_node in parts.shared_sources.items()
     }
     # Plan a rebuild from parity for all ranks, because any part may turn out to be damaged.
@@ -368,7 +368,7 @@ def _locate_parts(
     for agent in observation.agents:
         if not agent.status:
             continue
-        for snapshot in agent.status.holdings:
+        for snapshot in agent.status.own_snapshots:
             if any(
                 rollback.abandons(snapshot.step, rollback.attempt, snapshot.generation)
                 for rollback in group.protection.rollbacks
@@ -382,7 +382,7 @@ def _locate_parts(
             # A snapshot with one damaged part can still supply the other.
             if snapshot.own_valid:
                 parts.ranks_with_own_part.add(snapshot.rank)
-                parts.port_by_rank[snapshot.rank] = agent.status.inbox
+                parts.port_by_rank[snapshot.rank] = agent.status.peer_address
             if snapshot.shared_valid:
                 parts.shared_sources[snapshot.rank % per_node][agent.index] = snapshot.rank
     # Copies and parity, which leaving nodes offer too.
@@ -391,14 +391,14 @@ def _locate_parts(
         for copy in status.copies:
             parts = locations[copy.step, copy.world_size]
             parts.own_sources[copy.rank].append(
-                SnapshotHolder(status.index, copy.rank, status.inbox)
+                SnapshotHolder(status.index, copy.rank, status.peer_address)
             )
             if copy.whole:
                 parts.shared_sources[copy.rank % per_node].setdefault(status.index, copy.rank)
-            parts.port_by_rank.setdefault(copy.rank, status.inbox)
+            parts.port_by_rank.setdefault(copy.rank, status.peer_address)
         for parity in status.parity:
             locations[parity.step, parity.world_size].parity += [
-                (status.inbox, ranks) for ranks in parity.covers
+                (status.peer_address, ranks) for ranks in parity.covers
             ]
     usable = {
         (step, world_size): parts
@@ -433,10 +433,10 @@ def _find_missing_ranks(group: Group, parts: _PartLocations, world_size: int) ->
 class _ReplicaHolders:
     """The nodes that have one part of the shared arrays."""
 
-    def __init__(self, rank_by_node: dict[int, int], ports: dict[int, PeerAddress]) -> None:
+    def __init__(self, rank_by_node: dict[int, int], addresses: dict[int, PeerAddress]) -> None:
         self._nodes = sorted(rank_by_node)
         holders = tuple(
-            SnapshotHolder(node, rank_by_node[node], ports[node]) for node in self._nodes
+            SnapshotHolder(node, rank_by_node[node], addresses[node]) for node in self._nodes
         )
         self._ring = holders * 2  # so that a slice can wrap around
 
@@ -454,7 +454,7 @@ def skip_damaged(group: Group, now: float, damaged: CatalogEntry) -> Group:
         f"the checkpoint of step {damaged.step} at {damaged.url} cannot be used: {damaged.problem}",
     )
     group = group.with_check_result(now, damaged.url, str(damaged.problem))
-    return group.with_stored(excluded=(*group.stored.excluded, damaged))
+    return group.with_stored(excluded=(*group.inventory.excluded, damaged))
 
 
 def newest_generation(group: Group, observation: GroupObservation) -> int:
@@ -464,7 +464,7 @@ def newest_generation(group: Group, observation: GroupObservation) -> int:
     """
     statuses = [agent.status for agent in observation.agents if agent.status]
     snapshot_generations = [
-        snapshot.generation for status in statuses for snapshot in status.holdings
+        snapshot.generation for status in statuses for snapshot in status.own_snapshots
     ]
     return max([group.generation.number, observation.past_generation, *snapshot_generations])
 

@@ -198,27 +198,31 @@ def _choose_grouping(group_by: str | None) -> tuple[FromClause, ColumnElement[An
     return PERIODS.outerjoin(values, values.c.job_id == PERIODS.c.job_id), values.c.value
 
 
-def save_bookings(connection: Connection, step: JobUpdate) -> None:
+def save_bookings(connection: Connection, update: JobUpdate) -> None:
     """Save what a decision about a job adds to the ledger, or corrects in it."""
-    if step.attempt is None:
+    if update.attempt is None:
         return
-    _save_periods(connection, step.job, step.attempt.number, step.periods)
+    _save_periods(connection, update.job, update.attempt.number, update.periods)
     # The job has failed without saving its last steps, so their time was wasted.
-    if step.lost_steps:
-        _write_off(connection, step.job, step.lost_steps)
+    if update.lost_steps:
+        _write_off(connection, update.job, update.lost_steps)
     # ``run_ended`` is the job's final outcome, as read from storage. It may come from an earlier
     # attempt, which seemed lost although it had finished.
-    ended = step.run_ended
-    if ended is None or ended.timesheet is None or not 0 < ended.attempt < step.attempt.number:
+    ended = update.run_ended
+    if ended is None or ended.timesheet is None or not 0 < ended.attempt < update.attempt.number:
         return
     # Correct the periods of that earlier attempt with its own record of its time, the timesheet.
     rows = connection.execute(
-        select(ATTEMPTS).where(ATTEMPTS.c.job_id == step.job.id, ATTEMPTS.c.number == ended.attempt)
+        select(ATTEMPTS).where(
+            ATTEMPTS.c.job_id == update.job.id, ATTEMPTS.c.number == ended.attempt
+        )
     ).all()
     for earlier in decode_readable_rows(Attempt, ATTEMPTS, rows):
-        corrected, periods = book_late_timesheet(earlier, ended.timesheet, step.attempt.created_at)
+        corrected, periods = book_late_timesheet(
+            earlier, ended.timesheet, update.attempt.created_at
+        )
         upsert(connection, ATTEMPTS, [encode_row(ATTEMPTS, corrected)], ("job_id", "number"))
-        _save_periods(connection, step.job, ended.attempt, periods)
+        _save_periods(connection, update.job, ended.attempt, periods)
 
 
 def _write_off(connection: Connection, job: Job, steps: float) -> None:

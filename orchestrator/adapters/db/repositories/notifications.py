@@ -110,7 +110,7 @@ class SqlOutbox:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def targets(self) -> list[NotificationReceiver]:
+    def receivers(self) -> list[NotificationReceiver]:
         with read_transaction(self._engine) as connection:
             return _read_receivers(connection, _TARGETS)
 
@@ -119,23 +119,23 @@ class SqlOutbox:
         with read_transaction(self._engine) as connection:
             return {target_id: count for target_id, count in connection.execute(_WAITING)}  # noqa: C416
 
-    def add_target(self, target: NotificationReceiver) -> None:
+    def add_target(self, receiver: NotificationReceiver) -> None:
         """Save a new target. Raises RefusedError, ForbiddenError."""
         with write_transaction(self._engine) as connection:
             # The token that asks must still be an operator's, and must stay so until we commit.
-            lock_creator(connection, target.created_with, Permission.OPERATE)
+            lock_creator(connection, receiver.created_with, Permission.OPERATE)
             # Lock the project, so that it is not removed meanwhile. Otherwise a later project of
             # that name would inherit the target. "*" and the default project need no row.
             lock_project = (
-                select(PROJECTS.c.name).where(PROJECTS.c.name == target.project).with_for_update()
+                select(PROJECTS.c.name).where(PROJECTS.c.name == receiver.project).with_for_update()
             )
             if (
-                target.project not in (ALL_PROJECTS, DEFAULT_PROJECT)
+                receiver.project not in (ALL_PROJECTS, DEFAULT_PROJECT)
                 and connection.execute(lock_project).first() is None
             ):
                 raise RefusedError(
                     "project_not_found",
-                    f"project {target.project} does not exist; see `keepstep project list`",
+                    f"project {receiver.project} does not exist; see `keepstep project list`",
                     "project",
                 )
             # The target that stands for the server's webhook setting does not count.
@@ -145,18 +145,18 @@ class SqlOutbox:
                     "too_many_targets",
                     f"there are {MAX_TARGETS} targets, which is the limit; remove one first",
                 )
-            if not insert_new(connection, TARGETS, [encode_row(TARGETS, target)], ("name",)):
+            if not insert_new(connection, TARGETS, [encode_row(TARGETS, receiver)], ("name",)):
                 raise RefusedError(
                     "target_exists",
-                    f"there is a target {target.name} already; "
+                    f"there is a target {receiver.name} already; "
                     "choose another name, or remove it first",
                 )
 
-    def save_events(self, target: NotificationReceiver) -> None:
+    def save_events(self, receiver: NotificationReceiver) -> None:
         with write_transaction(self._engine) as connection:
             connection.execute(
-                update(TARGETS).where(TARGETS.c.id == target.id),
-                encode_row(TARGETS, target, ("events",)),
+                update(TARGETS).where(TARGETS.c.id == receiver.id),
+                encode_row(TARGETS, receiver, ("events",)),
             )
 
     def remove_target(self, name: str) -> None:
@@ -164,16 +164,16 @@ class SqlOutbox:
         with write_transaction(self._engine) as connection:
             connection.execute(delete(TARGETS).where(TARGETS.c.name == escape_column(name)))
 
-    def save_setting_target(self, target: NotificationReceiver | None, fence: int) -> None:
+    def save_setting_target(self, receiver: NotificationReceiver | None, fence: int) -> None:
         """Save the target that stands for the server's setting ``webhook_url``; None removes it."""
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)
-            if target is None:
+            if receiver is None:
                 connection.execute(delete(TARGETS).where(TARGETS.c.name == SETTING))
-            elif not insert_new(connection, TARGETS, [encode_row(TARGETS, target)], ("name",)):
+            elif not insert_new(connection, TARGETS, [encode_row(TARGETS, receiver)], ("name",)):
                 connection.execute(
                     update(TARGETS).where(TARGETS.c.name == SETTING),
-                    encode_row(TARGETS, target, ("service", "events")),
+                    encode_row(TARGETS, receiver, ("service", "events")),
                 )
 
     def distribute(self, fence: int) -> None:
@@ -190,14 +190,14 @@ class SqlOutbox:
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)
             # This lock keeps the targets from being deleted before their deliveries are inserted.
-            targets = _read_receivers(
+            receivers = _read_receivers(
                 connection, _TARGETS.with_for_update(read=True, key_share=True)
             )
             rows = [
-                encode_row(DELIVERIES, notification) | {"target_id": target.id}
+                encode_row(DELIVERIES, notification) | {"target_id": receiver.id}
                 for notification in notifications
-                for target in targets
-                if target.wants(notification)
+                for receiver in receivers
+                if receiver.wants(notification)
             ]
             if rows:
                 connection.execute(insert(DELIVERIES), rows)
@@ -207,10 +207,12 @@ class SqlOutbox:
                 )
             )
 
-    def pending(self, target: NotificationReceiver) -> list[Notification]:
+    def pending(self, receiver: NotificationReceiver) -> list[Notification]:
         """Return the notifications that wait for a target, oldest first."""
         query = (
-            select(DELIVERIES).where(DELIVERIES.c.target_id == target.id).order_by(DELIVERIES.c.id)
+            select(DELIVERIES)
+            .where(DELIVERIES.c.target_id == receiver.id)
+            .order_by(DELIVERIES.c.id)
         )
         with read_transaction(self._engine) as connection:
             return [
@@ -219,16 +221,16 @@ class SqlOutbox:
             ]
 
     def discard(
-        self, target: NotificationReceiver, notifications: Sequence[Notification], fence: int
+        self, receiver: NotificationReceiver, notifications: Sequence[Notification], fence: int
     ) -> None:
         if notifications:
             with write_transaction(self._engine) as connection:
                 guard_lease(connection, fence)
-                _remove_deliveries(connection, target, notifications)
+                _remove_deliveries(connection, receiver, notifications)
 
     def save_result(
         self,
-        target: NotificationReceiver,
+        receiver: NotificationReceiver,
         digest: NotificationDigest,
         result: DeliveryResult,
         fence: int | None,
@@ -241,25 +243,25 @@ class SqlOutbox:
         with write_transaction(self._engine) as connection:
             if fence is not None:
                 guard_lease(connection, fence)
-            lock_target = _TARGETS.where(TARGETS.c.id == target.id).with_for_update()
+            lock_target = _TARGETS.where(TARGETS.c.id == receiver.id).with_for_update()
             for stored in _read_receivers(connection, lock_target):  # none if it was removed
                 changed = replace(stored, health=result.added_to(stored.health, digest.keys))
                 connection.execute(
-                    update(TARGETS).where(TARGETS.c.id == target.id),
+                    update(TARGETS).where(TARGETS.c.id == receiver.id),
                     encode_row(TARGETS, changed, ("health",)),
                 )
             # The message has arrived, or we have given up on it.
             if result.is_final or not result.error:
-                _remove_deliveries(connection, target, digest.parts)
+                _remove_deliveries(connection, receiver, digest.parts)
 
 
 def _remove_deliveries(
-    connection: Connection, target: NotificationReceiver, notifications: Sequence[Notification]
+    connection: Connection, receiver: NotificationReceiver, notifications: Sequence[Notification]
 ) -> None:
     for notification in notifications:
         connection.execute(
             delete(DELIVERIES).where(
-                DELIVERIES.c.target_id == target.id, DELIVERIES.c.id == notification.id
+                DELIVERIES.c.target_id == receiver.id, DELIVERIES.c.id == notification.id
             )
         )
 

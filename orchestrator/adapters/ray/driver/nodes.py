@@ -101,7 +101,7 @@ class RayNodes:
 
         # ``demand`` has pairs of one node's requirements and the number of such nodes. Ray wants
         # one bundle for each node, with its memory in bytes.
-        needs_per_node = [need for need, count in demand for _ in range(count)]
+        needs_per_node = [requirements for requirements, count in demand for _ in range(count)]
         bundles = [
             {
                 _RAY_NAMES[name]: amount * (_GIB if name == MEMORY else 1)
@@ -113,7 +113,9 @@ class RayNodes:
         call_with_timeout(
             lambda: request_resources(
                 bundles=bundles,
-                bundle_label_selectors=[_build_label_selector(need) for need in needs_per_node]
+                bundle_label_selectors=[
+                    _build_label_selector(requirements) for requirements in needs_per_node
+                ]
                 or None,
             ),
             10.0,
@@ -121,13 +123,13 @@ class RayNodes:
 
 
 @lru_cache(maxsize=1000)
-def _build_label_selector(need: NodeRequirements) -> dict[str, str]:
+def _build_label_selector(requirements: NodeRequirements) -> dict[str, str]:
     """Return the labels that a new node needs, as far as Ray's syntax can say them.
 
     Ray matches a GPU type by its exact name.
     """
-    allowed_values = {RAY_GPU_TYPE: frozenset(need.selector.gpu_types)}
-    for name, values in need.selector.labels:
+    allowed_values = {RAY_GPU_TYPE: frozenset(requirements.selector.gpu_types)}
+    for name, values in requirements.selector.labels:
         ray_name = RAY_GPU_TYPE if name == GPU_TYPE else name
         allowed_values[ray_name] = values
     # Leave out a label without values or with an empty one, and below, each term that Ray rejects.

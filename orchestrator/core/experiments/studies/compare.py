@@ -8,7 +8,7 @@ All jobs are priced for equal work, and the lowest total wins.
 
 A trial is a short run of a job, and the full run is the real training that the study prices. The
 target is ``study.until``, a value of the metric to reach. ``length`` gives the full run as the
-steps of one job. ``trials.run(name)`` returns a trial's result, or raises TrialNeededError so that
+steps of one job. ``context.run(name)`` returns a trial's result, or raises TrialNeededError so that
 the trial is started and the study is evaluated again later.
 """
 
@@ -154,32 +154,32 @@ def require_length(spec: JobSpec, study: Study) -> None:
         )
 
 
-def conclude_study(trials: StudyContext) -> Findings:
+def conclude_study(context: StudyContext) -> Findings:
     """Rank the compared jobs by the cost of their full run, and return the report.
 
     Raises TrialNeededError while a trial is missing, and UnusableTrialError if there is no answer.
     """
-    study = trials.study
-    specs = build_compared_specs(trials.spec, study)
+    study = context.study
+    specs = build_compared_specs(context.spec, study)
     length = equal_work.find_length(specs, study)
     if length is None and study.until is None:  # release 0.2 accepted such a study
         raise UnusableTrialError(
             "No job has success.steps, so the full run has no length. "
-            f"Run {_retry_command(trials, 'total_steps=N')}."
+            f"Run {_retry_command(context, 'total_steps=N')}."
         )
-    jobs, failures = _run_trials(trials, specs, length)
-    ranking = _choose_ranking(trials, jobs, length)
-    verdict, message = _write_verdict(trials, jobs, ranking)
+    jobs, failures = _run_trials(context, specs, length)
+    ranking = _choose_ranking(context, jobs, length)
+    verdict, message = _write_verdict(context, jobs, ranking)
     winner = jobs[ranking.leaders[0]].name if verdict == "winner" else None
     rows = [*ranking.rows.values()]
-    measured, projected = build_tables(rows, study, trials.cluster.currency)
+    measured, projected = build_tables(rows, study, context.cluster.currency)
     return build_findings(
         verdict,
         " ".join([message, *failures]),
-        bars=[] if verdict == "unknown" else _build_bars(jobs, ranking, trials.cluster.currency),
+        bars=[] if verdict == "unknown" else _build_bars(jobs, ranking, context.cluster.currency),
         tables=[measured] if verdict == "unknown" else [measured, projected],
         charts=draw_curves({job.name: job.runs[-1] for job in jobs.values()}, study),
-        notes=_write_notes(trials, jobs, ranking),
+        notes=_write_notes(context, jobs, ranking),
         data={
             "winner": winner,
             "equal_work": ranking.work.basis,
@@ -189,27 +189,27 @@ def conclude_study(trials: StudyContext) -> Findings:
 
 
 def _run_trials(
-    trials: StudyContext, specs: Mapping[str, JobSpec], length: RunLength | None
+    context: StudyContext, specs: Mapping[str, JobSpec], length: RunLength | None
 ) -> tuple[dict[str, ComparedJob], list[str]]:
     """Collect each job's speed trials. Return the jobs by letter, and why others are missing.
 
     A job that fails once is dropped, and does not run again. The trials with a kill are left to
     ``_rank_jobs``. Raises UnusableTrialError as soon as more trials cannot lead to an answer.
     """
-    names = [trials.spec.name, *(str(other["name"]) for other in trials.study.others)]
+    names = [context.spec.name, *(str(other["name"]) for other in context.study.others)]
     labels = {
         key: name if names.count(name) == 1 else f"{name} ({key})"
         for key, name in zip(specs, names, strict=True)
     }
     jobs: dict[str, ComparedJob] = {}
     failures: dict[str, str] = {}
-    for name in trials.planned:
+    for name in context.planned:
         key = name[0]  # a trial's name begins with its job's letter
         if name.endswith("_kill") or key in failures:
             continue
         job = jobs.get(key) or ComparedJob(labels[key], specs[key], runs=(), distances=())
         try:
-            jobs[key] = _add_trial(job, trials.run(name), trials.study)
+            jobs[key] = _add_trial(job, context.run(name), context.study)
         except UnusableTrialError as error:
             jobs.pop(key, None)
             failures[key] = str(error)
@@ -220,7 +220,7 @@ def _run_trials(
                 f"{failures[length.key]} That job sets the length of the full run, "
                 "so fix it or leave it out."
             )
-        _require_equal_work(trials, jobs)
+        _require_equal_work(context, jobs)
     return jobs, [*failures.values()]
 
 
@@ -248,14 +248,14 @@ def _add_trial(job: ComparedJob, trial: TrialResult, study: Study) -> ComparedJo
     return ComparedJob(job.name, job.spec, [*job.runs, trial], distances)
 
 
-def _require_equal_work(trials: StudyContext, jobs: Mapping[str, ComparedJob]) -> None:
+def _require_equal_work(context: StudyContext, jobs: Mapping[str, ComparedJob]) -> None:
     """Raise UnusableTrialError if one job's steps cannot be converted into those of another.
 
     The conversion goes by the steps that each job needs to the target, or without a target by the
     batch sizes.
     """
-    study = trials.study
-    with_target = _retry_command(trials, "until=VALUE")
+    study = context.study
+    with_target = _retry_command(context, "until=VALUE")
     for job in jobs.values():
         if any(distance.is_instant for distance in job.distances):
             text = (
@@ -267,14 +267,14 @@ def _require_equal_work(trials: StudyContext, jobs: Mapping[str, ComparedJob]) -
             raise UnusableTrialError(
                 f"KeepStep cannot see the batch size of {job.name}, "
                 "so it cannot price equal work. If all jobs have the same global batch, "
-                f"run {_retry_command(trials, 'batch=fixed')}. "
+                f"run {_retry_command(context, 'batch=fixed')}. "
                 f"If not, give the {study.metric} to reach: "
-                f"{_retry_command(trials, 'until=VALUE', 'steps=10000')}."
+                f"{_retry_command(context, 'until=VALUE', 'steps=10000')}."
             )
 
 
 def _choose_ranking(
-    trials: StudyContext, jobs: Mapping[str, ComparedJob], length: RunLength | None
+    context: StudyContext, jobs: Mapping[str, ComparedJob], length: RunLength | None
 ) -> CostRanking:
     """Rank the jobs by the best available measure of equal work.
 
@@ -282,22 +282,22 @@ def _choose_ranking(
     equal progress toward the target. Early progress says little about a long run, so it counts only
     if it changes the answer, or if the samples are unknown.
     """
-    study = trials.study
+    study = context.study
     keys_at_target = [key for key, job in jobs.items() if not job.missed_target]
     if length is None or not keys_at_target:
-        return _rank_jobs(trials, jobs, equal_work.match_target(jobs, study))
+        return _rank_jobs(context, jobs, equal_work.match_target(jobs, study))
     samples = equal_work.match_samples(jobs, length, study)
-    by_samples = _rank_jobs(trials, jobs, samples) if samples else None
+    by_samples = _rank_jobs(context, jobs, samples) if samples else None
     if by_samples and study.until is None:
         return by_samples
     if length.key not in keys_at_target:
         if samples is None:
-            raise UnusableTrialError(_describe_miss(trials, [jobs[length.key].name]))
+            raise UnusableTrialError(_describe_miss(context, [jobs[length.key].name]))
         # Progress is scaled by the job that sets the length, but that job has missed the target.
         # Let one that has reached it set the length instead, with its steps for equal samples.
         key = keys_at_target[0]
         length = RunLength(key, samples.steps[key][0])
-    by_progress = _rank_jobs(trials, jobs, equal_work.match_progress(jobs, length, study))
+    by_progress = _rank_jobs(context, jobs, equal_work.match_progress(jobs, length, study))
     # The leaders are the cheapest job and those within its noise, so they are the answer.
     if by_samples is None or set(by_samples.leaders) != set(by_progress.leaders):
         return by_progress
@@ -326,21 +326,21 @@ def _describe_other_totals(
 
 
 def _rank_jobs(
-    trials: StudyContext, jobs: Mapping[str, ComparedJob], work: EqualWork
+    context: StudyContext, jobs: Mapping[str, ComparedJob], work: EqualWork
 ) -> CostRanking:
     """Project each job's full run for ``work``, and rank the jobs by its total cost.
 
     If a price is missing, rank them by their GPU or CPU hours instead.
     """
-    study = trials.study
+    study = context.study
     labor_costs = {
         key: hours * (study.wage or 0.0) for key, hours in zip(LETTERS, study.hours, strict=False)
     }
     runs: dict[str, RunEstimate] = {}
     rows: dict[str, ComparisonRow] = {}
     for key, job in jobs.items():
-        killed = trials.run(f"{key}_kill")
-        runs[key] = estimate_run(job.spec, job.runs, work.steps[key], trials.cluster, killed)
+        killed = context.run(f"{key}_kill")
+        runs[key] = estimate_run(job.spec, job.runs, work.steps[key], context.cluster, killed)
         rows[key] = collect_figures(job, killed, runs[key], labor_costs.get(key))
     if all(run.cost for run in runs.values()):
         costs = {key: row["total_cost"] for key, row in rows.items()}
@@ -349,7 +349,7 @@ def _rank_jobs(
             runs,
             rows,
             _sort_totals(costs),
-            partial(format_money, currency=trials.cluster.currency),
+            partial(format_money, currency=context.cluster.currency),
         )
     hours = {
         key: run.seconds.scaled_by(_count_devices(jobs[key].spec) / HOUR)
@@ -378,7 +378,7 @@ def _count_devices(spec: JobSpec) -> float:
 
 
 def _write_verdict(
-    trials: StudyContext, jobs: Mapping[str, ComparedJob], ranking: CostRanking
+    context: StudyContext, jobs: Mapping[str, ComparedJob], ranking: CostRanking
 ) -> tuple[str, str]:
     """Return the verdict, which is "winner", "tie" or "unknown", and the report's message.
 
@@ -387,7 +387,7 @@ def _write_verdict(
     """
     missed_names = [job.name for job in jobs.values() if job.missed_target]
     if any(jobs[key].missed_target for key in ranking.leaders):
-        return "unknown", _describe_miss(trials, missed_names)
+        return "unknown", _describe_miss(context, missed_names)
     # Without prices, the totals are hours, which cannot be compared across kinds of hardware.
     hardware = {
         (job.spec.resources.gpus_per_node > 0, run.gpu_types)
@@ -398,7 +398,7 @@ def _write_verdict(
         text = "The trials ran on different hardware, and a price is missing."
         return (
             "unknown",
-            f"{text} Add `prices` to the server's settings, then run {_retry_command(trials)}.",
+            f"{text} Add `prices` to the server's settings, then run {_retry_command(context)}.",
         )
 
     best, *others = ranking.totals
@@ -418,17 +418,17 @@ def _write_verdict(
         sentences.append(ranking.caveat)
     if missed_names:
         sentences.append(
-            f"{' and '.join(missed_names)} did not reach {describe_target(trials.study)} in every "
+            f"{' and '.join(missed_names)} did not reach {describe_target(context.study)} in every "
             "trial, and may cost more."
         )
-    if trials.study.repeats == 1:
+    if context.study.repeats == 1:
         sentences.append("With one trial each, the noise is unknown.")
     return "tie" if tied_names else "winner", " ".join(sentences)
 
 
-def _describe_miss(trials: StudyContext, names: Sequence[str]) -> str:
-    study = trials.study
-    longer = _retry_command(trials, "steps=N", "minutes=M")
+def _describe_miss(context: StudyContext, names: Sequence[str]) -> str:
+    study = context.study
+    longer = _retry_command(context, "steps=N", "minutes=M")
     text = (
         f"{' and '.join(names)} did not reach {describe_target(study)} in every trial, "
         "so KeepStep cannot price equal work."
@@ -439,10 +439,10 @@ def _describe_miss(trials: StudyContext, names: Sequence[str]) -> str:
     )
 
 
-def _retry_command(trials: StudyContext, *changes: str) -> str:
+def _retry_command(context: StudyContext, *changes: str) -> str:
     """Return the command that runs this study again, with ``changes`` such as "steps=N"."""
     options = "".join(f" --set study.{change}" for change in changes)
-    return f"`keepstep retry {shlex.quote(study_name(trials.spec, trials.study))}{options}`"
+    return f"`keepstep retry {shlex.quote(study_name(context.spec, context.study))}{options}`"
 
 
 def _label_job(job: ComparedJob) -> str:
@@ -469,10 +469,10 @@ def _build_bars(
 
 
 def _write_notes(
-    trials: StudyContext, jobs: Mapping[str, ComparedJob], ranking: CostRanking
+    context: StudyContext, jobs: Mapping[str, ComparedJob], ranking: CostRanking
 ) -> list[str]:
     """Return the report's notes: how the figures came about, and what they leave out."""
-    study = trials.study
+    study = context.study
     notes = [
         (
             f"{describe_range(study.repeats)} A difference counts if the ranges do not overlap, "
@@ -495,7 +495,7 @@ def _write_notes(
             notes.append(
                 f"{job.name} did not recover from its kill, so each failure costs half of its run."
             )
-    notes += [METHOD, trials.cluster.note]
+    notes += [METHOD, context.cluster.note]
     if not all(run.cost for run in ranking.runs.values()):
         notes.append(
             "The server has no price for some of these nodes, "

@@ -65,12 +65,12 @@ def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     return {name: trial_spec(spec, study, name, fp32=name == "fp32") for name in ("fp32", "mixed")}
 
 
-def conclude_study(trials: StudyContext) -> Findings:
+def conclude_study(context: StudyContext) -> Findings:
     """Compare the fp32 and mixed-precision trials, and return the findings."""
-    study = trials.study
+    study = context.study
     result = compare_curves(
-        _read_curve(trials.run("fp32"), study.metric),
-        _read_curve(trials.run("mixed"), study.metric),
+        _read_curve(context.run("fp32"), study.metric),
+        _read_curve(context.run("mixed"), study.metric),
         study.tolerance,
     )
     data = asdict(result) | {"metric": study.metric, "tolerance": study.tolerance}

@@ -4,7 +4,7 @@ Each line has a figure, a verdict and a next step. PURE.
 
 A trial is a short run of the job. The trial "mixed" runs it as it is, and gives the timing. The
 probe is a trial that runs KeepStep's own program on the job's nodes, to measure the network, the
-files and the shared memory. ``trials.run(name)`` returns a trial's result, or raises
+files and the shared memory. ``context.run(name)`` returns a trial's result, or raises
 TrialNeededError so that the trial is started and the study is evaluated again later.
 """
 
@@ -108,17 +108,17 @@ def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     return precision.plan_trials(spec, study) | probe | resumes | repeats
 
 
-def conclude_study(trials: StudyContext) -> Findings:
+def conclude_study(context: StudyContext) -> Findings:
     """Go through the checklist, and return the report.
 
     Raises TrialNeededError while a trial is missing, and UnusableTrialError if there is no answer.
     """
-    spec = trials.spec
-    trial = trials.run("mixed")
+    spec = context.spec
+    trial = context.run("mixed")
     timing = measure_timing(trial)
     probe = (
-        combine_probes(trials.run("probe").logs, spec.resources.nodes)
-        if "probe" in trials.planned
+        combine_probes(context.run("probe").logs, spec.resources.nodes)
+        if "probe" in context.planned
         else PreflightProbe()
     )
     checks = [
@@ -126,13 +126,13 @@ def conclude_study(trials: StudyContext) -> Findings:
         _check_files(probe, timing),
         *_check_exchange(spec, trial, timing, probe),
         _check_latency(spec, timing, probe),
-        _check_interval(trials, trial, timing),
-        _check_resume(trials),
-        _check_precision(trials),
+        _check_interval(context, trial, timing),
+        _check_resume(context),
+        _check_precision(context),
         _check_memory(spec, trial, probe),
     ]
-    run = _project_run(trials, trial)
-    checks.append(_check_limits(spec, run, trials.cluster.currency))
+    run = _project_run(context, trial)
+    checks.append(_check_limits(spec, run, context.cluster.currency))
     bottleneck = _find_real_bottleneck(spec, trial, timing, probe)
     verdicts = {check.verdict for check in checks}
     if "problem" in verdicts:
@@ -141,7 +141,7 @@ def conclude_study(trials: StudyContext) -> Findings:
         verdict = "warning"
     else:
         verdict = "ready"
-    method = [describe_range(trials.study.repeats), METHOD, UNCHECKED_END] if run else []
+    method = [describe_range(context.study.repeats), METHOD, UNCHECKED_END] if run else []
     figures = {
         "steps": run and run.steps,
         "seconds": run and run.seconds,
@@ -159,7 +159,7 @@ def conclude_study(trials: StudyContext) -> Findings:
             )
         ],
         charts=_draw_step_times(trial),
-        notes=[bottleneck.message, *method, trials.cluster.note],
+        notes=[bottleneck.message, *method, context.cluster.note],
         data={
             "bottleneck": bottleneck.kind.value,
             "checks": [*map(asdict, checks)],
@@ -174,15 +174,15 @@ def _name_repeats(study: Study) -> list[str]:
     return [f"speed{number}" for number in range(2, study.repeats + 1)]
 
 
-def _project_run(trials: StudyContext, first: TrialResult) -> RunEstimate | None:
+def _project_run(context: StudyContext, first: TrialResult) -> RunEstimate | None:
     """Estimate the full run from the trial ``first`` and its repeats; None if it has no length."""
-    steps = total_steps(trials.spec, trials.study, first.first_step)
+    steps = total_steps(context.spec, context.study, first.first_step)
     if steps is None:
         return None
-    runs = [first, *map(trials.run, _name_repeats(trials.study))]
+    runs = [first, *map(context.run, _name_repeats(context.study))]
     # The trial "disturbed" of the resume check shows whether the job survives a kill.
     return estimate_run(
-        trials.spec, runs, [steps] * len(runs), trials.cluster, trials.ended.get("disturbed")
+        context.spec, runs, [steps] * len(runs), context.cluster, context.ended.get("disturbed")
     )
 
 
@@ -400,15 +400,15 @@ def _check_latency(spec: JobSpec, timing: TrialTiming, probe: PreflightProbe) ->
 
 
 def _check_interval(
-    trials: StudyContext, trial: TrialResult, timing: TrialTiming
+    context: StudyContext, trial: TrialResult, timing: TrialTiming
 ) -> PreflightCheck:
     """Check the time between the job's checkpoints against the cluster's failure rate.
 
     Too long an interval repeats too much work after a failure. The check also warns if writes take
     over half of the interval, or if saving takes a notable share of each step.
     """
-    settings = trials.spec.checkpoint
-    between_failures_s = trials.cluster.seconds_between_failures(trials.spec.resources.nodes)
+    settings = context.spec.checkpoint
+    between_failures_s = context.cluster.seconds_between_failures(context.spec.resources.nodes)
     failure_rate = f"Expect a failure every {format_seconds(between_failures_s)}."
     if trial.checkpoint is None:
         return PreflightCheck(
@@ -420,7 +420,7 @@ def _check_interval(
     write_s = trial.checkpoint.write_seconds
     best_s = best_interval(write_s, between_failures_s)
     # An interval of "auto" counts as the best one.
-    every_s = checkpoint_interval(trials.spec, timing.step_s, best_s)
+    every_s = checkpoint_interval(context.spec, timing.step_s, best_s)
     remedy = (
         f"Set checkpoint.every_steps to auto. The best interval is about {format_seconds(best_s)}."
     )
@@ -457,8 +457,8 @@ def _check_interval(
     return _make_check("checkpoint interval", verdict, f"{figure} {repeated}", remedy, every_s)
 
 
-def _check_resume(trials: StudyContext) -> PreflightCheck:
-    findings = resume.conclude_study(trials)
+def _check_resume(context: StudyContext) -> PreflightCheck:
+    findings = resume.conclude_study(context)
     # A long run must not rest on an unproven resume.
     verdict: PreflightVerdict = "problem" if findings["verdict"] in ("differs", "unknown") else "ok"
     return _make_check(
@@ -469,10 +469,10 @@ def _check_resume(trials: StudyContext) -> PreflightCheck:
     )
 
 
-def _check_precision(trials: StudyContext) -> PreflightCheck:
+def _check_precision(context: StudyContext) -> PreflightCheck:
     """Check that the job learns as well in mixed precision as in fp32, and that it uses it."""
     try:
-        findings = precision.conclude_study(trials)
+        findings = precision.conclude_study(context)
     except UnusableTrialError as error:
         findings = build_findings("unknown", str(error))
     verdict: PreflightVerdict = "ok"
@@ -483,9 +483,9 @@ def _check_precision(trials: StudyContext) -> PreflightCheck:
     # The fp32 trial says so if it has found no mixed precision to turn off.
     if any(
         event.reason == EventReason.FP32_NOT_FORCED and "found no" in event.message
-        for event in trials.run("fp32").events
+        for event in context.run("fp32").events
     ):
-        on_gpus = trials.spec.resources.gpus_per_node > 0
+        on_gpus = context.spec.resources.gpus_per_node > 0
         remedy = (
             "Try autocast with bfloat16, which is often much faster on GPUs. "
             "Then run `keepstep study precision`."

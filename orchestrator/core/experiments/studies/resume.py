@@ -3,7 +3,7 @@
 A trial is a short run of the job. After each step, its ranks log fingerprints, which are hashes and
 sketches of their state. A trace is what one trial has recorded. The disturbed trial pauses twice:
 first a rank is killed, then the job is suspended. Each start of all ranks is a generation.
-``trials.run(name)`` returns a trial's result, or raises TrialNeededError so that the trial is
+``context.run(name)`` returns a trial's result, or raises TrialNeededError so that the trial is
 started and the study is evaluated again later.
 """
 
@@ -103,10 +103,10 @@ def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     }
 
 
-def conclude_study(trials: StudyContext) -> Findings:
+def conclude_study(context: StudyContext) -> Findings:
     """Return the report on whether the job resumes exactly. Raises TrialNeededError until then."""
     try:
-        answer = _run_and_judge(trials)
+        answer = _run_and_judge(context)
     except FingerprintLimitError:
         answer = ResumeStudyResult(
             "unknown",
@@ -127,13 +127,13 @@ def conclude_study(trials: StudyContext) -> Findings:
     )
 
 
-def _run_and_judge(trials: StudyContext) -> ResumeStudyResult:
+def _run_and_judge(context: StudyContext) -> ResumeStudyResult:
     """Go through up to three trials, and return the answer as soon as it is clear.
 
     The first shows how long the script trains. The second is killed and suspended. The third is
     undisturbed again, and shows how much of a difference is noise.
     """
-    undisturbed = _read_trial(trials.run("undisturbed"))
+    undisturbed = _read_trial(context.run("undisturbed"))
     # For a trial that is of no use, ``_read_trial`` returns the study's answer instead of a trace.
     if isinstance(undisturbed, ResumeStudyResult):
         return undisturbed
@@ -141,13 +141,13 @@ def _run_and_judge(trials: StudyContext) -> ResumeStudyResult:
     if answer:
         return answer
     pauses = choose_pause_steps(len(undisturbed.steps), epoch_ends(undisturbed))
-    disturbed = _read_trial(trials.run("disturbed", pauses=pauses))
+    disturbed = _read_trial(context.run("disturbed", pauses=pauses))
     if isinstance(disturbed, ResumeStudyResult):
         return disturbed
     answer = judge_traces(undisturbed, disturbed)
     if answer.verdict == "exact":
         return answer
-    repeated = _read_trial(trials.run("repeated"))
+    repeated = _read_trial(context.run("repeated"))
     if isinstance(repeated, ResumeStudyResult):
         return repeated
     return judge_traces(undisturbed, disturbed, repeated)

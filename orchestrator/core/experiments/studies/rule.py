@@ -3,7 +3,7 @@
 PURE. Trials never run side by side. They would slow each other down, they may use the same files,
 and each shows whether the next is needed.
 
-A trial is a short run of the job, and a member of the study. ``moves`` collects the decision. In
+A trial is a short run of the job, and a member of the study. In
 it, ``requests`` sets a job's desired state, ``promotions`` its ``stop_at``, and ``kills`` names a
 rank to kill. A pause is a step at which a trial's ranks wait to be killed or suspended.
 """
@@ -58,16 +58,16 @@ def plan_study_trials(spec: JobSpec) -> dict[str, JobSpec]:
 
 
 def advance_study(
-    job: Job, experiment: ExperimentView, moves: ExperimentDecision, may_start: bool, now: float
+    job: Job, experiment: ExperimentView, decision: ExperimentDecision, may_start: bool, now: float
 ) -> None:
     """Add a study's next moves: steer its running trial, start the next one, or conclude."""
     assert job.spec.study is not None
     for member, trial_job in experiment.active:
         if trial_job is None or trial_job.state.final:
-            moves.members.append(replace(member, status=MemberStatus.SETTLED))
+            decision.members.append(replace(member, status=MemberStatus.SETTLED))
         elif member.name in experiment.trials:
-            _steer_trial(experiment.trials[member.name], job.spec.study, moves, now)
-    are_results_missing = len(experiment.trials) < moves.state.started  # they come from storage
+            _steer_trial(experiment.trials[member.name], job.spec.study, decision, now)
+    are_results_missing = len(experiment.trials) < decision.state.started  # they come from storage
     if experiment.active or are_results_missing:
         return
     # Try to conclude. If that needs another trial, the exception says which.
@@ -77,28 +77,32 @@ def advance_study(
         findings = KINDS[job.spec.study.kind].conclude(context)
     except TrialNeededError as needed:
         if may_start:
-            moves.starts.append(
-                MemberStart(ExperimentMember(moves.state.started, needed.name), needed.spec)
+            decision.starts.append(
+                MemberStart(ExperimentMember(decision.state.started, needed.name), needed.spec)
             )
-            moves.state = replace(moves.state, started=moves.state.started + 1, killed_at=None)
+            decision.state = replace(
+                decision.state, started=decision.state.started + 1, killed_at=None
+            )
         return
     except UnusableTrialError as error:
         findings = build_findings("unknown", str(error))
     job_ids = {f"{name}_job": trial.job.id for name, trial in experiment.trials.items()}
-    finish_study(findings | {"data": findings["data"] | job_ids}, moves)
+    finish_study(findings | {"data": findings["data"] | job_ids}, decision)
 
 
-def finish_study(findings: Findings, moves: ExperimentDecision) -> None:
+def finish_study(findings: Findings, decision: ExperimentDecision) -> None:
     """End a study with these findings. It fails only if it has found no answer."""
     if findings["verdict"] == "unknown":
         ending = ExperimentOutcome(JobState.FAILED, Reason.INCONCLUSIVE, findings["message"])
     else:
         ending = ExperimentOutcome(JobState.SUCCEEDED, Reason.COMPLETED, findings["message"])
-    moves.findings = findings
-    moves.state = replace(moves.state, ending=ending)
+    decision.findings = findings
+    decision.state = replace(decision.state, ending=ending)
 
 
-def _steer_trial(trial: TrialResult, study: Study, moves: ExperimentDecision, now: float) -> None:
+def _steer_trial(
+    trial: TrialResult, study: Study, decision: ExperimentDecision, now: float
+) -> None:
     """Disturb a running trial as its study has planned, and stop it once it can show no more.
 
     At its first pause, a rank is killed. At its second, it is suspended and then resumed. It is
@@ -108,7 +112,7 @@ def _steer_trial(trial: TrialResult, study: Study, moves: ExperimentDecision, no
     # A study does not wait out the pause after lost attempts. Real trials fail instead of pausing,
     # so this concerns only the probe of a preflight, which has no ``spec.trial``.
     if job.turn.retry_at is not None and job.desired is DesiredJobState.RUN:
-        moves.requests[job.id] = DesiredJobState.CANCEL
+        decision.requests[job.id] = DesiredJobState.CANCEL
     if job.spec.trial is None or job.desired is DesiredJobState.CANCEL:
         return
     pauses = job.spec.trial.pauses
@@ -118,33 +122,33 @@ def _steer_trial(trial: TrialResult, study: Study, moves: ExperimentDecision, no
         and now - (job.started_at or now) > job.spec.timeouts.start_s
     )
     if is_silent:
-        moves.requests[job.id] = DesiredJobState.CANCEL
+        decision.requests[job.id] = DesiredJobState.CANCEL
     elif (
         not pauses
         and study.until is not None
         and find_target_index(trial.curve, study.metric, study.until)
     ):
         # This sets ``stop_at`` before the cancel, so that the trial ends as a success.
-        moves.promotions[job.id] = trial.curve[-1].step
-        moves.requests[job.id] = DesiredJobState.CANCEL
+        decision.promotions[job.id] = trial.curve[-1].step
+        decision.requests[job.id] = DesiredJobState.CANCEL
     elif (
         job.state is JobState.SUSPENDED
         and job.desired is DesiredJobState.SUSPEND
         and len(pauses) > 1
     ):
         # The suspend at its second pause is complete, so resume it.
-        moves.requests[job.id] = DesiredJobState.RUN
+        decision.requests[job.id] = DesiredJobState.RUN
     elif (
         job.state is JobState.RUNNING
         and job.desired is DesiredJobState.RUN
         and 0 <= job.generation < len(pauses)
     ):
         # Each disturbance starts a new generation, so that is also the number of the next pause.
-        _disturb_at_pause(trial, pauses[job.generation], moves, now)
+        _disturb_at_pause(trial, pauses[job.generation], decision, now)
 
 
 def _disturb_at_pause(
-    trial: TrialResult, after_steps: int, moves: ExperimentDecision, now: float
+    trial: TrialResult, after_steps: int, decision: ExperimentDecision, now: float
 ) -> None:
     """Disturb a trial once all its ranks wait at the pause that follows ``after_steps`` steps.
 
@@ -156,8 +160,8 @@ def _disturb_at_pause(
     if {(rank.generation, rank.step, rank.phase) for rank in trial.ranks} != {at_pause}:
         return
     if job.generation > 0:
-        moves.requests[job.id] = DesiredJobState.SUSPEND
-    elif moves.state.killed_at is None or now - moves.state.killed_at > KILL_AGAIN_S:
+        decision.requests[job.id] = DesiredJobState.SUSPEND
+    elif decision.state.killed_at is None or now - decision.state.killed_at > KILL_AGAIN_S:
         # The kill is repeated after a while, because a server may die between saving and doing it.
-        moves.kills[job.id] = trial.ranks[-1].rank
-        moves.state = replace(moves.state, killed_at=now)
+        decision.kills[job.id] = trial.ranks[-1].rank
+        decision.state = replace(decision.state, killed_at=now)

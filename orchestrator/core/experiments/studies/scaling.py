@@ -4,7 +4,7 @@ Speed-up is the throughput divided by that of the smallest size. Efficiency is t
 by the ratio of the nodes.
 
 A size is a number of nodes, and each size gets several trials, which are short runs of the job. The
-full run is the real training, as projected from them. ``trials.run(name)`` returns a trial's
+full run is the real training, as projected from them. ``context.run(name)`` returns a trial's
 result, or raises TrialNeededError so that the trial is started and the study is evaluated again
 later.
 """
@@ -103,15 +103,15 @@ def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     }
 
 
-def conclude_study(trials: StudyContext) -> Findings:
+def conclude_study(context: StudyContext) -> Findings:
     """Compare the job's speed and cost at each size, and return the report.
 
     Raises TrialNeededError while a trial is missing, and UnusableTrialError if there is no answer.
     """
-    trials_by_nodes, failures = _run_trials(trials)
+    trials_by_nodes, failures = _run_trials(context)
     batches = [results[0].facts.global_batch for results in trials_by_nodes.values()]
     are_batches_known = all(batches)
-    batch_grows, batch_text = _detect_batch_growth(batches, trials.study)
+    batch_grows, batch_text = _detect_batch_growth(batches, context.study)
     sizes = []
     for (nodes, results), batch in zip(trials_by_nodes.items(), batches, strict=True):
         # If any batch is unknown, use stand-ins for all. Only the ratio between the sizes matters.
@@ -119,10 +119,10 @@ def conclude_study(trials: StudyContext) -> Findings:
             batch = nodes if batch_grows else 1
         sizes.append(ScalingPoint(nodes, [measure_timing(trial) for trial in results], batch))
     smallest = sizes[0]
-    steps = total_steps(trials.spec, trials.study, trials_by_nodes[smallest.nodes][0].first_step)
+    steps = total_steps(context.spec, context.study, trials_by_nodes[smallest.nodes][0].first_step)
     runs: dict[int, RunEstimate] = {}
     if steps is not None:
-        runs = _estimate_runs(trials, trials_by_nodes, sizes, steps, batch_grows)
+        runs = _estimate_runs(context, trials_by_nodes, sizes, steps, batch_grows)
     rows = [_build_row(size, smallest, runs.get(size.nodes), are_batches_known) for size in sizes]
     recommended = _recommend_size(rows)
     unit = "samples/s"
@@ -131,19 +131,19 @@ def conclude_study(trials: StudyContext) -> Findings:
     # The first sentence about the batch goes into the message, and the rest into the notes.
     batch_fact, _, batch_risk = batch_text.partition(". ")
     sentences = [
-        _write_advice(recommended, rows[0], trials.cluster.currency),
+        _write_advice(recommended, rows[0], context.cluster.currency),
         *_note_poor_efficiency(rows),
         batch_fact.rstrip(".") + ".",
         *failures,
     ]
-    method = _describe_method(trials, steps, trials.spec.resources.nodes, batch_grows)
+    method = _describe_method(context, steps, context.spec.resources.nodes, batch_grows)
     notes = [batch_risk, *failures, *method, _note_missing_prices(rows)]
     scales = not failures and all(row["efficiency"] >= POOR_EFFICIENCY for row in rows)
     return build_findings(
         "scales" if scales else "limited",
         " ".join(sentences),
-        tables=[_build_size_table(rows, recommended, unit, trials.cluster.currency)],
-        charts=_draw_charts(rows, trials.cluster.currency),
+        tables=[_build_size_table(rows, recommended, unit, context.cluster.currency)],
+        charts=_draw_charts(rows, context.cluster.currency),
         notes=[note for note in notes if note],
         data={
             "recommended_nodes": recommended["nodes"],
@@ -155,7 +155,7 @@ def conclude_study(trials: StudyContext) -> Findings:
 
 
 def _estimate_runs(
-    trials: StudyContext,
+    context: StudyContext,
     trials_by_nodes: Mapping[int, Sequence[TrialResult]],
     sizes: Sequence[ScalingPoint],
     steps: int,
@@ -165,7 +165,7 @@ def _estimate_runs(
 
     All train on as many samples as the job would in ``steps`` steps on the nodes in its spec.
     """
-    spec_nodes = trials.spec.resources.nodes
+    spec_nodes = context.spec.resources.nodes
     # No trial may have run at that size, so scale the batch of the nearest one.
     nearest = min(sizes, key=lambda size: abs(size.nodes - spec_nodes))
     samples = steps * nearest.batch * (spec_nodes / nearest.nodes if batch_grows else 1)
@@ -173,7 +173,7 @@ def _estimate_runs(
     for size in sizes:
         results = trials_by_nodes[size.nodes]
         steps_per_trial = [samples / size.batch] * len(results)
-        runs[size.nodes] = estimate_run(trials.spec, results, steps_per_trial, trials.cluster)
+        runs[size.nodes] = estimate_run(context.spec, results, steps_per_trial, context.cluster)
     return runs
 
 
@@ -187,24 +187,24 @@ def _recommend_size(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
     return recommended
 
 
-def _run_trials(trials: StudyContext) -> tuple[dict[int, list[TrialResult]], list[str]]:
+def _run_trials(context: StudyContext) -> tuple[dict[int, list[TrialResult]], list[str]]:
     """Return the trials by size, and why sizes are missing.
 
     A size that fails once, for example for lack of memory, does not run again.
     """
     by_nodes = dict[int, list[TrialResult]]()
     failed = dict[int, str]()
-    for name, spec in trials.planned.items():
+    for name, spec in context.planned.items():
         nodes = spec.resources.nodes
         if nodes not in failed:
             try:
-                trial = trials.run(name)
+                trial = context.run(name)
                 measure_timing(trial)  # raises if the trial has not measured its speed
                 by_nodes.setdefault(nodes, []).append(trial)
             except UnusableTrialError as error:
                 failed[nodes] = f"With {format_quantity(nodes, 'node')}: {error}"
         sizes_without_result = failed.keys() - by_nodes.keys()
-        if len(set(trials.study.nodes) - sizes_without_result) < 2:  # nothing is left to compare
+        if len(set(context.study.nodes) - sizes_without_result) < 2:  # nothing is left to compare
             raise UnusableTrialError(next(iter(failed.values())))
     return dict(sorted(by_nodes.items())), [*failed.values()]
 
@@ -327,7 +327,7 @@ def _note_poor_efficiency(rows: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def _describe_method(
-    trials: StudyContext, steps: int | None, spec_nodes: int, batch_grows: bool
+    context: StudyContext, steps: int | None, spec_nodes: int, batch_grows: bool
 ) -> list[str]:
     """Return the notes on how the figures came about. ``steps``: of the full run, if known."""
     detail = ""
@@ -336,12 +336,12 @@ def _describe_method(
     full_run = (
         [NO_LENGTH]
         if steps is None
-        else [f"The full run is {steps:,} steps{detail}.", METHOD, trials.cluster.note]
+        else [f"The full run is {steps:,} steps{detail}.", METHOD, context.cluster.note]
     )
     return [
         (
-            f"Each trial ran for up to {trials.study.steps:,} steps. "
-            f"{describe_range(trials.study.repeats)}"
+            f"Each trial ran for up to {context.study.steps:,} steps. "
+            f"{describe_range(context.study.repeats)}"
         ),
         *full_run,
         (

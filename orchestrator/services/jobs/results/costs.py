@@ -255,8 +255,8 @@ class CostService(ScopedService):
                 )
             )
 
-    def sum(self, selection: LedgerQuery) -> LedgerTotals:
-        return sum_entries(self._read_priced_entries(selection))
+    def sum(self, query: LedgerQuery) -> LedgerTotals:
+        return sum_entries(self._read_priced_entries(query))
 
     def gpu_types(self, job_id: str) -> frozenset[str]:
         """Return the known types of the GPUs that a job has held."""
@@ -350,16 +350,14 @@ class CostService(ScopedService):
             self._overall_cache[self.principal] = (valid_until, totals)
         return totals
 
-    def _read_priced_entries(self, selection: LedgerQuery) -> PricedEntries:
+    def _read_priced_entries(self, query: LedgerQuery) -> PricedEntries:
         """Return the selected ledger entries that the principal may view, each with its rate."""
         visible = self.principal.list_permitted_projects(Permission.VIEW)
         projects = (
-            selection.projects
-            if visible is None
-            else visible.intersection(selection.projects or visible)
+            query.projects if visible is None else visible.intersection(query.projects or visible)
         )
         entries = self._store.ledger.entries(
-            replace(selection, projects=projects), self._price_change_times
+            replace(query, projects=projects), self._price_change_times
         )
         # ``split_entry`` separates hardware that does not train, such as spare nodes.
         return [

@@ -131,9 +131,9 @@ class MeasurementReader:
             resources = trial.job.spec.resources
             wanted_ranks = set(range(0, resources.world_size, resources.processes_per_node))
         for attempt, generation in store.generations():
-            for rank, parts in store.ranks(attempt, generation).items():
+            for rank, log_files in store.ranks(attempt, generation).items():
                 if rank in wanted_ranks:
-                    data = read_log(parts, None, bytes_left).data
+                    data = read_log(log_files, None, bytes_left).data
                     logs[generation, rank] = data.decode(errors="replace")
                     bytes_left -= len(data)
         return logs, bytes_left <= 0

@@ -186,7 +186,7 @@ def test_a_missing_folder_means_that_storage_is_unavailable(ask: Ask, server: Ru
 def test_a_cancel_removes_only_the_base_checkpoint(server: Running, job: tuple[str, list[CheckpointRecord]]) -> None:
     job_id, records = job
     store = server.control.store
-    store.save_step(JobUpdate(replace(store.job(job_id), attempt=1), None), server.control.leadership.require())
+    store.save_update(JobUpdate(replace(store.job(job_id), attempt=1), None), server.control.leadership.require())
     base = Path(records[0].url).with_name(folder_name(19, 1, 0, is_base=True))
     base.mkdir()
     server.http.post(f"/api/v1/jobs/{job_id}/cancel").raise_for_status()

@@ -50,7 +50,7 @@ def on_a_node(server: Running, job_id: str, node_name: str = "node") -> dict[str
     assert job is not None
     node, attempt = Node(server.state_dir / node_name), Attempt(job_id, 1, AttemptState.PLANNED, (NodePlace(0, "n"),), 1, 0, 0, 0.0)
     try:
-        node.prepare(build_group_spec(job, attempt, server.control.roots))
+        node.prepare(build_group_spec(job, attempt, server.control.layout))
     finally:
         node.close()
     top = node.work / "inputs/data"
@@ -145,7 +145,7 @@ def test_a_file_that_changes_during_the_upload_is_named(server: Running, data: P
 
 
 def test_only_abandoned_uploads_are_removed(server: Running, data: Path) -> None:
-    kept, uploads = Client().upload(data / "a.txt"), UploadStore(server.control.roots.uploads)
+    kept, uploads = Client().upload(data / "a.txt"), UploadStore(server.control.layout.uploads)
     interrupted(data)
     uploads.remove_incomplete(time.time() - 3600)
     assert len(Client().uploads()) == 2

@@ -113,12 +113,14 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     failing = JobDecision(control.store.job(server.submit(name="<!channel>")["id"]), None, control.clock.now())
     failing.add_event(EventReason.CURVE_JUMPED, "`loss` went from 1 to 5")
     failing.set_job_state(JobState.FAILED, Reason.USER_ERROR, "private output")
-    control.store.save_step(failing.build_update(), control.leadership.require())
+    control.store.save_update(failing.build_update(), control.leadership.require())
     done = replace(control.store.job(server.submit()["id"]), state=JobState.SUCCEEDED, reason="Completed")
-    control.store.save_step(JobUpdate(done, None, (JobEvent(done.id, control.clock.now(), "Completed", ""),)), control.leadership.require())
-    control.targets.webhook_url, clock = url, SimClock(control.clock.now() + 60)
-    assert NotificationDispatcher(control.store.outbox, control.targets, clock, lambda: None).once() == []
-    courier = NotificationDispatcher(control.store.outbox, control.targets, clock, control.leadership.require)
+    control.store.save_update(
+        JobUpdate(done, None, (JobEvent(done.id, control.clock.now(), "Completed", ""),)), control.leadership.require()
+    )
+    control.receivers.webhook_url, clock = url, SimClock(control.clock.now() + 60)
+    assert NotificationDispatcher(control.store.outbox, control.receivers, clock, lambda: None).once() == []
+    courier = NotificationDispatcher(control.store.outbox, control.receivers, clock, control.leadership.require)
     for receiver.status in (503, 204, 204):
         wait(courier.once())
     assert receiver.received[0].keys() >= {"id", "at", "event", "node", "job_id", "text"}
@@ -133,6 +135,6 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     assert [(target["name"], target["waiting"], target["dropped"]) for target in Client().targets()] == [("webhook_url", 0, 1)]
     with pytest.raises(ApiError, match="KEEPSTEP_WEBHOOK_URL"):
         Client().remove_target("webhook_url")
-    control.targets.webhook_url = None
-    NotificationDispatcher(control.store.outbox, control.targets, clock, control.leadership.require).once()
+    control.receivers.webhook_url = None
+    NotificationDispatcher(control.store.outbox, control.receivers, clock, control.leadership.require).once()
     assert Client().targets() == []

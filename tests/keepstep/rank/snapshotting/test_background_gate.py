@@ -123,7 +123,7 @@ def test_a_tensor_that_moves_is_read_at_its_new_place_and_its_old_memory_is_free
         if step == 6:  # the same address with other strides
             entry["wide"] = entry["wide"].as_strided((8, 16), (1, 8))
         run.step()
-        assert snapshots.background.flight
+        assert snapshots.background.async_copy
         snapshots.wait_for_copy()
         assert (snapshots.newest_step, snapshots.background.problem) == (step, None)
 
@@ -157,7 +157,7 @@ def test_a_mode_that_inspects_tensors_gets_none_that_reaches_into_other_memory(r
     run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
     with type("Inspecting", (kind,), {"__torch_dispatch__" if kind is TorchDispatchMode else "__torch_function__": inspect})():
         run.step()
-    assert run._session.snapshots.background.flight
+    assert run._session.snapshots.background.async_copy
     assert max(sizes) <= model.weight.numel()
 
 
@@ -165,7 +165,7 @@ def take_first_snapshot(run: Run) -> StageSnapshotter:
     model = Scaled(8, 8)
     run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
     run.step()
-    assert run._session.snapshots.background.flight
+    assert run._session.snapshots.background.async_copy
     run._session.snapshots.wait_for_copy()
     return run._session.snapshots
 

@@ -122,7 +122,7 @@ def test_each_snapshot_equals_a_fresh_state_dict(shm: Path, monkeypatch: pytest.
                     edited.bias.add_(1)
                     mutate()
                 run.step()
-                assert (snapshots.background.flight is None) == (how == "blocking"), name
+                assert (snapshots.background.async_copy is None) == (how == "blocking"), name
                 snapshots.wait_for_copy()
                 assert_saved(shm, run.steps, model, optimizer, name)
     finally:

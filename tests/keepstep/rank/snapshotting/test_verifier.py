@@ -64,7 +64,7 @@ def test_a_stop_waits_for_the_held_slot_or_warns(shm: Path, monkeypatch: pytest.
     pin_snapshots(shm, [0], 9)
     run = plain_run(shm, KEEPSTEP_RESTORE=json.dumps({"step": 9, "source": "memory"}), KEEPSTEP_VERIFIES="False")
     run.restore(state={"weights": np.ones((40, 40))})
-    run._session.snapshots.writer.limit = 2
+    run._session.snapshots.writer.slot_limit = 2
     for _ in range(3):
         run.step()
     if is_released:
@@ -89,7 +89,7 @@ def test_the_final_state_gets_a_slot_whatever_is_pinned(
         pin_snapshots(shm, [0], step)
     run = plain_run(shm, KEEPSTEP_RESTORE=json.dumps({"step": 9, "source": "memory"}), KEEPSTEP_VERIFIES="False")
     run.restore(state={"weights": np.ones((40, 40))})
-    run._session.snapshots.writer.limit = slots
+    run._session.snapshots.writer.slot_limit = slots
     for _ in range(3):
         run.step()
     if released:

@@ -110,7 +110,7 @@ def start(shm: Path, after: int = 0, every: int = 1, restarts: bool = True, with
         StatusPage.create(shm / "board-0", 0, 0)
     restore = json.dumps({"step": after, "source": "memory"} if after else None)
     environment = read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": str(every), "KEEPSTEP_RESTORE": restore})
-    return Run(environment, TorchAdapter(environment.place, launched=False) if with_torch else PlainAdapter())
+    return Run(environment, TorchAdapter(environment.position, launched=False) if with_torch else PlainAdapter())
 
 
 def add_up(run: Run, amounts: list[int], length: int = 3) -> list[int]:

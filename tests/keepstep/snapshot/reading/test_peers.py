@@ -40,7 +40,7 @@ def test_a_node_that_lost_its_memory_resumes_from_its_neighbor(nodes: list[Node]
     assert (restore.step, restore.source) == (39, Source.PEER)
     for node in nodes:
         node.train_from(39)
-        assert {writer.newest for writer in node.writers} == {39}
+        assert {writer.newest_step for writer in node.writers} == {39}
         node.step(40)
         node.check(39)
         node.check(40)

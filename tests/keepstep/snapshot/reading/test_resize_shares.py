@@ -84,7 +84,7 @@ def resize(nodes: list[Node], before: int, after: int) -> None:
 def parts_of(node: Node, folder: str, rank: int, world_size: int) -> Any:
     state = open_copies(node.shm, folder, rank, world_size)
     assert load_tree(state.shared)["b"].tolist() == [0, 1, 2, 3]
-    return resize_stages(state, rank, world_size)[0][0].own.parts
+    return resize_stages(state, rank, world_size)[0][0].rank_local.parts
 
 
 def check_shard(node: Node, folder: str, rank: int, world_size: int) -> None:
@@ -201,7 +201,10 @@ def test_each_old_rank_is_a_sign_of_life(shm: Path, monkeypatch: pytest.MonkeyPa
             rank_report(0, pid=None), LaunchOrder(GENERATION, NOTHING, 6, "", 1, False), StepTimeWindow(), nodes[0].shm, []
         )
         watched.read_status_page()
-        before, config = watched.liveness.last_report, SimpleNamespace(shm=nodes[0].shm, place=RankPosition(0, 4, 0, PER_NODE, GENERATION))
+        before, config = (
+            watched.liveness.last_report,
+            SimpleNamespace(shm=nodes[0].shm, position=RankPosition(0, 4, 0, PER_NODE, GENERATION)),
+        )
         with relays(nodes[:2], 6):
             assert len(list(read_state(config, RestoreConfig(5, Source.PEER, None, 6)).ranks)) == 6  # type: ignore[arg-type]
         watched.read_status_page()

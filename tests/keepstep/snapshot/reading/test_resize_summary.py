@@ -95,7 +95,7 @@ def usual(rank: int, count: int = OLD) -> RankLocalState:
 def test_a_new_rank_reads_two_descriptions_however_many_ranks_saved(job: Job, count: int) -> None:
     job.save(count, lambda rank: usual(rank, count))
     for rank in (1, 2):
-        own = job.resume(rank, count // 2).own
+        own = job.resume(rank, count // 2).rank_local
         assert np.array_equal(read(own.parts["w"], rows(rank, count // 2)), cut(rows(rank, count // 2)))
         assert (len(job.described), job.senders) == (2, {2 * rank, 2 * rank + 1})
         assert (load_tree(own.parts["step"]).tolist(), own.random["python"]) == ([5.0] * 3, rank)
@@ -118,7 +118,7 @@ LAYOUTS: dict[str, Callable[[int], list[ShardBox]]] = {
 def test_any_layout_is_found_beside_another_of_the_same_shape(job: Job, layout: str) -> None:
     job.save(OLD, lambda rank: RankLocalState({"a": shard(rows(rank, OLD), array=-WHOLE), "b": shard(*LAYOUTS[layout](rank))}))
     for rank in range(5):
-        parts, box = job.resume(rank, 5).own.parts, rows(rank, 5)
+        parts, box = job.resume(rank, 5).rank_local.parts, rows(rank, 5)
         assert np.array_equal(read(parts["a"], box), -cut(box))
         assert np.array_equal(read(parts["b"], box), cut(box))
         assert len(job.described) <= 4
@@ -126,14 +126,14 @@ def test_any_layout_is_found_beside_another_of_the_same_shape(job: Job, layout: 
 
 def test_a_rank_reads_the_nearest_replica(job: Job) -> None:
     job.save(OLD, lambda rank: RankLocalState({"w": shard(rows(rank % 2, 2))}))
-    read(job.resume(9, 12).own.parts["w"], rows(0, 2))
+    read(job.resume(9, 12).rank_local.parts["w"], rows(0, 2))
     assert job.senders == {18}
 
 
 def test_rows_that_no_rank_has_are_an_error(job: Job) -> None:
     job.save(OLD, lambda rank: RankLocalState({"w": shard(rows(rank - (rank == ODD), OLD))}))
     with pytest.raises(StateError, match=r"24 of 576 elements are missing in the saved shards, the first at \[68, 0\]"):
-        read(job.resume(0, 1).own.parts["w"], whole_box(WHOLE.shape))
+        read(job.resume(0, 1).rank_local.parts["w"], whole_box(WHOLE.shape))
 
 
 @pytest.mark.parametrize(
@@ -177,7 +177,7 @@ def test_state_that_differs_on_all_ranks_is_refused_early(job: Job) -> None:
 def test_generators_count_as_equal_only_if_all_ranks_agree(job: Job, odd: int | None, reseed: tuple[str, ...]) -> None:
     job.save(OLD, lambda rank: RankLocalState({"draw": rank == odd}, {"python": rank, "numpy": np.full(2, rank == odd)}))
     stage = job.resume(OLD + 2, 30)
-    assert (stage.reseed, stage.own.random["python"]) == (reseed, 2)
+    assert (stage.reseed, stage.rank_local.random["python"]) == (reseed, 2)
 
 
 def test_buffers_come_from_rank_0_and_scattered_values_from_their_ranks(job: Job) -> None:
@@ -186,7 +186,7 @@ def test_buffers_come_from_rank_0_and_scattered_values_from_their_ranks(job: Job
         return RankLocalState({"model": {"mean": np.full(1, rank)}, "zero": {SCATTERED: held}}, lead=["model"])
 
     job.save(OLD, own)
-    parts = load_tree(job.resume(7, 12).own.parts)
+    parts = load_tree(job.resume(7, 12).rank_local.parts)
     assert parts["model"]["mean"].tolist() == [0]
     assert {key: value.tolist() for key, value in parts["zero"][SCATTERED].items()} == {rank: [rank] * 2 for rank in range(2, OLD, 3)}
     assert len(job.described) <= 3 + OLD // 3
@@ -194,6 +194,6 @@ def test_buffers_come_from_rank_0_and_scattered_values_from_their_ranks(job: Job
 
 def test_an_earlier_stage_keeps_all_its_pieces(job: Job) -> None:
     job.save(OLD, lambda rank: RankLocalState({"w": shard(rows(OLD - 1 - rank, OLD), array=-WHOLE)}), usual)
-    earlier = job.resume(3, 12, stage=0).loaded().own.parts["w"]
+    earlier = job.resume(3, 12, stage=0).loaded().rank_local.parts["w"]
     assert type(earlier["pieces"]) is list  # so that the next snapshot can save it
     assert np.array_equal(read(earlier, whole_box(WHOLE.shape)), -WHOLE)

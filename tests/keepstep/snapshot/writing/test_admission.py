@@ -85,7 +85,7 @@ def test_with_two_slots_a_pinned_one_pauses_snapshots(shm: Path, leave: Leave) -
     leave(2)
     writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
     assert [write(writer, 1), write(writer, 2, pin=True), write(writer, 3)] == [True, True, True]
-    assert writer.limit == 2
+    assert writer.slot_limit == 2
     assert not writer.accepts_snapshot(4, pin=True)
     assert not write(writer, 4)
     assert steps(shm) == [2, 3]
@@ -102,7 +102,7 @@ def test_memory_that_went_elsewhere_is_noticed_before_the_third_slot(shm: Path, 
     assert write(writer, 2)
     leave(0.5)
     assert not write(writer, 3)
-    assert (writer.limit, steps(shm)) == (2, [1, 2])
+    assert (writer.slot_limit, steps(shm)) == (2, [1, 2])
 
 
 def test_with_one_slot_it_serves_checkpoints_only(shm: Path, leave: Leave) -> None:
@@ -125,7 +125,7 @@ def test_a_state_that_grows_gives_back_what_does_not_fit_any_more(shm: Path, lea
     assert not write(writer, 3, state=large)  # the newest is all that is left
     assert steps(shm) == [2]
     assert write(writer, 4, pin=True, state=large)
-    assert (writer.limit, steps(shm)) == (1, [4])
+    assert (writer.slot_limit, steps(shm)) == (1, [4])
     assert sum(entry.stat().st_size for entry in os.scandir(shm)) <= 2.2 * SLOT
 
 
@@ -191,7 +191,7 @@ def test_a_rank_keeps_the_slot_that_it_has_when_memory_fills_up(shm: Path, leave
 def test_the_restored_checkpoint_may_take_the_room_until_the_agent_frees_it(shm: Path, leave: Leave) -> None:
     training = run(shm)
     snapshots = training._session.snapshots
-    snapshots._environment = replace(snapshots._environment, restore=RestoreConfig(0, "storage", "staged-0", None))
+    snapshots._config = replace(snapshots._config, restore=RestoreConfig(0, "storage", "staged-0", None))
     (shm / "staged-0").mkdir()
     leave(0.5)
     training.step()

@@ -38,7 +38,7 @@ class Rank:
         """Return the steps in its slots. ``safe``: a round confirms each snapshot in time."""
         while self.run.steps < last:
             self.run.step()
-            if safe and self.writer.newest == (step := self.run.steps):
+            if safe and self.writer.newest_step == (step := self.run.steps):
                 self.files.publish(RoundVerdict(step, step, step + 1))
         return self.steps()
 

@@ -43,10 +43,10 @@ class Placed:
     def look(self, after_s: float, view: GroupView) -> JobUpdate:
         job = self.store.job(self.id)
         key, attempts = (self.id, job.attempt), {attempt.job_id: attempt for attempt in self.store.attempts(self.id)}
-        decided = plan_jobs(ClusterView((job,), attempts, {key: view}, NODES, removed=frozenset([key])), START + after_s, make.ROOTS)
+        decided = plan_jobs(ClusterView((job,), attempts, {key: view}, NODES, removed_groups=frozenset([key])), START + after_s, make.ROOTS)
         assert not decided.broken
-        self.store.save_step(decided.steps[0], self.fence)
-        return decided.steps[0]
+        self.store.save_update(decided.updates[0], self.fence)
+        return decided.updates[0]
 
     def report(self, timesheet: Timesheet, news: bool = True, **more: Any) -> JobUpdate:
         self.version += news

@@ -52,7 +52,7 @@ def rows(engine: Engine) -> dict[str, list[Any]]:
 @pytest.fixture
 def backup(sqlite_store: SqlStore, tmp_path: Path) -> Path:
     """A backup with one job, which is in its second attempt."""
-    sqlite_store.save_step(full_step(add(sqlite_store, 1)), FENCE)
+    sqlite_store.save_update(full_step(add(sqlite_store, 1)), FENCE)
     require_home(sqlite_store, str(tmp_path / "storage"))
     (tmp_path / "storage/jobs" / job_id(1)).mkdir(parents=True)
     back_up_database(settings(tmp_path, f"sqlite:///{tmp_path}/keepstep.db"), tmp_path / "backup.db")
@@ -64,7 +64,7 @@ def backup(sqlite_store: SqlStore, tmp_path: Path) -> Path:
 def test_every_row_comes_back_and_no_id_is_used_twice(
     url: str, engine: Engine, store: SqlStore, into: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    store.save_step(replace(full_step(add(store, 1)), checkpoints=()), FENCE)
+    store.save_update(replace(full_step(add(store, 1)), checkpoints=()), FENCE)
     (tmp_path / "storage/jobs" / job_id(1)).mkdir(parents=True)
     store.outbox.add_target(NotificationReceiver("hook", "*", ("JobFailed",), "https", "sealed", 1.0))
     with write_transaction(engine) as connection:

@@ -36,14 +36,14 @@ def _history(store: SqlStore, job: Job) -> list[str]:
 def test_a_step_decided_on_an_old_version_is_refused_whole(store: SqlStore, job: Job) -> None:
     asked = store.save_intent(ordered(job), JobEvent(job.id, T0, "CancelRequested", "by the user"))
     with pytest.raises(VersionConflictError, match=f"{job.id} has changed since version 1"):
-        store.save_step(full_step(job), FENCE)
+        store.save_update(full_step(job), FENCE)
     assert store.job(job.id) == asked
     assert (store.attempts(job.id), store.incidents(job.id, 5, None)[0], store.checkpoints(job.id, 5, None)[0]) == ([], [], [])
     assert _history(store, job) == ["Submitted", "CancelRequested"]
 
 
 def test_intent_on_an_old_version_is_refused_whole(store: SqlStore, job: Job) -> None:
-    saved = store.save_step(full_step(job), FENCE)
+    saved = store.save_update(full_step(job), FENCE)
     with pytest.raises(VersionConflictError):
         store.save_intent(ordered(job), JobEvent(job.id, T0, "CancelRequested", "by the user"))
     assert store.job(job.id) == saved
@@ -52,7 +52,7 @@ def test_intent_on_an_old_version_is_refused_whole(store: SqlStore, job: Job) ->
 
 def test_each_writer_writes_its_own_columns_only(store: SqlStore, job: Job) -> None:
     step = full_step(job)
-    saved = store.save_step(replace(step, job=replace(step.job, desired=DesiredJobState.CANCEL, name="other", created_at=0.0)), FENCE)
+    saved = store.save_update(replace(step, job=replace(step.job, desired=DesiredJobState.CANCEL, name="other", created_at=0.0)), FENCE)
     found = store.job(job.id)
     assert found is not None
     assert (found.desired, found.name, found.created_at) == (DesiredJobState.RUN, job.name, job.created_at)
@@ -70,30 +70,30 @@ def test_two_controllers_that_read_the_same_version_do_not_both_write(
     mine, theirs = store.job(job.id), other.job(job.id)
     assert mine is not None
     assert theirs is not None
-    store.save_step(full_step(mine), FENCE)
+    store.save_update(full_step(mine), FENCE)
     with pytest.raises(VersionConflictError):
-        other.save_step(full_step(theirs), FENCE)
+        other.save_update(full_step(theirs), FENCE)
 
 
 def test_a_write_that_fails_in_its_middle_leaves_nothing(store: SqlStore, job: Job) -> None:
     step = full_step(job)
     stray = replace(checkpoint(job, 99), job_id="job-zzzzzzzzzzzz")
     with pytest.raises(IntegrityError):
-        store.save_step(replace(step, checkpoints=(*step.checkpoints, stray)), FENCE)
+        store.save_update(replace(step, checkpoints=(*step.checkpoints, stray)), FENCE)
     assert store.job(job.id) == job
     assert store.attempts(job.id) == []
     assert _history(store, job) == ["Submitted"]
 
 
 def test_nothing_is_written_for_a_step_that_changes_nothing(store: SqlStore, job: Job) -> None:
-    assert store.save_step(JobUpdate(job, None, changed=False), FENCE) == job
+    assert store.save_update(JobUpdate(job, None, changed=False), FENCE) == job
     assert store.job(job.id) == job
 
 
 def test_a_report_that_comes_twice_changes_nothing(store: SqlStore, job: Job) -> None:
-    first = store.save_step(full_step(job), FENCE)
+    first = store.save_update(full_step(job), FENCE)
     step = full_step(first)
-    second = store.save_step(replace(step, events=step.events[:1]), FENCE)
+    second = store.save_update(replace(step, events=step.events[:1]), FENCE)
     assert second.version == first.version + 1
     assert _history(store, job) == ["Submitted", "RankKilled", "Recovering"]
     assert store.incidents(job.id, 5, None)[0] == [incident(job)]
@@ -103,13 +103,13 @@ def test_a_report_that_comes_twice_changes_nothing(store: SqlStore, job: Job) ->
 
 def test_an_open_incident_is_updated_when_it_ends(store: SqlStore, job: Job) -> None:
     seen = incident(job, resumed_step=None, recovered_at=None, recovery_seconds=None)
-    at_first = store.save_step(JobUpdate(job, None, incidents=(seen, incident(job, generation=4))), FENCE)
-    store.save_step(JobUpdate(at_first, None, incidents=(incident(job),)), FENCE)
+    at_first = store.save_update(JobUpdate(job, None, incidents=(seen, incident(job, generation=4))), FENCE)
+    store.save_update(JobUpdate(at_first, None, incidents=(incident(job),)), FENCE)
     assert store.incidents(job.id, 5, None)[0] == [incident(job), incident(job, generation=4)]
 
 
 def test_the_same_incident_twice_in_one_step_is_one(store: SqlStore, job: Job) -> None:
-    store.save_step(
+    store.save_update(
         JobUpdate(job, None, incidents=(incident(job, evidence="old"), incident(job)), checkpoints=(checkpoint(job, 1),) * 2), FENCE
     )
     assert store.incidents(job.id, 5, None)[0] == [incident(job)]
@@ -119,9 +119,9 @@ def test_the_same_incident_twice_in_one_step_is_one(store: SqlStore, job: Job) -
 def test_pruned_checkpoints_go_and_others_stay(store: SqlStore, job: Job) -> None:
     other = new_job(2)
     store.add_job(other, submitted(other), None, "h")
-    store.save_step(JobUpdate(other, None, checkpoints=(checkpoint(other, 1),)), FENCE)
-    saved = store.save_step(JobUpdate(job, None, checkpoints=(checkpoint(job, 1), checkpoint(job, 2))), FENCE)
-    store.save_step(JobUpdate(saved, None, pruned=(checkpoint(job, 1).url, checkpoint(other, 1).url)), FENCE)
+    store.save_update(JobUpdate(other, None, checkpoints=(checkpoint(other, 1),)), FENCE)
+    saved = store.save_update(JobUpdate(job, None, checkpoints=(checkpoint(job, 1), checkpoint(job, 2))), FENCE)
+    store.save_update(JobUpdate(saved, None, pruned=(checkpoint(job, 1).url, checkpoint(other, 1).url)), FENCE)
     assert [c.url for c in store.checkpoints(job.id, 5, None)[0]] == [checkpoint(job, 2).url]
     assert [c.url for c in store.checkpoints(other.id, 5, None)[0]] == [checkpoint(other, 1).url]
 
@@ -138,7 +138,7 @@ def test_open_jobs_are_those_that_still_need_work(store: SqlStore) -> None:
         (jobs[3], JobState.RUNNING, AttemptState.ACTIVE),
     ):
         of_job = replace(attempt, job_id=job.id, state=attempt_state)
-        store.save_step(JobUpdate(replace(job, state=state, attempt=1), replace(of_job, number=1)), FENCE)
+        store.save_update(JobUpdate(replace(job, state=state, attempt=1), replace(of_job, number=1)), FENCE)
     found, attempts = store.open_jobs()
     assert [job.id for job in found] == [jobs[0].id, jobs[2].id, jobs[3].id]
     assert {job_id: attempt.state for job_id, attempt in attempts.items()} == {
@@ -187,10 +187,10 @@ def test_a_state_of_another_version_is_left_out_of_the_figures(engine: Engine, s
 def test_a_history_is_shown_without_what_cannot_be_read(engine: Engine, store: SqlStore, job: Job) -> None:
     first = full_step(job)
     assert first.attempt is not None
-    saved = store.save_step(replace(first, attempt=replace(first.attempt, number=1), incidents=(incident(job, generation=2),)), FENCE)
+    saved = store.save_update(replace(first, attempt=replace(first.attempt, number=1), incidents=(incident(job, generation=2),)), FENCE)
     spoil(engine, ATTEMPTS, job, state="DREAMING")
     spoil(engine, INCIDENTS, job, phases_ms="[")
-    store.save_step(full_step(saved), FENCE)
+    store.save_update(full_step(saved), FENCE)
     assert [attempt.number for attempt in store.attempts(job.id)] == [2]
     assert store.incidents(job.id, 5, None) == ([incident(job)], None)
     assert store.attempt(job.id, 2) == full_step(saved).attempt
@@ -201,7 +201,7 @@ def test_a_history_is_shown_without_what_cannot_be_read(engine: Engine, store: S
 def test_events_and_checkpoints_are_shown_without_what_cannot_be_read(sqlite_store: SqlStore, tmp_path: Path) -> None:
     job, step = new_job(1), 16  # only SQLite takes such values in these tables
     sqlite_store.add_job(job, submitted(job), None, "h")
-    sqlite_store.save_step(full_step(job), FENCE)
+    sqlite_store.save_update(full_step(job), FENCE)
     with sqlite3.connect(tmp_path / "keepstep.db") as connection:
         connection.execute("UPDATE events SET at = 'soon' WHERE reason = 'RankKilled'")
         connection.execute("UPDATE checkpoints SET bytes = 'few' WHERE step = ?", (step,))
@@ -216,7 +216,7 @@ def test_a_reference_means_the_id_then_the_newest_active_name(store: SqlStore) -
     old, new, done = (new_job(number, name="same") for number in (1, 2, 3))
     for job in (old, new, done):
         store.add_job(job, submitted(job), None, "h")
-    store.save_step(JobUpdate(replace(done, state=JobState.CANCELLED), None), FENCE)
+    store.save_update(JobUpdate(replace(done, state=JobState.CANCELLED), None), FENCE)
     for ref, expected in (("same", new.id), (old.id, old.id), (done.id, done.id)):
         found = store.job(ref)
         assert found is not None

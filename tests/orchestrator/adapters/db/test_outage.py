@@ -41,7 +41,7 @@ store = SqlStore(open_engine(sys.argv[1]))
 for number in count():
     job = new_job(number)
     store.add_job(job, submitted(job), f"key {number}", "h")
-    store.save_step(full_step(job), FENCE)
+    store.save_update(full_step(job), FENCE)
     print(job.id, flush=True)
 """
 
@@ -63,7 +63,7 @@ def test_fifty_submit_while_others_read_and_steps_are_saved(store: SqlStore) -> 
     def save() -> int:
         saved = busy
         while not done.is_set():
-            saved = store.save_step(JobUpdate(saved, None, events=(JobEvent(busy.id, T0, "Step", "step"),)), FENCE)
+            saved = store.save_update(JobUpdate(saved, None, events=(JobEvent(busy.id, T0, "Step", "step"),)), FENCE)
         return saved.version
 
     def submit(number: int) -> bool:
@@ -166,7 +166,7 @@ def test_a_file_that_cannot_be_written_is_unavailable_for_writes(tmp_path: Path,
         connection.exec_driver_sql("PRAGMA query_only = ON")
     store = SqlStore(engine)
     with pytest.raises(Unavailable, match="readonly database"):
-        store.save_step(full_step(job), FENCE)
+        store.save_update(full_step(job), FENCE)
     assert store.job(job.id) == job
     store.close()
 
@@ -228,7 +228,7 @@ def test_a_postgresql_server_that_restarts_is_unavailable_and_then_works(postgre
         store.ping,
         store.open_jobs,
         lambda: store.job(job.id),
-        lambda: store.save_step(full_step(job), FENCE),
+        lambda: store.save_update(full_step(job), FENCE),
         lambda: store.add_job(new_job(2), submitted(new_job(2)), "k", "h"),
     ]
     postgres.stop()
@@ -255,7 +255,7 @@ def test_a_postgresql_server_that_stands_still_is_unavailable_and_then_works(
     lease = LeaderElector(SqlLeases(engine), "a", "here", Flag())
     lease.beat()
     fence = lease.require()
-    calls: list[Callable[[], object]] = [store.ping, lease.beat, store.open_jobs, lambda: store.save_step(full_step(job), fence)]
+    calls: list[Callable[[], object]] = [store.ping, lease.beat, store.open_jobs, lambda: store.save_update(full_step(job), fence)]
     with pytest.raises(Unavailable), write_transaction(engine) as connection, postgres.frozen():
         connection.execute(text("SELECT 1"))
     with postgres.frozen():

@@ -48,7 +48,7 @@ def test_names_and_incident_steps_of_several_jobs(store: SqlStore) -> None:
     jobs = [_add(store, number) for number in range(3)]
     for job, steps in zip(jobs, [(0, None, 70), (None,), (5,)], strict=True):
         incidents = tuple(replace(incident(job), generation=n, last_step=step) for n, step in enumerate(steps))
-        store.save_step(JobUpdate(job, None, incidents=incidents), FENCE)
+        store.save_update(JobUpdate(job, None, incidents=incidents), FENCE)
     ids = [job.id for job in jobs[:2]]
     assert {job_id: sorted(steps) for job_id, steps in store.incident_steps(ids).items()} == {ids[0]: [0, 70]}
     assert store.job_names(ids) == {ids[0]: "job 0", ids[1]: "job 1"}
@@ -58,7 +58,7 @@ def test_nodes_list_the_jobs_that_hold_them(store: SqlStore) -> None:
     assert store.nodes.jobs() == {}
     jobs = [_add(store, number) for number in range(3)]
     for job, state in zip(jobs, (AttemptState.ACTIVE, AttemptState.PLANNED, AttemptState.ENDED), strict=True):
-        store.save_step(JobUpdate(job, make.attempt(state, job_id=job.id)), FENCE)
+        store.save_update(JobUpdate(job, make.attempt(state, job_id=job.id)), FENCE)
     assert store.nodes.jobs() == {"n1": sorted(job.id for job in jobs[:2])}
 
 
@@ -66,7 +66,7 @@ def test_a_node_lists_the_job_whose_last_state_it_has(store: SqlStore) -> None:
     jobs = [_add(store, number) for number in range(2)]
     for job, attempt in zip(jobs, (1, 0), strict=True):  # the second copy has ended with its attempt
         turn = SchedulingStatus(copy=CopySite(attempt, 1.0, last_state_on="holder"))
-        store.save_step(JobUpdate(replace(job, turn=turn), make.attempt(AttemptState.ACTIVE, job_id=job.id)), FENCE)
+        store.save_update(JobUpdate(replace(job, turn=turn), make.attempt(AttemptState.ACTIVE, job_id=job.id)), FENCE)
     assert store.nodes.jobs()["holder"] == [jobs[0].id]
 
 
@@ -98,7 +98,7 @@ def test_filters_hold_over_pages(store: SqlStore) -> None:
     for number in range(12):
         job = _add(store, number, spec=spec("x", labels={"team": "ab"[number % 2], "tier": "x"}))
         if number % 3 == 0:
-            store.save_step(JobUpdate(replace(job, state=JobState.RUNNING), None), FENCE)
+            store.save_update(JobUpdate(replace(job, state=JobState.RUNNING), None), FENCE)
     wanted = [new_job(number).id for number in (9, 3)]
     found = _all(lambda cursor: store.jobs("RUNNING", {"team": "b", "tier": "x"}, 1, cursor))
     assert [job.id for job in found] == wanted
@@ -110,7 +110,7 @@ def test_histories_page_in_order(store: SqlStore) -> None:
     job, other = _add(store, 1), _add(store, 2)
     saved = job
     for number in range(7):
-        saved = store.save_step(
+        saved = store.save_update(
             JobUpdate(
                 saved,
                 None,
@@ -132,7 +132,7 @@ def test_histories_page_in_order(store: SqlStore) -> None:
 def test_a_cursor_is_valid_only_for_its_own_list(store: SqlStore) -> None:
     job = _add(store, 1)
     _add(store, 2)
-    store.save_step(JobUpdate(job, None, events=(JobEvent(job.id, T0, "E", "e"),)), FENCE)
+    store.save_update(JobUpdate(job, None, events=(JobEvent(job.id, T0, "E", "e"),)), FENCE)
     of_jobs, of_events = store.jobs(None, {}, 1, None)[1], store.events(job.id, 1, None)[1]
     with pytest.raises(BadCursorError, match="not valid for the list of events"):
         store.events(job.id, 1, of_jobs)

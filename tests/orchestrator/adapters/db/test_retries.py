@@ -20,7 +20,7 @@ from workers.contract.messages import Origin
 def parent_in(store: SqlStore) -> Job:
     job = new_job(1)
     store.add_job(job, submitted(job), None, "h")
-    return store.save_step(JobUpdate(replace(job, state=JobState.FAILED, ended_at=T0), None), FENCE)
+    return store.save_update(JobUpdate(replace(job, state=JobState.FAILED, ended_at=T0), None), FENCE)
 
 
 def retry_of(parent: Job, number: int, step: int = 40) -> Job:
@@ -43,7 +43,7 @@ def test_a_retry_is_the_same_one_until_it_has_ended(store: SqlStore) -> None:
     changed = retry_of(parent, 6)
     changed = replace(changed, spec=changed.spec.model_copy(update={"priority": 7}))
     assert add(store, changed) == (changed, True), "another setting is another wish"
-    ended = store.save_step(JobUpdate(replace(first, state=JobState.FAILED, ended_at=T0), None), FENCE)
+    ended = store.save_update(JobUpdate(replace(first, state=JobState.FAILED, ended_at=T0), None), FENCE)
     assert add(store, retry_of(parent, 5), "k") == (ended, False), "a key stands for its job for ever"
     with pytest.raises(KeyReusedError):
         add(store, retry_of(parent, 5), "k", "another request")
@@ -68,7 +68,7 @@ def test_a_job_stays_while_a_retry_has_nothing_of_its_own(store: SqlStore) -> No
     child, _ = add(store, retry_of(parent, 2))
     assert [each.id for each in store.begin_delete(parent.id, T0)] == [child.id]
     assert store.job(parent.id) == parent
-    store.save_step(JobUpdate(replace(child, checkpoint_step=60), None), FENCE)
+    store.save_update(JobUpdate(replace(child, checkpoint_step=60), None), FENCE)
     assert store.begin_delete(parent.id, T0) == []
     with pytest.raises(SourceDeletedError, match=parent.id):
         add(store, retry_of(parent, 3))
@@ -88,7 +88,7 @@ def test_a_job_that_starts_from_another_keeps_it_too(store: SqlStore) -> None:
     assert add(store, again) == (again, True), "only retries count as duplicates"
     assert [each.id for each in store.begin_delete(source.id, T0)] == sorted([job.id, again.id])
     for user in (job, again):
-        store.save_step(JobUpdate(replace(user, state=JobState.FAILED, ended_at=T0), None), FENCE)
+        store.save_update(JobUpdate(replace(user, state=JobState.FAILED, ended_at=T0), None), FENCE)
     assert store.begin_delete(source.id, T0) == []
     with pytest.raises(SourceDeletedError, match=source.id):
         add(store, new_job(3, origin=job.origin))
@@ -98,7 +98,7 @@ def test_a_deletion_and_a_retry_at_once_never_both_win(store: SqlStore) -> None:
     for number in range(10):
         parent = new_job(100 + number)
         store.add_job(parent, submitted(parent), None, "h")
-        parent = store.save_step(JobUpdate(replace(parent, state=JobState.FAILED, ended_at=T0), None), FENCE)
+        parent = store.save_update(JobUpdate(replace(parent, state=JobState.FAILED, ended_at=T0), None), FENCE)
         start = Barrier(2)
 
         def retry(parent: Job = parent, start: Barrier = start, number: int = number) -> bool:

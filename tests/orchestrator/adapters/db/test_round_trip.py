@@ -44,11 +44,11 @@ def test_every_field_comes_back(store: SqlStore) -> None:
     job = retried(new_job(1, spec=spec("all", env={"A": "é"}, labels={"team": "vision"})))
     parent = new_job(7)
     store.add_job(parent, submitted(parent), None, "h")
-    store.save_step(JobUpdate(replace(parent, state=JobState.FAILED), None), FENCE)
+    store.save_update(JobUpdate(replace(parent, state=JobState.FAILED), None), FENCE)
     store.add_job(job, submitted(job), None, "h")
     asked = store.save_intent(ordered(job), JobEvent(job.id, T0, "CancelRequested", "by the user"))
     step = full_step(asked)
-    saved = store.save_step(step, FENCE)
+    saved = store.save_update(step, FENCE)
 
     assert saved == replace(step.job, version=3)
     assert store.job(job.id) == saved
@@ -69,7 +69,9 @@ def test_many_ranks_are_parsed_and_written_only_when_they_change(store: SqlStore
     store.add_job(job := new_job(1), submitted(job), None, "h")
     attempt = full_step(job).attempt
     assert attempt is not None
-    store.save_step(JobUpdate(replace(job, attempt=attempt.number), attempt := replace(attempt, ranks=tuple(map(rank, range(512))))), FENCE)
+    store.save_update(
+        JobUpdate(replace(job, attempt=attempt.number), attempt := replace(attempt, ranks=tuple(map(rank, range(512))))), FENCE
+    )
     sizes, ranks = list[int](), attempt.ranks
     listen(store._engine, "before_cursor_execute", lambda *call: sizes.append(len(str(call[3]))))
     for facts, is_small in (({"events_seen": 99}, True), ({"ranks": ranks[1:]}, False)):
@@ -77,7 +79,7 @@ def test_many_ranks_are_parsed_and_written_only_when_they_change(store: SqlStore
         assert attempts[job.id].ranks[0] is store.attempts(job.id)[0].ranks[0]
         decision = JobDecision(job, attempts[job.id], T0)
         decision.update_attempt(**facts)
-        store.save_step(decision.build_update(), FENCE)
+        store.save_update(decision.build_update(), FENCE)
         attempt = replace(attempt, **facts)
         assert store.attempts(job.id) == [attempt]
         assert (max(sizes) < 20_000) == is_small
@@ -127,7 +129,7 @@ def test_arguments_are_kept_byte_for_byte(store: SqlStore) -> None:
 def test_a_nan_loss_is_saved(store: SqlStore) -> None:
     job = new_job(1)
     store.add_job(job, submitted(job), None, "h")
-    store.save_step(JobUpdate(replace(job, metrics={"loss": math.nan, "grad": math.inf, "min": -math.inf, "ok": 1.0}), None), FENCE)
+    store.save_update(JobUpdate(replace(job, metrics={"loss": math.nan, "grad": math.inf, "min": -math.inf, "ok": 1.0}), None), FENCE)
     found = store.job(job.id)
     assert found is not None
     assert math.isnan(found.metrics["loss"])
@@ -141,7 +143,7 @@ def test_raw_program_output_never_makes_a_write_fail(store: SqlStore) -> None:
     step = full_step(job)
     assert step.attempt is not None
     bad_rank = replace(rank(0), error=ErrorReport(dirty, dirty, dirty, dirty))
-    store.save_step(
+    store.save_update(
         replace(
             step,
             attempt=replace(step.attempt, ranks=(bad_rank,), message=dirty),
@@ -174,7 +176,7 @@ def test_questions_that_no_database_can_hold_find_nothing(store: SqlStore) -> No
 def test_instants_are_the_same_in_every_time_zone(url: str, store: SqlStore, zone: str) -> None:
     job = new_job(1)
     store.add_job(job, submitted(job), None, "h")
-    store.save_step(full_step(job), FENCE)
+    store.save_update(full_step(job), FENCE)
     program = (
         "import sys, time; from orchestrator.adapters.db.engine import open_engine; from orchestrator.adapters.db.store import SqlStore\n"
         "job = SqlStore(open_engine(sys.argv[1])).job(sys.argv[2])\n"

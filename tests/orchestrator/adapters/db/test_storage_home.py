@@ -30,7 +30,7 @@ def test_only_the_storage_of_its_jobs_is_taken(store: SqlStore, tmp_path: Path) 
     parent = new_job(1)
     store.add_job(parent, submitted(parent), None, "h")
     made = checkpoint(parent, 20, url=f"{first}/jobs/{parent.id}/checkpoints/20")
-    store.save_step(JobUpdate(replace(parent, state=JobState.FAILED), None, checkpoints=(made,)), FENCE)
+    store.save_update(JobUpdate(replace(parent, state=JobState.FAILED), None, checkpoints=(made,)), FENCE)
     store.save_pin(parent.id, made.url, 5.0)
     child = new_job(2, parent=parent.id, origin=Origin(parent.id, made.url, 20))
     store.add_job(child, submitted(child), None, "h")
@@ -66,7 +66,7 @@ def test_where_all_jobs_have_ended_another_storage_is_taken_and_the_first_one_ag
         job = new_job(number)
         store.add_job(job, submitted(job), None, "h")
         made = checkpoint(job, 20, url=f"{storage}/jobs/{job.id}/checkpoints/20")
-        store.save_step(JobUpdate(replace(job, state=JobState.FAILED), None, checkpoints=(made,)), FENCE)
+        store.save_update(JobUpdate(replace(job, state=JobState.FAILED), None, checkpoints=(made,)), FENCE)
     require_home(store, first)
     assert [store.checkpoints(new_job(n).id, 9, None)[0][0].url.startswith(place) for n, place in enumerate((first, second))] == [True] * 2
 

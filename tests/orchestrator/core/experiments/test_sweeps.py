@@ -236,7 +236,7 @@ def test_members_share_one_clock(lab: Lab) -> None:
         3,
         1,
     ]
-    assert lab.loop._observer.world(None).rules.sets_run_s == {job.id: job.set_state.run_s}
+    assert lab.loop._observer.observe(None).scheduler_config.sets_run_s == {job.id: job.set_state.run_s}
 
 
 @pytest.mark.slow

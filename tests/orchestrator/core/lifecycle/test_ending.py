@@ -169,7 +169,7 @@ def test_only_a_suspend_waits_for_storage_without_a_deadline(facts: dict[str, An
 def test_the_scheduler_does_not_count_on_a_job_that_waits_for_storage(state: A) -> None:
     waits = replace(running(), reason="StorageUnavailable")
     held = build_running_job(waits, attempt(state), ClusterView((waits,), {}, {}, nodes=None), {}, NOW)
-    assert (held.leaving, held.refused) == (False, True)
+    assert (held.leaving, held.failed_to_yield) == (False, True)
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,7 @@ def rejoined(names: str) -> tuple[Node, ...]:
 
 
 def message(jobs: tuple[Job, ...], names: str) -> str:
-    return plan_jobs(ClusterView(jobs, {ID: LOST}, {}, rejoined(names)), NOW, ROOTS).steps[-1].job.message
+    return plan_jobs(ClusterView(jobs, {ID: LOST}, {}, rejoined(names)), NOW, ROOTS).updates[-1].job.message
 
 
 ENDS = {
@@ -89,14 +89,14 @@ def test_placement(jobs: tuple[Job, ...], names: str, ending: str) -> None:
 def test_the_queue_does_not_take_nodes_that_have_rejoined() -> None:
     awaiting = ClusterView((owner(KEPT), OTHER), {ID: LOST}, {}, rejoined("c"))
     missing = ClusterView((owner(SITE, JobState.RUNNING), OTHER), {ID: attempt()}, {(ID, 1): absent(AbsenceKind.RAY)}, rejoined("cd"))
-    assert [plan_jobs(world, NOW, ROOTS).steps[-1].job.state for world in (awaiting, missing)] == [JobState.PENDING] * 2
+    assert [plan_jobs(world, NOW, ROOTS).updates[-1].job.state for world in (awaiting, missing)] == [JobState.PENDING] * 2
 
 
 @pytest.mark.parametrize(("reason", "saved", "waits"), [("NodeLost", 35, False), ("NodeLost", 20, True), ("GroupLost", 35, True)])
 def test_an_only_node_is_awaited_as_long_as_its_unsaved_steps_took(reason: str, saved: int, waits: bool) -> None:
     site, progress = replace(KEPT, nodes=("d",), waits_since=NOW - 10), ProgressTotals(steps=40, stepping_s=40)
     given = replace(owner(site, checkpoint_step=saved, pace=JobPace(progress, progress)), spec=spec())
-    (step,) = plan_jobs(ClusterView((given,), {ID: replace(LOST, reason=reason)}, {}, rejoined("abc")), NOW, ROOTS).steps
+    (step,) = plan_jobs(ClusterView((given,), {ID: replace(LOST, reason=reason)}, {}, rejoined("abc")), NOW, ROOTS).updates
     assert step.job.state is (JobState.PENDING if waits else JobState.STARTING)
 
 
@@ -113,12 +113,12 @@ def test_a_job_that_ends_while_it_waits_says_what_is_lost(state: JobState | None
 @pytest.mark.parametrize(("waited_s", "ending"), [(2 * REJOIN_S, "its newest snapshots: d, c"), (KEEP_S - 1, "on a, b")])
 def test_nodes_that_are_back_get_more_time_for_their_checks(waited_s: float, ending: str) -> None:
     jobs = (owner(replace(KEPT, waits_since=NOW - waited_s)),)
-    world = ClusterView(jobs, {ID: LOST}, {}, rejoined("abcd"), in_check=frozenset({"new-c", "new-d"}))
-    assert plan_jobs(world, NOW, ROOTS).steps[-1].job.message.endswith(ending)
+    world = ClusterView(jobs, {ID: LOST}, {}, rejoined("abcd"), nodes_in_check=frozenset({"new-c", "new-d"}))
+    assert plan_jobs(world, NOW, ROOTS).updates[-1].job.message.endswith(ending)
 
 
 def test_a_job_returns_to_the_first_machine_under_its_new_name() -> None:
     first = replace(node("z"), address="10.9.9.9")
     nodes = (*rejoined("abc"), first, replace(first, id="head", name="head", head=True, cpus=0))
     step = update_snapshot_site(JobUpdate(owner(replace(KEPT, nodes=("local-1", "c"))), LOST), nodes, NOW)
-    assert plan_jobs(ClusterView((step.job,), {ID: LOST}, {}, nodes), NOW, ROOTS).steps[-1].job.message.endswith("on z, c")
+    assert plan_jobs(ClusterView((step.job,), {ID: LOST}, {}, nodes), NOW, ROOTS).updates[-1].job.message.endswith("on z, c")

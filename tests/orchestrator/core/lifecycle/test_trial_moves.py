@@ -81,7 +81,7 @@ def test_which_crashes_move_a_job(nodes: str, crashes: str, changes: dict[str, A
     training = Training(nodes)
     training.crash(crashes, **changes)
     assert (training.unwanted, len(training.events)) == (unwanted, len(unwanted))
-    assert build_waiting_request(training.job, None, SchedulerConfig(), NOW).avoided == set(unwanted)
+    assert build_waiting_request(training.job, None, SchedulerConfig(), NOW).avoided_nodes == set(unwanted)
 
 
 @pytest.mark.parametrize(

@@ -205,7 +205,7 @@ def test_a_server_process_leaves_the_record_of_its_machine_alone() -> None:
 
 def test_a_check_does_not_cost_a_large_job_its_reservation() -> None:
     large, small = job(id="large", spec=spec(resources={"nodes": 2, "cpus_per_node": 2}), created_at=NOW - DAY), job(id="small")
-    world = ClusterView((), {}, {}, (node("n0"), node("n1")), in_check=frozenset({"n1"}))
+    world = ClusterView((), {}, {}, (node("n0"), node("n1")), nodes_in_check=frozenset({"n1"}))
     assert "behind large" in decide_queue(world, [large, small], NOW).answers["small"].message
 
 

@@ -115,8 +115,8 @@ def test_a_start_that_failed_for_the_storage_costs_no_budget(lacking: str, charg
     paid = tuple(Failure(at=at, kind=FailureClass.INFRASTRUCTURE, cause="cannot_start", signature="", step=None) for at in (NOW - 90, NOW))
     lost = job(JobState.RECOVERING, attempt=1, failures=paid, stalled=2)
     ended, key = attempt(AttemptState.REMOVING, outcome=Outcome.LOST, reason=Reason.CANNOT_START), (lost.id, 1)
-    world = ClusterView((lost,), {lost.id: ended}, {key: ABSENT}, (), frozenset({key}), without_storage=frozenset({lacking}))
-    (step,) = plan_jobs(world, NOW, ROOTS).steps
+    world = ClusterView((lost,), {lost.id: ended}, {key: ABSENT}, (), frozenset({key}), nodes_without_storage=frozenset({lacking}))
+    (step,) = plan_jobs(world, NOW, ROOTS).updates
     assert (step.job.state, len(step.job.failures), step.job.stalled) == (JobState.PENDING, charged, charged)
 
 

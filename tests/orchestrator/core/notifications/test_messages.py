@@ -80,7 +80,7 @@ def test_the_plan_watches_pauses() -> None:
     job = running()
     for now in (NOW, NOW + 600):
         world = ClusterView((job,), {job.id: attempt()}, {(job.id, 1): seen(GroupPhase.RECOVERING)}, (node("n1"),))
-        (step,) = plan_jobs(world, now, ROOTS).steps
+        (step,) = plan_jobs(world, now, ROOTS).updates
         job = step.job
     assert "no progress for 10 min. The job is RECOVERING" in build_job_notifications(step)[0].text
 

@@ -41,12 +41,12 @@ class Cluster:
         self.now += 1
         decided = plan_jobs(replace(self.world, groups={("new", 1): SILENT} | views), self.now, ROOTS)
         assert not decided.broken
-        attempts = {step.job.id: step.attempt for step in decided.steps if step.attempt}
-        self.world = replace(self.world, jobs=tuple(step.job for step in decided.steps), attempts=attempts)
-        for step in decided.steps:
+        attempts = {step.job.id: step.attempt for step in decided.updates if step.attempt}
+        self.world = replace(self.world, jobs=tuple(step.job for step in decided.updates), attempts=attempts)
+        for step in decided.updates:
             for grant in (action.grant for action in step.actions if isinstance(action, GrantNodes)):
                 self.reports[step.job.id] = replace(self.reports[step.job.id], copy_holder=grant.copy_holder)
-        return decided.steps[0]
+        return decided.updates[0]
 
     def change(self, name: str, **facts: Any) -> None:
         self.world = replace(self.world, nodes=tuple(replace(one, **facts) if one.id == name else one for one in self.world.nodes))
@@ -71,7 +71,10 @@ class Cluster:
         (Cluster(), "No other machine takes jobs"),
         (Cluster(replace(node("a"), name="own")), "No other machine takes jobs"),
         (Cluster(node("a", cpus=0), node("b", wish=Wish.CORDONED), node("c", outdated=True)), "No other machine takes jobs"),
-        (Cluster(node("a"), node("b"), in_check=frozenset("a"), barred={"default": {"b"}}), "No other machine takes jobs"),
+        (
+            Cluster(node("a"), node("b"), nodes_in_check=frozenset("a"), barred_nodes_by_project={"default": {"b"}}),
+            "No other machine takes jobs",
+        ),
         (Cluster(node("a", free_memory_gb=1)), "has room for a copy of 1.1 GiB"),
         (Cluster(node("a"), memory_percent={"a": 80.0}), "has room for a copy of 1.1 GiB"),
     ],

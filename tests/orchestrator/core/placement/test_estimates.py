@@ -114,7 +114,7 @@ def starts(goals: list[int | None], queue: list[Job], cordoned: str = "") -> lis
     nodes = tuple(node(j.id, cpus=1, free_cpus=0, wish=Wish.CORDONED if j.id == cordoned else Wish.SCHEDULABLE) for j in holders)
     attempts = {j.id: attempt(job_id=j.id, nodes=(NodePlace(0, j.id),)) for j in holders}
     decided = plan_jobs(ClusterView((*holders, *queue), attempts, {(j.id, 1): seen() for j in holders}, nodes), NOW, ROOTS)
-    found = {step.job.id: estimated_start(step.job, NOW) for step in decided.steps}
+    found = {step.job.id: estimated_start(step.job, NOW) for step in decided.updates}
     return [(at := found[j.id]) and round(at - NOW) for j in queue]
 
 

@@ -173,7 +173,7 @@ def test_estimated_starts_count_only_suitable_nodes(hours: tuple[int | None, ...
     world = ClusterView(
         (*holders, *queue), attempts, {(j.id, 1): seen() for j in holders}, tuple(cluster("A100 busy", "H100 busy", "H100 busy"))
     )
-    found = {step.job.id: estimated_start(step.job, NOW) for step in plan_jobs(world, NOW, ROOTS).steps}
+    found = {step.job.id: estimated_start(step.job, NOW) for step in plan_jobs(world, NOW, ROOTS).updates}
     assert [(at := found[j.id]) and (at - NOW) / 3600 for j in queue] == expected
 
 

@@ -23,12 +23,14 @@ def need(gpus: int, **resources: Any) -> NodeRequirements:
 
 def wants(name: str, gpus: int = 8, nodes: int = 1, gpu_type: str | None = None, **facts: Any) -> PlacementRequest:
     """By default it can resume, and is older than the holders."""
-    return PlacementRequest(id=name, need=need(gpus, gpu_type=gpu_type), nodes=nodes, **{"fewest": nodes, "preemptible": True} | facts)
+    return PlacementRequest(
+        id=name, requirements=need(gpus, gpu_type=gpu_type), nodes=nodes, **{"min_nodes": nodes, "preemptible": True} | facts
+    )
 
 
 def holds(name: str, nodes: str, gpus: int = 8, **facts: Any) -> RunningJob:
     """``nodes``: one digit for each."""
-    return RunningJob(id=name, need=need(gpus), nodes=tuple(nodes), **{"created_at": 10.0, "preemptible": True} | facts)
+    return RunningJob(id=name, requirements=need(gpus), nodes=tuple(nodes), **{"created_at": 10.0, "preemptible": True} | facts)
 
 
 def quotas(**gpus: int | Project) -> SchedulerConfig:
@@ -46,7 +48,9 @@ def decide(
     capacities = node_capacities(["H100"] * nodes if isinstance(nodes, int) else nodes)
     pool, holders = NodePool(capacities), [job for job in jobs if isinstance(job, RunningJob)]
     for holder in holders:
-        assert pool.take(holder.need, len(holder.nodes), among=pool.nodes_with_capacity(holder.need) & pool.mask(holder.nodes))
+        assert pool.take(
+            holder.requirements, len(holder.nodes), among=pool.nodes_with_capacity(holder.requirements) & pool.mask(holder.nodes)
+        )
     requests = [job for job in jobs if isinstance(job, PlacementRequest)]
     return schedule_jobs(requests, holders, pool, {one.id: one.labels[GPU_TYPE] for one in capacities}, rules or SchedulerConfig(), now)
 

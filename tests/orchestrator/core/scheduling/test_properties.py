@@ -43,7 +43,7 @@ def jobs(draw: st.DrawFn, seconds: st.SearchStrategy[float], span_s: float) -> l
         nodes = draw(st.sampled_from([1, 1, 1, 2, 3, 5]))
         fewest = draw(st.sampled_from([nodes, nodes, max(1, nodes - 1), 1]))
         request = wants(
-            f"{number:02}", draw(st.sampled_from([0, 1, 2, 4, 8, 8])), nodes, fewest=fewest,
+            f"{number:02}", draw(st.sampled_from([0, 1, 2, 4, 8, 8])), nodes, min_nodes=fewest,
             project=draw(st.sampled_from(NAMES)), priority=draw(st.sampled_from([50, 50, 70])),
             preemptible=draw(st.sampled_from([True, True, True, False])), created_at=draw(st.floats(0, span_s)),
         )  # fmt: skip
@@ -56,7 +56,7 @@ def check_pass(cluster: Replay, decided: SchedulingResult) -> None:
     for name, project in cluster.rules.projects.items():
         own = [job.holder for job in cluster.running.values() if job.holder and job.request.project == name]
         assert not project.quota or sum(holder.gpus for holder in own if not holder.preemptible) <= sum(project.quota.values())
-        assert project.limit is None or decided.shares.account_of(name).used_gpus <= project.limit
+        assert project.limit is None or decided.accounts.account_of(name).used_gpus <= project.limit
     assert not any(job.preemptions for job in cluster.running.values() if not job.request.preemptible)
 
 

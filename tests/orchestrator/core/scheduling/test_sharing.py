@@ -42,14 +42,14 @@ BACKFILL: dict[str, Case] = {
         2, [holds("x", "0", **FIRM), wants("big", nodes=2), wants("y", **FIRM, **YOUNG, longest_run_s=1)], {},
     ),
     "the filler steps aside when the owner's turn comes": (2, [holds("y", "1"), wants("big", nodes=2)], {"big": "suspend y"}),
-    "a job starts small": (3, [holds("x", "0", **FIRM), wants("elastic", nodes=3, fewest=2)], {"elastic": "12"}),
+    "a job starts small": (3, [holds("x", "0", **FIRM), wants("elastic", nodes=3, min_nodes=2)], {"elastic": "12"}),
 }  # fmt: skip
 
 PREEMPTION: dict[str, Case] = {
     "priority": (1, [holds("x", "0"), wants("w", priority=51, **YOUNG)], {"w": "suspend x"}),
     "never a job that is ahead": (1, [holds("x", "0"), wants("w", **YOUNG)], {}),
     "never one that cannot resume": (1, [holds("x", "0", **FIRM), wants("w", priority=99)], {}),
-    "nor one that is recovering": (1, [holds("x", "0", stays=True), wants("w")], {}),
+    "nor one that is recovering": (1, [holds("x", "0", cannot_yield=True), wants("w")], {}),
     "not within its minimum run": (1, [holds("x", "0", protected_until=NOW + 1), wants("w")], {"w": "later suspend x"}),
     "then another one goes instead": (
         2, [holds("x", "0", 8, protected_until=NOW + 1, **YOUNG), holds("y", "1"), wants("w")], {"w": "suspend y"},
@@ -77,13 +77,13 @@ PREEMPTION: dict[str, Case] = {
     "a job that is ending is waited for": (2, [holds("x", "0", leaving=True), holds("y", "1"), wants("w")], {"w": "soon"}),
     "two jobs do not count on one victim": (1, [holds("x", "0"), wants("v"), wants("w", created_at=1.0)], {"v": "suspend x"}),
     "first remedy: an idle spare": (
-        3, [holds("x", "01", idle=frozenset("1"), **FIRM), holds("y", "2", **YOUNG), wants("w")], {"w": "spare x"},
+        3, [holds("x", "01", spare_nodes=frozenset("1"), **FIRM), holds("y", "2", **YOUNG), wants("w")], {"w": "spare x"},
     ),
-    "second: a move": (2, [holds("x", "0", 4, moves=True), holds("f", "1", 4, **FIRM), wants("w")], {"w": "move x"}),
-    "third: shrinking": (2, [holds("x", "01", moves=True, fewest=1), wants("w")], {"w": "shrink x"}),
-    "but not below min_nodes": (3, [holds("x", "012", moves=True, fewest=2), wants("w", nodes=2)], {"w": "suspend x"}),
+    "second: a move": (2, [holds("x", "0", 4, can_move=True), holds("f", "1", 4, **FIRM), wants("w")], {"w": "move x"}),
+    "third: shrinking": (2, [holds("x", "01", can_move=True, min_nodes=1), wants("w")], {"w": "shrink x"}),
+    "but not below min_nodes": (3, [holds("x", "012", can_move=True, min_nodes=2), wants("w", nodes=2)], {"w": "suspend x"}),
     "a spare preempts no job": (1, [holds("x", "0"), wants("w", only_spares=True)], {}),
-    "a replacement does": (1, [holds("x", "0"), wants("w", replaces=True)], {"w": "suspend x"}),
+    "a replacement does": (1, [holds("x", "0"), wants("w", is_replacement=True)], {"w": "suspend x"}),
     "age alone does not count within a level": (1, [holds("x", "0", level=2), wants("w", level=2)], {}),
     "a lower level does": (1, [holds("x", "0", level=2), wants("w", level=1, **YOUNG)], {"w": "suspend x"}),
 }  # fmt: skip
@@ -172,7 +172,7 @@ class TestASavedClaim:
         assert self.CLAIMANT.claim.due_at == NOW + CONFIRM_S
 
     def test_keeps_the_capacity_from_the_victim_and_from_more_urgent_jobs(self) -> None:
-        assert outcome(decide(1, self.CLAIMANT, wants("x", priority=90), wants("urgent", priority=100, replaces=True))) == {"w": "0"}
+        assert outcome(decide(1, self.CLAIMANT, wants("x", priority=90), wants("urgent", priority=100, is_replacement=True))) == {"w": "0"}
 
     def test_is_not_planned_again(self) -> None:
         assert outcome(decide(2, self.CLAIMANT, self.VICTIM, holds("cheaper", "1", **YOUNG))) == {"w": "suspend x"}
@@ -181,13 +181,15 @@ class TestASavedClaim:
         assert outcome(decide(2, self.CLAIMANT, self.VICTIM)) == {"w": "1"}
 
     def test_picks_another_victim_if_this_one_cannot_save(self) -> None:
-        assert outcome(decide(2, self.CLAIMANT, replace(self.VICTIM, refused=True, stays=True), holds("y", "1"))) == {"w": "suspend y"}
+        assert outcome(decide(2, self.CLAIMANT, replace(self.VICTIM, failed_to_yield=True, cannot_yield=True), holds("y", "1"))) == {
+            "w": "suspend y"
+        }
 
     def test_does_not_hit_a_later_attempt(self) -> None:
         assert outcome(decide(1, self.CLAIMANT, replace(self.VICTIM, attempt=2, **FIRM))) == {}
 
     def test_expires(self) -> None:
-        assert outcome(decide(1, self.CLAIMANT, replace(self.VICTIM, stays=True), now=NOW + CLAIM_TIMEOUT_S + 9)) == {}
+        assert outcome(decide(1, self.CLAIMANT, replace(self.VICTIM, cannot_yield=True), now=NOW + CLAIM_TIMEOUT_S + 9)) == {}
 
 
 def test_the_autoscaler_hears_of_jobs_that_more_nodes_would_help() -> None:
@@ -207,13 +209,13 @@ def test_small_jobs_do_not_starve_a_large_one_of_their_project(rules: SchedulerC
 def test_a_job_within_its_quota_loses_only_what_it_borrows() -> None:
     others = [holds("z", "2", switch_s=10, project="c"), wants("w", nodes=2, **B)]
     rules = quotas(a=8, b=16)
-    assert outcome(decide(3, holds("x", "01", idle=frozenset("1"), **A), *others, rules=rules)) == {"w": "spare x, suspend z"}
-    assert outcome(decide(3, holds("x", "01", moves=True, fewest=1, **A), *others, rules=rules)) == {"w": "shrink x, suspend z"}
+    assert outcome(decide(3, holds("x", "01", spare_nodes=frozenset("1"), **A), *others, rules=rules)) == {"w": "spare x, suspend z"}
+    assert outcome(decide(3, holds("x", "01", can_move=True, min_nodes=1, **A), *others, rules=rules)) == {"w": "shrink x, suspend z"}
 
 
 def test_a_large_borrower_shares_node_by_node() -> None:
-    assert outcome(decide(8, holds("x", "01234567", moves=True, fewest=1, **A), wants("w", **B))) == {"w": "shrink x"}
-    assert outcome(decide(3, holds("x", "012", idle=frozenset("12"), **A), wants("w", **B))) == {"w": "spare x"}
+    assert outcome(decide(8, holds("x", "01234567", can_move=True, min_nodes=1, **A), wants("w", **B))) == {"w": "shrink x"}
+    assert outcome(decide(3, holds("x", "012", spare_nodes=frozenset("12"), **A), wants("w", **B))) == {"w": "spare x"}
 
 
 def test_a_claim_on_capacity_that_a_minimum_run_delays_does_not_bind() -> None:
@@ -235,17 +237,17 @@ def test_the_autoscaler_hears_of_no_more_than_a_project_may_use(rules: Scheduler
 
 
 def grows(name: str, nodes: str, **facts: Any) -> PlacementRequest:
-    return wants(name, barred=frozenset(nodes), **{"created_at": 10.0} | facts)
+    return wants(name, barred_nodes=frozenset(nodes), **{"created_at": 10.0} | facts)
 
 
-ELASTIC: dict[str, Any] = {"moves": True, "fewest": 1}
+ELASTIC: dict[str, Any] = {"can_move": True, "min_nodes": 1}
 C: dict[str, Any] = {"project": "c"}
 
 
 @pytest.mark.parametrize(
     ("nodes", "jobs", "rules", "expected"),
     [
-        (5, [holds("e", "0123", **B, moves=True, fewest=4), holds("x", "4", **A), grows("e", "0123", **B)], quotas(b=16), {}),
+        (5, [holds("e", "0123", **B, can_move=True, min_nodes=4), holds("x", "4", **A), grows("e", "0123", **B)], quotas(b=16), {}),
         (4, [wants("never", nodes=2, **FIRM), wants("small", 1, **FIRM, **YOUNG)], quotas(a=24), {"never": "QUOTA", "small": "0"}),
         (2, [holds("e", "0", **A, **FIRM), grows("e", "0", **A, **FIRM), wants("small", 4, **A, **FIRM, created_at=20.0)], quotas(a=12),
          {"e": "QUOTA", "small": "1"}),
@@ -265,7 +267,7 @@ def test_a_claim_to_grow_does_not_turn_the_whole_job_into_a_borrower() -> None:
 
 
 def test_the_autoscaler_hears_of_as_much_of_an_elastic_job_as_may_run() -> None:
-    assert compute_demand(decide(0, wants("e", nodes=4, fewest=1, **A), rules=quotas(a=Project("a", limit=16))), []) == ((need(8), 2),)
+    assert compute_demand(decide(0, wants("e", nodes=4, min_nodes=1, **A), rules=quotas(a=Project("a", limit=16))), []) == ((need(8), 2),)
 
 
 def test_a_job_that_cannot_be_preempted_pushes_older_ones_out_of_the_quota_only_for_idle_gpus() -> None:

@@ -115,7 +115,7 @@ def test_every_verb_does_what_its_table_says(place: Place, verb: JobVerb, at: Ef
     state, desired = STANDING[at]
     job = place.submit()
     known = place.store.save_intent(replace(job, desired=desired), JobEvent(job.id, 1.0, "Wanted", "so it was"))
-    place.store.save_step(JobUpdate(replace(known, state=state, ended_at=1.0 if state.final else None), None), place.lease.require())
+    place.store.save_update(JobUpdate(replace(known, state=state, ended_at=1.0 if state.final else None), None), place.lease.require())
     before, said = place.service.job(job.id), TABLE[verb][at]
     service = {JobVerb.RETRY: place.submission, JobVerb.DELETE: place.deletion}.get(verb, place.service)
     if not isinstance(said, VerbEffect):
@@ -142,7 +142,7 @@ def test_only_an_ended_job_that_keeps_nothing_pinned_is_deleted(place: Place, tm
     place.look(40)
     record = CheckpointRecord(job.id, 1, 0, 20, str(folder / "checkpoints/x"), 1, 1, 1, 1.0, 1.0)
     known = place.service.job(job.id)
-    place.store.save_step(JobUpdate(known, None, checkpoints=(record,)), place.lease.require())
+    place.store.save_update(JobUpdate(known, None, checkpoints=(record,)), place.lease.require())
     place.store.save_pin(job.id, record.url, 1.0)
     assert error_code(place.deletion.delete, job.id) == "checkpoint_pinned"
     assert folder.exists()

@@ -154,7 +154,7 @@ def test_ranks_at_the_same_place_have_equal_stacks(tmp_path: Path) -> None:
         found = await agent.apply(1, ShowStacks())
         assert found[0] == found[1]
         assert found[0].splitlines()[:3] == ["  main thread", "    wait (train.py:7)", "    <module> (train.py:11)"]
-        assert (agent.status().stacks, agent.status().stacks_of) == ((), None), "hang detection takes its own"
+        assert (agent.status().stacks, agent.status().stacks_asked_at) == ((), None), "hang detection takes its own"
 
     beside_ranks(tmp_path, check, script)
 

@@ -51,7 +51,7 @@ async def train_and_get_lost(spec: GroupSpec, patch: pytest.MonkeyPatch, step: i
         await asyncio.gather(*(agent.parts.close(keep_snapshots=True) for agent in agents))
     assert clean_up_group(spec.key, keep_snapshots=True) == []
     assert lost.restore is not None
-    assert lost.history.incidents == lost.stored.checkpoints == ()
+    assert lost.history.incidents == lost.inventory.checkpoints == ()
     return lost.restore.source, lost.restore.reached_step
 
 

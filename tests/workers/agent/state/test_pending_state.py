@@ -51,7 +51,7 @@ def test_ranks_wait_and_all_snapshots_stay_until_every_node_has_the_state(tmp_pa
             await group.launch()
             await group.until(lambda: steps(agent) == [2, 3], look=False)
             await group.launch(RestoreOrder(Source.MEMORY, 2, pending=True))
-            assert [held.verified for held in agent.status().holdings] == [False, False]
+            assert [held.verified for held in agent.status().own_snapshots] == [False, False]
             await group.call(FetchParts(1, (FetchPlan(0, (), ()),)))
             await group.until(lambda: agent.status().fetch.done and agent.status().ranks[0].phase is RankPhase.RESTORE, look=False)
             await group.call(AllowRestore(0))  # a late order
@@ -79,7 +79,7 @@ def test_a_damaged_step_costs_more_launches_but_no_budget(tmp_path: Path, monkey
             (incident,) = state.history.incidents
             assert (incident.restored_from, incident.resumed_step, incident.lost_steps) == (Source.MEMORY, 2, 1)
             assert (state.generation.number, len(state.history.failures)) == (3, 1)  # the first restart wanted both steps, to verify itself
-            (why,) = [event.message for event in state.log.events if event.reason == "StateUnusable"]
+            (why,) = [event.message for event in state.event_log.events if event.reason == "StateUnusable"]
             assert why.startswith("step 3 cannot be restored")
             assert "the own part of rank 0 is damaged" in why
 

@@ -21,10 +21,10 @@ from workers.policy.model.observation import GroupObservation
 from workers.policy.restart import decide_group
 
 SKETCH = SketchHeader(39, 40, GENERATION, 2, 1.0, None)
-NODES = [status(node, holdings=(held(node, 39), held(node, 40)), sketches=(SKETCH,)) for node in (0, 1)]
+NODES = [status(node, own_snapshots=(held(node, 39), held(node, 40)), sketches=(SKETCH,)) for node in (0, 1)]
 SAVED = group(CoordinatorState.SAVING, checkpoints=(committed(40),), checkpointing=CheckpointState(read_back=committed(40).url))
 SUSPEND = EndRequest(NOW, 30, save=True, will_resume=True)
-SUSPENDING = replace(SAVED, end=SUSPEND)
+SUSPENDING = replace(SAVED, end_request=SUSPEND)
 SAVE_BASE = SaveCheckpoint(GENERATION, 39, is_base=True)
 STOPPED = look(*NODES)
 WRITING = replace(STOPPED, tasks=frozenset({SAVE_BASE}))
@@ -37,14 +37,14 @@ WRITING = replace(STOPPED, tasks=frozenset({SAVE_BASE}))
         pytest.param(SUSPENDING.with_stored(checkpoints=()), STOPPED, (SaveCheckpoint(GENERATION, 40, last=True),), id="the newest first"),
         pytest.param(SAVED.with_membership(vacate=Vacate("", whole=True)), STOPPED, (SAVE_BASE,), id="preemption"),
         pytest.param(SAVED.with_membership(vacate=Vacate("", whole=True, urgent=True)), STOPPED, None, id="urgent preemption"),
-        pytest.param(replace(SAVED, end=EndRequest(NOW, 30, save=True)), STOPPED, None, id="cancel"),
+        pytest.param(replace(SAVED, end_request=EndRequest(NOW, 30, save=True)), STOPPED, None, id="cancel"),
         pytest.param(replace(SUSPENDING, stage=CoordinatorState.FINISHING), STOPPED, None, id="finished"),
         pytest.param(SUSPENDING.with_result(outcome=Outcome.FAILED), STOPPED, None, id="failed"),
-        pytest.param(SUSPENDING, look(NODES[0], replace(NODES[1], holdings=(held(1, 40),))), None, id="a rank lacks the step"),
+        pytest.param(SUSPENDING, look(NODES[0], replace(NODES[1], own_snapshots=(held(1, 40),))), None, id="a rank lacks the step"),
         pytest.param(SUSPENDING, look(NODES[0], LEFT), None, id="a node is lost"),
         pytest.param(SUSPENDING, WRITING, (), id="it waits for the write"),
-        pytest.param(replace(SUSPENDING, since=NOW - FINAL_SAVE_S - 1), WRITING, None, id="but not forever"),
-        pytest.param(replace(SAVED, end=SUSPEND.merge(30, save=True)), WRITING, None, id="nor after a cancel"),
+        pytest.param(replace(SUSPENDING, stage_since=NOW - FINAL_SAVE_S - 1), WRITING, None, id="but not forever"),
+        pytest.param(replace(SAVED, end_request=SUSPEND.merge(30, save=True)), WRITING, None, id="nor after a cancel"),
     ],
 )
 def test_when_a_base_is_written(before: Group, seen: GroupObservation, expected: Any) -> None:
@@ -53,9 +53,9 @@ def test_when_a_base_is_written(before: Group, seen: GroupObservation, expected:
 
 def test_a_failed_base_does_not_count_as_a_failed_save() -> None:
     before = SAVED.with_membership(vacate=Vacate("", whole=True))
-    after = decide_group(before, replace(STOPPED, results=(TaskFailed(SAVE_BASE, "the disk is full"),)), NOW).group
+    after = decide_group(before, replace(STOPPED, task_results=(TaskFailed(SAVE_BASE, "the disk is full"),)), NOW).group
     assert (after.result.reason, after.result.unsaved, after.checkpointing.failures) == ("Preempted", None, 0)
-    assert "will not be verified" in after.log.events[-1].message
+    assert "will not be verified" in after.event_log.events[-1].message
 
 
 NEWEST = CatalogEntry("newest", 40, world_size=2, base=CatalogEntry("base", 39))
@@ -71,7 +71,7 @@ def test_a_base_gets_one_try_and_the_newest_checkpoint_stays_the_newest() -> Non
     assert (staging.restore, staging.checkpoint_step) == (RestoreOrder(Source.STORAGE, 39, "base", newest_step=40), 40)
     plain = RestoreOrder(Source.STORAGE, 40, "newest")
     assert decide(staging.enter_stage(CoordinatorState.LOCATING, NOW)).restore == plain
-    assert decide(replace(staging, since=NOW - staging.spec.timeouts.start_s - 1)).restore == plain
+    assert decide(replace(staging, stage_since=NOW - staging.spec.timeouts.start_s - 1)).restore == plain
     for why in RestoreRejection:
         assert decide(staging, staged={"base": CheckpointProblem(why, "a problem")}).restore == plain
 

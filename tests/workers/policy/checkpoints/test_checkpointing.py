@@ -120,7 +120,7 @@ def test_if_only_some_ranks_drop_a_pinned_snapshot_all_are_asked_for_a_later_ste
         decision = decide_group(now, seen, NOW)
         assert decision.actions == actions, step
         now = decision.group
-    assert [event.message.partition(":")[0] for event in now.log.events] == ["step 40 was not saved", "step 45 was not saved"]
+    assert [event.message.partition(":")[0] for event in now.event_log.events] == ["step 40 was not saved", "step 45 was not saved"]
 
 
 @pytest.mark.parametrize(("every_steps", "actions"), [(40, (RequestCheckpoint(42),)), (2, ())])
@@ -235,16 +235,16 @@ OLD = PruneCheckpoints((found(7).url,))
     ],
 )
 def test_results(result: TaskResult, actions: Any, expected: list[str]) -> None:
-    decision = decide_group(trains(), pins(None, None, results=(result,)), NOW)
+    decision = decide_group(trains(), pins(None, None, task_results=(result,)), NOW)
     assert tuple(a for a in decision.actions if a != READ) == actions
-    assert [f"{e.reason}: {e.message}" for e in decision.group.log.events] == expected
+    assert [f"{e.reason}: {e.message}" for e in decision.group.event_log.events] == expected
 
 
 def test_what_results_leave_in_the_group() -> None:
     results = (CheckpointSaved(AT_40), CheckpointSaved(AT_40), trial(problem="x", damaged=True), CheckpointsPruned(("old",), ()))
-    after = decide_group(trains(), pins(None, None, results=results), NOW).group
-    assert (after.stored.checkpoints, after.stored.pruned) == ((AT_40,), ("old",))
-    assert after.stored.checks == (CheckpointCheck(AT_40.url, NOW, "x"),)
+    after = decide_group(trains(), pins(None, None, task_results=results), NOW).group
+    assert (after.inventory.checkpoints, after.inventory.pruned) == ((AT_40,), ("old",))
+    assert after.inventory.checks == (CheckpointCheck(AT_40.url, NOW, "x"),)
     assert after.checkpoint_step is None
 
 
@@ -252,12 +252,12 @@ def test_storage_that_fails_is_left_alone_for_longer_each_time() -> None:
     """An event each time would push all others out of the list."""
     before, pauses = trains(), []
     for _ in range(3):
-        before = decide_group(before, pins(None, None, results=(TaskFailed(SAVE, "full"),)), NOW).group
+        before = decide_group(before, pins(None, None, task_results=(TaskFailed(SAVE, "full"),)), NOW).group
         pauses.append(before.checkpointing.retry_at - NOW)
     assert pauses == [RETRY_S, 2 * RETRY_S, 4 * RETRY_S]
-    after = decide_group(before, pins(None, None, results=(CheckpointSaved(AT_40),)), NOW).group
+    after = decide_group(before, pins(None, None, task_results=(CheckpointSaved(AT_40),)), NOW).group
     assert (after.checkpointing.failures, after.checkpointing.retry_at) == (0, 0.0)
-    ended_first = decide_group(trains(), pins(None, None, results=(TaskFailed(SAVE, "given up", unwanted=True),)), NOW).group
+    ended_first = decide_group(trains(), pins(None, None, task_results=(TaskFailed(SAVE, "given up", unwanted=True),)), NOW).group
     assert ended_first.checkpointing.retry_at == 0.0
     assert checkpoint_backoff_s(2000) == RETRY_MAX_S
 
@@ -268,7 +268,7 @@ def test_storage_that_fails_is_left_alone_for_longer_each_time() -> None:
         pytest.param(LISTED, {}, (10,), id="three are kept"),
         pytest.param((*LISTED, found(5)), {}, (5, 10), id="the oldest first"),
         pytest.param(
-            (*LISTED, found(5)), {"training": False, "restore": RestoreOrder(Source.STORAGE, 5, found(5).url)}, (10,), id="in use"
+            (*LISTED, found(5)), {"has_progressed": False, "restore": RestoreOrder(Source.STORAGE, 5, found(5).url)}, (10,), id="in use"
         ),
         pytest.param((found(40), found(30, "torn"), *LISTED[2:]), {}, (), id="damaged ones"),
         pytest.param((found(40), replace(found(30), manifest=False, problem=unfit("torn")), found(20)), {}, (30,), id="a torn write"),
@@ -279,7 +279,7 @@ def test_storage_that_fails_is_left_alone_for_longer_each_time() -> None:
 def test_pruning_after_the_newest_checkpoint_is_verified(listed: Any, facts: dict[str, Any], gone: tuple[int, ...]) -> None:
     before = trains(AT_40, **facts)
     before = replace(before, checkpointing=replace(before.checkpointing, full_at=(NOW, NOW)))  # no room for older ones
-    actions = decide_group(before, pins(None, None, results=(CheckpointVerified(READ, None, 0.1, listed),)), NOW).actions
+    actions = decide_group(before, pins(None, None, task_results=(CheckpointVerified(READ, None, 0.1, listed),)), NOW).actions
     assert [a.urls for a in actions if isinstance(a, PruneCheckpoints)] == ([tuple(found(step).url for step in gone)] if gone else [])
 
 
@@ -291,21 +291,21 @@ LAST = replace(SAVE, last=True)
     [
         pytest.param({}, {"tasks": frozenset({SAVE})}, (), "", id="one that ranks left behind is written"),
         pytest.param({}, {}, (LAST,), "", id="the newest state"),
-        pytest.param({}, {"results": (CheckpointSaved(AT_40),)}, (READ,), "", id="it is read back"),
+        pytest.param({}, {"task_results": (CheckpointSaved(AT_40),)}, (READ,), "", id="it is read back"),
         pytest.param({"checkpoints": (AT_40,)}, {"tasks": frozenset({READ})}, (), "", id="that takes a while"),
         pytest.param(
-            {"checkpoints": (AT_40,)}, {"results": (CheckpointVerified(READ, None, 0.1),)}, None, "all 2 ranks exited", id="it holds"
+            {"checkpoints": (AT_40,)}, {"task_results": (CheckpointVerified(READ, None, 0.1),)}, None, "all 2 ranks exited", id="it holds"
         ),
         pytest.param(
-            {"checkpoints": (AT_40,)}, {"results": (CheckpointVerified(READ, None, 0.1, EIGHT),)}, (OLD,), "", id="older ones go first"
+            {"checkpoints": (AT_40,)}, {"task_results": (CheckpointVerified(READ, None, 0.1, EIGHT),)}, (OLD,), "", id="older ones go first"
         ),
         pytest.param(
-            {"checkpoints": (AT_40,)}, {"results": (CheckpointVerified(READ, "torn", 0.1),)}, None, "is damaged", id="it does not"
+            {"checkpoints": (AT_40,)}, {"task_results": (CheckpointVerified(READ, "torn", 0.1),)}, None, "is damaged", id="it does not"
         ),
-        pytest.param({}, {"results": (TaskFailed(SAVE, "full"),)}, (LAST,), "", id="a write before failed: it has its own try"),
-        pytest.param({}, {"results": (TaskFailed(LAST, "full"),)}, None, "could not be written: step 40: full", id="one try"),
-        pytest.param({}, {"results": (TaskFailed(LAST, "died", agent_died=True),)}, (LAST,), "", id="another try with the next agent"),
-        pytest.param({}, {"results": (TaskFailed(LAST, "died", agent_died=True),) * 3}, None, "step 40: died", id="agents keep dying"),
+        pytest.param({}, {"task_results": (TaskFailed(SAVE, "full"),)}, (LAST,), "", id="a write before failed: it has its own try"),
+        pytest.param({}, {"task_results": (TaskFailed(LAST, "full"),)}, None, "could not be written: step 40: full", id="one try"),
+        pytest.param({}, {"task_results": (TaskFailed(LAST, "died", agent_died=True),)}, (LAST,), "", id="another try with the next agent"),
+        pytest.param({}, {"task_results": (TaskFailed(LAST, "died", agent_died=True),) * 3}, None, "step 40: died", id="agents keep dying"),
     ],
 )
 def test_the_last_state(facts: dict[str, Any], seen: dict[str, Any], actions: Any, expected: str) -> None:
@@ -316,19 +316,19 @@ def test_the_last_state(facts: dict[str, Any], seen: dict[str, Any], actions: An
 
 
 def test_after_a_damaged_snapshot_the_step_before_is_saved_and_the_job_says_so() -> None:
-    left = [status(n, holdings=(held(n, 39), held(n, 40))) for n in range(2)]
+    left = [status(n, own_snapshots=(held(n, 39), held(n, 40))) for n in range(2)]
     damaged, at_39 = TaskFailed(LAST, "flipped", unusable=True), committed(39)
-    first = decide_group(group(CoordinatorState.FINISHING), look(*left, results=(damaged,)), NOW)
+    first = decide_group(group(CoordinatorState.FINISHING), look(*left, task_results=(damaged,)), NOW)
     assert first.actions == (replace(LAST, step=39),)
-    assert first.group.log.events[-1].message == "step 40: flipped. KeepStep saves an older step instead, if all ranks have one"
+    assert first.group.event_log.events[-1].message == "step 40: flipped. KeepStep saves an older step instead, if all ranks have one"
     end = decide_group(
-        first.group, look(*left, results=(CheckpointSaved(at_39), CheckpointVerified(VerifyCheckpoint(at_39.url), None, 0.1))), NOW
+        first.group, look(*left, task_results=(CheckpointSaved(at_39), CheckpointVerified(VerifyCheckpoint(at_39.url), None, 0.1))), NOW
     ).group
     assert (end.result.outcome, end.result.unsaved) == (
         Outcome.SUCCEEDED,
         "a snapshot of step 40 was damaged, so the newest checkpoint has step 39",
     )
-    without_older = decide_group(group(CoordinatorState.FINISHING), look(*LEFT_40, results=(damaged,)), NOW).group
+    without_older = decide_group(group(CoordinatorState.FINISHING), look(*LEFT_40, task_results=(damaged,)), NOW).group
     assert without_older.result.unsaved == "a snapshot of step 40 was damaged"
 
 
@@ -342,12 +342,12 @@ def test_a_long_job_forgets_only_checkpoints_that_are_removed() -> None:
     after = trains(committed(1)).with_check_result(NOW, committed(1).url, "a bit has flipped")
     for step in range(3, 300):
         results = CheckpointSaved(committed(step)), CheckpointsPruned((committed(step - 1).url,), ())
-        after, _ = apply_task_results(after.with_check_result(NOW, committed(step).url, None), pins(results=results), NOW)
-    assert [c.step for c in after.stored.checkpoints] == [1, *range(300 - RECENT_RECORDS, 300)]
-    assert [check.url for check in after.stored.checks] == [c.url for c in after.stored.checkpoints]
+        after, _ = apply_task_results(after.with_check_result(NOW, committed(step).url, None), pins(task_results=results), NOW)
+    assert [c.step for c in after.inventory.checkpoints] == [1, *range(300 - RECENT_RECORDS, 300)]
+    assert [check.url for check in after.inventory.checks] == [c.url for c in after.inventory.checkpoints]
 
 
 @pytest.mark.parametrize(("failures", "events"), [(0, 1), (1, 0)])
 def test_a_missed_pin_does_not_hide_a_failed_write(failures: int, events: int) -> None:
     after = decide_group(trains(state=replace(KEPT, failures=failures)), pins(30, 40), NOW).group
-    assert (len(after.log.events), after.checkpointing.missed) == (events, True)
+    assert (len(after.event_log.events), after.checkpointing.missed) == (events, True)

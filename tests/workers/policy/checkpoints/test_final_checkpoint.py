@@ -18,7 +18,7 @@ from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.restart import decide_group
 
-BARE = status(0, holdings=(held(0, 39), held(0, 40)))
+BARE = status(0, own_snapshots=(held(0, 39), held(0, 40)))
 MIRRORS = replace(BARE, parity=(HeldParity(39, 2, ((1,),)),))
 SAVING, WAITED = group(CoordinatorState.SAVING), group(CoordinatorState.SAVING, LATE)
 STANDS_IN = (39, {1}, [(1, 0, [1])])
@@ -44,8 +44,10 @@ def summary(actions: Any) -> Any:
         pytest.param(WAITED, look(MIRRORS, DIED), STANDS_IN, id="it does not return"),
         pytest.param(WAITED, look(MIRRORS, STUCK), STANDS_IN, id="its ranks cannot be killed"),
         pytest.param(SAVING, look(MIRRORS, status(1)), (39, set(), [(1, 1, [1])]), id="a node with empty memory writes its own share"),
-        pytest.param(SAVING, look(MIRRORS, status(1, lineup=7)), (ChangeActiveNodes((0, 1)),), id="it must know its place first"),
-        pytest.param(SAVING, look(BARE, status(1, holdings=(held(1, 40, shared=False),))), (40, set(), [(1, 1, [1])]), id="damage"),
+        pytest.param(
+            SAVING, look(MIRRORS, status(1, active_nodes_hash=7)), (ChangeActiveNodes((0, 1)),), id="it must know its place first"
+        ),
+        pytest.param(SAVING, look(BARE, status(1, own_snapshots=(held(1, 40, shared=False),))), (40, set(), [(1, 1, [1])]), id="damage"),
     ],
 )
 def test_what_is_saved_and_by_whom(before: Group, seen: GroupObservation, expected: Any) -> None:
@@ -53,7 +55,7 @@ def test_what_is_saved_and_by_whom(before: Group, seen: GroupObservation, expect
 
 
 def test_each_absent_node_has_another_stand_in() -> None:
-    survivors = [status(node, holdings=(held(node, 40),), parity=(HeldParity(40, 4, ((node + 2,),)),)) for node in (0, 1)]
+    survivors = [status(node, own_snapshots=(held(node, 40),), parity=(HeldParity(40, 4, ((node + 2,),)),)) for node in (0, 1)]
     seen = look(*survivors, replace(LEFT, index=2), replace(LEFT, index=3))
     assert summary(save_final_checkpoint(group(CoordinatorState.SAVING, given=spec(4)), seen, NOW)) == (
         40,
@@ -72,14 +74,14 @@ def test_a_node_that_leaves_cannot_stand_in_for_the_only_one_that_trains() -> No
     before = group(CoordinatorState.SAVING, given=replace(spec(1), nodes=(NodePlace(1, "n1"),))).with_membership(
         leaving=(NodePlace(0, "n0"),)
     )
-    seen = look(LEFT, others=(AgentObservation(0, status(0, copies=(SnapshotCopy(0, 40, True, 1),))),))
+    seen = look(LEFT, inactive_agents=(AgentObservation(0, status(0, copies=(SnapshotCopy(0, 40, True, 1),))),))
     assert save_final_checkpoint(before, seen, NOW) == GONE
 
 
 @pytest.mark.parametrize(("asked_s", "expected"), [(None, ()), (1.0, ()), (FINAL_SAVE_S + 1, "not written within 900 s")])
 def test_only_a_request_to_end_limits_a_write_that_is_running(asked_s: float | None, expected: Any) -> None:
-    before = group(CoordinatorState.FINISHING, NOW - 2 * FINAL_SAVE_S, end=asked_s and replace(END, at=NOW - asked_s, grace_s=0.0))
-    seen = look(BARE, status(1, holdings=(held(1, 40),)), tasks=frozenset({SaveCheckpoint(GENERATION, 40, True)}))
+    before = group(CoordinatorState.FINISHING, NOW - 2 * FINAL_SAVE_S, end_request=asked_s and replace(END, at=NOW - asked_s, grace_s=0.0))
+    seen = look(BARE, status(1, own_snapshots=(held(1, 40),)), tasks=frozenset({SaveCheckpoint(GENERATION, 40, True)}))
     assert save_final_checkpoint(before, seen, NOW) == expected
 
 

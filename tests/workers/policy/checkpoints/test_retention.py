@@ -55,7 +55,7 @@ def test_abandoned_ones_go_once_a_good_one_is_verified(verified: int, gone: tupl
 
 def test_older_ones_make_room_when_storage_is_full() -> None:
     group = TRAINS.with_stored(checkpoints=(committed(20),))
-    seen = idle(results=(TaskFailed(SaveCheckpoint(GENERATION, 40), "DISK_FULL", is_full=True),))
+    seen = idle(task_results=(TaskFailed(SaveCheckpoint(GENERATION, 40), "DISK_FULL", is_full=True),))
     for older, expected in ((1, (VerifyCheckpoint(found(20).url),)), (0, (VerifyCheckpoint(found(20).url),)), (0, ())):
         group, tasks = apply_task_results(group, seen, NOW)
         assert (count_older_to_keep(group, NOW), tasks) == (older, expected)

@@ -11,7 +11,7 @@ from workers.contract.agent_messages import CollectiveWait, ProcessStack, RankSt
 from workers.policy.diagnosis.collective_waits import is_overdue
 from workers.policy.diagnosis.hang_proof import GroupSilence, is_hang_proven, judge_hang
 
-SPINS = ProcessStack(1, "R", ("main (train.py:9)",), "main (train.py:9)", works=True)
+SPINS = ProcessStack(1, "R", ("main (train.py:9)",), "main (train.py:9)", is_active=True)
 IN_TORCH = replace(SPINS, frames=("wait (torch/distributed/fsdp/_runtime_utils.py:5)", *SPINS.frames))
 
 

@@ -73,9 +73,9 @@ def test_only_proof_ends_a_day_of_silence(waits_for: KernelWait | None, stage: C
     agents = []
     for report in counted():
         stack = stacks(report.rank, "save (train.py:9)")
-        stack = replace(stack, own=replace(stack.own, works=False, waits_for=waits_for))
-        agents.append(status(report.rank, report, silent={report.rank: 86_400.0}, stacks=(stack,), stacks_of=NOW - 1))
-    assert decide_group(COUNTS.with_generation(training=True, stacks_asked_at=NOW - 1), look(*agents), NOW).group.stage is stage
+        stack = replace(stack, main_process=replace(stack.main_process, is_active=False, waits_for=waits_for))
+        agents.append(status(report.rank, report, seconds_since_report={report.rank: 86_400.0}, stacks=(stack,), stacks_asked_at=NOW - 1))
+    assert decide_group(COUNTS.with_generation(has_progressed=True, stacks_asked_at=NOW - 1), look(*agents), NOW).group.stage is stage
 
 
 def test_updates_before_the_script_calls_start_are_forgotten() -> None:

@@ -186,8 +186,10 @@ def test_stacks_are_kept_within_limits_the_blamed_first() -> None:
     assert sum(map(len, kept.values())) == TEXT_OF_ALL
 
 
-QUIET_CHILD = replace(IDLE_CHILD, works=False, waits_for=KernelWait.SOMETHING)
-STUCK_CHILD = replace(BUSY_CHILD, frames=("acquire (logging/__init__.py:927)", *BUSY_CHILD.frames), works=False, waits_for=KernelWait.LOCK)
+QUIET_CHILD = replace(IDLE_CHILD, is_active=False, waits_for=KernelWait.SOMETHING)
+STUCK_CHILD = replace(
+    BUSY_CHILD, frames=("acquire (logging/__init__.py:927)", *BUSY_CHILD.frames), is_active=False, waits_for=KernelWait.LOCK
+)
 FORWARD = ("forward (train.py:7)", "_call_impl (torch/nn/modules/module.py:1773)", "forward (torch/nn/parallel/distributed.py:1661)")
 CHECKPOINT = ("_write_files (torch/distributed/checkpoint/filesystem.py:400)", "main (train.py:19)")
 
@@ -196,8 +198,8 @@ CHECKPOINT = ("_write_files (torch/distributed/checkpoint/filesystem.py:400)", "
     ("seen", "found"),
     [
         pytest.param(still(0, REDUCE), RankActivity.IN_COLLECTIVE, id="waits for others"),
-        pytest.param(still(0, REDUCE, works=True), RankActivity.BUSY, id="data moves in the collective"),
-        pytest.param(still(0, REDUCE, works=None), RankActivity.BUSY, id="unknown whether it works"),
+        pytest.param(still(0, REDUCE, is_active=True), RankActivity.BUSY, id="data moves in the collective"),
+        pytest.param(still(0, REDUCE, is_active=None), RankActivity.BUSY, id="unknown whether it works"),
         pytest.param(still(0, FORWARD, KernelWait.SOMETHING), RankActivity.BUSY, id="user code that DDP calls"),
         pytest.param(still(0, CHECKPOINT, KernelWait.SOMETHING), RankActivity.BUSY, id="torch.distributed writes a checkpoint"),
         pytest.param(still(0, ON_A_LOCK), RankActivity.STUCK, id="a Python lock"),
@@ -217,11 +219,11 @@ CHECKPOINT = ("_write_files (torch/distributed/checkpoint/filesystem.py:400)", "
         pytest.param(still(0, ON_A_LOCK, KernelWait.SIGNAL), RankActivity.BUSY, id="a signal, perhaps of a timer"),
         pytest.param(still(0, ON_A_LOCK, KernelWait.SOMETHING), RankActivity.BUSY, id="sleeps, or waits for an answer"),
         pytest.param(still(0, ON_A_LOCK, KernelWait.UNKNOWN), RankActivity.BUSY, id="the kernel does not say"),
-        pytest.param(still(0, ON_A_LOCK, helper="upload (train.py:50)"), RankActivity.BUSY, id="waits for a thread of its own"),
+        pytest.param(still(0, ON_A_LOCK, busy_thread_place="upload (train.py:50)"), RankActivity.BUSY, id="waits for a thread of its own"),
         pytest.param(still(0, ON_A_LOCK, KernelWait.PROCESS, children=(STUCK_CHILD,)), RankActivity.STUCK, id="its child is stuck"),
         pytest.param(still(0, ON_A_LOCK, KernelWait.PROCESS, children=(QUIET_CHILD,)), RankActivity.BUSY, id="its child sleeps"),
         pytest.param(still(0, ON_A_LOCK, KernelWait.PROCESS), RankActivity.BUSY, id="waits for a process that we do not see"),
-        pytest.param(still(0, ON_A_LOCK, children=(replace(QUIET_CHILD, works=True),)), RankActivity.BUSY, id="its child works"),
+        pytest.param(still(0, ON_A_LOCK, children=(replace(QUIET_CHILD, is_active=True),)), RankActivity.BUSY, id="its child works"),
         pytest.param(
             still(0, LOADER, KernelWait.SOMETHING, children=(QUIET_CHILD, STUCK_CHILD)), RankActivity.STUCK, id="its data loader is stuck"
         ),
@@ -230,7 +232,7 @@ CHECKPOINT = ("_write_files (torch/distributed/checkpoint/filesystem.py:400)", "
             still(0, LOADER, KernelWait.SOMETHING, children=(STOPPED_CHILD,)), RankActivity.STOPPED, id="its data loader is stopped"
         ),
         pytest.param(
-            still(0, SLEEPS, works=True, pending=CollectiveWait("all_reduce", "0", 7)),
+            still(0, SLEEPS, is_active=True, pending_collective=CollectiveWait("all_reduce", "0", 7)),
             RankActivity.IN_COLLECTIVE,
             id="the flight recorder knows better",
         ),
@@ -253,11 +255,11 @@ def test_a_stopped_process_is_stuck_unless_it_ran_while_it_was_watched() -> None
     stopped = rank(0, os_state="T")
     assert classify_activity(stopped, None, on_gpus=False) is RankActivity.STOPPED
     assert classify_activity(stopped, still(0, SLEEPS), on_gpus=False) is RankActivity.STOPPED
-    assert classify_activity(stopped, still(0, SLEEPS, works=True), on_gpus=False) is RankActivity.BUSY
+    assert classify_activity(stopped, still(0, SLEEPS, is_active=True), on_gpus=False) is RankActivity.BUSY
 
 
 def test_the_hang_drill_is_certain_whatever_other_threads_do() -> None:
-    seen = still(0, REDUCE, KernelWait.SIGNAL, works=True, helper="f (x.py:1)")
+    seen = still(0, REDUCE, KernelWait.SIGNAL, is_active=True, busy_thread_place="f (x.py:1)")
     assert classify_activity(rank(0, drill="hang"), seen, on_gpus=False) is RankActivity.STUCK
     assert classify_activity(rank(0), seen, on_gpus=False) is RankActivity.BUSY
 
@@ -285,8 +287,8 @@ WORKS = still(1, SLEEPS, KernelWait.SOMETHING)
         pytest.param(
             [rank(0), rank(1)],
             [
-                still(0, SLEEPS, works=True, pending=CollectiveWait("all_reduce", "0", 7)),
-                still(1, SLEEPS, works=True, pending=CollectiveWait("barrier", "0", 7)),
+                still(0, SLEEPS, is_active=True, pending_collective=CollectiveWait("all_reduce", "0", 7)),
+                still(1, SLEEPS, is_active=True, pending_collective=CollectiveWait("barrier", "0", 7)),
             ],
             {"gpus_per_node": 1},
             True,
@@ -294,14 +296,14 @@ WORKS = still(1, SLEEPS, KernelWait.SOMETHING)
         ),
         pytest.param(
             [rank(0), rank(1)],
-            [still(n, SLEEPS, works=True, pending=CollectiveWait("all_reduce", "0", 7)) for n in (0, 1)],
+            [still(n, SLEEPS, is_active=True, pending_collective=CollectiveWait("all_reduce", "0", 7)) for n in (0, 1)],
             {"gpus_per_node": 1},
             False,
             id="GPUs in one long collective",
         ),
         pytest.param(
             [rank(0), rank(1)],
-            [still(0, SLEEPS, works=True, pending=CollectiveWait("all_reduce", "0", 7)), still(1, ON_A_LOCK)],
+            [still(0, SLEEPS, is_active=True, pending_collective=CollectiveWait("all_reduce", "0", 7)), still(1, ON_A_LOCK)],
             {"gpus_per_node": 1},
             True,
             id="a GPU waits for a rank that is stuck",

@@ -18,7 +18,7 @@ KILLED = ended(1, -9, NOW - 0.1)
 
 def test_last_step_is_that_of_the_generation_that_failed() -> None:
     """Best was 100, a checkpoint of 90 was restored, the kill came at 95: nothing of 96 to 100 is lost a second time."""
-    before = group(CoordinatorState.TRAINING, training=True, best_step=100, restore=RestoreOrder(Source.STORAGE, 90))
+    before = group(CoordinatorState.TRAINING, has_progressed=True, best_step=100, restore=RestoreOrder(Source.STORAGE, 90))
     after = decide_group(before, ranks_seen(rank(0, step=95), replace(KILLED, step=95)), NOW).group
     assert after.recovery is not None
     assert after.recovery.incident.last_step == 95
@@ -32,7 +32,7 @@ def test_a_failure_before_any_step_counts_from_the_state_that_was_taken_over() -
 
 
 def test_an_incident_that_failed_again_closes_with_the_one_that_follows() -> None:
-    first = decide_group(group(CoordinatorState.TRAINING, training=True), ranks_seen(rank(0), KILLED), NOW).group
+    first = decide_group(group(CoordinatorState.TRAINING, has_progressed=True), ranks_seen(rank(0), KILLED), NOW).group
     again = change_group(first, stage=CoordinatorState.TRAINING, generation=4, restore=RestoreOrder(Source.MEMORY, 40))
     dead = replace(KILLED, generation=4, step=None, new_step_at=None)
     second = decide_group(again, ranks_seen(rank(0, generation=4, step=None, new_step_at=None), dead), NOW + 1).group
@@ -46,12 +46,12 @@ def test_an_incident_that_failed_again_closes_with_the_one_that_follows() -> Non
 
 def test_a_lost_launcher_is_not_reported_as_a_killed_rank() -> None:
     dead = [ended(r, -9, NOW - 0.1, launcher_lost=True) for r in (0, 1)]
-    incident = decide_group(group(CoordinatorState.TRAINING, training=True), ranks_seen(*dead), NOW).group.history.incidents[-1]
+    incident = decide_group(group(CoordinatorState.TRAINING, has_progressed=True), ranks_seen(*dead), NOW).group.history.incidents[-1]
     assert (incident.cause, incident.blamed_rank, incident.action) == ("launcher_lost", None, "restart_in_place")
 
 
 def test_a_lost_attempt_says_what_follows() -> None:
-    failed = decide_group(group(CoordinatorState.TRAINING, training=True), ranks_seen(rank(0), KILLED), NOW).group
+    failed = decide_group(group(CoordinatorState.TRAINING, has_progressed=True), ranks_seen(rank(0), KILLED), NOW).group
     lost = decide_group(failed, look(status(0), AgentObservation(1, status(1), NOW, died=True, node_lost=True)), NOW + 1).group
     (incident,) = lost.history.incidents
     assert incident.action == "relaunch"
@@ -76,5 +76,5 @@ def test_a_launch_that_never_gives_all_ranks_fails_in_time() -> None:
 
 
 def test_one_line_says_class_rank_node_evidence_and_what_follows() -> None:
-    after = decide_group(group(CoordinatorState.TRAINING, training=True), ranks_seen(rank(0), KILLED), NOW).group
+    after = decide_group(group(CoordinatorState.TRAINING, has_progressed=True), ranks_seen(rank(0), KILLED), NOW).group
     assert after.history.incidents[-1].message == "infrastructure: rank 1 was killed by SIGKILL, on node n1; all ranks restart in place"

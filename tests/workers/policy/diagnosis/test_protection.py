@@ -51,7 +51,7 @@ def restarted(**fields: Any) -> Group:
 
 
 def warnings(after: Group) -> list[str]:
-    return [event.message for event in after.log.events if event.reason == "StartedOver"]
+    return [event.message for event in after.event_log.events if event.reason == "StartedOver"]
 
 
 @pytest.mark.parametrize(
@@ -154,7 +154,7 @@ def test_a_later_stage_has_its_own_start(
     job = decide(job, both(generation=GENERATION - 1, restored=40, protection=NEVER_RESTORES, **before))
     failure = recovery(NOW - 21, NOW - 21, NOW - 21)
     failure = replace(failure, incident=replace(failure.incident, generation=GENERATION - 1, lost_steps=0))
-    job = decide(change_group(job, generation=GENERATION, training=False, recovery=failure), both(**first_stage))
+    job = decide(change_group(job, generation=GENERATION, has_progressed=False, recovery=failure), both(**first_stage))
     ranks = both(updates=CountedUpdates((loaded or 0) + 11, loaded, NOW - 11, NOW - 1), first_update=update, **first_stage)
     job = decide(decide(job, ranks), ranks)
     assert [words in text for text in warnings(job)] == ([True] if words else [])
@@ -173,12 +173,15 @@ def test_a_later_stage_has_its_own_start(
     ],
 )
 def test_a_restarted_script_without_our_calls_loads_in_peace(earlier: list[RankReport], stage: CoordinatorState) -> None:
-    job = decide(new_job(), earlier).with_generation(training=False, stacks_asked_at=NOW - 1)
+    job = decide(new_job(), earlier).with_generation(has_progressed=False, stacks_asked_at=NOW - 1)
 
     def load(seconds: float) -> tuple[CoordinatorState, bool]:
-        loading = [status(n, silent(n), silent={n: seconds}, stacks=(stacks(n, "load (train.py:3)"),), stacks_of=NOW - 1) for n in range(2)]
+        loading = [
+            status(n, silent(n), seconds_since_report={n: seconds}, stacks=(stacks(n, "load (train.py:3)"),), stacks_asked_at=NOW - 1)
+            for n in range(2)
+        ]
         after = decide_group(job, look(*loading), NOW).group
-        return after.stage, bool(after.log.pauses)
+        return after.stage, bool(after.event_log.pauses)
 
     goes_on = stage is CoordinatorState.TRAINING
     assert load(9000.0) == (stage, goes_on)  # it may be stuck, so the user must hear of it
@@ -188,7 +191,7 @@ def test_a_restarted_script_without_our_calls_loads_in_peace(earlier: list[RankR
 def test_a_loop_before_the_restored_stage_is_part_of_the_recovery() -> None:
     assert not decide(
         group(CoordinatorState.TRAINING, recovery=recovery(NOW - 21, NOW - 21, NOW - 21)), both(protection=LATER_LOOP)
-    ).generation.training
+    ).generation.has_progressed
 
 
 def test_a_trainer_that_steps_down_after_each_start_keeps_its_count() -> None:
@@ -232,5 +235,5 @@ def test_the_limit_for_silence_applies_after_a_trainer() -> None:
     ranks = [rank(n, has_left_trainer=True) for n in range(2)]
     after = decide(group(CoordinatorState.TRAINING, given=spec(hang_s="auto", silence_s=5.0)), ranks)
     seen = ranks_seen(*ranks)
-    agents = tuple(replace(agent, status=replace(agent.status, quiet={0: 6.0, 1: 6.0})) for agent in seen.agents)
+    agents = tuple(replace(agent, status=replace(agent.status, seconds_since_activity={0: 6.0, 1: 6.0})) for agent in seen.agents)
     assert measure_silence(after, replace(seen, agents=agents), after.ranks, NOW).is_over_limit

@@ -116,7 +116,7 @@ def test_limit_of_silence(report: RankReport, changes: dict[str, Any], longest_p
 
 
 def aged(report: RankReport, age: float) -> GroupObservation:
-    return GroupObservation((AgentObservation(0, status(0, report, silent={0: age}), heard_at=NOW),))
+    return GroupObservation((AgentObservation(0, status(0, report, seconds_since_report={0: age}), heard_at=NOW),))
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ def test_the_age_is_the_agents_and_grows_only_a_little_after_its_last_word() -> 
     report = rank(0, step_at=NOW - 9_999, started_at=NOW - 9_999)
     given = group(CoordinatorState.TRAINING, given=spec(nodes=1))
     for heard_ago, age in ((0.0, 9.5), (0.9, 10.4), (9_999.0, 10.5)):
-        seen = GroupObservation((AgentObservation(0, status(0, report, silent={0: 9.5}), heard_at=NOW - heard_ago),))
+        seen = GroupObservation((AgentObservation(0, status(0, report, seconds_since_report={0: 9.5}), heard_at=NOW - heard_ago),))
         found = measure_silence(given, seen, (report,), NOW)
         assert found is not None
         assert found.age_s == pytest.approx(age, abs=1e-3)
@@ -173,7 +173,9 @@ def test_the_age_is_the_agents_and_grows_only_a_little_after_its_last_word() -> 
 def test_silence_of_scripts_that_report_no_steps(silence_s: float | None, ages: tuple[float | None, ...], is_hang: bool) -> None:
     """Opt-in; a rank that has ended (None) shows nothing more."""
     ranks = tuple(silent(n) if age is not None else ended(n, reports_steps=False) for n, age in enumerate(ages))
-    statuses = [status(n, r, quiet={n: age} if age is not None else {}) for n, (r, age) in enumerate(zip(ranks, ages, strict=True))]
+    statuses = [
+        status(n, r, seconds_since_activity={n: age} if age is not None else {}) for n, (r, age) in enumerate(zip(ranks, ages, strict=True))
+    ]
     found = measure_silence(
         group(CoordinatorState.TRAINING, reports_steps=False, given=spec(silence_s=silence_s)), look(*statuses), ranks, NOW
     )

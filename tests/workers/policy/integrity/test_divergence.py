@@ -90,7 +90,7 @@ def test_a_job_may_allow_nan() -> None:
 
 
 def test_nan_during_a_suspend_is_not_saved() -> None:
-    before = replace(TRAINS.enter_stage(CoordinatorState.ENDING, NOW), end=replace(END, save=True))
+    before = replace(TRAINS.enter_stage(CoordinatorState.ENDING, NOW), end_request=replace(END, save=True))
     decision = decide_group(before, ranks_seen(ended(0), ended(1, nan_step=40)), NOW)
     assert (decision.reason, decision.group.is_rolling_back) == ("Stopped", True)
 
@@ -100,7 +100,7 @@ def test_a_job_without_snapshots_says_what_it_cannot_do(stops: bool, reason: str
     seen = ranks_seen(*(rank(n, restored_at=None, **METRICS) for n in (0, 1)))
     decision = decide_group(replace(TRAINS, spec=spec(stop_on_nan=stops)), seen, NOW)
     assert decision.reason == reason
-    assert "snapshots" in decision.group.log.events[-1].message
+    assert "snapshots" in decision.group.event_log.events[-1].message
 
 
 @pytest.mark.parametrize(("before", "reason"), [(TRAINS, "Training"), (ASKS, "RollingBack"), (tried("loss_rise", ASKS), "Training")])
@@ -172,6 +172,6 @@ def test_a_suspend_saves_the_good_state_from_before_a_wrong_resume(cause: Failur
     before = abandon_states(
         TRAINS.enter_stage(CoordinatorState.SAVING, NOW).with_verification(differing_step=30), cause, good_step, good_step + 1
     )
-    seen = look(*(status(node, holdings=(held(node, 30), held(node, 40))) for node in (0, 1)), end=replace(END, save=True))
+    seen = look(*(status(node, own_snapshots=(held(node, 30), held(node, 40))) for node in (0, 1)), end_request=replace(END, save=True))
     saved = [action.step for action in decide_group(before, seen, NOW).actions if isinstance(action, SaveCheckpoint)]
     assert saved == ([30] if (cause, good_step) == (FailureCause.NON_FINITE, 37) else [])

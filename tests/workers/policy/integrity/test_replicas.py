@@ -72,10 +72,10 @@ def pinned(values: str, step: int = 40, **fields: Any) -> GroupObservation:
 def decide_until_named(seen: GroupObservation) -> GroupDecision:
     incarnations = {agent.index: agent.status.incarnation for agent in seen.agents if agent.status}
     first = decide_group(
-        group(CoordinatorState.TRAINING, training=True, given=spec(len(seen.agents)), incarnations=incarnations), seen, NOW
+        group(CoordinatorState.TRAINING, has_progressed=True, given=spec(len(seen.agents)), incarnations=incarnations), seen, NOW
     )
     assert {type(action) for action in first.actions} - {SeparateReplicas} == {NameDifference}
-    return decide_group(first.group, replace(seen, results=(DifferenceNamed(" in model/bias"),)), NOW)
+    return decide_group(first.group, replace(seen, task_results=(DifferenceNamed(" in model/bias"),)), NOW)
 
 
 def test_the_node_of_an_outlier_gets_a_strike_and_the_job_pays_nothing() -> None:
@@ -107,7 +107,9 @@ def test_no_restart_uses_snapshots_that_may_mix_replicas(remedy: ReplicaRemedy, 
 def stopped(values: str, field: str, separate_from: int | None = None, **fields: Any) -> GroupObservation:
     """All nodes hold step 40. One with "-" has no digest."""
     digests = [((ReplicaDigest(GENERATION, 40, ord(v), separate_from=separate_from), (n,)),) * (v != "-") for n, v in enumerate(values)]
-    return look(*(status(n, holdings=(held(n, 40),), **{field: each}, **fields) for n, each in enumerate(digests)), catalog=(stored(30),))
+    return look(
+        *(status(n, own_snapshots=(held(n, 40),), **{field: each}, **fields) for n, each in enumerate(digests)), catalog=(stored(30),)
+    )
 
 
 @pytest.mark.parametrize("attempt", [1, 2], ids=["own", "inherited"])
@@ -139,8 +141,8 @@ def test_samples_are_compared_before_a_final_checkpoint(values: str, saves: bool
     ("values", "field", "says"), [("aa", "replica_samples", True), ("aa", "replicas", False), ("--", "replicas", False)]
 )
 def test_a_checkpoint_says_that_it_was_not_compared(values: str, field: str, says: bool) -> None:
-    seen = replace(stopped(values, field), results=(CheckpointSaved(committed(40)),))
-    assert ("not compared" in decide_group(group(CoordinatorState.FINISHING), seen, NOW).group.log.events[0].message) is says
+    seen = replace(stopped(values, field), task_results=(CheckpointSaved(committed(40)),))
+    assert ("not compared" in decide_group(group(CoordinatorState.FINISHING), seen, NOW).group.event_log.events[0].message) is says
 
 
 @pytest.mark.parametrize(
@@ -154,7 +156,9 @@ def test_a_checkpoint_says_that_it_was_not_compared(values: str, field: str, say
     ],
 )
 def test_which_restarts_could_hide_a_flipped_bit(source: Source, field: str, noted: int | None, after: int | None) -> None:
-    before = group(CoordinatorState.LOCATING, training=False, checkpoints=(committed(20),), replicas=ReplicaState(uncompared_after=noted))
+    before = group(
+        CoordinatorState.LOCATING, has_progressed=False, checkpoints=(committed(20),), replicas=ReplicaState(uncompared_after=noted)
+    )
     assert note_uncompared(before, stopped("aa", field), replace(MEMORY_40, source=source)).replicas.uncompared_after == after
 
 
@@ -167,7 +171,7 @@ def test_a_script_that_ends_unsaved_repeats_once(separate_from: int | None, age_
         ReplicaDifference(GENERATION, 38, (0, 1), SEPARATE, evidence="named", separate_from=separate_from, found_at=NOW - age_s)
     )
     before = group(
-        CoordinatorState.TRAINING, training=True, replicas=state, restore=replace(MEMORY_40, step=30, separates_replicas=is_repeat)
+        CoordinatorState.TRAINING, has_progressed=True, replicas=state, restore=replace(MEMORY_40, step=30, separates_replicas=is_repeat)
     )
     assert (decide_group(before, look(status(0, ended(0)), status(1, ended(1))), NOW).reason == "RollingBack") is repeats
 
@@ -179,7 +183,7 @@ def test_a_script_that_ends_unsaved_repeats_once(separate_from: int | None, age_
 def test_a_stage_that_ends_unsaved_repeats_once(stage_start: int, age_s: float, is_repeat: bool, repeats: bool) -> None:
     state = ReplicaState(ReplicaDifference(GENERATION, 38, (0, 1), SEPARATE, evidence="named", found_at=NOW - age_s))
     before = group(
-        CoordinatorState.TRAINING, training=True, replicas=state, restore=replace(MEMORY_40, step=30, separates_replicas=is_repeat)
+        CoordinatorState.TRAINING, has_progressed=True, replicas=state, restore=replace(MEMORY_40, step=30, separates_replicas=is_repeat)
     )
     decision = decide_group(before, pinned("aa", 500, separate_from=500, stage_start=stage_start), NOW)
     assert (decision.reason == "RollingBack", SaveCheckpoint(GENERATION, 500) in decision.actions) == (repeats, not repeats)

@@ -44,7 +44,7 @@ def repeating() -> Group:
 def test_where_it_goes(before: Group, catalog: tuple[CatalogEntry, ...] | None, reason: str, step: int | None) -> None:
     decision = decide_group(before, with_memory((40,), (40,), catalog=catalog), NOW)
     assert (decision.reason, decision.group.restore and decision.group.restore.step) == (reason, step)
-    assert any("goes back to its start" in event.message for event in decision.group.log.events) == (step == 0)
+    assert any("goes back to its start" in event.message for event in decision.group.event_log.events) == (step == 0)
 
 
 def test_it_never_abandons_the_origin() -> None:
@@ -58,7 +58,13 @@ def test_storage_that_stays_away_does_not_bring_the_snapshots_back() -> None:
 
 def test_repeated_steps_are_progress_at_no_cost() -> None:
     after = repeating()
-    assert (after.is_rolling_back, after.generation.training, after.progress.best_step, after.checkpoint_step, after.history.failures) == (
+    assert (
+        after.is_rolling_back,
+        after.generation.has_progressed,
+        after.progress.best_step,
+        after.checkpoint_step,
+        after.history.failures,
+    ) == (
         False,
         True,
         21,

@@ -29,7 +29,7 @@ NEWEST = RestoreOrder(Source.MEMORY, 40)
 
 
 def count_warnings(after: Group) -> int:
-    return [event.reason for event in after.log.events].count("WorkSkipped")
+    return [event.reason for event in after.event_log.events].count("WorkSkipped")
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def count_warnings(after: Group) -> int:
 )
 def test_the_restored_step(base: int, changes: dict[str, Any], expected: int) -> None:
     proven = (SketchHeader(base, base + 1, GENERATION, 2, 60.0, Verification.EXACT),)
-    seen = look(*(status(i, holdings=(held(i, base), held(i, 40)), sketches=proven) for i in (0, 1)))
+    seen = look(*(status(i, own_snapshots=(held(i, base), held(i, 40)), sketches=proven) for i in (0, 1)))
     restore = decide_group(group(CoordinatorState.LOCATING, **{"failures": (ERROR,)} | changes), seen, NOW).group.restore
     assert (restore.step, restore.reached_step) == (expected, 40)
 
@@ -97,7 +97,7 @@ def test_only_an_error_that_returns_is_the_users(name: str) -> None:
     first = decide_group(group(CoordinatorState.TRAINING, given=AUTO), seen, NOW).group
     second = decide_group(group(CoordinatorState.TRAINING, given=AUTO, restore=REPEAT, failures=first.history.failures), seen, NOW).group
     assert [each.history.incidents[-1].kind for each in (first, second)] == ["unknown", "user_error"]
-    assert first.log.events[-1].message.startswith("cause unclear: rank 1 raised")
+    assert first.event_log.events[-1].message.startswith("cause unclear: rank 1 raised")
 
 
 def test_code_that_lacked_memory_runs_again_at_once() -> None:
@@ -162,7 +162,7 @@ def test_a_skipped_crash_warns_if_it_recurs(steps_and_starts: list[tuple[int, in
 @pytest.mark.parametrize("signal", [9, 11])
 @pytest.mark.parametrize(("start", "warnings"), [(39, 0), (40, 1)])
 def test_an_interrupted_rerun_warns_only_if_no_other_follows(signal: int, start: int, warnings: int) -> None:
-    before = crash(group(CoordinatorState.TRAINING, restore=REPEAT, training=False), SEGFAULT, 40)
+    before = crash(group(CoordinatorState.TRAINING, restore=REPEAT, has_progressed=False), SEGFAULT, 40)
     facts: dict[str, Any] = {"step": None, "restored": 39, "restored_at": NOW}
     after = decide_group(before, ranks_seen(rank(0, **facts), rank(1, signal=signal, ended_at=NOW, **facts)), NOW).group
     assert after.stage is CoordinatorState.STOPPING
@@ -176,7 +176,7 @@ def test_an_interrupted_rerun_warns_only_if_no_other_follows(signal: int, start:
 )
 def test_a_rerun_that_fails_twice_before_its_step_gives_way_to_the_newest_state(verdict: FailureVerdict, starts: list[int]) -> None:
     proven = (SketchHeader(39, 40, GENERATION, 2, 60.0, Verification.EXACT),)
-    seen = look(*(status(i, holdings=(held(i, 39), held(i, 40)), sketches=proven) for i in (0, 1)))
+    seen = look(*(status(i, own_snapshots=(held(i, 39), held(i, 40)), sketches=proven) for i in (0, 1)))
     after = crash(group(CoordinatorState.LOCATING, restore=REPEAT, recovery=recovery(), generation=GENERATION - 1), SEGFAULT, 40)
     for start in starts:
         after = crash(after, verdict, 40, step=None, restored=39)
@@ -184,7 +184,7 @@ def test_a_rerun_that_fails_twice_before_its_step_gives_way_to_the_newest_state(
 
 
 def test_a_rerun_that_raises_in_the_code_that_crashed_warns() -> None:
-    before = crash(group(CoordinatorState.TRAINING, restore=REPEAT, training=False, recovery=recovery()), SEGFAULT, 40)
+    before = crash(group(CoordinatorState.TRAINING, restore=REPEAT, has_progressed=False, recovery=recovery()), SEGFAULT, 40)
     seen = ranks_seen(rank(0, restored=39), replace(RAISED, restored=39, error=error("FileExistsError", "half of an export")))
     decision = decide_group(before, seen, NOW)
     assert decision.reason == "RepeatAbandoned"

@@ -32,7 +32,7 @@ def judged(*verdicts: Verification | None) -> VerificationState:
 
 def locate(before: Group, *sketches: SketchHeader) -> GroupDecision:
     slots = ((30, 38, 39, 40), (30, 39, 40))
-    agents = (status(i, holdings=tuple(held(i, step) for step in steps), sketches=sketches) for i, steps in enumerate(slots))
+    agents = (status(i, own_snapshots=tuple(held(i, step) for step in steps), sketches=sketches) for i, steps in enumerate(slots))
     return decide_group(before, look(*agents), NOW)
 
 
@@ -115,20 +115,20 @@ def test_a_job_succeeds_only_with_its_newest_state(step: int | None, verdict: Ve
     seen = ranks_seen(*(rank(i, step=step, first_step_at=step and NOW, exit_code=0, ended_at=NOW) for i in (0, 1)))
     decision = decide_group(group(CoordinatorState.TRAINING, restore=replace(REPEAT, step=30), verification=judged(verdict)), seen, NOW)
     assert (decision.reason == "RepeatAbandoned") == restarts
-    assert any(event.reason == "WorkSkipped" for event in decision.group.log.events) == warns
+    assert any(event.reason == "WorkSkipped" for event in decision.group.event_log.events) == warns
 
 
 @pytest.mark.parametrize(("step", "restored_at", "warnings"), [(None, None, 0), (None, NOW, 1), (40, NOW, 0)])
 def test_a_kill_during_the_repeat_warns_once(step: int | None, restored_at: float | None, warnings: int) -> None:
     seen = ranks_seen(*(rank(i, step=step, restored_at=restored_at, signal=9, ended_at=NOW) for i in (0, 1)))
     stopping = decide_group(group(CoordinatorState.TRAINING, restore=REPEAT), seen, NOW).group
-    assert [event.reason for event in decide_group(stopping, seen, NOW).group.log.events].count("WorkSkipped") == warnings
+    assert [event.reason for event in decide_group(stopping, seen, NOW).group.event_log.events].count("WorkSkipped") == warnings
 
 
 @pytest.mark.parametrize(("verdict", "source"), [(DIFFERS, Source.STORAGE), (None, Source.STORAGE), (EXACT, Source.MEMORY)])
 def test_a_repeated_step_replaces_its_checkpoint_only_if_it_has_passed(verdict: Verification | None, source: Source) -> None:
     found = CatalogEntry("newest", 40, world_size=2)
-    seen = look(*(status(i, holdings=(held(i, 40),)) for i in (0, 1)), catalog=(found,))
+    seen = look(*(status(i, own_snapshots=(held(i, 40),)) for i in (0, 1)), catalog=(found,))
     restore = decide_group(group(CoordinatorState.LOCATING, bypassed=found, verification=judged(verdict)), seen, NOW).group.restore
     assert (restore.source, restore.step) == (source, 40)
 
@@ -146,12 +146,12 @@ def test_a_checkpoint_that_fell_due_during_the_hold_is_made_up_once(step: int, s
 
 @pytest.mark.parametrize("saved", [30, 40])
 def test_a_suspend_frees_the_slot_of_the_kept_step_once_that_is_saved(saved: int) -> None:
-    before = group(CoordinatorState.ENDING, restore=REPEAT, end=EndRequest(NOW, 30), checkpoints=(committed(saved),))
+    before = group(CoordinatorState.ENDING, restore=REPEAT, end_request=EndRequest(NOW, 30), checkpoints=(committed(saved),))
     seen = look(*(status(i, rank(i, step=45), pinned={i: 40}) for i in (0, 1)))
     assert (UnpinSnapshots((40,)) in decide_group(before.with_verification(differing_step=40), seen, NOW).actions) == (saved == 40)
 
 
 def test_the_kept_step_outlives_its_record() -> None:
     results = tuple(CheckpointSaved(committed(step)) for step in range(40, 41 + KEPT_RECORDS))
-    after = decide_group(judge((DIFFERS, 40), None).group, ranks_seen(rank(0), rank(1), results=results), NOW).group
-    assert (after.stored.kept_step, after.step_to_keep) == (40, None)
+    after = decide_group(judge((DIFFERS, 40), None).group, ranks_seen(rank(0), rank(1), task_results=results), NOW).group
+    assert (after.inventory.kept_step, after.step_to_keep) == (40, None)

@@ -24,7 +24,7 @@ ASKED = TRAINS.with_generation(stacks_asked_at=NOW - 3)
 def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12.0) -> GroupObservation:
     """Two ranks without a step for ``age`` seconds. ``answers``: the stack request that each node has answered."""
     ranks = (rank(0, step_at=NOW - age, started_at=NOW - 999), rank(1, step=39, step_at=NOW - age, started_at=NOW - 999))
-    return look(*(status(n, ranks[n], stacks_of=asked, stacks=(stacks[n],) if asked else ()) for n, asked in enumerate(answers)))
+    return look(*(status(n, ranks[n], stacks_asked_at=asked, stacks=(stacks[n],) if asked else ()) for n, asked in enumerate(answers)))
 
 
 @pytest.mark.parametrize(
@@ -99,10 +99,10 @@ def test_the_stacks_decide_who_is_blamed_and_stay_in_the_incident() -> None:
 
 def test_the_user_hears_once_of_each_place_that_takes_long() -> None:
     first = decide_group(ASKED, hung(WORKS, NOW - 3, NOW - 3), NOW).group
-    (event,) = first.log.events
+    (event,) = first.event_log.events
     assert (event.reason, event.rank) == ("LongPause", 1)
     assert event.message.startswith("rank 1 has been in stuck() (train.py:7) for 12 s; other ranks wait for it")
-    assert decide_group(first, hung(WORKS, NOW - 3, NOW - 3), NOW).group.log.events == first.log.events
+    assert decide_group(first, hung(WORKS, NOW - 3, NOW - 3), NOW).group.event_log.events == first.event_log.events
 
 
 def test_a_group_that_makes_progress_is_not_ended_and_gets_a_new_stack_request_next_time() -> None:
@@ -144,7 +144,7 @@ def test_the_automatic_limit_counts_from_the_last_sign_of_progress(
     hang_s: float | str, step: int | None, idle: tuple[float, float], stacks: tuple[RankStacks, ...], said: str | None
 ) -> None:
     ranks = [rank(n, step=step, step_at=NOW - 5000, started_at=NOW - 9999) for n in range(2)]
-    seen = look(*(status(n, ranks[n], idle={n: idle[n]}, stacks_of=NOW - 3, stacks=(stacks[n],)) for n in range(2)))
+    seen = look(*(status(n, ranks[n], seconds_since_progress={n: idle[n]}, stacks_asked_at=NOW - 3, stacks=(stacks[n],)) for n in range(2)))
     decision = decide_group(replace(ASKED, spec=spec(hang_s=hang_s)), seen, NOW)
     assert [incident.evidence[: len(said or "")] for incident in decision.group.history.incidents] == ([said] if said else [])
     assert NOW < (decision.look_again_at or 0) <= NOW + max(REPEAT_S, 600.05 - idle[1])

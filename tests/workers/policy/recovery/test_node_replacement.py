@@ -45,17 +45,17 @@ GONE = AgentObservation(1, status(1, rank(1)), NOW - 1, died=True, node_lost=Tru
 
 
 def trained(stage: CoordinatorState, spares: tuple[int, ...] = (2,), membership: dict[str, Any] | None = None, **changes: Any) -> Group:
-    made = group(stage, started_at=NOW - 100, training=stage is CoordinatorState.TRAINING, **changes)
+    made = group(stage, started_at=NOW - 100, has_progressed=stage is CoordinatorState.TRAINING, **changes)
     return made.with_membership(spares=tuple(SpareNode(PLACES[index], NOW - 5) for index in spares), next_index=6, **membership or {})
 
 
 def witness(silent_s: float, index: int = 0, **changes: Any) -> AgentObservation:
     broken = (BrokenLink(INBOXES[1 - index], silent_s),)
-    return AgentObservation(index, status(index, inbox=INBOXES[index], broken_links=broken, **changes), heard_at=NOW)
+    return AgentObservation(index, status(index, peer_address=INBOXES[index], broken_links=broken, **changes), heard_at=NOW)
 
 
 def unheard(**changes: Any) -> AgentObservation:
-    return AgentObservation(1, status(1, rank(1), **{"inbox": INBOXES[1], "network_s": 2.5} | changes), heard_at=NOW - 3)
+    return AgentObservation(1, status(1, rank(1), **{"peer_address": INBOXES[1], "network_s": 2.5} | changes), heard_at=NOW - 3)
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def unheard(**changes: Any) -> AgentObservation:
         pytest.param((witness(3.5), unheard(network_s=20.0)), {1: False}, id="its own limit counts"),
         pytest.param((witness(9), unheard(generation=GENERATION - 1)), {1: False}, id="a launch may be on its way"),
         pytest.param((witness(9), replace(unheard(), died=True)), {}, id="only its agent died"),
-        pytest.param((witness(9), unheard(inbox=replace(INBOXES[1], port=1))), {}, id="a link to its previous agent"),
+        pytest.param((witness(9), unheard(peer_address=replace(INBOXES[1], port=1))), {}, id="a link to its previous agent"),
         pytest.param((replace(witness(9), heard_at=NOW - 5), unheard()), {}, id="the witness is silent too"),
         pytest.param((status(0), replace(GONE, ranks_ended_by=NOW + 1)), {1: False}, id="Ray's report proves nothing"),
         pytest.param((status(0), GONE), {1: True}, id="until enough time has passed"),
@@ -81,7 +81,7 @@ def test_which_nodes_are_lost_and_whether_their_ranks_are_over(agents: tuple[Any
     } == over
 
 
-ELASTIC = {"elastic": True, "short_since": NOW - 10}
+ELASTIC = {"elastic": True, "short_of_nodes_since": NOW - 10}
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ ELASTIC = {"elastic": True, "short_since": NOW - 10}
         pytest.param(3, {"lost": {1}}, (3,), (4,), (0, 3, 2), id="the others keep their ranks"),
         pytest.param(3, {"lost": {1}}, (), (), None, id="no consent"),
         pytest.param(3, ELASTIC | {"lost": {1}}, (), (), (0, 2), id="shrinks"),
-        pytest.param(3, ELASTIC | {"lost": {1}, "short_since": NOW - 9}, (), (), None, id="not before shrink_s"),
+        pytest.param(3, ELASTIC | {"lost": {1}, "short_of_nodes_since": NOW - 9}, (), (), None, id="not before shrink_s"),
         pytest.param(3, ELASTIC | {"lost": {1}}, (), (3,), None, id="not while a node warms up"),
         pytest.param(3, ELASTIC | {"lost": {0, 1}}, (), (), None, id="not below min_nodes"),
         pytest.param(3, ELASTIC | {"lost": {1}, "failed_sizes": {2}}, (), (), None, id="not to a size that failed"),
@@ -100,7 +100,7 @@ ELASTIC = {"elastic": True, "short_since": NOW - 10}
         pytest.param(3, {"draining": {0}}, (), (), (0, 1, 2), id="a drain waits for a node"),
         pytest.param(3, {"draining": {0}, "lost": {2}}, (3,), (), (0, 1, 3), id="lost nodes first"),
         pytest.param(3, ELASTIC | {"draining": {0, 1}}, (), (), (0, 2), id="drains as far as it can"),
-        pytest.param(3, {"draining": {0, 1}, "sick": {0}}, (3,), (), (3, 1, 2), id="then sick ones"),
+        pytest.param(3, {"draining": {0, 1}, "fault_by_index": {0}}, (3,), (), (3, 1, 2), id="then sick ones"),
         pytest.param(2, {"elastic": True}, (3, 4), (), (0, 1, 3), id="grows"),
     ],
 )
@@ -122,13 +122,15 @@ def test_the_best_lineup(size: int, membership: dict[str, Any], ready: tuple[int
     ],
 )
 def test_replacing(spares: tuple[int, ...], agents: tuple[Any, ...], waited_s: float, expected: tuple[Any, ...]) -> None:
-    before = trained(CoordinatorState.REPLACING, spares, since=NOW - waited_s, recovery=recovery())
-    assert short(decide_group(before, look(*agents, others=(SPARE,)), NOW)) == expected
+    before = trained(CoordinatorState.REPLACING, spares, stage_since=NOW - waited_s, recovery=recovery())
+    assert short(decide_group(before, look(*agents, inactive_agents=(SPARE,)), NOW)) == expected
 
 
 def test_a_kill_that_was_the_first_sign_of_a_lost_node_becomes_one_incident() -> None:
-    killed = decide_group(trained(CoordinatorState.TRAINING), look(status(0, rank(0)), status(1, ended(1, -9)), others=(SPARE,)), NOW).group
-    after = decide_group(killed, look(status(0), GONE, others=(SPARE,)), NOW + 1).group
+    killed = decide_group(
+        trained(CoordinatorState.TRAINING), look(status(0, rank(0)), status(1, ended(1, -9)), inactive_agents=(SPARE,)), NOW
+    ).group
+    after = decide_group(killed, look(status(0), GONE, inactive_agents=(SPARE,)), NOW + 1).group
     assert [(i.cause, i.blamed_node, i.blamed_rank, i.action) for i in after.history.incidents] == [
         ("node_lost", "n1", None, "replace_node")
     ]
@@ -136,7 +138,7 @@ def test_a_kill_that_was_the_first_sign_of_a_lost_node_becomes_one_incident() ->
 
 
 def test_a_broken_link_between_responding_nodes_names_both_and_blames_none() -> None:
-    seen = look(witness(3, severed=BrokenLink(INBOXES[1], 2.6)), witness(3, 1))
+    seen = look(witness(3, severed_link=BrokenLink(INBOXES[1], 2.6)), witness(3, 1))
     failed = decide_group(trained(CoordinatorState.TRAINING, ()), seen, NOW).group
     (incident,) = failed.history.incidents
     assert (incident.cause, incident.blamed_node) == ("network", None)
@@ -148,15 +150,17 @@ def test_a_broken_link_between_responding_nodes_names_both_and_blames_none() -> 
 
 def test_changed_data_on_a_replacement_ends_the_job_but_on_an_idle_spare_does_not() -> None:
     spare = AgentObservation(2, status(2, ready=False, problem="'a.txt' is gone", input_changed=True))
-    end = decide_group(trained(CoordinatorState.REPLACING, recovery=recovery()), look(status(0), GONE, others=(spare,)), NOW).group
+    end = decide_group(trained(CoordinatorState.REPLACING, recovery=recovery()), look(status(0), GONE, inactive_agents=(spare,)), NOW).group
     assert (end.result.reason, "'a.txt' is gone" in end.result.message) == ("UserError", True)
-    idle = decide_group(trained(CoordinatorState.TRAINING), look(status(0, rank(0)), status(1, rank(1)), others=(spare,)), NOW)
+    idle = decide_group(trained(CoordinatorState.TRAINING), look(status(0, rank(0)), status(1, rank(1)), inactive_agents=(spare,)), NOW)
     assert (idle.group.stage, said(idle)) == (CoordinatorState.TRAINING, ["NodesChanging"])
 
 
 def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None:
     before = trained(CoordinatorState.REPLACING, recovery=recovery())
-    decision = decide_group(before, look(status(0), GONE, others=(AgentObservation(2, status(2, ready=False, problem="no torch")),)), NOW)
+    decision = decide_group(
+        before, look(status(0), GONE, inactive_agents=(AgentObservation(2, status(2, ready=False, problem="no torch")),)), NOW
+    )
     report = build_node_report(decision.group)
     assert (decision.actions, said(decision)) == ((ReleaseNode(PLACES[2]),), ["NodesChanging"])
     assert (report.missing, report.shunned, report.held) == (1, {"n2"}, {0, 1, 2})
@@ -165,40 +169,44 @@ def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None
 
 
 DRAIN = {"draining": frozenset({1})}
-SICK = DRAIN | {"sick": {1: "GPU 0 stopped working (XID 79)"}}
+SICK = DRAIN | {"fault_by_index": {1: "GPU 0 stopped working (XID 79)"}}
 
 
 def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
     asked = decide_group(
-        trained(CoordinatorState.TRAINING, membership=DRAIN), look(status(0, rank(0)), status(1, rank(1)), others=(SPARE,)), NOW
+        trained(CoordinatorState.TRAINING, membership=DRAIN), look(status(0, rank(0)), status(1, rank(1)), inactive_agents=(SPARE,)), NOW
     )
     assert asked.actions == (PauseRanks(GENERATION, 42),)
     paused = [status(index, rank(index, phase=RankPhase.PAUSED, phase_at=NOW)) for index in (0, 1)]
-    one = look(paused[0], status(1, rank(1)), others=(SPARE,))
+    one = look(paused[0], status(1, rank(1)), inactive_agents=(SPARE,))
     assert [decide_group(asked.group, one, NOW + late).group.stage for late in (1, 31)] == [
         CoordinatorState.TRAINING,
         CoordinatorState.STOPPING,
     ]
-    evaluating = look(paused[0], status(1, rank(1, step=39)), others=(SPARE,))
+    evaluating = look(paused[0], status(1, rank(1, step=39)), inactive_agents=(SPARE,))
     assert decide_group(asked.group, evaluating, NOW + 300).group.stage is CoordinatorState.TRAINING
-    stopping = decide_group(asked.group, look(*paused, others=(SPARE,)), NOW)
-    moved = decide_group(stopping.group, look(status(0), status(1), others=(SPARE,)), NOW)
+    stopping = decide_group(asked.group, look(*paused, inactive_agents=(SPARE,)), NOW)
+    moved = decide_group(stopping.group, look(status(0), status(1), inactive_agents=(SPARE,)), NOW)
     assert (moved.group.spec.active_indexes, moved.group.membership.leaving, moved.actions) == ((0, 2), (PLACES[1],), ())
     assert moved.group.history.failures == moved.group.history.incidents == ()
 
 
 def test_a_crash_on_a_sick_node_names_the_fault_once_the_node_is_replaced() -> None:
     before = trained(CoordinatorState.REPLACING, membership=SICK, recovery=recovery(blamed_node="n1"))
-    (incident,) = decide_group(before, look(status(0), status(1), others=(SPARE,)), NOW).group.history.incidents
+    (incident,) = decide_group(before, look(status(0), status(1), inactive_agents=(SPARE,)), NOW).group.history.incidents
     assert incident.hint == "node n1 has a fault: GPU 0 stopped working (XID 79)"
 
 
 def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_not_a_success() -> None:
     before = trained(CoordinatorState.TRAINING, membership=DRAIN, reports_steps=False)
-    asked = decide_group(before, look(status(0, silent(0)), status(1, silent(1)), others=(SPARE,)), NOW)
+    asked = decide_group(before, look(status(0, silent(0)), status(1, silent(1)), inactive_agents=(SPARE,)), NOW)
     assert (asked.actions, asked.group.generation.move) == (TERMINATE, PlannedMove(NOW, None))
     exited = [status(index, ended(index, signaled_by_us=True), stopped=False) for index in (0, 1)]
-    assert short(decide_group(asked.group, look(*exited, others=(SPARE,)), NOW + 1)) == (CoordinatorState.STOPPING, STOP, "StoppingRanks")
+    assert short(decide_group(asked.group, look(*exited, inactive_agents=(SPARE,)), NOW + 1)) == (
+        CoordinatorState.STOPPING,
+        STOP,
+        "StoppingRanks",
+    )
 
 
 @pytest.mark.parametrize(
@@ -230,21 +238,21 @@ def test_an_error_right_after_a_resize_does_not_fail_the_job(last_trained_size: 
 @pytest.mark.parametrize(("save", "stage"), [(True, CoordinatorState.LOCATING), (False, CoordinatorState.ENDED)])
 def test_a_suspension_waits_until_the_new_lineup_has_the_state(save: bool, stage: CoordinatorState) -> None:
     before = trained(CoordinatorState.LOCATING, (), {"last_trained_size": 2})
-    assert decide_group(before, look(status(0), status(1), end=EndRequest(NOW, 30, save)), NOW).group.stage is stage
+    assert decide_group(before, look(status(0), status(1), end_request=EndRequest(NOW, 30, save)), NOW).group.stage is stage
 
 
 @pytest.mark.parametrize("will_resume", [True, False])
 def test_a_cancel_does_not_wait_for_a_replacement(will_resume: bool) -> None:
     before = trained(CoordinatorState.REPLACING, (), {"last_trained_size": 2})
-    seen = look(status(0), GONE, end=EndRequest(NOW, 30, True, will_resume))
-    assert (decide_group(before, seen, NOW).group.end is None) == will_resume
+    seen = look(status(0), GONE, end_request=EndRequest(NOW, 30, True, will_resume))
+    assert (decide_group(before, seen, NOW).group.end_request is None) == will_resume
 
 
 def test_a_suspension_that_cannot_wait_any_longer_says_what_it_lost() -> None:
     before = trained(CoordinatorState.LOCATING, (), {"last_trained_size": 2})
     assert (
         "changing its nodes"
-        in decide_group(before, look(status(0), status(1), end=EndRequest(NOW - 301, 30, True)), NOW).group.result.unsaved
+        in decide_group(before, look(status(0), status(1), end_request=EndRequest(NOW - 301, 30, True)), NOW).group.result.unsaved
     )
 
 
@@ -252,13 +260,13 @@ def test_a_suspension_that_cannot_wait_any_longer_says_what_it_lost() -> None:
 def test_a_slow_leaving_node_keeps_the_only_copy(silent_s: float, reason: str) -> None:
     before = trained(CoordinatorState.LOCATING, (), {"leaving": (PLACES[2],)}, given=spec(1))
     leaving = AgentObservation(2, status(2, copies=(SnapshotCopy(0, 40, True, 1),)), NOW - silent_s)
-    assert decide_group(before, look(status(0), others=(leaving,)), NOW).reason == reason
+    assert decide_group(before, look(status(0), inactive_agents=(leaving,)), NOW).reason == reason
 
 
 def test_an_old_spare_may_restart_its_launcher() -> None:
     training = (status(0, rank(0)), status(1, rank(1)))
-    warm = decide_group(trained(CoordinatorState.TRAINING, given=spec(spare_nodes=1)), look(*training, others=(SPARE,)), NOW).group
-    cold = look(*training, others=(AgentObservation(2, status(2, ready=False)),))
+    warm = decide_group(trained(CoordinatorState.TRAINING, given=spec(spare_nodes=1)), look(*training, inactive_agents=(SPARE,)), NOW).group
+    cold = look(*training, inactive_agents=(AgentObservation(2, status(2, ready=False)),))
     restarted = decide_group(warm, cold, NOW + 3600)
     assert (said(restarted), said(decide_group(restarted.group, cold, NOW + 4201))) == ([], ["NodesChanging"])
 
@@ -267,7 +275,7 @@ def test_an_old_spare_may_restart_its_launcher() -> None:
 def test_a_job_grows_only_if_it_can_take_a_snapshot(texts: list[str], events: list[str]) -> None:
     notes = tuple((0, EventReason.SNAPSHOTS_DEGRADED, text) for text in texts)
     before = trained(CoordinatorState.TRAINING, membership={"elastic": True}, given=replace(spec(2, min_nodes=1), nodes=tuple(PLACES[:1])))
-    assert said(decide_group(before, look(status(0, rank(0), notes=notes), others=(SPARE,)), NOW)) == events
+    assert said(decide_group(before, look(status(0, rank(0), notes=notes), inactive_agents=(SPARE,)), NOW)) == events
 
 
 @pytest.mark.parametrize(
@@ -289,7 +297,7 @@ def test_an_error_on_a_sick_node_does_not_fail_the_job(membership: dict[str, Any
 )
 def test_an_unwanted_node(spares: tuple[int, ...], changes: dict[str, Any], doubts: tuple[str, ...], moves: bool, wanted: int) -> None:
     before = trained(CoordinatorState.TRAINING, spares, {"elastic": True}, doubts=doubts, given=spec(min_nodes=1, shrink_s=0))
-    seen = look(*(status(n, rank(n, **changes)) for n in range(2)), others=(SPARE,) * len(spares), grant=Grant(unwanted=0))
+    seen = look(*(status(n, rank(n, **changes)) for n in range(2)), inactive_agents=(SPARE,) * len(spares), grant=Grant(unwanted=0))
     after = decide_group(before, seen, NOW).group
     assert (after.generation.move is not None, build_node_report(after).missing, build_node_report(after).wanted) == (moves, 0, wanted)
     assert choose_active_nodes(after, NOW) == (PLACES[2 if spares else 0], PLACES[1])  # a restart takes the spare in any case
@@ -297,7 +305,7 @@ def test_an_unwanted_node(spares: tuple[int, ...], changes: dict[str, Any], doub
 
 @pytest.mark.parametrize(("waited_s", "shunned"), [(SHORT_SHUN_S - 1, {"n2"}), (SHORT_SHUN_S + 1, set())])
 def test_a_job_that_stands_still_tries_a_shunned_node_again(waited_s: float, shunned: set[str]) -> None:
-    membership = {"lost": frozenset({1}), "short_since": NOW - 100, "shunned": {"n2": NOW - waited_s + SHUN_S}}
+    membership = {"lost": frozenset({1}), "short_of_nodes_since": NOW - 100, "avoided_until": {"n2": NOW - waited_s + SHUN_S}}
     assert (
         build_node_report(update_membership(trained(CoordinatorState.REPLACING, (), membership), look(status(0), GONE), NOW)).shunned
         == shunned
@@ -309,6 +317,6 @@ def test_a_lost_node_takes_files_with_it_only_with_an_object_store(url: str, war
     before = trained(
         CoordinatorState.REPLACING, membership={"lost": frozenset({1})}, given=replace(spec(), storage_url=url), recovery=recovery()
     )
-    seen = look(status(0, stopped=True, fenced=GENERATION), GONE, others=(SPARE,))
+    seen = look(status(0, stopped=True, fenced_generation=GENERATION), GONE, inactive_agents=(SPARE,))
     decision = decide_group(replace(before, ranks=(rank(0), rank(1))), seen, NOW)
     assert (decision.reason, "WorkSkipped" in said(decision)) == ("LineupChanged", warns)

@@ -33,14 +33,14 @@ STARTING = {"restored_at": None, "new_step_at": None, "step": None, "step_at": N
     ],
 )
 def test_how_ranks_leave(shutdowns: dict[str, NodeShutdown], ranks: dict[str, Any], action: type | None, reason: str) -> None:
-    before = group(CoordinatorState.TRAINING, training=ranks is not STARTING, started_at=NOW - 20)
+    before = group(CoordinatorState.TRAINING, has_progressed=ranks is not STARTING, started_at=NOW - 20)
     decision = decide_group(before, ranks_seen(rank(0, **ranks), rank(1, **ranks), shutdowns=shutdowns), NOW)
     assert (next(map(type, decision.actions), None), decision.reason, decision.group.history.failures) == (action, reason, ())
 
 
 @pytest.mark.parametrize(("stopped", "fenced", "ended"), [(True, GENERATION, True), (False, GENERATION, False), (True, 0, False)])
 def test_each_node_must_confirm_the_end_of_its_ranks(stopped: bool, fenced: int, ended: bool) -> None:
-    seen = look(status(0, fenced=GENERATION), status(1, stopped=stopped, fenced=fenced))
+    seen = look(status(0, fenced_generation=GENERATION), status(1, stopped=stopped, fenced_generation=fenced))
     assert have_all_ranks_ended(group(CoordinatorState.ENDED, outcome=Outcome.STOPPED), seen) == ended
 
 

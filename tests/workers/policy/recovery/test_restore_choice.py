@@ -192,14 +192,14 @@ def test_a_torn_checkpoint_is_skipped_with_an_event_once() -> None:
     seen = idle(catalog=(found(36, "truncated"), found(30)))
     first = decide_group(group(CoordinatorState.LOCATING), seen, NOW)
     assert said(first) == ["StateUnusable"]
-    assert "step 36" in first.group.log.events[0].message
+    assert "step 36" in first.group.event_log.events[0].message
     assert said(decide_group(first.group.enter_stage(CoordinatorState.LOCATING, NOW), seen, NOW)) == ["StateUnusable"]
 
 
 def test_starting_from_zero_after_progress_is_reported() -> None:
     decision = decide_group(group(CoordinatorState.LOCATING), idle(catalog=()), NOW)
     assert said(decision) == ["Restoring"]
-    assert "40 steps are repeated" in decision.group.log.events[0].message
+    assert "40 steps are repeated" in decision.group.event_log.events[0].message
     assert said(decide_group(group(CoordinatorState.LOCATING, best_step=None), idle(catalog=()), NOW)) == []
 
 
@@ -214,7 +214,7 @@ def test_a_checkpoint_that_reads_badly_on_one_node_is_replaced_by_the_one_before
     seen = look(status(0, staged={url: None}), status(1, staged={url: unfit("checksum")}), catalog=(found(36), found(30)))
     decision = decide_group(group(CoordinatorState.STAGING, restore=RestoreOrder(Source.STORAGE, 36, url)), seen, NOW)
     assert short(decision) == (CoordinatorState.STAGING, (StageCheckpoint(found(30).url),), "ReadingCheckpoint")
-    assert decision.group.stored.excluded == (found(36, "checksum"),)
+    assert decision.group.inventory.excluded == (found(36, "checksum"),)
     assert said(decision) == ["StateUnusable"]
 
 
@@ -242,7 +242,7 @@ def test_a_valid_checkpoint_that_cannot_be_had_is_not_called_damaged(problems: A
     """An older one would lose steps that are there."""
     decision = decide_group(STAGING_36, staged_36(*problems), NOW)
     assert short(decision) == (CoordinatorState.CLOSING, STOP, reason)
-    assert (decision.group.result.outcome, decision.group.stored.checks, decision.group.stored.excluded) == (outcome, (), ())
+    assert (decision.group.result.outcome, decision.group.inventory.checks, decision.group.inventory.excluded) == (outcome, (), ())
     assert decision.group.result.message.startswith(f"step 36 at {found(36).url}: it says ")
 
 
@@ -255,9 +255,9 @@ def test_a_checkpoint_that_storage_does_not_give_is_asked_for_again_then_the_gro
         assert said(decision) == ["StateUnusable"]
     late = decide_group(again.group, away, NOW + STORAGE_S + 0.1)
     assert short(late) == (CoordinatorState.CLOSING, STOP, "StorageUnavailable")
-    assert (late.group.result.outcome, late.group.stored.checks, late.group.stored.excluded) == (Outcome.LOST, (), ())
+    assert (late.group.result.outcome, late.group.inventory.checks, late.group.inventory.excluded) == (Outcome.LOST, (), ())
     assert short(decide_group(again.group, staged_36(None, None), NOW + 50))[0] == CoordinatorState.LAUNCHING
-    assert decide_group(again.group, staged_36(None, None), NOW + 50).group.away_since is None
+    assert decide_group(again.group, staged_36(None, None), NOW + 50).group.unreadable_since is None
 
 
 def test_staging_waits_for_every_node() -> None:
@@ -274,7 +274,7 @@ def test_a_job_does_not_start_from_zero_when_storage_lost_its_checkpoints(given:
 
 
 def test_a_folder_that_belongs_to_another_ends_the_attempt_with_the_reason() -> None:
-    decision = decide_group(group(CoordinatorState.LOCATING), idle(refused="/s belongs to job b"), NOW)
+    decision = decide_group(group(CoordinatorState.LOCATING), idle(folder_refusal="/s belongs to job b"), NOW)
     assert short(decision) == (CoordinatorState.CLOSING, STOP, "StorageRefused")
     assert (decision.group.result.outcome, decision.group.result.message) == (Outcome.FAILED, "/s belongs to job b")
 
@@ -293,5 +293,5 @@ def test_a_checkpoint_that_fails_to_read_is_marked_damaged() -> None:
     """Even if only the manifest shows the damage, so that the lists show it too."""
     seen = idle(catalog=(found(36, "truncated"), found(30)), staged={found(30).url: unfit("flipped")})
     group_ = decide_group(group(CoordinatorState.LOCATING), seen, NOW).group
-    assert {c.url: c.problem for c in group_.stored.checks} == {found(36).url: "truncated", found(30).url: "flipped"}
-    assert group_.stored.damaged_urls == {found(36).url, found(30).url}
+    assert {c.url: c.problem for c in group_.inventory.checks} == {found(36).url: "truncated", found(30).url: "flipped"}
+    assert group_.inventory.damaged_urls == {found(36).url, found(30).url}

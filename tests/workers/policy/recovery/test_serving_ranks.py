@@ -25,7 +25,7 @@ ALONE, ALL = "restart_rank", "restart_in_place"
 
 def training(**limits: Any) -> Group:
     given, incarnations = spec(4, roles=ROLES, **limits), {index: f"i{index}" for index in range(4)}
-    made = group(CoordinatorState.TRAINING, NOW - 700, given=given, incarnations=incarnations, training=True, started_at=NOW - 700)
+    made = group(CoordinatorState.TRAINING, NOW - 700, given=given, incarnations=incarnations, has_progressed=True, started_at=NOW - 700)
     return replace(made, time_account=replace(made.time_account, generation=GENERATION))
 
 
@@ -41,7 +41,8 @@ def decide(before: Group, *changed: RankReport, now: float = NOW) -> GroupDecisi
     """Ranks that are not ``changed`` are healthy. Stacks arrive at once."""
     by_rank = {r.rank: replace(r, role=ROLES[r.rank]) for r in (rank(0), *map(serving, (1, 2, 3)), *changed)}
     agents = (
-        status(n, r, stacks_of=before.generation.stacks_asked_at, stacks=(stacks(n, "main (train.py:9)"),)) for n, r in by_rank.items()
+        status(n, r, stacks_asked_at=before.generation.stacks_asked_at, stacks=(stacks(n, "main (train.py:9)"),))
+        for n, r in by_rank.items()
     )
     return decide_group(before, look(*agents), now)
 
@@ -72,7 +73,7 @@ WAITS = rank(0, step_at=NOW - 10)
         (TRAINS, [rank(0, step=None), killed(1)], CoordinatorState.STOPPING, [("signal", 1, ALL)]),
         (TRAINS, [ended(0, -9)], CoordinatorState.STOPPING, [("signal", 0, ALL)]),
         (TRAINS, [killed(1, launcher_lost=True)], CoordinatorState.STOPPING, [("launcher_lost", None, ALL)]),
-        (TRAINS.with_generation(training=False), [killed(1)], CoordinatorState.STOPPING, [("signal", 1, ALL)]),
+        (TRAINS.with_generation(has_progressed=False), [killed(1)], CoordinatorState.STOPPING, [("signal", 1, ALL)]),
         (
             training(max_infrastructure=1),
             [killed(1), killed(2)],
@@ -82,7 +83,7 @@ WAITS = rank(0, step_at=NOW - 10)
         (TRAINS, [serving(1, ended_at=NOW, exit_code=0)], CoordinatorState.SAVING, [("early_exit", 1, "stop")]),
         (training(steps=40), [ended(0)], CoordinatorState.FINISHING, []),
         (TRAINS, [ended(0), killed(1)], CoordinatorState.FINISHING, []),
-        (replace(TRAINS, end=END), [killed(1)], CoordinatorState.ENDING, []),
+        (replace(TRAINS, end_request=END), [killed(1)], CoordinatorState.ENDING, []),
         (EXAMINED, [WAITS], CoordinatorState.TRAINING, []),
         (EXAMINED, [serving(1, os_state="T")], CoordinatorState.TRAINING, []),
         (EXAMINED, [WAITS, serving(1, os_state="T")], CoordinatorState.TRAINING, [("hang", 1, ALONE)]),

@@ -34,7 +34,7 @@ def waiting(*fetches: FetchStatus | None, **changes: Any) -> GroupObservation:
 
 
 def stopped(*steps: int, **changes: Any) -> GroupObservation:
-    return look(*(status(n, holdings=tuple(replace(held(n, step), verified=False) for step in steps)) for n in range(2)), **changes)
+    return look(*(status(n, own_snapshots=tuple(replace(held(n, step), verified=False) for step in steps)) for n in range(2)), **changes)
 
 
 @pytest.mark.parametrize(
@@ -44,20 +44,24 @@ def stopped(*steps: int, **changes: Any) -> GroupObservation:
         (fetching(), waiting(DONE, DONE), (CoordinatorState.TRAINING, ALLOW, "AllowingRestore")),
         (fetching(restore=RestoreOrder(Source.PEER, 40)), waiting(None, DONE), (CoordinatorState.TRAINING, ALLOW, "AllowingRestore")),
         (
-            fetching(restore=RestoreOrder(Source.PEER, 40), since=NOW - 781),
+            fetching(restore=RestoreOrder(Source.PEER, 40), stage_since=NOW - 781),
             waiting(None, DONE),
             (CoordinatorState.STOPPING, STOP, "Failure"),
         ),
         (fetching(), waiting(WORKS, FAILED), (CoordinatorState.STOPPING, STOP, "StateUnusable")),
-        (fetching(since=NOW - 601), waiting(WORKS, DONE), (CoordinatorState.STOPPING, STOP, "StateUnusable")),
-        (fetching(), waiting(WORKS, DONE, end=replace(END, save=True)), (CoordinatorState.TRAINING, FETCH, "FetchingState")),
+        (fetching(stage_since=NOW - 601), waiting(WORKS, DONE), (CoordinatorState.STOPPING, STOP, "StateUnusable")),
+        (fetching(), waiting(WORKS, DONE, end_request=replace(END, save=True)), (CoordinatorState.TRAINING, FETCH, "FetchingState")),
         (
             fetching(reports_steps=True),
-            waiting(DONE, DONE, end=replace(END, save=True)),
+            waiting(DONE, DONE, end_request=replace(END, save=True)),
             (CoordinatorState.SAVING, STOP, "WritingFinalCheckpoint"),
         ),
-        (fetching(restore=RestoreOrder(Source.PEER, 40)), waiting(None, DONE, end=END), (CoordinatorState.CLOSING, STOP, "StoppingRanks")),
-        (fetching(), waiting(WORKS, DONE, end=END), (CoordinatorState.CLOSING, STOP, "StoppingRanks")),
+        (
+            fetching(restore=RestoreOrder(Source.PEER, 40)),
+            waiting(None, DONE, end_request=END),
+            (CoordinatorState.CLOSING, STOP, "StoppingRanks"),
+        ),
+        (fetching(), waiting(WORKS, DONE, end_request=END), (CoordinatorState.CLOSING, STOP, "StoppingRanks")),
     ],
 )
 def test_ranks_restore_only_when_all_nodes_are_done(before: Group, seen: GroupObservation, expected: Any) -> None:
@@ -70,12 +74,12 @@ def test_a_new_coordinator_lets_no_rank_restore_before_it_has_heard_every_node()
 
 
 def test_leaving_nodes_stay_until_all_nodes_are_done() -> None:
-    before, others = fetching(unfetched=(41,)).with_membership(leaving=(LEAVES,), next_index=3), (AgentObservation(2, status(2)),)
-    launched = decide_group(before.enter_stage(CoordinatorState.LOCATING, NOW), stopped(40, others=others), NOW).group
+    before, others = fetching(unfetchable_steps=(41,)).with_membership(leaving=(LEAVES,), next_index=3), (AgentObservation(2, status(2)),)
+    launched = decide_group(before.enter_stage(CoordinatorState.LOCATING, NOW), stopped(40, inactive_agents=others), NOW).group
     assert (launched.stage, launched.membership.leaving) == (CoordinatorState.LAUNCHING, (LEAVES,))
-    assert decide_group(before, waiting(WORKS, DONE, others=others), NOW).group.membership.leaving == (LEAVES,)
-    after = decide_group(before, waiting(DONE, DONE, others=others), NOW).group
-    assert (after.membership.leaving, after.membership.retired, after.unfetched) == ((), (LEAVES,), ())
+    assert decide_group(before, waiting(WORKS, DONE, inactive_agents=others), NOW).group.membership.leaving == (LEAVES,)
+    after = decide_group(before, waiting(DONE, DONE, inactive_agents=others), NOW).group
+    assert (after.membership.leaving, after.membership.retired, after.unfetchable_steps) == ((), (LEAVES,), ())
 
 
 @pytest.mark.parametrize(("from_peers", "source", "events"), [(False, Source.MEMORY, []), (True, Source.PEER, ["Restoring"])])
@@ -86,7 +90,7 @@ def test_the_incident_says_whether_other_nodes_had_to_help(from_peers: bool, sou
 
 def test_a_step_that_fails_costs_no_budget_and_is_not_chosen_again() -> None:
     failed = decide_group(fetching(), waiting(WORKS, FAILED), NOW).group
-    assert failed.log.events[-1].message.endswith("node n1: no replica")
+    assert failed.event_log.events[-1].message.endswith("node n1: no replica")
     decision = decide_group(failed, stopped(30, 40), NOW)
     assert decision.actions == (LaunchGeneration(NEXT, RestoreOrder(Source.MEMORY, 30, pending=True), 41),)
     (incident,) = decision.group.history.incidents
@@ -100,7 +104,9 @@ def test_a_step_that_fails_costs_no_budget_and_is_not_chosen_again() -> None:
 
 def test_a_move_whose_step_fails_says_what_it_lost() -> None:
     failed = decide_group(fetching(recovery=None, incidents=()), waiting(WORKS, FAILED), NOW).group
-    assert decide_group(failed, stopped(30, 40), NOW).group.log.events[-1].message.endswith("after step 30, from memory; 10 steps lost")
+    assert (
+        decide_group(failed, stopped(30, 40), NOW).group.event_log.events[-1].message.endswith("after step 30, from memory; 10 steps lost")
+    )
 
 
 def test_nothing_left_fails_with_the_list_of_storage() -> None:
@@ -110,12 +116,14 @@ def test_nothing_left_fails_with_the_list_of_storage() -> None:
 
 
 def test_an_end_says_so_if_only_the_ranks_before_a_resize_left_a_state() -> None:
-    seen = look(*(status(n, fenced=GENERATION, copies=(SnapshotCopy(n, 40, True, 3), SnapshotCopy(2, 40, True, 3))) for n in range(2)))
-    after = decide_group(group(CoordinatorState.SAVING, end=replace(END, save=True)), seen, NOW).group
+    seen = look(
+        *(status(n, fenced_generation=GENERATION, copies=(SnapshotCopy(n, 40, True, 3), SnapshotCopy(2, 40, True, 3))) for n in range(2))
+    )
+    after = decide_group(group(CoordinatorState.SAVING, end_request=replace(END, save=True)), seen, NOW).group
     assert "the parts of step 40" in str(after.result.unsaved)
 
 
 @pytest.mark.parametrize("lost", [AgentObservation(1, status(1), NOW - 1, died=True), status(1, KILLED, fetch=WORKS)])
 def test_a_failure_during_a_fetch_is_not_held_against_the_step(lost: Any) -> None:
     decision = decide_group(fetching(), look(waiting(FAILED).agents[0], lost), NOW)
-    assert (decision.reason, decision.group.unfetched) == ("Failure", ())
+    assert (decision.reason, decision.group.unfetchable_steps) == ("Failure", ())

@@ -51,7 +51,7 @@ REFUSED = (TaskFailed(SAVE[0], "full", storage_away=True),)
 
 
 def stopped(storage: StorageStatus = FINE, **changes: Any) -> GroupObservation:
-    return look(*(status(i, holdings=(held(i, 40),), storage=storage) for i in (0, 1)), **changes)
+    return look(*(status(i, own_snapshots=(held(i, 40),), storage=storage) for i in (0, 1)), **changes)
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_a_restart_during_an_outage(stage: CoordinatorState, facts: dict[str, An
 @pytest.mark.parametrize("has_copy", [True, False])
 def test_a_node_that_alone_lacks_the_storage_is_left_if_the_others_can_save(has_copy: bool) -> None:
     copies = (SnapshotCopy(1, 40, False, 2),) if has_copy else ()
-    seen = look(status(0, holdings=(held(0, 40),), copies=copies), status(1, holdings=(held(1, 40),), storage=AWAY))
+    seen = look(status(0, own_snapshots=(held(0, 40),), copies=copies), status(1, own_snapshots=(held(1, 40),), storage=AWAY))
     first = decide_group(group(CoordinatorState.STOPPING, storage_wait=LONG, started_at=NOW - DAY), seen, NOW)
     assert [action.absent for action in decide_group(first.group, seen, NOW).actions] == ([{1}] if has_copy else [])
 
@@ -115,19 +115,19 @@ def test_a_node_that_alone_lacks_the_storage_is_left_if_the_others_can_save(has_
     ("stage", "facts", "cut_short"),
     [
         (CoordinatorState.FINISHING, {}, Outcome.STOPPED),
-        (CoordinatorState.SAVING, {"end": SUSPEND}, Outcome.STOPPED),
+        (CoordinatorState.SAVING, {"end_request": SUSPEND}, Outcome.STOPPED),
         (CoordinatorState.SAVING, {"outcome": Outcome.LOST, "reason": "NodeLost"}, Outcome.LOST),
         (CoordinatorState.SAVING, {"outcome": Outcome.FAILED, "reason": "UserError"}, Outcome.FAILED),
     ],
 )
 def test_the_final_checkpoint_is_tried_until_a_cancel(stage: CoordinatorState, facts: dict[str, Any], cut_short: Outcome) -> None:
-    waits = decide_group(group(stage, **facts), stopped(results=REFUSED), NOW)
+    waits = decide_group(group(stage, **facts), stopped(task_results=REFUSED), NOW)
     assert short(waits) == (stage, (), "WritingFinalCheckpoint")
     again = decide_group(waits.group, stopped(), NOW + DAY)
-    assert (again.actions, again.group.log.events) == (SAVE, ())
-    last_try = decide_group(waits.group, stopped(end=CANCEL), NOW)
+    assert (again.actions, again.group.event_log.events) == (SAVE, ())
+    last_try = decide_group(waits.group, stopped(end_request=CANCEL), NOW)
     assert last_try.actions == SAVE
-    after = decide_group(last_try.group, stopped(end=CANCEL, results=REFUSED), NOW).group
+    after = decide_group(last_try.group, stopped(end_request=CANCEL, task_results=REFUSED), NOW).group
     assert (after.stage, after.result.outcome, after.result.unsaved) == (CoordinatorState.CLOSING, cut_short, "step 40: full")
 
 
@@ -135,7 +135,7 @@ def test_the_final_checkpoint_is_tried_until_a_cancel(stage: CoordinatorState, f
     ("end", "stage"), [(None, CoordinatorState.CLOSING), (SUSPEND, CoordinatorState.CLOSING), (CANCEL, CoordinatorState.ENDED)]
 )
 def test_a_group_stays_for_files_that_an_object_store_lacks(end: Any, stage: CoordinatorState) -> None:
-    seen = look(status(0), status(1, retries_files=True, storage=FULL), end=end)
+    seen = look(status(0), status(1, retries_files=True, storage=FULL), end_request=end)
     assert decide_group(group(CoordinatorState.CLOSING, NOW - DAY, outcome=Outcome.SUCCEEDED), seen, NOW).group.stage is stage
 
 

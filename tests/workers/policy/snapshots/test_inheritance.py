@@ -22,7 +22,7 @@ OLD, LAST, NEXT = SnapshotLineage((1, 1)), SnapshotLineage((1, 3), (1, 2), 10), 
 
 
 def inherited(*lineages: SnapshotLineage | None, **changes: Any) -> GroupObservation:
-    return look(*(status(i, holdings=(held(i, 40),), lineage=lineage) for i, lineage in enumerate(lineages)), **changes)
+    return look(*(status(i, own_snapshots=(held(i, 40),), lineage=lineage) for i, lineage in enumerate(lineages)), **changes)
 
 
 def stored_by(job_id: str, generation: int = 5, abandoned: bool = False) -> tuple[CatalogEntry]:

@@ -21,7 +21,7 @@ def node(index: int, steps: tuple[int, ...] = (39, 40), parity: tuple[int, ...] 
     """One of six nodes with one rank each. The even ones form a group, and the odd ones another."""
     holdings = tuple(replace(held(index, step), verified=False) for step in steps)
     covered = tuple(HeldParity(step, 6, (((index + 2) % 6, (index + 4) % 6),)) for step in parity)
-    return status(index, holdings=holdings, parity=covered, inbox=PORTS[index], fetch=FetchStatus())
+    return status(index, own_snapshots=holdings, parity=covered, peer_address=PORTS[index], fetch=FetchStatus())
 
 
 def new(index: int) -> AgentStatus:
@@ -69,14 +69,18 @@ def test_a_mirror_needs_no_other_rank_and_stripes_of_other_groups_do_not_mix() -
 def test_the_event_says_why_parity_did_not_help(lost: list[AgentStatus], why: str) -> None:
     (event,) = report_lost_state(
         group(CoordinatorState.LOCATING, given=spec(6)), look(*lost), NOW, RestoreOrder(Source.STORAGE, 20)
-    ).log.events
+    ).event_log.events
     assert f"so the job goes back to the checkpoint of step 20. {why}" in event.message
 
 
 def test_the_event_does_not_name_a_survivor_that_had_not_copied_the_newest_step() -> None:
     """The safe step is that of the checkpoint."""
     nodes = six(new(0), new(2), node(1, steps=(39,)))
-    seen = look(*(replace(one, holdings=tuple(replace(h, step=42) if h.step == 40 else h for h in one.holdings)) for one in nodes))
-    (event,) = report_lost_state(group(CoordinatorState.LOCATING, given=spec(6)), seen, NOW, RestoreOrder(Source.STORAGE, 39)).log.events
+    seen = look(
+        *(replace(one, own_snapshots=tuple(replace(h, step=42) if h.step == 40 else h for h in one.own_snapshots)) for one in nodes)
+    )
+    (event,) = report_lost_state(
+        group(CoordinatorState.LOCATING, given=spec(6)), seen, NOW, RestoreOrder(Source.STORAGE, 39)
+    ).event_log.events
     assert event.message.startswith("no node has the state of ranks 0, 2 at step 42")
     assert "Two nodes of one parity group" in event.message

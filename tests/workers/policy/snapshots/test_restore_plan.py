@@ -22,7 +22,7 @@ from workers.policy.snapshots.restore_plan import SOURCES, find_state_in_memory,
 def node(index: int, *holdings: Any, copies: tuple[tuple[int, int], ...] = (), kept: tuple[int, ...] = (), **changes: Any) -> AgentStatus:
     """One rank per node. ``copies``: (rank, step) held for a neighbor; ``kept``: steps of which it has a whole copy of its own rank."""
     all_copies = (*(SnapshotCopy(r, s, False, 2) for r, s in copies), *(SnapshotCopy(index, s, True, 2) for s in kept))
-    return status(index, holdings=holdings, copies=all_copies, **changes)
+    return status(index, own_snapshots=holdings, copies=all_copies, **changes)
 
 
 def large(rank: int, step: int) -> Any:
@@ -51,8 +51,8 @@ LARGE = look(node(0, large(0, 39), large(0, 40)), node(1, large(1, 39), large(1,
         (with_memory((40,), (39,)), None),
         (with_memory((40,), ()), None),
         (with_memory((), ()), None),
-        (look(status(0, holdings=(held(0, 40),)), AgentObservation(1, None)), None),
-        (look(status(0, holdings=(held(0, 40), held(0, 39))), status(1, holdings=(held(1, 40, valid=False), held(1, 39)))), 39),
+        (look(status(0, own_snapshots=(held(0, 40),)), AgentObservation(1, None)), None),
+        (look(status(0, own_snapshots=(held(0, 40), held(0, 39))), status(1, own_snapshots=(held(1, 40, valid=False), held(1, 39)))), 39),
     ],
 )
 def test_newest_step_that_all_ranks_hold(seen: GroupObservation, step: int | None) -> None:
@@ -84,7 +84,7 @@ def test_what_nodes_can_make_whole_together(seen: GroupObservation, restore: Res
 
 
 def plan(*agents: AgentStatus, **changes: Any) -> dict[int, tuple[FetchPlan, ...]]:
-    seen = look(*(replace(a, inbox=port(a.index), fetch=a.fetch or FetchStatus()) for a in agents))
+    seen = look(*(replace(a, peer_address=port(a.index), fetch=a.fetch or FetchStatus()) for a in agents))
     return plan_fetches(group(CoordinatorState.TRAINING, given=spec(len(agents), **changes), restore=peer(40)), seen)
 
 
@@ -106,8 +106,8 @@ def test_each_node_learns_only_the_sources_of_its_own_ranks() -> None:
 
 def test_ranks_of_the_same_local_number_stand_in_for_each_other() -> None:
     """Two nodes with two ranks each: one lost the first half of the shared arrays, the other one the second half."""
-    first = status(0, holdings=(held(0, 40, shared=False), held(1, 40)))
-    second = status(1, holdings=(held(2, 40), held(3, 40, shared=False)))
+    first = status(0, own_snapshots=(held(0, 40, shared=False), held(1, 40)))
+    second = status(1, own_snapshots=(held(2, 40), held(3, 40, shared=False)))
     assert plan(first, second, processes_per_node=2) == {
         0: (FetchPlan(0, (), (holder(1, 2),)), FetchPlan(1, (), ())),
         1: (FetchPlan(2, (), ()), FetchPlan(3, (), (holder(0, 1),))),
@@ -124,7 +124,7 @@ def test_a_resize_loses_no_old_rank_if_one_node_is_done_before_the_other_gets_it
 
 
 def test_a_node_asks_a_few_of_those_after_it() -> None:
-    fetches = plan(*(status(i, holdings=(held(i, 40, shared=i not in (61, 62)),)) for i in range(64)))
+    fetches = plan(*(status(i, own_snapshots=(held(i, 40, shared=i not in (61, 62)),)) for i in range(64)))
     assert [[h.node for h in fetches[index][0].shared] for index in (61, 62)] == [[63, *range(SOURCES - 1)]] * 2
 
 
@@ -134,7 +134,7 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
         pytest.param(REPAIR, {}, CoordinatorState.LAUNCHING, (LaunchGeneration(4, peer(40), 41),), "Launching", id="repair"),
         pytest.param(
             LARGE,
-            {"unfetched": (40,)},
+            {"unfetchable_steps": (40,)},
             CoordinatorState.LAUNCHING,
             (LaunchGeneration(4, memory(39, True), 41),),
             "Launching",
@@ -142,7 +142,7 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
         ),
         pytest.param(
             REPAIR,
-            {"unfetched": (40,)},
+            {"unfetchable_steps": (40,)},
             CoordinatorState.LAUNCHING,
             (LaunchGeneration(4, RestoreOrder(Source.MEMORY, 39), 41),),
             "Launching",
@@ -183,7 +183,7 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
         ),
         pytest.param(
             look(*(a.status for a in WIPED.agents if a.status), catalog=(found(10),)),
-            {"unfetched": (20,)},
+            {"unfetchable_steps": (20,)},
             CoordinatorState.STAGING,
             (StageCheckpoint(found(10).url),),
             "ReadingCheckpoint",
@@ -207,7 +207,7 @@ def test_the_freshest_state_is_taken(
 )
 def test_an_event_names_the_ranks_whose_state_is_gone(steps: tuple[tuple[int, ...], ...], text: str | None) -> None:
     before = group(CoordinatorState.LOCATING, given=spec(5), incarnations={index: f"i{index}" for index in range(5)})
-    events = decide_group(before, with_memory(*steps, catalog=()), NOW).group.log.events
+    events = decide_group(before, with_memory(*steps, catalog=()), NOW).group.event_log.events
     assert [e.message.partition(". ")[0] for e in events if e.reason == "StateUnusable"] == ([text] if text else [])
 
 

@@ -15,7 +15,7 @@ def saved(store: SqlStore) -> Job:
     store.add_job(job, submitted(job), None, "h")
     step = full_step(ordered(job))
     older = checkpoint(job, 17, generation=1, url="/older")
-    store.save_step(replace(step, job=replace(step.job, version=1), checkpoints=(older, *step.checkpoints), checks=()), FENCE)
+    store.save_update(replace(step, job=replace(step.job, version=1), checkpoints=(older, *step.checkpoints), checks=()), FENCE)
     return job
 
 
@@ -37,7 +37,7 @@ def test_a_report_that_comes_again_changes_neither_pin_nor_reading(store: SqlSto
     store.save_pin(job.id, found.url, T0)
     store.save_check(job.id, CheckpointCheck(found.url, T0 + 5, "flipped"))
     step = full_step(ordered(job))
-    store.save_step(replace(step, job=replace(step.job, version=2), checks=()), FENCE)
+    store.save_update(replace(step, job=replace(step.job, version=2), checks=()), FENCE)
     assert store.checkpoint(job.id, 17) == known(job, 17, verified_at=T0 + 5, problem="flipped", pinned_at=T0)
     store.save_pin(job.id, found.url, None)
     assert store.checkpoint(job.id, 17) == known(job, 17, verified_at=T0 + 5, problem="flipped")

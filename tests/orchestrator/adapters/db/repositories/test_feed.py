@@ -19,7 +19,7 @@ def test_pages_hold_each_visible_event_once_in_the_order_of_time(store: SqlStore
         job = make.job(JobState.SUCCEEDED, f"job-{project}", project=project, ended_at=9.0)
         store.add_job(job, JobEvent(job.id, 1.0, "Submitted", ""), None, "")
         events = [(9.0, "Completed"), (5.0, "Failure"), (5.0, "Recovered"), (2.0, "Preempted")]  # reports may arrive late
-        store.save_step(JobUpdate(job, None, tuple(JobEvent(job.id, at, reason, "") for at, reason in events)), 0)
+        store.save_update(JobUpdate(job, None, tuple(JobEvent(job.id, at, reason, "") for at, reason in events)), 0)
     history = [(3.0, "NodeJoined"), (5.0, "NodeLost"), (5.0, "NodeCordoned")]
     store.nodes.save(NodePlan(events=[NodeEventRecord("n1", at, reason, "") for at, reason in history]), None)
     feed = store.queries(Principal("ann", "ann", projects=frozenset({"own"}))).feed
@@ -43,7 +43,9 @@ def test_a_job_keeps_only_its_newest_events_about_commits(store: SqlStore) -> No
     for name, commits in (("short", 2), ("long", KEPT_COMMIT_EVENTS + 2)):
         job = make.job(JobState.RUNNING, f"job-{name}")
         store.add_job(job, JobEvent(job.id, 1.0, "Submitted", ""), None, "")
-        store.save_step(JobUpdate(job, None, tuple(JobEvent(job.id, 2.0, "CheckpointCommitted", f"{name} {n}") for n in range(commits))), 0)
+        store.save_update(
+            JobUpdate(job, None, tuple(JobEvent(job.id, 2.0, "CheckpointCommitted", f"{name} {n}") for n in range(commits))), 0
+        )
     kept = [item.message for item in store.feed.page(None, 2 * KEPT_COMMIT_EVENTS, None)[0]]
     assert (len(kept), kept[-5:]) == (KEPT_COMMIT_EVENTS + 4, ["long 2", "short 1", "short 0", "", ""])
 

@@ -35,8 +35,8 @@ def test_figures_are_those_of_the_rows(store: SqlStore) -> None:
         again = replace(attempt, number=2, created_at=T0 + 9999)
         trains = replace(job, state=JobState.RUNNING, attempt=1, started_at=T0 + 2 * wait, unreachable_since=T0 if number else None)
         seen = [incident(job, generation, **fields) for generation, fields in enumerate((fast, slow, lasting, {}))]
-        saved = store.save_step(JobUpdate(trains, attempt, (), tuple(seen), (checkpoint(job, 16),)), FENCE)
-        store.save_step(JobUpdate(saved, again), FENCE)
+        saved = store.save_update(JobUpdate(trains, attempt, (), tuple(seen), (checkpoint(job, 16),)), FENCE)
+        store.save_update(JobUpdate(saved, again), FENCE)
     waits = store.add_job(new_job(9), submitted(new_job(9)), None, "h")[0]
     figures = store.figures()
     assert waits.state is JobState.PENDING
@@ -62,6 +62,6 @@ def test_ages_of_waits_and_checkpoints(store: SqlStore) -> None:
     for job, (state, best_step, steps) in zip(jobs, rows, strict=True):
         attempt = Attempt(job.id, 1, AttemptState.ENDED, (), 1.0, 0, 1.0, created_at=T0 + 1, ended_at=T0 + 50)
         saved = tuple(checkpoint(job, step, committed_at=T0 + step) for step in steps)
-        store.save_step(JobUpdate(replace(job, state=state, attempt=1, best_step=best_step), attempt, checkpoints=saved), FENCE)
+        store.save_update(JobUpdate(replace(job, state=state, attempt=1, best_step=best_step), attempt, checkpoints=saved), FENCE)
     figures = store.figures()
     assert (figures.waiting_since, figures.checkpointed_at) == (T0 + 50, {jobs[0].id: T0 + 16, jobs[1].id: T0 + 1})

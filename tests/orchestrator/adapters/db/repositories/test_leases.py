@@ -102,7 +102,7 @@ def test_a_server_of_another_cluster_leads_only_when_nothing_may_run_in_the_one_
     if state is not None:
         step = full_step(job)
         assert step.attempt is not None
-        store.save_step(replace(step, attempt=replace(step.attempt, state=state)), first.fence)
+        store.save_update(replace(step, attempt=replace(step.attempt, state=state)), first.fence)
     first.stop()
     if gone:
         leases.release(leases.lease().fence, cluster_gone=True)
@@ -130,12 +130,12 @@ def test_a_server_that_lost_the_lease_writes_nothing(engine: Engine) -> None:
     new = leases.take(leases.lease(), "b", "here")
     assert new is not None
     with pytest.raises(LeaseLost, match="its lease is 2, this server's was 1"):
-        store.save_step(full_step(job), old.fence)
+        store.save_update(full_step(job), old.fence)
     with pytest.raises(LeaseLost):
         store.save_explanations([job], old.fence)
     assert leases.renew(old, None) is None
     assert store.job(job.id) == job
-    assert store.save_step(full_step(job), new.fence).version == 2
+    assert store.save_update(full_step(job), new.fence).version == 2
 
 
 def test_a_lease_cannot_be_taken_while_its_leader_commits_but_can_be_renewed(engine: Engine) -> None:

@@ -31,7 +31,7 @@ def job(store: SqlStore) -> Placed:
 def test_the_verdict_comes_from_the_last_attempt_that_trained(job: Placed) -> None:
     for number, times in enumerate([StepTimes(100, 100, checkpoint=50), StepTimes(100, 100, data_wait=50), None], 1):
         ranks = (RankReport(0, 0, "n0", 0, 0, 1, RankState.RUNNING, recent_times=times),)
-        job.store.save_step(JobUpdate(job.store.job(job.id), make.attempt(number=number, ranks=ranks)), FENCE)
+        job.store.save_update(JobUpdate(job.store.job(job.id), make.attempt(number=number, ranks=ranks)), FENCE)
     assert job.costs().ledger(job.store.job(job.id)).verdict.kind == "data"
 
 
@@ -89,7 +89,7 @@ def test_incidents_divide_what_was_lost_to_failures(job: Placed, outages: list[t
     job.report(sheet(productive=920, recovery=20, repeated_steps=60))
     hang = Incident(job.id, 1, 0, START, "hang", FailureClass.USER, "", FollowUp.RESTART, stacks={0: "main"}, lost_steps=5)
     incidents = tuple(replace(hang, generation=n, at=START + at, recovered_at=end and START + end) for n, (at, end) in enumerate(outages))
-    job.store.save_step(JobUpdate(job.store.job(job.id), None, incidents=incidents), FENCE)
+    job.store.save_update(JobUpdate(job.store.job(job.id), None, incidents=incidents), FENCE)
     assert (job.store.incident(job.id, 1, 0), job.store.brief_incidents(job.id)[0]) == (incidents[0], replace(incidents[0], stacks={}))
     assert [job.costs().of_incident(incident).held_s for incident in incidents] == pytest.approx(expected)
 

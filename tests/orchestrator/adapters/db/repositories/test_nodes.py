@@ -122,7 +122,7 @@ def test_checks_that_hang_are_few_and_hold_jobs_up_only_briefly(engine: Engine) 
     (answer,) = decide_queue(site.look(), [job()], 0).answers.values()
     assert answer.message.startswith("nodes n0, n1, n2 and 17 more are in a health check; ")
     site.clock.at += 30
-    assert (site.look().in_check, len(started)) == (frozenset(), MAX_CALLS)
+    assert (site.look().nodes_in_check, len(started)) == (frozenset(), MAX_CALLS)
 
 
 def test_a_damaged_record_keeps_its_cordon(engine: Engine) -> None:
@@ -137,7 +137,7 @@ def test_a_damaged_record_keeps_its_cordon(engine: Engine) -> None:
 def test_blame_that_moves_gives_one_strike(engine: Engine, store: SqlStore) -> None:
     site, saved = Site(engine), store.add_job(new_job(0), submitted(new_job(0)), None, "")[0]
     for verdict in ({"kind": FailureClass.UNKNOWN}, {"cause": "node_lost", "blamed_node": "n1"}):
-        saved = store.save_step(JobUpdate(saved, None, incidents=(failure(saved.id, at=site.clock.at, **verdict),)), 0)
+        saved = store.save_update(JobUpdate(saved, None, incidents=(failure(saved.id, at=site.clock.at, **verdict),)), 0)
         site.look()
         site.look()
     assert {name: len(record.strikes) for name, record in site.store.records().items()} == {"n0": 0, "n1": 1, "n2": 0}
@@ -155,7 +155,7 @@ def test_only_independent_jobs_cordon_a_node(sqlite_store: SqlStore, cause: str,
         new = replace(new_job(number), project=project, user=user)
         saved, _ = sqlite_store.add_job(new, submitted(new), None, "")
         incidents = tuple(failure(saved.id, at=site.clock.at, cause=cause, generation=generation) for generation in range(3))
-        sqlite_store.save_step(JobUpdate(saved, None, incidents=incidents), 0)
+        sqlite_store.save_update(JobUpdate(saved, None, incidents=incidents), 0)
         site.look()
         site.clock.at += 100
     assert site.look().nodes[0].wish == wish

@@ -33,7 +33,7 @@ def add_targets(store: SqlStore, *projects: str) -> None:
 def received(store: SqlStore) -> dict[str, list[str]]:
     store.outbox.distribute(FENCE)
     found: dict[str, list[str]] = {}
-    for target in store.outbox.targets():
+    for target in store.outbox.receivers():
         for notification in store.outbox.pending(target):
             found.setdefault(target.name, []).append(notification.node or notification.event)
             store.outbox.save_result(target, NotificationDigest(notification, (notification,)), DeliveryResult(T0), FENCE)
@@ -45,9 +45,9 @@ def test_a_notification_is_saved_with_its_cause_and_only_the_leader_takes_it(sto
     job = new_job(project="a")
     failing = JobDecision(store.add_job(job, submitted(job), None, "")[0], None, T0)
     failing.set_job_state(JobState.FAILED, "UserError", "")
-    store.save_step(failing.build_update(), FENCE)
+    store.save_update(failing.build_update(), FENCE)
     with pytest.raises(VersionConflictError):
-        store.save_step(failing.build_update(), FENCE)
+        store.save_update(failing.build_update(), FENCE)
     with pytest.raises(LeaseLost):
         store.outbox.distribute(FENCE - 1)
     assert received(open_store()) == {"a": ["JobFailed"]}
@@ -57,7 +57,7 @@ def test_a_node_concerns_the_projects_that_used_it(store: SqlStore) -> None:
     add_targets(store, "*", "ran", "idle")
     job = new_job(project="ran")
     step = full_step(store.add_job(job, submitted(job), None, "")[0])  # its incident blames gpu-07
-    store.save_step(replace(step, attempt=replace(step.attempt, nodes=(NodePlace(0, "ab12", "gpu-01"),))), FENCE)
+    store.save_update(replace(step, attempt=replace(step.attempt, nodes=(NodePlace(0, "ab12", "gpu-01"),))), FENCE)
 
     def lose(at: float) -> dict[str, list[str]]:
         store.nodes.save(NodePlan(events=[NodeEventRecord(name, at, "NodeLost", "") for name in ("gpu-01", "gpu-02", "gpu-07")]), FENCE)

@@ -44,7 +44,7 @@ def test_an_expired_token_still_leads_to_what_it_created(engine: Engine, created
     people.clock.at += 100 * DAY
     people.users.add_token("bob", "new", 1)
     people.users.remove("ada")
-    assert ([token.name for token in people.users.tokens()], people.outbox.targets()) == (["new"], [])
+    assert ([token.name for token in people.users.tokens()], people.outbox.receivers()) == (["new"], [])
 
 
 def test_a_former_admin_loses_the_time_that_they_gave_themselves(engine: Engine) -> None:
@@ -53,7 +53,7 @@ def test_a_former_admin_loses_the_time_that_they_gave_themselves(engine: Engine)
     people.signed_in(people.ada.add_token(None, "long", 365)[1]).add_token(None, "longer", 3650)
     people.users.change("ada", UserRole.OPERATOR, None)
     assert [token.expires_at for token in people.users.tokens()] == [people.token.expires_at] * 3
-    assert len(people.outbox.targets()) == 1
+    assert len(people.outbox.receivers()) == 1
 
 
 @pytest.mark.parametrize("how", ["revoke", "demote"])
