@@ -50,11 +50,16 @@ class NeighborSender:
             if self._socket is not None:
                 self._send_message(self._socket, message)
             elif time.monotonic() >= self._connect_at:
-                if not self._backlog:
-                    threading.Thread(
-                        target=self._connect, name="keepstep-neighbor", daemon=True
-                    ).start()
+                is_connecting = bool(self._backlog)
                 self._backlog.append(message)
+                if not is_connecting:
+                    self._start_connecting()
+
+    def _start_connecting(self) -> None:
+        try:
+            threading.Thread(target=self._connect, name="keepstep-neighbor", daemon=True).start()
+        except RuntimeError:  # the process is at its limit of threads or memory
+            self._disconnect()
 
     def _connect(self) -> None:
         """Do the handshake, which no step should wait for, and send the backlog."""

@@ -67,6 +67,22 @@ def test_a_launcher_that_still_imports_is_not_asked_to_stop_what_it_does_not_hav
 
 
 @pytest.mark.slow
+def test_a_launcher_that_keeps_exiting_is_given_up_even_if_its_output_was_deleted(tmp_path: Path) -> None:
+    async def run() -> str | None:
+        async with ranked(tmp_path, SLEEPS) as one:
+            for _ in range(launcher_client.MAX_EARLY_EXITS + 1):  # the first launcher is ready
+                if not one.launcher.is_alive:
+                    one.launcher.start(one.work)
+                assert one.launcher.pid is not None
+                os.kill(one.launcher.pid, signal.SIGKILL)
+                one.context.shm_files.launcher_output().unlink(missing_ok=True)
+                await one.until(lambda: not one.launcher.is_alive)
+            return one.launcher.problem
+
+    assert asyncio.run(run()) == "its launcher exited 3 times before it was ready, at last with -9: no output"
+
+
+@pytest.mark.slow
 def test_an_exception_with_undecodable_bytes_is_saved_and_reported(tmp_path: Path) -> None:
     async def run() -> str:
         async with ranked(tmp_path, "raise FileNotFoundError('caf\\udce9.txt')\n") as one:
@@ -87,8 +103,8 @@ def test_an_exception_with_undecodable_bytes_is_saved_and_reported(tmp_path: Pat
 def test_an_agent_that_answers_and_never_ends_its_ranks_is_given_up(stage: CoordinatorState) -> None:
     before = group(stage, outcome=Outcome.FAILED if stage is CoordinatorState.CLOSING else None)
     seen = look(status(0), status(1, rank(1), stopped=False))
-    assert short(decide_group(before, seen, before.since + STOP_LIMIT_S))[0] is stage
-    after = decide_group(before, seen, before.since + STOP_LIMIT_S + 1).group
+    assert short(decide_group(before, seen, before.stage_since + STOP_LIMIT_S))[0] is stage
+    after = decide_group(before, seen, before.stage_since + STOP_LIMIT_S + 1).group
     if stage is CoordinatorState.CLOSING:
         assert (after.stage, after.result.outcome) == (CoordinatorState.ENDED, Outcome.FAILED)
     else:
@@ -99,7 +115,7 @@ def test_files_that_storage_cannot_check_are_not_the_scripts_fault() -> None:
     given = spec(files=("out.pt",))
     left = [ended(n, 0, NOW) for n in (0, 1)]
     seen = look(*(status(n, report) for n, report in enumerate(left)))
-    before = group(CoordinatorState.TRAINING, given=given, training=True, started_at=NOW - 15)
+    before = group(CoordinatorState.TRAINING, given=given, has_progressed=True, started_at=NOW - 15)
     assert short(decide_group(before, seen, NOW + FILES_S))[2] == "LookingForFiles"
     decision = decide_group(before, seen, NOW + FILES_S + 1)
     (incident,) = decision.group.history.incidents

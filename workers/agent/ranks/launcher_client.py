@@ -267,7 +267,9 @@ class LauncherClient:
         """
         self._early_exits = 0 if self.ready else self._early_exits + 1
         if self._early_exits >= MAX_EARLY_EXITS and self.problem is None:
-            output = self._context.shm_files.launcher_output().read_text(errors="replace")
+            output = ""
+            with contextlib.suppress(OSError):  # a cleaner of /dev/shm may have deleted the file
+                output = self._context.shm_files.launcher_output().read_text(errors="replace")
             last_output = output.strip()[-OUTPUT_CHARACTERS:] or "no output"
             exits = f"its launcher exited {self._early_exits} times before it was ready"
             self.problem = f"{exits}, at last with {code}: {last_output}"

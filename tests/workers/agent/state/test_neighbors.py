@@ -9,6 +9,7 @@ import socket
 import time
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -98,6 +99,18 @@ def test_a_rank_reaches_the_port_of_release_0_2() -> None:
             assert stream.read(5) == b"state"
 
 
+def test_a_rank_at_its_limit_of_threads_trains_on_and_connects_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keepstep.snapshot.writing.neighbor.RECONNECT_S", 0.0)
+    token = "a" * 32
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        neighbor = NeighborSender(PeerAddress(*listener.getsockname(), token))
+        with mock.patch("threading.Thread.start", side_effect=RuntimeError("can't start new thread")):
+            neighbor.send(b"early")
+        neighbor.send(b"later")
+        with listener.accept()[0] as connection, connection.makefile("rb") as stream:
+            assert stream.read(37) == token.encode() + b"later"
+
+
 @pytest.mark.parametrize("knows_token", [True, False])
 def test_a_rank_of_release_0_2_gets_in_only_with_the_token(knows_token: bool) -> None:
     received: list[bytes] = []
@@ -130,7 +143,7 @@ def test_training_does_not_wait_for_a_neighbor_that_stalls_after_the_handshake(t
             await asyncio.sleep(0.01)
         for step in range(2, 21):  # this blocks the port's event loop
             write(writer, step, MAX_BYTES // 2)
-        assert writer.newest == 20
+        assert writer.newest_step == 20
         serving.cancel()
 
     asyncio.run(asyncio.wait_for(stall(), 60))
@@ -144,7 +157,7 @@ def test_training_does_not_wait_for_a_neighbor(tmp_path: Path, neighbor: str) ->
             listener.close()
         for step in range(1, 41):
             write(writer, step, MAX_BYTES // 2)
-    assert writer.newest == 40
+    assert writer.newest_step == 40
 
 
 def test_a_stalled_neighbor_is_not_a_broken_link(monkeypatch: pytest.MonkeyPatch) -> None:
