@@ -53,6 +53,7 @@ def is_lock_held(folder: Path, name: str = SERVER) -> bool:
     path = folder / f"{name}.lock"
     if not path.exists():
         return False
+    # Try to take the lock for a moment. That fails only if another process holds it.
     with lock_file(path) as locked:
         return not locked
 

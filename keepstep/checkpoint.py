@@ -131,6 +131,8 @@ class Checkpoint:
         target = resolve_export_path(Path(path), part, format)
         tree = self._join_part_as_dict(part)
         if format == "peft":
+            # Each rank saves the adapter's name and config with its rank-local state. Take those of
+            # rank 0.
             adapter = extract_lora_adapter(tree, self._stage_by_rank[0].rank_local.lora.get(part))
             export_tree(adapter, self._files.read, target, format)
         else:

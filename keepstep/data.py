@@ -210,6 +210,7 @@ class Batches:
 
     def repeat_epochs(self, epoch: Iterable[Any]) -> Iterator[Any]:
         """Iterate over this object or its loader again and again."""
+        # This flag tells KeepStep that the script's loop goes on when an epoch ends.
         self.is_endless = True
         try:
             while True:
@@ -250,6 +251,8 @@ class Batches:
             return tf.TensorSpec((None, *array.shape[1:]), array.dtype)
 
         specs = tuple(map(signature, sample)) if isinstance(sample, tuple) else signature(sample)
+        # A generator has no files that TensorFlow could divide among the workers, so tell it to
+        # divide the data of each batch.
         options = tf.data.Options()
         options.experimental_distribute.auto_shard_policy = (
             tf.data.experimental.AutoShardPolicy.DATA
@@ -270,6 +273,8 @@ class Batches:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position in samples of all ranks, and the settings that define the order."""
+        # Count only the batches that training has used. Those that wait in a prefetcher must come
+        # again after a restart.
         epoch, batch = self._position(BatchTracker.used)
         return {
             "epoch": epoch,

@@ -107,7 +107,8 @@ class Run:
         # script's work between epochs. Also finish the steps that a restart repeats to verify
         # itself, or the script's own files would stay at an older step.
         is_delayed = stage.epoch_ends.delays_stop() or self._session.snapshots.is_repeating
-        # Once seen, a stop is never delayed: the script may leave only between epochs.
+        # Once this property has returned True, the delay no longer applies. A script that leaves
+        # its loop only between epochs must still see the stop there.
         if is_delayed and not stop.is_seen_by_script:
             return False
         # Never stop inside an accumulation window whose gradients we cannot save.
@@ -206,6 +207,7 @@ class Run:
         snapshots.take_if_due()
         # Warn about state that changes, but that the script has not passed to ``restore``.
         if stage.unsaved_state_watch:
+            # ``trees`` would be the state in a snapshot. The watch's first look needs none.
             stage.unsaved_state_watch.look_if_due(stage.steps, stage.parts, trees=None)
         # To move the job, the agent names a step after which the rank saves its state and waits.
         if reporter.status_page and 0 < reporter.status_page.pause_request <= stage.job_steps:
@@ -244,7 +246,9 @@ class TrialRun(Run):
         generation = config.position.generation
         self._pause_after = trial.pauses[generation] if generation < len(trial.pauses) else None
         self._has_paused = False
-        # Seeding again after a restart would hide that the script sets no seed.
+        # Seed the random generators and set the precision, so that trials can be compared. Skip
+        # that in a trial with fingerprints, which tests whether the script resumes exactly: seeding
+        # again after a restart would hide that the script sets no seed.
         if not trial.fingerprints:
             prepare_comparison(trial, may_seed)
 
@@ -270,6 +274,8 @@ class TrialRun(Run):
         }
         super().step(**values)
         step = self.job_steps
+        # A trial with forced fp32 is the reference for another trial. Check once, after a step has
+        # run, that forcing it has worked.
         if self._checks_fp32:
             problem = find_fp32_problem(stage.parts)
             if problem:
@@ -296,6 +302,7 @@ class TrialRun(Run):
             # Take what a snapshot would hold: the replicated parts, this rank's own parts, its
             # random state, and the extra state that KeepStep or a trainer has attached.
             shared, rank_local = self._session.framework.capture(stage.parts)
+            # Leave out the state of prefetching, which may differ between runs that train alike.
             attached = {
                 name: state() for name, state in stage.attached.items() if name != PREFETCHING
             }
@@ -309,7 +316,8 @@ class TrialRun(Run):
             name: float(value.item() if hasattr(value, "item") else value)
             for name, value in metrics.items()
         }
-        # Paths differ between trials, so only the file names in these folders count.
+        # The job's id and these folders differ between trials. So of a path in the state that
+        # contains one of them, only the file name goes into the fingerprint.
         folders = [
             os.environ[name] for name in ("KEEPSTEP_JOB_ID", "TMPDIR") if os.environ.get(name)
         ]
@@ -374,7 +382,8 @@ def _start(
     # announces its lower protection.
     no_snapshots_report = claim_rank(config)
     if no_snapshots_report:
-        # A concurrent training has the rank. Keep it that way after a restart.
+        # RIVAL means that another training, which runs at the same time, gets the snapshots. Leave
+        # a mark, so that our command stays without snapshots after a restart too.
         if no_snapshots_report is RIVAL:
             mark_secondary_training()
         step_down(no_snapshots_report)
@@ -382,7 +391,8 @@ def _start(
         config = read_environment(
             {name: value for name, value in os.environ.items() if not name.startswith("KEEPSTEP_")}
         )
-    # The script works with only one strategy, so the job spec must name the same.
+    # The script works with only one strategy, so the job spec must name the same. Outside a job,
+    # ``config.shm`` is not set, and there is no spec to compare with.
     if strategy is not None:
         framework = framework_of_strategy(strategy)
         strategies = {config.strategy, strategy}
@@ -399,6 +409,7 @@ def _start(
     # A serving rank, such as a parameter server, only works for the others and never returns.
     if is_serving_role(config.role):
         server = adapter.serve(config)  # it runs as long as this reference exists
+        # It is None if the strategy has no roles. Then this rank joins like any other.
         if server is not None:
             _serve(config)
     if config.trial:

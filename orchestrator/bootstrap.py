@@ -369,8 +369,9 @@ def run_control_plane(
         _refuse_foreign_cluster(leases.lease(), name_of_cluster)
 
         store = SqlStore(engine)
-        # Either way, refuse a storage that lacks the files of active jobs. Only ``adopt_storage``
-        # can copy them there.
+        # Both branches record the storage, and refuse one that lacks the files of active jobs.
+        # ``adopt_storage`` also saves it for later commands, and may first copy the files from the
+        # default storage. ``load_storage`` returns the storage that an earlier command has saved.
         if adopts_storage or settings.cluster_host or load_storage(settings.state_dir):
             adopt_storage(settings, store, say)
         else:

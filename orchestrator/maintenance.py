@@ -137,6 +137,9 @@ def list_workers(settings: ServerSettings) -> list[NodeRecord]:
         return [
             record
             for record in SqlNodes(engine).records().values()
+            # A node without CPUs for jobs, such as a head that runs none, is not a worker. A lost
+            # node is forgotten after a day, or once a person has cleared its conditions, unless it
+            # is cordoned.
             if record.seen.cpus > 0 and not is_forgotten(record, time.time())
         ]
 
@@ -191,10 +194,13 @@ def release_lease(settings: ServerSettings) -> LeaderLease:
     """
     from orchestrator.adapters.db.repositories.leases import SqlLeases
 
+    # The queries below need this version's schema.
     upgrade_database(settings)
     with open_database(settings.database_url) as engine:
         leases = SqlLeases(engine)
         lease = leases.lease()
+        # ``cluster_gone`` also removes the cluster's name from the lease, so that a server of
+        # another cluster may start the unfinished jobs.
         leases.release(lease.fence, cluster_gone=True)
         return lease
 
@@ -209,6 +215,7 @@ def require_own_cluster(settings: ServerSettings) -> None:
     from workers.system.ray_tls import list_local_hosts
 
     cluster = cluster_record.load_cluster(settings.state_dir)
+    # The record names a host that is not this machine, and the cluster's head does not run here.
     if (
         cluster
         and cluster.host
@@ -275,8 +282,11 @@ def end_cluster(
         else:
             embedded_cluster.stop_cluster(settings.state_dir)
         if lease is not None:
-            # If the release fails, only a server with this state folder can take over.
+            # If the release fails, the lease keeps naming this state folder's cluster. A server
+            # with the same state folder can still take over.
             with suppress(Unavailable):
+                # Ranks on joined machines outlive the cluster for a while. Keep the lease until
+                # they have ended, or the next cluster could start their jobs a second time.
                 if is_joinable:
                     _wait_for_remote_ranks(SqlStore(engine), say)
                 leases.release(lease.fence, cluster_gone=True)
@@ -471,6 +481,7 @@ def _stop_jobs(
             cluster,
             fence,
             SteadyClock(),
+            # The database records which storage the jobs use, once a server has started.
             build_storage_layout(store.storage() or settings.storage),
             save,
             time.sleep,

@@ -101,15 +101,16 @@ def first_admin(actor: str) -> Principal:
 
 
 class ScopedService:
-    """Use cases that act for a principal.
+    """A service that acts for a principal, such as the user of a request.
 
-    Copies share their parts, so keep what changes inside a part, not in an attribute.
+    ``acting_for`` makes shallow copies. So keep changing state inside an object that the copies
+    share, and don't rebind an attribute.
     """
 
     principal = SERVER
 
     def acting_for(self, principal: Principal) -> Self:
-        """Return a copy that acts for ``principal``, as do the use cases among its parts."""
+        """Return a copy that acts for ``principal``, as do the services in its attributes."""
         bound = copy(self)
         bound.principal = principal
         for name, part in vars(self).items():

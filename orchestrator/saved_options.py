@@ -78,5 +78,6 @@ def _read_or_empty(path: Path) -> str:
     try:
         return path.read_text()
     except (FileNotFoundError, NotADirectoryError, PermissionError):
-        # ``prepare_state_dir`` explains an unusable folder.
+        # A missing file means that nothing was saved. An unusable state folder raises no error
+        # here either, because ``prepare_state_dir`` reports that with a remedy.
         return ""

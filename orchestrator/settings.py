@@ -275,7 +275,9 @@ class ServerSettings(BaseSettings):
             or str(folder / STORAGE_FOLDER)
         )
         if not values.get("ray_address"):
-            saved_host = saved_options.load_host(folder)  # where joined machines expect the cluster
+            # The server starts its embedded cluster. If that was opened to other machines, keep
+            # the saved address, because the machines that have joined expect the cluster there.
+            saved_host = saved_options.load_host(folder)
             if saved_host:
                 values.setdefault("host", saved_host)
         return values
@@ -320,6 +322,7 @@ def _parse_uids(text: str) -> range:
 
 def _parse_frameworks(text: str) -> tuple[str, ...]:
     """Return the frameworks that the setting ``warm_frameworks`` names."""
+    # Both allow every framework. They differ only in whether nodes import them ahead of any job.
     if text in ("auto", "all"):
         return WARMABLE
     if text == "off":

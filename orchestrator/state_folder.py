@@ -21,7 +21,8 @@ def prepare_state_dir(folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         if not os.access(folder, os.W_OK | os.X_OK):
             raise PermissionError(errno.EACCES, "no write permission")
-        # A folder with files, such as /srv, may serve other users.
+        # Change the mode only of our own, empty folder. One that has files, such as /srv, may be
+        # in use by other users, whom we would lock out.
         if is_own(folder.resolve()) and not any(folder.iterdir()):
             folder.chmod(0o700)
     except OSError as error:

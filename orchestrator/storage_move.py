@@ -39,11 +39,13 @@ def adopt_storage(settings: ServerSettings, store: SqlStore, say: Callable[[str]
     # A new storage has no marker yet that would show whether it is mounted.
     if settings.storage not in (store.storage(), settings.default_storage):
         _require_mounted(settings.storage)
+    # We copy only if KeepStep runs its own Ray cluster (no ``ray_address``), which we end first.
     if settings.ray_address is None and _must_copy_default_storage(settings, store):
         _move_storage(settings, store.installation(), say)
         say(_advise_on_old_storage(Path(settings.default_storage), store))
     # Record the storage in the database, or refuse it if it lacks the files of active jobs.
     require_home(store, settings.storage)
+    # Later commands read the storage from the saved options, where "" stands for the default.
     saved_options.save_storage(
         settings.state_dir, "" if settings.storage == settings.default_storage else settings.storage
     )
@@ -73,6 +75,7 @@ def _read_fstab_mount_points() -> set[Path]:
         entry, _, _comment = line.partition("#")
         fields = entry.split()  # device, mount point, type, ...
         if len(fields) > 1:
+            # fstab writes a space in a path as this octal escape.
             mount_points.add(Path(fields[1].replace(r"\040", " ")))
     return mount_points
 
@@ -89,7 +92,8 @@ def _must_copy_default_storage(settings: ServerSettings, store: SqlStore) -> boo
     ):
         return False
     try:
-        # An empty marker means that the files are there. A missing or UNCONFIRMED one does not.
+        # An empty marker in the new storage means that an earlier copy was completed. We must copy
+        # if the marker is missing (its size is None) or has the text UNCONFIRMED.
         return open_folder(settings.storage).child(MARKERS_FOLDER).size(installation) != 0
     except Exception as error:  # storage drivers raise anything
         raise SettingsError(
@@ -112,14 +116,15 @@ def _move_storage(settings: ServerSettings, installation: str, say: Callable[[st
         )
     if embedded_cluster.find_cluster(settings.state_dir) is not None:
         save_and_end_cluster(settings, "must restart to change its storage", say)
-    # The ranks of a lost cluster may still write.
+    # Even if we found no cluster, ranks of a lost one may still write to the old storage.
     embedded_cluster.stop_cluster(settings.state_dir, keep_snapshots=True)
     say(f"copying the files of your jobs to {url} ...")
     markers = open_folder(url).child(MARKERS_FOLDER)
     try:
         copy_storage(old, url.rstrip("/"), installation)
-        # While both markers exist, the new one says UNCONFIRMED. After a crash, the old storage may
-        # have changed again, and that text makes the next start repeat the copy.
+        # The new marker says UNCONFIRMED until the old one is gone, and then becomes empty. If we
+        # crash while both exist, the old storage stays valid and may change again. So that text
+        # makes the next start repeat the copy.
         markers.write(installation, [UNCONFIRMED])
         saved_options.save_storage(settings.state_dir, url)
         (old / MARKERS_FOLDER / installation).unlink()

@@ -154,6 +154,7 @@ def _find_gpu_problem() -> str | None:
         "import torch; print(torch.accelerator.device_count() if "
         "torch.accelerator.is_available() else 0)"
     )
+    # With -P, a file in the current folder cannot shadow torch.
     child = subprocess.run(
         [sys.executable, "-P", "-c", count_script], capture_output=True, text=True, check=False
     )
@@ -289,7 +290,8 @@ class _DemoTraining:
                 elif device_match := DEVICE_LINE.match(text):
                     self._show_device(device_match[1])
                 elif self._logged_steps:
-                    # The script prints its result after its last step, which this may be.
+                    # The script prints its result after its last step. So collect the lines after
+                    # each step; ``_on_step`` discards them if another step follows.
                     self._read_result(text)
         return self._collect_result()
 
@@ -301,9 +303,11 @@ class _DemoTraining:
             "train.py",
             "--steps",
             str(self._total_steps),
+            # The number of characters that the trained model generates at the end.
             "--sample",
             str(self._total_steps * 2 // 3),
         ]
+        # The demo compares two runs bit for bit, which on GPUs needs deterministic kernels.
         if self._gpus:
             command.append("--deterministic")
         resources = example.spec["resources"] | {"gpus_per_node": int(self._gpus)}
@@ -318,6 +322,7 @@ class _DemoTraining:
     def _show_device(self, kind: str) -> None:
         if self._gpus and kind == "cpu":
             raise DemoError("the job got GPUs, but trains on CPUs")
+        # Show the device only at the first start, and not again after the restart.
         if not self._logged_steps:
             self._console.print(
                 "   trains on CPUs"

@@ -147,6 +147,7 @@ def _is_open_to_others(file: Path) -> bool:
 def _check_secrets(settings: ServerSettings) -> str:
     """Check that the secrets in the database can be decrypted."""
     file = settings.state_dir / KEY_FILE
+    # The key file is used only if the settings give no key.
     if settings.secrets_key is None and _is_open_to_others(file):
         raise AdmissionError(
             f"other users can read {file}",
@@ -204,6 +205,7 @@ def _check_cluster(settings: ServerSettings) -> str:
                 f"other users can open {', '.join(exposed_folders)}",
                 f"run `chmod 700 {' '.join(exposed_folders)}`",
             )
+        # Without a ``host``, the cluster listens only on loopback.
         if cluster.host:
             return f"embedded, open to other machines at {cluster.address}"
         return f"embedded, {cluster.nodes} nodes at {cluster.address}"
@@ -219,6 +221,11 @@ def _check_cluster(settings: ServerSettings) -> str:
 
 
 def _compare_versions(address: str) -> str:
+    """Check that the existing Ray cluster at ``address`` runs this machine's Ray and Python.
+
+    The result also reminds the user to turn off Ray's memory monitor, which would kill KeepStep's
+    agents at 95 % memory use.
+    """
     try:
         mismatch = find_version_mismatch(address)
     except Unavailable as error:  # this shell may lack the server's token
@@ -284,7 +291,7 @@ def _check_isolation(settings: ServerSettings) -> str:
         projects, users = maintenance.read_accounts(settings)
     except Unavailable:
         return "unknown until the database answers"
-    # Each gap is a sentence about how the jobs of users who are not admins are not kept apart.
+    # Each gap is a sentence that describes a flaw in the isolation of ordinary users' jobs.
     gaps = isolation_gaps(projects, users, inspect_isolation(settings.storage))
     if gaps:
         raise AdmissionError(
@@ -301,8 +308,9 @@ def _check_isolation(settings: ServerSettings) -> str:
     ]
     if not isolated:
         return "only admins can run jobs"
-    # The built-in cluster runs jobs on this machine, so check here for root and cgroups. An
-    # existing cluster runs them elsewhere, so check only its TLS. Its jobs report other problems.
+    # The built-in cluster runs jobs on this machine, so we can check for root and cgroups. An
+    # existing cluster runs jobs elsewhere, so we check only its TLS. There, the jobs themselves
+    # report any other problem.
     if settings.ray_address is None:
         if os.geteuid() != 0:
             raise AdmissionError(

@@ -125,7 +125,7 @@ def has_joined(settings: ServerSettings) -> bool:
 def examine_member(settings: ServerSettings) -> list[Finding]:
     """Check a machine that has joined a cluster.
 
-    It has no login for the server. Raises SettingsError.
+    Such a machine has no login for the server, so no check asks the server. Raises SettingsError.
     """
     member = membership.load_membership(settings.state_dir)
     systemd.adopt_environment(units.NODE, settings.state_dir)  # such as the credentials of a bucket

@@ -144,6 +144,7 @@ async def read_body(request: Request) -> bytearray:
     """Return the whole body. Raises HttpError if it is too large or stalls."""
     body = bytearray()
     async for chunk in stream_body(request):
+        # Count the chunk against the memory that this user's open requests may take.
         reserve_memory(request, len(chunk))
         body += chunk
         if len(body) > MAX_JSON_BYTES:
@@ -216,6 +217,7 @@ async def _form_chunks(request: Request) -> AsyncGenerator[bytes]:
         if received_bytes < MAX_PARTS * MAX_JSON_BYTES:
             reserve_memory(request, len(chunk))
         received_bytes += len(chunk)
+        # A form has room for the largest archive of code, plus the job spec.
         if received_bytes > MAX_PACKED + MAX_JSON_BYTES:
             detail = (
                 f"the code is larger than {MAX_PACKED // 1024**2} MiB; "

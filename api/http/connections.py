@@ -149,6 +149,7 @@ class ClientConnection(H11Protocol):
         if is_reading_head and self._exceeds_head_parts(data):
             self.send_400_response(f"More than {HEAD_PARTS} header lines and query parameters.")
             return
+        # Discard the body of a request that has no token, so that it takes up no memory.
         if self._is_sending_unwanted_body():
             return
         super().data_received(data)

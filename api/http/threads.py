@@ -66,13 +66,17 @@ class RequestPool:
         return await self.run_within(ANSWER_S, partial(call, *args, **options))
 
     async def run_within(self, limit_s: float, call: Callable[[], T]) -> T:
-        """Like ``run_with_timeout``, with another time limit in seconds."""
+        """Run ``call`` in a thread, and wait at most ``limit_s`` seconds for its result.
+
+        Raises Unavailable at the time limit, or if the call raises OSError or ImportError.
+        """
         try:
             async with asyncio.timeout(limit_s):
                 return await asyncio.get_running_loop().run_in_executor(
                     self._pool, copy_context().run, self._run, call
                 )
         except (OSError, ImportError) as error:  # ImportError: the storage driver is not installed
+            # The timeout raises TimeoutError, which is an OSError without a message.
             raise Unavailable(
                 f"{self._component}: {str(error) or f'no answer within {limit_s:g} s'}"
             ) from error

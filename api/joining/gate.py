@@ -110,7 +110,10 @@ class JoinGate:
             self._pin = read_pin(settings.tls_certificate)
 
     def require_open(self, scheme: str = "https") -> None:
-        """Raise RefusedError unless machines can join."""
+        """Raise RefusedError unless machines can join. ``scheme`` is that of the request's URL.
+
+        Joining needs an embedded cluster that listens beyond loopback (``cluster_host``), and TLS.
+        """
         if self._settings.cluster_host is None:
             raise RefusedError(
                 "cannot_join", EXTERNAL if self._settings.ray_address else ON_LOOPBACK

@@ -29,8 +29,9 @@ class _PinnedConnection(HTTPSConnection):
 
     def __init__(self, host: str, port: int, pin: str, source: str | None) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        # Turn off the usual checks of the certificate, because ``connect`` compares its key with
+        # the pin instead. The handshake still proves that the server holds the private key.
         context.check_hostname = False
-        # The handshake still proves that the peer holds the key.
         context.verify_mode = ssl.CERT_NONE
         super().__init__(
             host,
@@ -105,6 +106,7 @@ class PinnedServer:
             remedy = (
                 "check that `keepstep up --host` runs there, and open that port in your firewall"
             )
+            # With ``nothing_listens``, the message would add advice on how to start a server.
             raise ServerDown(
                 f"this machine cannot connect to {place} ({error.strerror or error}); {remedy}",
                 nothing_listens=False,

@@ -29,6 +29,7 @@ async def read_form_fields(request: Request) -> dict[str, str]:
     try:
         if len(data) < body.LARGE_BODY_BYTES:
             return _parse_form(data)
+        # Parse a large form in a thread, so that it does not block other requests.
         return await threads.BODIES.run_with_timeout(_parse_form, data)
     except ValueError as error:
         raise HttpError(

@@ -76,6 +76,7 @@ class PollCache:
             await self._app(scope, receive, send)
             return
         request = Request(scope)
+        # A page shows times in the browser's time zone, so ``ZONE`` is part of the key.
         key = (auth.get_principal(scope), ZONE.get(), scope["path"], scope["query_string"])
         if not is_poll(request):
             # The user loads the page. Drop the cached one, or the next poll would show older data.
@@ -117,11 +118,12 @@ class PollCache:
         try:
             page.content = await self._render(scope, receive, send)
             # ``process_time`` counts all threads, so it includes other work. Divide it among the
-            # pages that render at the same time. Also cap it: the estimate may grow by half at
-            # most, and a first one alone must not slow the polls down.
+            # pages that render at the same time.
             cost_s = (time.process_time() - began_cpu_s) / max(
                 renders_at_start, self._renders_in_progress
             )
+            # One measurement may still be far too high. So the estimate grows by half at most, and
+            # a page's first estimate is capped at a cost that alone does not slow the polls down.
             max_cost_s = 1.5 * page.cost_s if page.cost_s else MIN_AGE_S * CPU_SHARE
             page.cost_s = min(cost_s, max_cost_s)
             page.rendered_at = began_at

@@ -76,6 +76,7 @@ def render_page(
         principal is not None and principal.may(Permission[permission], project)
     )
     html = TEMPLATES.get_template(template).render(common | values)
+    # A lone surrogate in a value cannot be encoded as UTF-8, and must not fail the page.
     return HTMLResponse(html.encode(errors="replace"), status)
 
 

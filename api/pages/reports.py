@@ -73,7 +73,8 @@ def sort_members(report: schemas.Report, column: int | None, descending: bool) -
 def _build_sort_key(row: tuple[dict[str, Any], list[str]], column: int) -> tuple[float, str]:
     """Return a key that sorts one cell of a sweep's table: numbers by value, then text."""
     member, cells = row
-    # The columns of the member's number, cost and step show formatted text, so use the raw values.
+    # A row begins with the member's number, and ends with its step, state and cost. Number, step
+    # and cost are formatted text there, so sort by their raw values.
     raw_values_by_column = {
         0: member["number"],
         len(cells) - 1: member["cost"],
@@ -83,6 +84,7 @@ def _build_sort_key(row: tuple[dict[str, Any], list[str]], column: int) -> tuple
     try:
         number = float(str(value).replace(",", ""))
     except ValueError:
+        # Infinity puts text after all numbers, and the second item orders the texts.
         return math.inf, cells[column]
     return (number, "") if math.isfinite(number) else (math.inf, cells[column])
 

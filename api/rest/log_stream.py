@@ -206,7 +206,9 @@ async def stream_logs(
             expects_more = not job.state.final
             if _visible_job_state(job) != _visible_job_state(previous_job):
                 yield _format_job_event("job", job, plain)
-        if cursor is None:  # the job had no logs so far
+        # The job had no logs so far. Whatever has appeared since is new, so start at its beginning.
+        # Without a tail, ``world_size`` is not used.
+        if cursor is None:
             cursor = _oldest_cursor(
                 await pool.run_with_timeout(
                     _find_start_cursors, logs, selection, attempt, tail=None, world_size=0
@@ -384,7 +386,8 @@ def _read_rank_lines(
             cursor.positions[rank] = chunk.position(line_ends[-1])
         if chunk.at_end:
             return
-        # A short read before the end means that rotation has renamed the parts, so list them again.
+        # After a short read before the end, rotation may have renamed the parts, so list them
+        # again. If the list is the same, reading again would not help, so stop for now.
         if len(chunk.data) < read_bytes:
             previous_files = log_files
             log_files = logs.ranks(cursor.attempt, cursor.generation, rank).get(rank, [])

@@ -78,6 +78,7 @@ def apply_public_names(document: dict[str, Any]) -> dict[str, Any]:
         _public_name(name): _link_schemas(schema) | {"title": _public_name(schema["title"])}
         for name, schema in schemas.items()
     }
+    # Add the schemas of the enums, which those references point to.
     named |= {enum.__name__: TypeAdapter(enum).json_schema() for enum in ENUMS}
     return document | {
         "paths": _link_schemas(document["paths"]),

@@ -141,7 +141,8 @@ async def store_code(use_cases: UseCases, code: StagedBundle) -> None:
 def validate_spec(fields: dict[str, Any]) -> JobSpec:
     """Validate a parsed job file like a JSON body. Raises HttpError."""
     data = bytearray()
-    # Piece by piece, because YAML aliases can repeat a long text very often.
+    # Encode the fields as JSON piece by piece, and stop at the size limit. YAML aliases can repeat
+    # a long text so often that the whole JSON would fill the memory.
     for piece in json.JSONEncoder().iterencode(fields):
         data += piece.encode()
         if len(data) > body.MAX_JSON_BYTES:
@@ -153,6 +154,8 @@ async def _read_spec(request: Request) -> JobSpec:
     """Read a body that is only a spec, in YAML or JSON. Guess if its media type doesn't say."""
     data = await body.read_body(request)
     media_type = body.media_type(request)
+    # Tools such as curl send a generic type by default. Such a body counts as JSON if it starts
+    # with "{", and else as YAML.
     is_unlabeled = media_type in GENERIC_TYPES
     if media_type.endswith("yaml") or (is_unlabeled and not data.lstrip().startswith(b"{")):
         return await PARSING.run_with_timeout(lambda: validate_spec(_parse_job_file(data)))
@@ -195,6 +198,7 @@ async def _read_part(part: UploadFile | str) -> bytes:
 
 
 def _parse_job_file(data: bytes | bytearray) -> dict[str, Any]:
+    """Return the fields of a job file in YAML or JSON, not yet validated. Raises HttpError."""
     if len(data) > body.MAX_JSON_BYTES:
         raise HttpError(413, "body_too_large", f"spec: {TOO_LARGE}")
     try:
@@ -202,10 +206,15 @@ def _parse_job_file(data: bytes | bytearray) -> dict[str, Any]:
     except UnicodeDecodeError:
         raise _field_error("spec", f"must be YAML or JSON in UTF-8; {USAGE}") from None
     except BadInput as error:
+        # The parser starts some lines with "spec: ", but our error names that field already.
         raise _field_error("spec", *(line.removeprefix("spec: ") for line in error.lines)) from None
 
 
 def _field_error(field: str, *messages: str) -> HttpError:
+    """Return a validation error with one problem of ``field`` for each message.
+
+    Both may quote the user's input. Lone surrogates in it are escaped, as UTF-8 cannot encode them.
+    """
     return validation_error(
         [
             FieldProblem(field=_escape_surrogates(field), message=_escape_surrogates(message))

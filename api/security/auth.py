@@ -128,6 +128,8 @@ class AuthMiddleware:
             await issuer_or_refusal(scope, receive, send)
             return
         scope[ISSUER] = issuer_or_refusal
+        # Mark the connection as authenticated, so that the request's body may be read. The sender
+        # is a joining machine, not the admin who has issued its token.
         with connections.trust_connection(scope, is_admin=False):
             await self._app(scope, receive, send)
 
@@ -275,7 +277,11 @@ async def _find_session_user(request: Request) -> Principal | None:
 def _collect_audit_facts(
     request: Request, entry: AuditRecord, principal: Principal
 ) -> dict[str, str]:
-    """Return the fields that complete an audit entry: the route's, and the code of a refusal."""
+    """Return the fields that complete an audit entry after its request has run.
+
+    These are the ``facts`` that the request's handler has added to the principal. If the request
+    was refused, the error code is appended to the field "detail".
+    """
     facts = principal.facts or {}
     refusal_code = request.scope.get(errors.REFUSAL_CODE_KEY)
     if refusal_code is None:

@@ -79,7 +79,10 @@ class CredentialVerifier:
         return None if session is None else await self.verify_ticket(request, session)
 
     async def record_login(self, request: Request, principal: Principal, how: str) -> None:
-        """Add a login to the audit log. Raises Unavailable."""
+        """Add a login to the audit log. Raises Unavailable.
+
+        ``how`` names the login method. The status is 303, because a redirect answers a login.
+        """
         token_id = principal.token.id if principal.token else ""
         entry = AuditRecord(
             self.clock.now(),
@@ -105,10 +108,10 @@ class CredentialVerifier:
         await asyncio.gather(*waits)
 
     async def _audit_failure_if_allowed(self, address: str, why: str) -> None:
-        """Add a failed login to the audit log, unless this window already has too many.
+        """Add a failed login to the audit log, unless the current time window has too many.
 
-        Anyone can fail to log in, so the entries must be limited. At the end of the window, one
-        more entry says how many were left out.
+        Anyone can fail to log in, so we limit the entries in each window of WINDOW_S seconds. At
+        the end of the window, one more entry says how many were left out.
         """
         if not self._entries_by_address:  # the first failure starts a window
             asyncio.get_running_loop().call_later(WINDOW_S, self._close_window)

@@ -54,6 +54,8 @@ class OidcProvider:
         assert settings.oidc_client_secret
         self._public_url = settings.public_url
         self._trusts_email = settings.oidc_trust_email
+        # Each sign-in that waits for the provider holds a socket. So their limit follows that of
+        # the server's connections, which depends on the available file descriptors.
         self._slots = asyncio.Semaphore(connections.connection_limit() // 2)
         self._client = OAuth().register(
             "provider",
@@ -126,6 +128,8 @@ class OidcProvider:
                 f"{str(error)[:200] or type(error).__name__}"
             ) from error
         email = claims.get("email")
+        # Accept only ASCII. ``lower`` turns the Kelvin sign into "k", for example, so another
+        # address could become that of a known user.
         if not isinstance(email, str) or not email.isascii() or "@" not in email:
             raise SignInError("the provider named no email address")
         # If the provider does not say whether it has verified the address, the setting

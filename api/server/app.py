@@ -111,7 +111,7 @@ def create_app(
     documentation.
 
     ``jobs``: False for a process that serves only health checks and metrics. ``provider``: for
-    single sign-on.
+    single sign-on. ``join_gate``: decides which machines may join the cluster; None admits none.
     """
     app = FastAPI(
         title="KeepStep", version=version("keepstep"), description=ABOUT, openapi_url=None

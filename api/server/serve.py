@@ -104,6 +104,7 @@ class HttpServer(uvicorn.Server):
         """
         loop = asyncio.get_running_loop()
         wake_up = asyncio.Event()
+        # Setting ``should_exit`` calls this, from a signal handler or from any thread.
         self._wake = partial(loop.call_soon_threadsafe, wake_up.set)
         # ``on_tick(0)`` renews the header, and returns True when the server must exit.
         while not await self.on_tick(0):
@@ -253,9 +254,10 @@ def _handle_stop_signals(servers: list[HttpServer]) -> Iterator[None]:
 
 @contextmanager
 def _reserve_port(settings: ServerSettings) -> Iterator[socket.socket]:
-    """Reserve the port.
+    """Yield a socket that is bound to the server's port, but does not listen yet.
 
-    This happens first, so that a port in use is reported at once. Raises SettingsError.
+    We bind early in the start, so that a port in use is reported at once. Port sharing is
+    SO_REUSEADDR. Raises SettingsError.
     """
     with _explain_listen_errors(settings.host, settings.port):
         family, _, _, _, address = socket.getaddrinfo(
@@ -299,6 +301,7 @@ def _tls_options(settings: ServerSettings) -> dict[str, Any]:
         return {}
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
+        # Without a password argument, OpenSSL would prompt for that of an encrypted key.
         context.load_cert_chain(settings.tls_certificate, settings.tls_key, password="")
     except OSError as error:
         text = (
@@ -306,7 +309,8 @@ def _tls_options(settings: ServerSettings) -> dict[str, Any]:
             "give both in PEM format, and the key without a password"
         )
         raise SettingsError(text) from error
-    # Our own protocol class does the TLS, so that connections count during their handshake too.
+    # Our own protocol class does the TLS, so that it can limit the unfinished handshakes, which
+    # would otherwise use up the file descriptors. All connections share the dict that tracks them.
     return {"http": partial(TlsConnection, context, handshakes={})}
 
 

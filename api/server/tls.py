@@ -61,6 +61,7 @@ class TlsConnection(SSLProtocol):
         return getattr(self._http.transport, "max_size", HANDSHAKE_BYTES)
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        # The HTTP layer needs the TCP transport, because the TLS one breaks if it is closed twice.
         self._http.below_tls = transport
         super().connection_made(transport)
         self._handshakes[self._handshake] = transport

@@ -25,7 +25,8 @@ def assigned_gpus(gpu_count: int, agent_env: Mapping[str, str]) -> dict[str, str
     """Return the environment variables that list the GPUs that Ray gave to a job's agent."""
     if not gpu_count:
         return dict(NO_GPUS)  # Ray hides no GPU from an actor that has none
-    # Ray's order is random, so a local rank would get another GPU in each attempt.
+    # Sort each list: Ray's order is random, so a local rank would get another GPU in each attempt.
+    # Sorting by length first puts "10" after "9".
     return {
         name: ",".join(sorted(agent_env[name].split(","), key=lambda gpu: (len(gpu), gpu)))
         for name in NO_GPUS

@@ -20,6 +20,8 @@ def configures_interface(
 
     ``in_container``: the process does not see the node's own files.
     """
+    # NCCL reads /etc/nccl.conf and one file of the user: NCCL_CONF_FILE if that is set, and
+    # otherwise ~/.nccl.conf.
     custom_file = env.get("NCCL_CONF_FILE")
     files = [folder / custom_file] if custom_file else []
     if not in_container:

@@ -39,9 +39,9 @@ def describe_old_code(retry: Job) -> str | None:
 
 
 def describe_old_settings(retry: Job) -> str:
-    """Return a remark for a retry that got new code.
+    """Return a remark that a retry with new code still has the old job's settings.
 
-    Its folder may also have an edited job file.
+    The user may have edited the job file along with the code, but a retry does not read it.
     """
     command = shlex.join(retry["spec"]["command"])
     return (

@@ -322,6 +322,7 @@ def _main(
 
 def main() -> None:
     """Run the command line and exit with its code."""
+    # Escape control characters in all that we print.
     terminal.guard_streams()
     atexit.register(gc.freeze)  # or Python would scan all modules for garbage when it exits
     # Errors must be JSON even if parsing fails, so look for the option ourselves.

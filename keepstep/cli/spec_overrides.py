@@ -103,6 +103,7 @@ def _read_from_environment(name: str) -> str:
 
 def _find_text_type(name: str) -> type | None:
     """Return str, list or dict if the field is a text or a collection of texts, or else None."""
+    # First come the nested values that ``TEXT_FIELDS`` does not list, such as ``env.NAME``.
     if name.startswith(("env.", "secrets.", "labels.", "resources.node_labels.")) or name in (
         "sweep.metric.name",
         "restart.resume.when",
@@ -128,6 +129,7 @@ def _parse_value(name: str, text: str) -> Any:
         # In a field for text, ``_TextLoader`` keeps a value such as 1e-4 or true as text.
         value = yaml.load(text, RestrictedYamlLoader if text_type is None else _TextLoader)
     except yaml.YAMLError as error:
+        # The text only looked like a quoted YAML string, so keep it as it is written.
         if text_type is str:
             return text
         raise ValueError(

@@ -159,6 +159,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
             changed |= self._upload_code(working_dir)
         fields = {"step": step, "set": changed, "command": None if command is None else [*command]}
         body = {name: value for name, value in fields.items() if value is not None}
+        # With an Idempotency-Key, the request can be repeated safely after a connection error.
         return cast("Job", self._server.post(_job_path(job, "retry"), body, key=uuid.uuid4().hex))
 
     def _upload_code(self, code: FolderSurvey) -> dict[str, Any]:
@@ -640,6 +641,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         study: dict[str, Any] = {"kind": kind, **options}
         if other_specs:
             study["others"] = other_specs
+        # A spec cannot have both a study and a sweep, so drop the first job's sweep.
         return replace(
             first, spec={**first.spec, "secrets": secrets, "sweep": None, "study": study}
         )
@@ -759,6 +761,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         profile = self.wait_for_profile(job, profile_id)
         return self._download(
             _job_path(job, "profiles", profile["id"], "download"),
+            # Use only the last part of the server's path, so that the file stays in the folder.
             Path(profile["file"] or "trace").name,
             target,
         )
@@ -771,9 +774,10 @@ def _read_job(job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> LoadedJobS
 
 
 def _read_compared_jobs(jobs: Sequence[Mapping[str, Any] | Path | str]) -> list[LoadedJobSpec]:
-    """Read the jobs of a comparison.
+    """Read the jobs of a comparison, and give a name to each job from a path that has none.
 
-    Name unnamed ones after their files or folders, because they often share one script.
+    The name comes from the job's path, because compared jobs often share one script. It is the
+    name of the file, or of its folder if two files have the same name.
     """
     paths = {
         number: Path(os.path.abspath(job))
@@ -790,7 +794,8 @@ def _read_compared_jobs(jobs: Sequence[Mapping[str, Any] | Path | str]) -> list[
 def _job_path(job: str, *segments: str) -> str:
     """Return the URL path of a job, with special characters escaped.
 
-    Raises ApiError for "", "." and "..", which no job can be called.
+    Raises ApiError for "", "." and "..". No job has such a name, and the URL would lead to another
+    route, so we build the server's "not found" error ourselves.
     """
     if job in ("", ".", ".."):
         detail = f"no job has the id or name {job!r}; `keepstep ls` lists them"

@@ -66,8 +66,8 @@ class ExecHandle:
 
     def write(self, data: bytes) -> None:
         """Send input, and wait until the command has accepted it."""
-        # The command may accept only a part. Each answer says how much of all input it has, so send
-        # the rest from there.
+        # The command may accept only a part of a chunk. Each answer has the number of bytes that it
+        # has accepted since it started, so we continue from that offset.
         start_offset = self._accepted_bytes
         while unsent := data[self._accepted_bytes - start_offset :]:
             encoded = b64encode(unsent[:CHUNK_BYTES]).decode()
@@ -97,7 +97,8 @@ class ExecHandle:
         The node kills a command whose client is silent for ``EXEC_LEASE_S``. Without heartbeats,
         that would happen whenever the caller pauses in reading the output.
         """
-        with contextlib.suppress(ClientError):  # ``output`` reports it
+        # An error only ends this thread. The caller learns of the problem when it reads ``output``.
+        with contextlib.suppress(ClientError):
             while True:
                 try:
                     body = self._control_messages.get(timeout=EXEC_LEASE_S / 5)

@@ -160,7 +160,11 @@ class HttpTransport:
         )
 
     def put(self, path: str, content: bytes) -> Any:
-        """Send bytes, once. Also raises ServerDown if they stall."""
+        """Send bytes without a retry, and return the parsed response.
+
+        The server answers 408 if the bytes arrive too slowly. That raises ServerDown, just as a
+        broken connection does.
+        """
         headers = {"Content-Type": "application/octet-stream"}
         try:
             return _parse_json(
@@ -396,6 +400,8 @@ def _parse_events(lines: Iterator[str]) -> Iterator[StreamEvent]:
         name, _, value = line.partition(": ")
         fields[name] = value
         if not line and "data" in fields:
+            # The id is not removed, because it holds for later events until the server sends
+            # another.
             yield StreamEvent(
                 fields.pop("event", ""), json.loads(fields.pop("data")), fields.get("id", "")
             )

@@ -27,7 +27,8 @@ _SHELL_SYNTAX = re.compile(
 
 def split_command(text: str) -> list[str]:
     """Return program and arguments. Raises ValueError if a quote is not closed."""
-    # Join lines that end with a backslash, except inside quotes.
+    # Join lines that end with a backslash, except inside quotes. The pattern matches each escaped
+    # character and each literal quoted text as a whole, and we drop only the escaped newlines.
     joined = _LITERAL_TEXT.sub(
         lambda match: "" if match[0] == "\\\n" else match[0], text.lstrip().rstrip("\n")
     )

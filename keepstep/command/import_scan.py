@@ -57,6 +57,8 @@ class ImportScan:
 
         Those of its own modules come at the point of their import.
         """
+        # The program is `python -c CODE`, `python -m MODULE` or `python PATH`. ``argv[0]`` is that
+        # code, module or path.
         if program.kind == "code":
             yield from self._read_source(program.argv[0], None, in_blocks=True)
         elif program.kind == "module":

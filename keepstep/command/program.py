@@ -45,6 +45,7 @@ class PythonProgram:
         script = self.argv[0]
         if self.kind == "script" and _holds_modules(script):
             return script
+        # With -P or -I, Python adds neither the script's folder nor the working directory.
         if _SAFE_PATH:
             return None
         if self.kind == "script":
@@ -241,8 +242,10 @@ def cold_command(program: PythonProgram, facts: str) -> list[str]:
 
 def _main() -> int:
     """Run the program that ``cold_command`` has put on this interpreter's command line."""
+    # Unless it runs with -P or -I, Python has put this file's folder first in ``sys.path``. That
+    # place belongs to the user's program.
     if not _SAFE_PATH:
-        del sys.path[0]  # this file's folder
+        del sys.path[0]
     # The interpreter's options stand between its name and this file.
     flags = sys.orig_argv[1 : -len(sys.argv)]
     facts, interpreter, kind, *argv = sys.argv[1:]

@@ -97,7 +97,8 @@ class LaunchCommand:
     def per_node(self, nodes: int, gpus: int) -> int | None:
         """Return the ranks per node that the options ask for; None if they leave it open.
 
-        ``gpus`` is the number per node. Raises BadCommand.
+        ``gpus`` is the number per node. Numbers are cut to _MAX_DIGITS, because ``int`` refuses
+        very long text. Raises BadCommand.
         """
         # accelerate counts the ranks of all nodes. The other tools count those of one node.
         total = self.options.get("num_processes")
@@ -115,6 +116,7 @@ class LaunchCommand:
                 break
         if value is None:
             return None
+        # The tool would start one rank per GPU. Without GPUs, that leaves the number open.
         if value in ALL_GPUS:
             return gpus or None
         if not value.isdecimal():
@@ -129,16 +131,17 @@ class LaunchCommand:
 
         ``per_node``: None if the job leaves that open.
         """
-        name = TOOLS[self.tool].nodes
-        # This is a number, "MIN:MAX", or "-1" for any number.
-        requested_nodes = self.options.get(name, "-1")
+        option = TOOLS[self.tool].nodes
+        # The option's value is a number, "MIN:MAX", or "-1" for any number. A limit that is not a
+        # number counts as 0. Long ones are cut, because ``int`` refuses very long text.
+        requested_nodes = self.options.get(option, "-1")
         limits = [
             int(limit[:_MAX_DIGITS]) if limit.isdecimal() else 0
             for limit in requested_nodes.split(":")
         ]
         if requested_nodes != "-1" and not limits[0] <= nodes <= limits[-1]:
             raise BadCommand(
-                f"{name} of {self.tool} is {requested_nodes}, but resources.nodes is {nodes}; "
+                f"{option} of {self.tool} is {requested_nodes}, but resources.nodes is {nodes}; "
                 "change one of them"
             )
         ranks = self.per_node(nodes, gpus)
@@ -153,7 +156,8 @@ def find_tool(command: Sequence[str]) -> tuple[str, list[str]] | None:
     """Return the launch tool that the command starts, and the words after its name, or None."""
     if list(command[:2]) == ACCELERATE.split():
         return ACCELERATE, list(command[2:])
-    # Accept no path to an interpreter: it would mean different things on the server and on a node.
+    # A tool may also run as `python -m MODULE`. Recognize that only with a bare "python" or
+    # "python3", because a path would mean different things on the server and on a node.
     program = parse_python(list(command), python="python")
     if program is not None and program.kind == "module" and program.argv[0] in _MODULES:
         return _MODULES[program.argv[0]], program.argv[1:]

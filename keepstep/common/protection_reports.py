@@ -76,7 +76,8 @@ def require_protection(report: ProtectionReport) -> None:
     ``report`` describes the level that it gets. Raises ProtectionTooLow.
     """
     config = read_environment()
-    # There is no minimum outside a job, and the listed threads have already been checked.
+    # There is no minimum outside a job. A thread in ``unprotected_thread_ids`` has already reported
+    # the level of its training.
     if config.shm is None or threading.get_native_id() in unprotected_thread_ids:
         return
     files = NodeFiles(config.shm)
@@ -85,11 +86,13 @@ def require_protection(report: ProtectionReport) -> None:
         status = status_page.read()
         has_reported_level = files.protection(rank).exists()
         has_restored = is_reporting(status) and status.restored_at
-        # KeepStep knows this training, unless these signs come from a trainer that has returned.
+        # A report or a restore shows that KeepStep knows this training. But if a trainer has
+        # returned since, they belong to that trainer, and this training is a new one.
         if (has_reported_level or has_restored) and not status.has_left_trainer:
             return
-        # After an earlier training, the job still shows that training's steps and level. So take
-        # back its claim to report steps, and publish the new level even if the job allows it.
+        # After an earlier training, the job still shows that training's steps and level. So detach
+        # the status page, which tells the agent to expect no more steps, and publish the new level
+        # even if it meets the minimum. Publishing raises if it does not.
         follows_training = status.has_left_trainer or status.phase is RankPhase.DONE
         if follows_training:
             status_page.detach()

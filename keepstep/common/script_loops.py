@@ -46,9 +46,11 @@ class CallSurroundings(NamedTuple):
 
 
 def read_surroundings(user_frame: UserFrame) -> CallSurroundings:
-    """Describe the place of a call that begins a stage (one of a job's trainings).
+    """Return the source, the line and the enclosing loops of a call that begins a stage.
 
-    A loop that counts from ``run.steps`` makes no stages.
+    The caller uses them to recognize the same stage after a restart. It lists only the ``for``
+    loops that may begin a new stage in each iteration. A loop that counts from ``run.steps`` is
+    left out, because it counts the steps of a training, and not stages.
     """
     source, enclosing = _read_statement_path(user_frame)
     branch_lines = [
@@ -132,9 +134,11 @@ def find_step_loops(
 
 
 def _is_work(statement: ast.stmt, variables: Mapping[str, Any], parts: Collection[Any]) -> bool:
-    """Return whether a statement is ``with run.phase(...)``, or may change a restored object.
+    """Return whether a statement is work that a restart must not skip.
 
-    The latter are ``part.method()`` and augmented assignments such as ``part.count += 1``.
+    That is a ``with run.phase(...)`` block, such as an evaluation, or a statement that may change
+    one of the restored ``parts``: ``part.method()``, or an augmented assignment such as
+    ``part.count += 1``.
     """
     match statement:
         case ast.With(
@@ -207,7 +211,8 @@ def _may_be_restored(
 ) -> bool:
     """Return whether an expression reads the run, a restored object, or a name derived from them.
 
-    ``run.should_stop`` and ``len(...)`` do not count.
+    ``run.should_stop`` and ``len(...)`` do not count, because neither tells how far the training
+    had got before a restart.
     """
     match node:
         case ast.Attribute(attr="should_stop") | ast.Call(func=ast.Name(id="len")):

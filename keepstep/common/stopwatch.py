@@ -93,7 +93,8 @@ class StepStopwatch:
     def add_share(self, part: int, share: float) -> None:
         """Count a share (0 to 1) of the current step's time so far as ``part``.
 
-        The time of snapshots and phases, which are the parts from CHECKPOINT on, is left out first.
+        The share applies to the time without snapshots and phases, such as an evaluation. A part is
+        an index into the fields of ``StepTimes``, where those come last, from CHECKPOINT on.
         """
         snapshots_and_phases_s = sum(
             seconds for other, seconds in self._step_seconds_by_part.items() if other >= CHECKPOINT

@@ -50,6 +50,7 @@ def adopt_calling_package() -> None:
 
     Call it directly from the function that the package has called.
     """
+    # Our caller is KeepStep's function, so the frame above it belongs to the package.
     frame = sys._getframe(1).f_back
     if frame is None:
         return
@@ -57,6 +58,7 @@ def adopt_calling_package() -> None:
     if is_user_file(file) or file.startswith(_KEEPSTEP_FOLDER):
         return
     _user_packages.add(_package_path(frame))
+    # The cached answers still treat the package as a library.
     _class_files.cache_clear()
 
 
@@ -97,7 +99,8 @@ def is_installed(file: str) -> bool:
     """Return whether a source file belongs to an installed package, to Python or to KeepStep."""
     if any(part in file for part in _INSTALLED_PATH_MARKS):
         return True
-    # The first entry of the path is the script's own folder.
+    # ``pip install --target`` can put packages into any folder on the path. Skip the first entry,
+    # which is the script's own folder.
     return any(
         file.startswith(f"{folder}/") and _has_packages(folder) for folder in sys.path[1:] if folder
     )
@@ -122,6 +125,7 @@ def user_files(code: type | FunctionType | FrameType) -> tuple[str, ...]:
 
 @lru_cache(maxsize=4096)
 def _class_files(cls: type) -> tuple[str, ...]:
+    """Return the user's source files that define a class or its bases, without duplicates."""
     files = (getattr(sys.modules.get(base.__module__), "__file__", None) for base in cls.__mro__)
     return tuple(
         dict.fromkeys(

@@ -118,8 +118,9 @@ class BatchTracker:
     def oldest_needed(self) -> int:
         """The first batch whose position a snapshot may still ask for.
 
-        Once we learn the depth, ``last_trained_batch`` may go back by that many batches. The depth
-        is at most what one of the first steps has fetched.
+        It lies a fixed margin before ``last_trained_batch``. We also subtract the largest possible
+        depth, because ``last_trained_batch`` may go back that far once we learn the depth. The
+        depth is at most what one of the first steps has fetched.
         """
         return (
             self.last_trained_batch
@@ -162,13 +163,14 @@ class BatchTracker:
     def _note_draws(self, batch_number: int) -> None:
         """Note whether random numbers were drawn since ``begin_fetch`` of the first batch.
 
-        ``_warn_about_draws`` uses the two flags. We compare only up to the second batch. With a
-        fetching thread, we compare only once, when the first batch reaches training.
+        ``_warn_about_draws`` tells from the two flags whether a prefetcher drew them. Only draws
+        before training has its first batch show that, so we stop comparing at the second batch.
+        With a fetching thread, we compare only once, when the first batch reaches training.
         """
         if self._initial_rng_states is None:
             return
         rng_states = global_generator_states()
-        # Another thread may have cleared the initial states in ``end`` meanwhile.
+        # Another thread may have set the initial states to None by now. That counts as no draw.
         if has_drawn(self._initial_rng_states, rng_states):
             if batch_number == 1:
                 self._drew_for_first_batch = True
@@ -183,6 +185,7 @@ class BatchTracker:
         self._initial_rng_states = None
         if not self.handed_out:
             self.began_at_end = True
+        # If training may lag, it reaches the end of this pass only later, so remember that batch.
         if self.may_lag:
             self._pass_end_batches.add(self.handed_out)
 
@@ -196,7 +199,9 @@ class BatchTracker:
         newest = self._newest_batch_by_thread.get(thread, 0)
         was_overtaken = number < newest and in_order
         if was_overtaken and is_training_thread and not self._training_thread_fetches:
-            self.warn(UNKNOWN_BATCH_WARNING)  # several threads overtake each other
+            # Fetching threads overtake each other, so the newest batch no longer tells which ones
+            # training has used.
+            self.warn(UNKNOWN_BATCH_WARNING)
         if number > newest:
             self._newest_batch_by_thread[thread] = number
             # Another thread has handed the first batch over. Training has not used a batch yet, so
@@ -271,7 +276,8 @@ class BatchTracker:
 
         if not self.may_lag:
             self.last_trained_batch = received
-            # We no longer count the depth, so a guess stays one, and leads to the warning below.
+            # Measuring the depth has ended, so nothing can confirm an earlier guess any more. Keep
+            # counting such steps, which leads to the warning below.
             if self.is_guessed:
                 self._guessed_steps += 1
         elif self.is_threaded and not received:
@@ -303,21 +309,22 @@ class BatchTracker:
         # read the source again after a whole pass.
         was_left_unused = not fetched and (is_idle or self._first_step_fetched_nothing)
         repeats_whole_pass = fetched > 0 and self._source_was_exhausted and self.only_whole_passes
-        is_first_count = not depth.first_fetch_counts
+        is_first_measurement = not depth.first_fetch_counts
         if (was_left_unused or repeats_whole_pass) and not depth.value:
-            # No prefetcher holds batches of such data, so there is nothing more to count.
+            # No prefetcher holds batches of such data, so the measured depth is 0 for good.
             depth.counted = 0
             depth.is_counting = False
-        elif is_first_count and is_exhausted:
+        elif is_first_measurement and is_exhausted:
             # The pass has ended before a prefetcher could fill up, so this count says nothing.
             # Rely on a stated or restored depth, if there is one.
             if depth.value is not None:
                 depth.is_counting = False
-        elif is_first_count:
+        elif is_first_measurement:
             depth.add_step(fetched)
         elif not self._source_was_exhausted:
-            # A later step, which is not the one that fills the prefetcher for a new pass. We may
-            # learn only now that the step before it took the last batch of a pass.
+            # This is a later step, and it does not refill the prefetcher for a new pass. We may
+            # learn only now that the previous step took the last batch of a pass. That step may
+            # have found too few batches, and then its count must go.
             last_step_ended_pass = self._received_at_last_step in self._pass_end_batches
             if last_step_ended_pass:
                 depth.drop_short_step()

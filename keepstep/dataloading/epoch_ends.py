@@ -20,16 +20,18 @@ class EpochEndTracker:
     """Notices when a step ends an epoch of a loader that was passed to ``run.restore``."""
 
     def __init__(self, parts: Mapping[str, Any], world_size: int) -> None:
-        # This keeps a replaced loader alive, because its position may hold it only weakly.
+        # Each loader, by the object that tracks its position. That object may refer to the loader
+        # only weakly, so this dict keeps the loader alive even if the script replaces it.
         self._loaders = _index_by_position(parts)
         # Only the epochs that end at the same step on all ranks count, so that all ranks delay
         # the same snapshots.
         self._sources = [each for each in self._loaders if each.has_common_epoch_ends(world_size)]
         self._was_between_epochs = self._read_between_epochs()
         self._epoch_ends_in_a_row = 0
-        self._should_stop_was_called = False  # since the newest step
+        # Whether the script has read ``run.should_stop`` since the newest step, and before it.
+        self._should_stop_was_called = False
         self._script_asks_each_step = False
-        # Also count the epochs of ``Batches.forever``, whose loop does not end with an epoch.
+        # Whether to count the epochs of ``Batches.forever`` too, whose loop runs on across epochs.
         self.includes_endless = False
 
     @property
@@ -51,7 +53,8 @@ class EpochEndTracker:
         """Note whether this step has ended an epoch, and whether the script asked about a stop."""
         before = self._was_between_epochs
         self._was_between_epochs = self._read_between_epochs()
-        # A source that was already between epochs is validation data, or has epochs of one step.
+        # Skip a loader that was between epochs before this step too. It is validation data, or has
+        # epochs of one step.
         ended_sources = [
             source
             for source, was_between, is_between in zip(
@@ -63,8 +66,8 @@ class EpochEndTracker:
             self.includes_endless or not source.is_endless() for source in ended_sources
         )
         self._epoch_ends_in_a_row = self._epoch_ends_in_a_row + 1 if has_ended_epoch else 0
-        # For ``delays_stop``: if the script has read ``run.should_stop`` since the step before, we
-        # expect it to ask after the next step too.
+        # A stop may be delayed by a step only if the script will ask again. We expect that if it
+        # has read ``run.should_stop`` since the previous step.
         self._script_asks_each_step = self._should_stop_was_called
         self._should_stop_was_called = False
 

@@ -125,11 +125,13 @@ def _find_hidden_contents(value: Any) -> list[Any] | None:
 
     An empty list means that the value is left out of the digest.
     """
-    # These never hold samples. Tokenizers, trainers and loggers change for other reasons.
+    # Leave out tokenizers, trainers and loggers. They hold no samples, but change for other
+    # reasons, which would look like a memory of samples. A member descriptor holds no value itself.
     if isinstance_by_name(value, *_IGNORED) or isinstance(
         value, logging.Logger | logging.LoggerAdapter | MemberDescriptorType
     ):
         return []
+    # For a function, module or class, pickle writes only the name.
     if isinstance(value, FunctionType):
         used = (
             []
@@ -178,6 +180,8 @@ def _list_members(owner: type | ModuleType) -> list[Any]:
     for name, value in vars(owner).items():
         if name.startswith("__annotate"):  # Python 3.14 adds these functions
             continue
+        # Bookkeeping is an entry such as ``__doc__`` or ``_abc_impl``. Methods such as ``__call__``
+        # stay, because they can reach state.
         is_bookkeeping = name.startswith("__") or name in vars(ABC)
         if callable(value) or not is_bookkeeping:
             members.append(value)
@@ -204,6 +208,7 @@ def _list_used_globals(code: CodeType, namespace: dict[str, Any]) -> list[Any]:
 @cache
 def _read_globals_and_imports(code: CodeType) -> tuple[list[str], list[str]]:
     """Return the globals that the code reads, and the modules that it imports."""
+    # EXTENDED_ARG is only a prefix for large arguments, and would upset the counting below.
     instructions = [
         instruction
         for instruction in dis.get_instructions(code)

@@ -37,9 +37,8 @@ class PrefetchDepth:
         self.stated: int | None = None
         self.restored: int | None = None
         self.counted: int | None = None
-        self.first_fetch_counts: list[
-            int
-        ] = []  # how many batches each of the first steps has fetched
+        # How many batches each of the first steps has fetched.
+        self.first_fetch_counts: list[int] = []
         self.batches_per_step: set[int] = set()  # the numbers of batches that steps have used
         self.is_counting = True
 
@@ -69,9 +68,10 @@ class PrefetchDepth:
     def add_step(self, count: int) -> None:
         """Record how many batches a step has fetched, and update the counted depth.
 
-        Leave out the steps in which a prefetcher runs empty or fills up again.
+        Don't call it for a step in which a prefetcher runs empty or fills up again.
         """
-        if self.first_fetch_counts:  # the first step also fills the prefetcher
+        # Skip the first step here, because its count includes the batches that fill the prefetcher.
+        if self.first_fetch_counts:
             self.batches_per_step.add(count)
         if not self.is_counting:
             return
@@ -94,8 +94,9 @@ class PrefetchDepth:
     def drop_short_step(self) -> None:
         """Forget the last step's count if it is below the first step's.
 
-        Call it if the last step has turned out to end an epoch, where it may have found too few
-        batches.
+        Call it if the last step has turned out to end an epoch. Its count may then be low only
+        because the data ran out, and would make the first step look as if it had prefetched. If
+        counting is over, or has already found a depth above 0, nothing changes.
         """
         if (
             self.is_counting

@@ -78,6 +78,8 @@ class WatchedCollate:
     def __call__(self, samples: Any) -> Any:
         batch = self.collate(samples)
         self._batch_count += 1
+        # Check only in a worker process, and only its first batches. The training process's own
+        # generators are part of each snapshot.
         if self._batch_count <= CHECKED_BATCHES_PER_WORKER and os.getpid() != self._parent_pid:
             before = self._last_rng_states
             self._last_rng_states = global_generator_states()
@@ -103,6 +105,6 @@ def warn_from_spawned_worker(warning: str) -> None:
             Path(shm),
             int(os.environ.get("KEEPSTEP_RANK", 0)),
             EventReason.STATE_NOT_SAVED,
-            text,
+            text,  # the key: of the notes with the same key, only the first is kept
             text,
         )

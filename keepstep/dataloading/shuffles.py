@@ -42,6 +42,7 @@ _BUFFER_LOST = (
 
 def make_shuffles_seekable(operation: Any) -> Any:
     """Return a copy of a chain of operations, in which each shuffle has a position."""
+    # Each operation of ``datasets`` holds its input in ``ex_iterable``.
     source = getattr(operation, "ex_iterable", None)
     if source is None:
         return operation
@@ -158,13 +159,15 @@ class _ShufflePass:
         self._seek_target = _ShufflePosition.in_state(self._state)
 
         # Begin at the saved round, or else where the source's own state points, with an empty
-        # buffer. ``_begin_round`` shows the four items of ``round_start``.
+        # buffer. ``round_start`` has the source's state, the generator's state, the number of rows
+        # in the buffer, and the checksum of the rows read so far.
         if self._seek_target:
             round_start = json.loads(self._seek_target.start)
         else:
             state_checksum = _checksum_other_keys(self._state)
+            # A state from the middle of a pass has lost its buffered rows if it has no position.
             if state_checksum != _checksum_other_keys(self._source._init_state_dict()):
-                print(_BUFFER_LOST, flush=True)  # the state is midway, but has no position
+                print(_BUFFER_LOST, flush=True)
             plain_state = self._state | {"type": self._plain_type}
             round_start = plain_state, self._bit_generator.state, 0, 0
         source_state, self._bit_generator.state, self._stand_in_count, self._checksum = round_start
@@ -186,6 +189,7 @@ class _ShufflePass:
         for round_number, row in self._shuffle:
             if self._hand_out({round_number: 1}):
                 yield row
+        # The data has ended before we reached the position from before the restart.
         if self._seek_target:
             raise SeekFailed
 
@@ -194,6 +198,7 @@ class _ShufflePass:
         for key, table in self._shuffle.iter_arrow():
             if self._hand_out(Counter(table[_ROUND_COLUMN].to_numpy().tolist())):
                 yield key, table.drop_columns(_ROUND_COLUMN)
+        # The data has ended before we reached the position from before the restart.
         if self._seek_target:
             raise SeekFailed
 
@@ -251,7 +256,8 @@ class _ShufflePass:
         ``counts`` maps the number of a round to how many of its rows leave. Return False if the
         rows had already left before the restart, so that the caller drops them.
         """
-        # Ask before we count these rows, so that a restart from this round still produces them.
+        # Find the oldest round before we count these rows as gone, so that a restart from that
+        # round still produces them.
         oldest = self._oldest_round()
         self._rows_handed_out += sum(counts.values())
         for number in counts.keys() - {_STAND_IN}:

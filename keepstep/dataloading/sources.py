@@ -99,6 +99,7 @@ class BatchTrackerGroup:
             if position is not None:
                 position.tracker.warn = partial(self.warn, part_name)
                 self.by_name[part_name] = position.tracker
+                # The script may have stated the depth, with ``set_prefetch_depth``.
                 position.tracker.depth.stated = vars(part).get(STATED_DEPTH_ATTRIBUTE)
                 continue
             # We can fix a stream's position only if it is directly inside a StatefulDataLoader.
@@ -139,18 +140,17 @@ class BatchTrackerGroup:
         self._warn(text.format(name=name), text.format(name=name))
 
     def state(self) -> dict[str, Any]:
-        """Return what a restart should know about each position.
+        """Return what a restart should know about the position of each source.
 
-        "guessed" says that the position was only a guess. "ahead" is the prefetcher's depth, and
-        "sizes" has the numbers of batches that steps have used.
+        "guessed" says that the position was only a guess. "ahead" is the prefetcher's depth.
+        "sizes" has the different numbers of batches that steps have used. Two of them are enough
+        to show that steps are uneven.
         """
         return {
             name: {
                 "guessed": tracker.is_guessed,
                 "ahead": tracker.depth.value,
-                "sizes": sorted(tracker.depth.batches_per_step)[
-                    :2
-                ],  # two show that steps are uneven
+                "sizes": sorted(tracker.depth.batches_per_step)[:2],
                 "generator": self._get_generator_state_to_save(name),
             }
             for name, tracker in self.by_name.items()
@@ -186,8 +186,10 @@ class BatchTrackerGroup:
             tracker for tracker in self.by_name.values() if tracker.changed_since_step()
         ]
         for name, tracker in self.by_name.items():
+            # A source is idle if the step has taken its batches from other sources.
             tracker.step_finished(is_idle=bool(used_trackers) and tracker not in used_trackers)
-            # The restored position was a guess. Judge it once more steps can tell us nothing new.
+            # If the restored position was a guess, check it. But wait as long as further steps may
+            # still reveal the prefetcher's depth.
             if name in self._names_with_guessed_position and not tracker.may_clear_up:
                 self._names_with_guessed_position.remove(name)
                 # The guess from before the restart was right only if there is no prefetcher.
@@ -219,6 +221,7 @@ def can_follow(part: Any) -> bool:
 def find_loader_position(part: Any) -> LoaderPosition | None:
     """Return the position of a loader that KeepStep follows, or None for any other part."""
     if isinstance_by_name(part, *ACCELERATE_LOADERS):
+        # KeepStep attaches this attribute when it begins to follow a loader of accelerate.
         position: LoaderPosition | None = vars(part).get("keepstep_position")
         return position
     if isinstance_by_name(part, BATCHES) and part.feed is not None:
@@ -310,11 +313,12 @@ class _LoaderStates(LoaderPosition):
     """
 
     def __init__(self, loader: Any, tracker: BatchTracker) -> None:
+        """Begin to follow ``loader``: patch its ``state_dict`` and how it creates iterators."""
         if loader._iterator is not None:
             _follow_iterator_class(loader._iterator, tracker.warn)
         self.tracker = tracker
         self._loader = weakref.ref(loader)
-        # By the tracker's batch number, for the batches that training may not have passed yet.
+        # The loader's state after each batch that training may not have passed yet, by its number.
         self._state_by_batch: dict[int, _StateAfterBatch] = {}
         # Remember an iterator that the script created before run.restore, to warn if it is used.
         started = loader._iterator is not None and not loader._initial_iter_for_state_dict
@@ -351,9 +355,11 @@ class _LoaderStates(LoaderPosition):
         return iterator
 
     def is_between_epochs(self) -> bool:
+        """Return whether training has used none or all of the current epoch's batches."""
         loader: Any = self._loader()
         if loader.next_iter_state is not None:  # it has not applied its restored position yet
             return False
+        # If a prefetcher has taken the loader ahead, count only the batches that training has used.
         lagging = self.lagging_state()
         if lagging is None:
             used_batches = getattr(loader._iterator, "_num_yielded", 0)
@@ -362,6 +368,10 @@ class _LoaderStates(LoaderPosition):
         return used_batches in (0, len(loader))
 
     def has_common_epoch_ends(self, world_size: int) -> bool:
+        """Return whether we know that epochs end at the same step on all ranks.
+
+        A DistributedSampler ensures that, because it gives each rank the same number of samples.
+        """
         loader: Any = self._loader()
         if not has_length(loader):
             return False

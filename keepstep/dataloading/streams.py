@@ -182,8 +182,8 @@ class ExactStream(IterableDataset[Any]):
             with nullcontext() if is_from_start else suppress(Exception):
                 _discard_samples(samples, target_count - anchor.sample_count)
             is_at_target = (self._sample_count, self._checksum) == (target_count, target_checksum)
-            # The checksum stays 0 if we can hash nothing in the samples. Then a match proves too
-            # little to dismiss a seek that has failed before.
+            # If we can hash nothing in the samples, the checksum stays 0, and only the counts are
+            # compared. After a failed seek, such a match is too weak to accept, so we warn.
             if is_at_target and (self._checksum or not failed_seeks):
                 break
         else:
@@ -252,8 +252,9 @@ def _samples_from(dataset: datasets.IterableDataset, state: Any) -> Iterator[Any
 def _loading_only_own_shards(dataset: datasets.IterableDataset) -> AbstractContextManager[Any]:
     """Return a context in which a loader's worker loads its state only into its own shards.
 
-    ``datasets`` loads it twice, first into the operations of all workers' shards. With interleaved
-    shards, that raises.
+    In a worker, ``datasets`` loads the starting state twice. The first load happens while it
+    prepares the operations, which still cover all workers' shards, and raises if those are
+    interleaved. So we hide the state during that preparation.
     """
 
     def prepare(original: Any, /, *args: Any, **options: Any) -> Any:
@@ -294,9 +295,10 @@ def _operations(dataset: datasets.IterableDataset) -> Iterator[Any]:
 
 
 def _digest_functions(dataset: datasets.IterableDataset) -> tuple[int, int] | None:
-    """Return ``digest_reachable_state`` of the stream's map and filter functions and its reader.
+    """Hash the state of the stream's map and filter functions, and of its source's reader.
 
-    A seek would lose any change in what they remember. Return None if we cannot inspect them.
+    Return (hash, number of hashed bytes), or None if we cannot inspect these functions. A new hash
+    means that they have changed their state, and a seek would lose that change.
     """
     *operations, source = _operations(dataset)
     try:

@@ -52,8 +52,10 @@ def _deliver_tag(numbers: dict[ArrivalCallback, int], in_order: bool) -> None:
 def _patch_queues() -> None:
     """Make queues and futures tag each item with the batches that have reached its sender.
 
-    A tag maps each source's callback to a batch number. A queue keeps its tags in a deque beside
-    its items, in the same order. A future has one tag, for its result.
+    A tag has an entry for each source of batches, such as a data loader: the source's callback, and
+    the number of its newest batch. Taking the item out calls these callbacks in the taking thread.
+    A queue keeps its tags in a deque beside its items, in the same order. A future has one tag, for
+    its result, which may be read in any order.
     """
     PREFETCH_QUEUES.check(Queue=Queue, Future=Future)
     queue: Any = Queue

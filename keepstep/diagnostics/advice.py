@@ -66,8 +66,8 @@ def build_warnings(
         facts = {"path": location.path, "type": type(first.value).__name__, "step": step}
         if first.kind is CandidateKind.OPTIMIZER:
             problem = UNSAVED_OPTIMIZER.format(**facts)
-            # An optimizer inside a part that trains plain tensors has master weights. Passing only
-            # the optimizer would not save those.
+            # An optimizer may lie inside a part, and train plain tensors instead of Parameters.
+            # Those tensors are master weights, which passing only the optimizer would not save.
             can_be_passed = location.variable or _has_only_parameters(first.value)
             remedy = PASS_OPTIMIZER if can_be_passed else COVER_MASTER_WEIGHTS
         elif first.kind is CandidateKind.DATA:
@@ -83,7 +83,11 @@ def build_warnings(
 
 
 def _group_by_holder(lost: Iterable[StateCandidate]) -> dict[str, list[StateCandidate]]:
-    """Group the objects that share a warning. One that has several paths is listed only once."""
+    """Group the objects by their holder, so that each holder gets one warning.
+
+    An object may be reachable by several paths. It is listed only once, under the path that
+    ``priority`` puts first.
+    """
 
     def priority(candidate: StateCandidate) -> tuple[bool, bool]:
         """Put optimizers first, and paths that lead through an optimizer's groups last."""
@@ -115,6 +119,8 @@ def _suggest_remedy(candidate: StateCandidate, parts: dict[str, Any]) -> str:
         return PASS_AS_PART
 
     root_name = re.split(r"[.\[]", location.path)[0]  # "model" in "model.layers[0].scale"
+    # A part that is a plain tree, such as a dict, has no state_dict to which the user could add the
+    # object.
     is_inside_part = not location.variable and root_name in parts and not is_tree(parts[root_name])
     if is_inside_part:
         is_master_weight = (
@@ -135,6 +141,8 @@ def _suggest_remedy(candidate: StateCandidate, parts: dict[str, Any]) -> str:
             remedy += OR_USE_RUN_STEPS
         return remedy
 
+    # Suggest the object that holds the value. If the value is its own holder, the user must wrap
+    # it.
     if location.holder != location.path:
         return f"Pass {location.holder} to run.restore or to the KeepStep callback"
     return WRAP_IN_OBJECT

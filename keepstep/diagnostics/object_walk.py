@@ -188,6 +188,8 @@ class ObjectWalker:
         if issubclass(type(value), _STATELESS_TYPES):
             return
         if arrays.is_number(value):
+            # A number can be state only if the script computes it from its last value, as with a
+            # counter.
             is_carried = not self._script.carried.isdisjoint(location.keys)
             if is_carried:
                 self._add_candidate(CandidateKind.NUMBER, location, value)
@@ -286,7 +288,8 @@ class ObjectWalker:
             yield from self._visit_module(location, fields)
         elif _is_optimizer(value):
             self._add_candidate(CandidateKind.OPTIMIZER, location, value)
-            # Follow a wrapped optimizer, the weights, and what the user's subclass has added.
+            # Follow a wrapped optimizer, the weights, and what the user's subclass has added. The
+            # candidate above already covers the optimizer's own ``state``.
             fields = {
                 name: item
                 for name, item in fields.items()
@@ -306,6 +309,8 @@ class ObjectWalker:
         elif "LRScheduler" in class_names or (
             hasattr(cls, "state_dict") and not user_sources and not location.is_from_library
         ):
+            # A scheduler or a library's object with a ``state_dict`` is judged as a whole, unless
+            # the latter is managed by a library. The user's objects are judged by their fields.
             self._add_candidate(CandidateKind.STATEFUL, location, value)
         yield from _locate_fields(location, value, fields, class_names)
 
@@ -342,7 +347,8 @@ class ObjectWalker:
                 if registry == "_modules":
                     yield item_location, item
                 elif item is not None:
-                    # Warnings are grouped by holder. So inside a part, each tensor gets its own.
+                    # Without a variable, the module lies inside a part. Warnings are grouped by
+                    # holder, so make each tensor there its own holder, to name it in the warning.
                     if not location.variable:
                         item_location = item_location._replace(holder=path)
                     kind = (
@@ -357,7 +363,7 @@ def _locate_fields(
 ) -> Iterator[tuple[CandidateLocation, Any]]:
     """Yield the ``fields`` of an object with their places, or nothing if we do not enter it.
 
-    ``class_names`` are those of its class and its bases.
+    ``class_names`` are the names of the object's class and its bases.
 
     We enter the user's own objects, loaders, and those objects of a library that could be passed to
     ``run.restore`` as a part.
@@ -365,6 +371,7 @@ def _locate_fields(
     is_from_user = bool(user_files(type(value))) or isinstance(value, SimpleNamespace | Namespace)
     can_be_part = (
         isinstance_by_name(value, "torch.nn.Module")
+        # Keras's and TensorFlow's layers, modules and random generators.
         or bool(class_names & {"Layer", "Module", "Generator", "SeedGenerator"})
         or hasattr(type(value), "state_dict")
     )
@@ -375,8 +382,8 @@ def _locate_fields(
         if type(item) in _STATELESS_TYPES or _is_internal_field(name):
             continue
         path = f"{location.path}.{name}"
-        # If the user could pass the object as a part, it stays the holder of its fields. Otherwise
-        # each field is its own holder.
+        # An object in a variable stays the holder of its fields if the user could pass it as a
+        # part. Otherwise, and inside an existing part, each field is its own holder.
         holder = location.holder if can_be_part and location.variable else path
         keys = (f".{name}",)
         yield (

@@ -188,7 +188,12 @@ class StateInspection:
         )
 
     def _may_be_state(self, candidate: StateCandidate) -> bool:
-        """Whether an array looks like state, by its kind, its shape and the script's use of it."""
+        """Whether an array looks like state, by its kind, its shape and the script's use of it.
+
+        If the script computes the array from its last value, it must resemble a weight or steer the
+        training, as in a condition. Any other array must resemble a weight, and is only scratch
+        space if the script overwrites it.
+        """
         # An average or a copy of a weight has its shape.
         has_weight_shape = (
             not candidate.location.is_from_library
@@ -303,7 +308,8 @@ class StateInspection:
         value = candidate.value
         location = candidate.location
         if candidate.kind is CandidateKind.NUMBER:
-            is_in_part = not location.variable  # equal numbers can share an id
+            # Equal numbers can share an id, so go by where the walk has found this one.
+            is_in_part = not location.variable
         else:
             is_in_part = id(value) in self._walk.ids_reached_by_parts
         # An object that no part reaches can only be saved as a copy, in handmade state.
@@ -311,6 +317,8 @@ class StateInspection:
 
         if candidate.kind is CandidateKind.OPTIMIZER:
             return self._is_optimizer_saved(value, index)
+        # A restart computes such a value again from ``run.steps``, but it cannot recompute a
+        # weight.
         is_from_steps = not self._script.from_steps.isdisjoint((*location.keys, location.variable))
         if is_from_steps and candidate.kind is not CandidateKind.WEIGHT:
             return True
@@ -340,8 +348,10 @@ class StateInspection:
         return self._is_array_saved(candidate)
 
     def _is_optimizer_saved(self, optimizer: Any, index: SavedStateIndex) -> bool:
+        """Whether the snapshot holds all state arrays of the optimizer."""
         if not isinstance_by_name(optimizer, "torch.optim.Optimizer"):
-            # We read only its count of steps, and a saved optimizer may have the same count.
+            # Of a Keras optimizer, we read only the count of steps. Another optimizer in the
+            # snapshot may have the same count, so only a match in handmade state is evidence.
             index = self._handmade_index
         return all(
             id(moment) in self._saved_variable_ids or self._is_in_index(index, "", moment)
@@ -420,6 +430,7 @@ class StateInspection:
         # Is it the iterator of a saved loader? Compare their samplers, because a thread may give
         # the loader the iterator of the next epoch while we look.
         for loader in filter(is_data_source, self._parts.values()):
+            # The default is ``loader`` and not None, so that two missing samplers do not match.
             if getattr(loader, "_index_sampler", loader) is fields.get("_index_sampler"):
                 return True
         # KeepStep's own samplers keep track of the position.
@@ -444,6 +455,8 @@ def _sample_object(candidate: StateCandidate) -> Any:
             for name, field in _read_state_fields(value).items()
         }
     if candidate.kind is CandidateKind.OPTIMIZER:
+        # Two of its state arrays, such as Adam's step count and first moment, keep the sample
+        # small.
         return [arrays.sample_values(moment) for moment in _moments_of(value)[:2]]
     if candidate.kind is CandidateKind.DATA:
         # The count of batches, in the iterator of a DataLoader or in a ``Batches``.
@@ -537,6 +550,7 @@ def _is_handmade(part: Any) -> bool:
     is_saved_by_user = any(
         isinstance(method, FunctionType) and user_files(method) for method in methods
     )
+    # A framework's object has a ``state_dict`` in PyTorch, and ``variables`` in Keras.
     is_plain = getattr(cls, "state_dict", None) is None and not hasattr(cls, "variables")
     is_ours = cls.__module__.startswith(("keepstep.frameworks", "keepstep.integrations"))
     return is_saved_by_user or is_plain or is_ours

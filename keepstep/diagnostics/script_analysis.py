@@ -97,7 +97,8 @@ class ScriptAnalysis:
             if isinstance(node, _FUNCTIONS) and not _contains_any_line(node, lines):
                 self._read_function(node)
             elif isinstance(node, _FUNCTIONS):
-                # This function is running. Only the loops below can carry its local variables.
+                # This function is running. Its local variables do not outlive a call, so only a
+                # training loop can carry them. We read those loops next.
                 local_names = _find_locals(list(ast.walk(node)))
                 self.carried |= _StatementEffects(node.body).carried - local_names
         # ``loops`` has the training loops, innermost first.
@@ -128,7 +129,12 @@ class ScriptAnalysis:
             self.overwritten |= (effects.overwritten & effects.in_place) - local_names
 
     def _read_use(self, node: ast.AST) -> None:
-        """Note if this node compares, decays or divides, or discards the result of ``restore``."""
+        """Note if this node uses a value in a way that hints at whether a restart needs it.
+
+        A value steers training if a condition compares its size, or if it decays with ``*=``. We
+        assume that a divisor belongs to a mean. If the script discards the result of ``restore``,
+        it gets back only those of its keyword arguments that are restored in place.
+        """
         match node:
             case ast.If(test=test) | ast.While(test=test):
                 for inner in ast.walk(test):
@@ -177,12 +183,14 @@ class ScriptAnalysis:
 
     def _mentions_steps(self, code: ast.AST, variables: Mapping[str, Any]) -> bool:
         """Whether code reads ``run.steps``, a value derived from it, or a restored ``.step``."""
-        keys_with_step = {
+        # The key ``x`` of each ``x.step``. It is a restored step if ``x`` comes from
+        # ``run.restore``.
+        step_owners = {
             _key_of(node.value)
             for node in ast.walk(code)
             if isinstance(node, ast.Attribute) and node.attr == "step"
         }
-        if self.from_steps & _keys_in(code) or self.from_restore & keys_with_step:
+        if self.from_steps & _keys_in(code) or self.from_restore & step_owners:
             return True
         return reads_steps(code, variables)
 
@@ -231,6 +239,8 @@ class _StatementEffects:
                 self._aliases |= dict(_pair_loop_variables(node.target, node.iter))
                 self._record_assignment(_target_keys(node.target), read=set(), guards=guards)
                 self._read(node.body, guards)
+            # Skip definitions, whose code is not part of this pass. Read a node's children first,
+            # because Python evaluates them before it assigns.
             elif not isinstance(node, (*_FUNCTIONS, ast.ClassDef, ast.Lambda)):
                 self._read(ast.iter_child_nodes(node), guards)
                 self._read_assignment(node, guards)
@@ -240,7 +250,8 @@ class _StatementEffects:
         """Record the node if it is an assignment."""
         targets, value = _split_assignment(node)
         if isinstance(node, ast.Assign) and _is_fetch(node.value):
-            # A new batch depends neither on the old one nor on the conditions around it.
+            # ``next(...)`` fetches a new batch, which depends neither on the old one nor on the
+            # conditions around it. Empty ``guards`` still say that the assignment may not run.
             self._record_assignment(targets, read=set(), guards=None if guards is None else set())
         elif value is not None:
             self._record_assignment(targets, _keys_in(value), guards)
@@ -256,6 +267,7 @@ class _StatementEffects:
         # A change of a loop variable is a change of the container that it comes from.
         owner = self._aliases.get(changed_key, changed_key)
         self.in_place.add(owner)
+        # If the change reads the loop variable, it reads that container too.
         read = {owner if key == changed_key else key for key in read}
         self._record_assignment([owner], read, guards)
 
@@ -352,6 +364,7 @@ def _find_in_place_change(node: ast.AST) -> tuple[str, set[str]] | None:
     method = node.func.attr
     arguments = {key for argument in (*node.args, *node.keywords) for key in _keys_in(argument)}
     out = [keyword.value for keyword in node.keywords if keyword.arg == "out"]
+    # The result replaces the contents of ``out``, so only the positional arguments count as read.
     if out:
         return _key_of(out[0]), {key for argument in node.args for key in _keys_in(argument)}
     if method in _OVERWRITES:
@@ -438,7 +451,11 @@ def _loops_around(tree: ast.AST, line: int) -> list[ast.For | ast.While]:
 
 
 def _iterated_keys(source: ast.AST) -> set[str]:
-    """Return the keys that a loop over ``source`` runs through, as in ``enumerate(loader)``."""
+    """Return the keys of the data that a loop over ``source`` runs through.
+
+    A call such as ``enumerate(loader)`` counts as a wrapper around its arguments. ``range`` and
+    ``len`` only give numbers, so a loop over them consumes no data.
+    """
     if not isinstance(source, ast.Call):
         return {_key_of(source)}
     if _key_of(source.func) in ("range", "len"):

@@ -57,13 +57,16 @@ class SavedStateIndex:
 
     def shares_memory(self, array: Any) -> bool:
         """Whether the memory of this array overlaps with that of a saved one."""
+        # A shortcut: this very tensor, or this rank's shard of it, is saved.
         if is_torch_tensor(array) and id(arrays.local_shard(array)) in self._arrays:
             return True
         span = arrays.memory_span(array)
         if span is None:
             return False
         device, start, end = span
-        # Of the spans that start before this one ends, one must end after this one starts.
+        # ``_spans`` has the sorted address ranges of the saved arrays, and ``_furthest_ends[i]`` is
+        # the highest end among those up to index i. For an overlap, one of the ranges that start
+        # before ``end`` must end after ``start``.
         earlier_spans = bisect_left(self._spans, (device, end, 0))
         return earlier_spans > 0 and self._furthest_ends[earlier_spans - 1] > (device, start)
 
@@ -99,6 +102,8 @@ class SavedStateIndex:
             return True
         if key:
             return False
+        # The number may also be saved as an array with one element. We have no keys for arrays, so
+        # they count only if any key will do.
         scalars = self._arrays_by_size[1][:MAX_COMPARED_SCALARS]
         return any(
             arrays.samples_equal(arrays.sample_values(scalar), [value]) for scalar in scalars

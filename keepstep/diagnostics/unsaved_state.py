@@ -60,7 +60,8 @@ class UnsavedStateWatch:
         self._last_look_step = 0  # 0 before the first look
         self._last_look_at = 0.0
         self._next_look_step = 0
-        # A restart's first step has no time to lose.
+        # Look after the first step. After a restart, wait for the second one, so that the look does
+        # not slow down the recovery.
         self._first_look_step = step + (2 if step else 1)
         self._first_step_by_optimizer: weakref.WeakKeyDictionary[Any, int] = (
             weakref.WeakKeyDictionary()
@@ -78,6 +79,8 @@ class UnsavedStateWatch:
         for optimizer in self._framework.stepped_optimizers():
             if optimizer not in self._first_step_by_optimizer:
                 self._first_step_by_optimizer[optimizer] = self._step
+                # The flag makes the next snapshot get a look. Such looks are limited, because a
+                # script may create a new optimizer at every step.
                 if self._extra_looks_left and not self._has_new_optimizer:
                     self._has_new_optimizer = True
                     self._extra_looks_left -= 1
@@ -117,7 +120,10 @@ class UnsavedStateWatch:
         )
 
     def _read_variables(self) -> list[tuple[str, Any]]:
-        """Return the local and global variables of the user's running code."""
+        """Return the local and global variables of the user's running code, as (name, value).
+
+        Also analyze the source files of that code, to learn which variables each step overwrites.
+        """
         user_frames = find_calls()
         for user_frame in user_frames:
             self._script.read(
@@ -125,6 +131,7 @@ class UnsavedStateWatch:
             )
         scopes = [user_frame.local_variables or {} for user_frame in user_frames]
         scopes += [user_frame.global_variables for user_frame in user_frames]
+        # The frames of one module share their globals, so drop the duplicates.
         unique = {
             (name, id(value)): (name, value)
             for scope in scopes
@@ -137,7 +144,8 @@ class UnsavedStateWatch:
         """Mark the objects that may be state, and warn about those that ``trees`` should hold."""
         walk = self._walk_objects(step, parts)
         if self._last_look_step:
-            # The steps since the restore must grow by this factor before the next look.
+            # The steps since the restore must grow by this factor before the next look. A walk over
+            # many objects costs more, so it is repeated less often.
             backoff = BACKOFF if len(walk) < LARGE_WALK else LONG_BACKOFF
             self._next_look_step = self._restored_step + (step - self._restored_step) * backoff
         else:
@@ -220,10 +228,12 @@ class UnsavedStateWatch:
     ) -> bool:
         """Whether a restart would not get back an optimizer that we have seen train."""
         location = candidate.location
+        # The optimizer is new if the last look found no object at its path, or another one.
         is_new = before is None or before.owner() is not candidate.value
         is_attribute = location.path != location.variable and not location.is_from_library
-        # A method may put a new optimizer into an attribute at each step, or the loop may assign a
-        # new one. Such an optimizer carries nothing to the next step.
+        # An optimizer that is created again at each step carries nothing to the next one, so it
+        # cannot be lost. We assume that of a new optimizer in an attribute, and of one under a name
+        # that the script's source sets afresh in each step (``overwritten``).
         if (is_new and is_attribute) or not self._script.overwritten.isdisjoint(location.keys):
             return False
         first_watched_step = self._restored_step + 2  # ``step_finished`` ignores the first step

@@ -60,6 +60,8 @@ def read_gpu_assignment() -> GpuAssignment | None:
     Return None in a job without GPUs, and in a process that is not a rank, such as a launcher or
     a data loader's worker.
     """
+    # ``GIVEN`` is set only in jobs with GPUs. A launcher has it too, but lacks KEEPSTEP_SHM. A data
+    # loader's worker has both, but is a child of ``multiprocessing``.
     in_rank = (
         GIVEN in os.environ
         and "KEEPSTEP_SHM" in os.environ
@@ -110,10 +112,11 @@ def require_gpus(
 
 
 def _trains_with(title: str) -> bool:
-    """Return whether the job names this framework, or the script has started its run with it.
+    """Return whether the job may train with this framework.
 
-    ``title`` is the framework's name in a sentence, such as "PyTorch". A trainer counts as the
-    framework that it runs on. Starting a run imports the module of the framework's adapter.
+    That is so if the job names this framework or none at all, or if the script has started its run
+    with it, which imports the module of the framework's adapter. ``title`` is the framework's name
+    in a sentence, such as "PyTorch". A trainer counts as the framework that it runs on.
     """
     name, framework_spec = next(
         (name, framework_spec)

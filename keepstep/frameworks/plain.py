@@ -57,8 +57,9 @@ class PlainAdapter(FrameworkAdapter):
         for name, part in parts.items():
             state = rank_local.parts[name]
             if is_tree(part):
-                # Read into the script's own arrays, except at the paths where training had put
-                # other arrays. Something may still use the original ones there.
+                # Read the saved bytes straight into the arrays that the script has passed. Skip the
+                # ``replaced`` paths, where training had put a new array in place of the first one:
+                # something may still use that first array, so we must not overwrite it.
                 state = fill_in_place(state, part, rank_local.replaced.get(name, ()))
             restored[name] = restore_part(part, state, self.from_node)
         set_random_state(rank_local.random)

@@ -41,10 +41,12 @@ def _force_torch_fp32(torch: ModuleType) -> None:
     def enter_disabled(enter: Any, autocast: Any) -> Any:
         entered = enter(autocast)
         if torch.is_autocast_enabled(autocast.device):
+            # Note that the script does use mixed precision, for ``find_fp32_problem``.
             switches.add("autocast")
             torch.set_autocast_enabled(autocast.device, False)
         return entered
 
+    # Raise if this version of PyTorch lacks the method that we wrap.
     FP32_STUDY.check(torch=torch)
     # Wrap __enter__ and not __init__, because the script's decorators exist already.
     FP32_STUDY.wrap(torch.autocast, __enter__=enter_disabled)
@@ -56,6 +58,7 @@ def _force_keras_fp32(keras: ModuleType) -> None:
 
     def create_as_fp32(create: Any, policy: Any, name: Any = None) -> None:
         if isinstance(name, str) and name.endswith("float16"):
+            # Note that the script does use mixed precision, for ``find_fp32_problem``.
             switches.add("policy")
             name = "float32"
         create(policy, name)
@@ -107,12 +110,13 @@ def seed_libraries(seed: int) -> None:
 
 def prepare_comparison(trial: TrialConfig, may_seed: bool) -> None:
     """Make this process comparable with one that uses another precision."""
-    # ``may_seed``: the script has not seeded the generators yet, so we override nothing.
+    # ``may_seed`` is False once the script may have set its own seeds, which we must not override.
     if may_seed:
         seed_libraries(trial.seed)
     for name, force_fp32 in FORCE_FP32.items():
         if trial.fp32 and name in sys.modules:
             force_fp32(sys.modules[name])
+    # Do this in both runs, because TensorFlow's dropout masks depend on the data type.
     if "tensorflow" in sys.modules:
         _force_fp32_dropout(sys.modules["tensorflow"])
 

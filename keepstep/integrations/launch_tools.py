@@ -220,6 +220,8 @@ def _launch_one_process(
     command, env = launch.prepare_simple_launcher_cmd_env(args)
     if read_environment().position.world_size > 1:
         env |= _job_variables()
+        # KeepStep sets this variable in a job without GPUs, where the ranks need it to train
+        # together. So our value wins over the tool's.
         if "ACCELERATE_USE_CPU" in os.environ:
             env["ACCELERATE_USE_CPU"] = os.environ["ACCELERATE_USE_CPU"]
         env.pop("KMP_AFFINITY", None)  # it would bind all ranks to the same cores
@@ -234,6 +236,8 @@ def _launch_deepspeed(original: Callable[[Any], None], args: list[str] | None = 
     if launch is None:
         original(args)
         return
+    # ``run_rank_process`` fills in the placeholder. Unless the tool has --no_python, ``program`` is
+    # a plain "python", which we replace with this interpreter.
     program, *arguments = launch.command("${local_rank}")
     run_rank_process(
         [program if "no_python" in launch.options else sys.executable, *arguments],

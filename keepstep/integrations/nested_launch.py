@@ -61,7 +61,8 @@ class _BarrierArrival:
 def exclusive_launch() -> Iterator[None]:
     """Lock out other launch tools of this rank. Raises NestedLauncher if one is running.
 
-    Ranks match their launches by order, and two at the same time would have none.
+    A rank's nth launch waits for the nth launch of the other ranks. Two concurrent launches in one
+    rank would have no defined order. A job with a single rank waits for no other, so needs no lock.
     """
     import fcntl  # Windows lacks it, and only jobs get here
 
@@ -128,9 +129,10 @@ def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
 
 
 def kill_rank() -> None:
-    """Pass on the kill of a training process.
+    """Kill this rank's whole process group, after its training process has died of SIGKILL.
 
-    The programs around it would report a user error, or go on as if it had finished.
+    Otherwise the shell or launch tool around that process would report a user error, or go on as if
+    the training had finished.
     """
     config = read_environment()
     pid = _find_pid(config, config.position.rank)

@@ -183,6 +183,7 @@ def run_in_container() -> NoReturn:
     keep_while = env.pop(KEEP_WHILE, None)
     if keep_while:
         env[CONTAINER_VARIABLES] = json.dumps(dict(os.environ))
+    # Become the parent of processes whose own parent exits, so that we can end them later.
     adopt_orphans()
     # This pipe becomes readable whenever a child ends.
     wake_read, wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -214,8 +215,9 @@ def run_in_container() -> NoReturn:
 def _wait_for_daemons(daemons: list[int], keep_while: str, wake_read: int) -> None:
     """Keep the container alive until no child is left.
 
-    ``daemons`` may run while the path ``keep_while`` exists. Kill all other children, except those
-    that still serve a job: its agent or a cleanup sweep ends these.
+    ``daemons`` may run while the path ``keep_while`` exists. Kill each other child with its
+    descendants, unless one of them has a job's mark. Such processes still serve that job, whose
+    agent or cleanup sweep ends them.
     """
     while living := list_children():
         daemons = [pid for pid in daemons if pid in living and os.path.exists(keep_while)]

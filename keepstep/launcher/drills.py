@@ -31,9 +31,10 @@ ALLOCATED_BYTES = 4 * DRILL_CGROUP_BYTES
 
 
 def install_drill_handlers() -> None:
-    """Run this in a rank before the user's code.
+    """Install the signal handlers that cause the faults. Run it in a rank before the user's code.
 
-    Unlike the Python handlers, those from libc work even while Python is stuck.
+    The handlers for an exit and a hang are libc's own ``_exit`` and ``pause``. Unlike Python
+    handlers, they work even while the interpreter is stuck.
     """
     libc = ctypes.CDLL(None)
     libc.signal.argtypes = (ctypes.c_int, ctypes.c_void_p)
@@ -129,6 +130,10 @@ def remove_cgroup(folder: Path | None) -> None:
 
 
 def _exhaust_memory(number: int, frame: FrameType | None) -> None:
+    """Handle the signal of the drill "oom": allocate 1 MiB at a time until the kernel kills us.
+
+    The rank is in a small cgroup by now, whose limit is well below ALLOCATED_BYTES.
+    """
     allocations = []
     for _ in range(ALLOCATED_BYTES >> 20):
         allocations.append(bytearray(b"x" * (1 << 20)))

@@ -62,6 +62,7 @@ def _relay_signals(link: socket.socket, pid: int) -> None:
     """Pass on Ctrl-C, and kill the command when the agent closes the socket or dies."""
     with contextlib.suppress(OSError):
         while data := link.recv(MESSAGE_BYTES):
+            # An interrupt is the only message that we expect. Any other raises an error here.
             decode_message(data, Interrupt)
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGINT)
@@ -87,6 +88,7 @@ def _exec_command(order: StartExec, streams: list[int]) -> NoReturn:
             # If memory runs out, the kernel kills this process before a rank.
             Path("/proc/self/oom_score_adj").write_text("1000")
         os.chdir(order.cwd)
+        # As for a rank, "python" means this interpreter, which has the job's packages.
         program = sys.executable if command[0] in ("python", "python3") else command[0]
         os.execvpe(program, command, os.environ | order.env)
     except OSError as error:
@@ -96,4 +98,5 @@ def _exec_command(order: StartExec, streams: list[int]) -> NoReturn:
         # These are a shell's codes for "not executable" and "not found".
         os._exit(126 if isinstance(error, PermissionError) else 127)
     finally:
+        # After any other error, this fork must not go on with the parent's code.
         os._exit(125)

@@ -310,13 +310,16 @@ class Launcher:
                 self.end_rank(pid, termination.exit_code())
 
     def find_owning_rank_pid(self, pid: int) -> int:
-        """Return the pid of the rank that an orphan belongs to; 0 if unknown.
+        """Return the pid of the rank that the orphan ``pid`` belongs to; 0 if unknown.
 
-        Its session decides, or else KEEPSTEP_RANK in its environment. Without that variable, it
-        counts for the first rank.
+        Each rank leads a session, so the orphan's session id is usually that pid. If the orphan has
+        left the session, KEEPSTEP_RANK in its environment decides. Without that variable, we assign
+        it to the first rank, so that it still gets terminated with some rank.
         """
         for rank_pid, termination in self.terminations.items():
-            if pid in termination.signaled:  # it may have ended and no longer show an environment
+            # An orphan that we have signaled stays with that rank. It may have ended since, and
+            # then no longer shows an environment.
+            if pid in termination.signaled:
                 return rank_pid
         with contextlib.suppress(OSError):
             session = os.getsid(pid)
@@ -330,9 +333,10 @@ class Launcher:
         return 0
 
     def end_all(self, keep_stores_after: int | None) -> list[int]:
-        """Kill the descendants, and return the pids that did not end.
+        """Kill the descendants, and return the pids that did not end in time.
 
-        Unless ``keep_stores_after`` is None, standbys and the stores of later generations stay.
+        ``keep_stores_after`` is the generation that ends. The standbys and the stores of later
+        generations stay, because the next start needs them. With None, nothing stays.
         """
         deadline = time.monotonic() + _KILL_TIMEOUT_S
         for pid in list(self.ranks):
@@ -572,9 +576,10 @@ def _restart_as_careful(
 
 
 def _read_config(file: Path, launcher: Launcher) -> LauncherConfig:
-    """Return the config.
+    """Return the config that the agent has written.
 
-    If it has another version, report that and exit when the agent closes the socket.
+    If the agent speaks another protocol version, report that as the reason why we cannot start.
+    Then ignore all orders, and exit when the agent closes the socket.
     """
     try:
         return decode_message(file.read_bytes(), LauncherConfig)

@@ -59,6 +59,7 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     """
     # With its own session, the rank and its children can be killed as one process group.
     os.setsid()
+    # Remove the launcher's handler, which the fork has inherited.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     # Ray blocks SIGINT in its workers, and the launcher inherits that.
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
@@ -82,8 +83,8 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     _raise_oom_score()
     command = rank_command(config.framework, config.command, int(order.env.get("LOCAL_RANK", 0)))
     command = add_arguments(command, order.arguments)
-    # These are the arguments of ``restart.resume``. Record them, so that the rank can leave them
-    # out when it recognizes its trainings by their command.
+    # ``order.arguments`` come from the job's ``restart.resume``. A restarted rank finds its saved
+    # state by its command line, so it must know which arguments we have added.
     if order.arguments:
         os.environ[RESUME_VARIABLE] = json.dumps(order.arguments)
         # If a preloaded library has read ``sys.argv``, it has missed these arguments.
@@ -95,7 +96,8 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     # program in this fork.
     if program is None:
         return _exec_command(command, error_file)
-    # ``report_error`` needs these, perhaps in a new interpreter.
+    # ``report_error`` needs these, perhaps in a new interpreter. "secret" and "doubtful" (possibly
+    # secret) name the environment variables whose values it masks.
     error_context = json.dumps(
         {
             "shm": config.shm,
@@ -128,11 +130,11 @@ def _prepare_interpreter(generation: int) -> None:
     install_drill_handlers()  # for faults that a user injects on purpose
     set_library_ranks()  # the preloaded libraries were imported without a rank
     repeat_failures()  # warn in this rank's log about patches that failed in the launcher
-    # At exit, triton would list the objects that the launcher has frozen as leaks.
+    # The launcher has called ``gc.freeze``. At exit, triton would list frozen objects as leaks.
     if "triton" in sys.modules:
         atexit.register(gc.unfreeze)
     sitecustomize.install_hooks()
-    _draw_seeds()
+    _draw_seeds()  # or all forks would share the launcher's random numbers
     # A trial is a short run in a study. It begins with the seed that the study has chosen, but
     # restarts like any job.
     if "KEEPSTEP_TRIAL" in os.environ and generation == 0:
@@ -215,9 +217,10 @@ def _redirect_output(log: int) -> None:
 
 
 def _raise_oom_score() -> None:
-    """Make the kernel kill a rank before its agent, which maps the snapshots of all ranks.
+    """Make the kernel's OOM killer choose a rank before the node's agent.
 
-    Warm launchers have 1000, and still go first.
+    The agent looks large, because it maps the snapshots of all ranks. Warm launchers (idle
+    interpreters that have imported a framework) have the highest score, 1000, and still go first.
     """
     score = Path("/proc/self/oom_score_adj")
     with contextlib.suppress(OSError):
@@ -239,9 +242,11 @@ def _exec_command(command: list[str], error_file: Path) -> int:
     # "python" means this interpreter, which has the frameworks.
     program = sys.executable if command[0] in ("python", "python3") else command[0]
     try:
+        # Python ignores SIGPIPE and SIGXFSZ, but other programs expect the default actions.
         _set_ignored_signals(signal.SIG_DFL)
         os.execvp(program, command)
     except OSError as error:
+        # This process is still Python, so ignore them again.
         _set_ignored_signals(signal.SIG_IGN)
         message = f"cannot execute {command[0]!r}: {error.strerror}"
         print(message, file=sys.stderr, flush=True)

@@ -80,15 +80,15 @@ def _list_private_mappings() -> list[tuple[int, int]]:
 def wait_for_order(
     socket_fd: int, shm: Path, ranks: Mapping[int, int]
 ) -> tuple[StartRank, int] | None:
-    """Wait until this process must become a rank.
+    """Wait until the launcher orders this standby to become a rank. Prefault its pages meanwhile.
 
-    Returns the order and the log pipe; None if the launcher no longer needs it.
-
-    ``ranks``: the running ones, by pid.
+    Return the order and the descriptor of the log pipe, or None if the launcher no longer needs
+    this standby. ``ranks`` maps the pid of each running rank to its number.
     """
     pid, rank = next(iter(ranks.items()))  # any running rank shows which pages a rank needs
     with socket.socket(fileno=socket_fd) as link:
         has_no_order_yet = _await_first_step(link, NodeFiles(shm).status_page(rank))
+        # Each running rank has a standby, and the free memory must be enough for all of them.
         if has_no_order_yet and _has_free_memory(standbys=len(ranks)):
             prefault_pages(pid)
         data, fds, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 1)

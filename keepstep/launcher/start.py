@@ -12,12 +12,16 @@ import sys
 
 
 def start() -> None:
-    if not getattr(sys.flags, "safe_path", sys.flags.isolated):  # Python 3.10 has only -I
-        del sys.path[0]  # the folder of this file
+    """Import the ``main`` that the arguments select with a sorted ``sys.path``, then run it."""
+    # Unless -P or -I is given, Python puts this file's folder first on the path, where our modules
+    # could hide the job's. Python 3.10 has only -I.
+    if not getattr(sys.flags, "safe_path", sys.flags.isolated):
+        del sys.path[0]
     original_path = list(sys.path)
     standard_library = os.path.dirname(os.__file__)
     install_folder = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
+    # The standard library comes first, then the folder that contains ``keepstep``, then the rest.
     def search_order(entry: str) -> int:
         if entry.startswith(standard_library):
             return 0

@@ -77,6 +77,11 @@ class StoreProxy:
     """Relays connections from ``listener`` to ``inner``, which only this gate can reach."""
 
     def __init__(self, listener: socket.socket, shm: Path) -> None:
+        """Open ``inner``, the socket on which the store will listen.
+
+        If the kernel cannot sign its connections, go on without signatures. A note in ``shm`` then
+        becomes a warning in the job's events.
+        """
         self._listener = listener
         self._shm = shm
         self._key: bytes | None = secrets.token_bytes(32)
@@ -93,6 +98,7 @@ class StoreProxy:
             )
             leave_note(shm, 0, EventReason.STORE_UNPROTECTED, "", text)
         self.inner.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        # The store needs the same port number as the gate, so it gets its own loopback address.
         self.inner.bind((STORE_HOST, self.port))
         self.inner.listen(socket.SOMAXCONN)
 
@@ -160,7 +166,8 @@ async def _copy(source: socket.socket, target: socket.socket) -> None:
 def _require_signatures(sock: socket.socket, key: bytes) -> None:
     """Make the kernel sign the socket's packets, and drop those without the signature.
 
-    Prefix length 0 means: from every address.
+    The option's value is Linux's ``struct tcp_md5sig``: address family, flags, prefix length, key
+    length, interface and key. Prefix length 0 applies the key to every peer address.
     """
     sock.setsockopt(
         socket.IPPROTO_TCP,

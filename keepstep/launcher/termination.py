@@ -71,14 +71,15 @@ def pids_to_signal(
         others = (other for other in tree.values() if other.pid != process.pid)
         has_living_writer = any(process.input_pipe in other.output_pipes for other in others)
         if has_living_writer:
-            # It must still receive the writer's last output, and ends by itself afterwards.
+            # This process reads a pipe, as `tee` does. It must still receive the writer's last
+            # output, and ends by itself afterwards.
             continue
         if process.pid not in signaled:
             pids.append(process.pid)
         elif process.is_shell:
-            # A signaled shell either dies at once, which makes its command a root, or has a trap
-            # that runs after its command. So we signal that command too. We leave background
-            # commands to the trap, which runs at once.
+            # This shell has survived SIGTERM, so it has a trap. A trap runs only after the shell's
+            # foreground command has ended, so we signal that command too. Background commands do
+            # not delay the trap, so we leave them to it.
             queue += [
                 other.pid
                 for other in tree.values()
@@ -160,12 +161,14 @@ def read_process(pid: int) -> ProcessTreeEntry | None:
     try:
         with open(f"/proc/{pid}/cmdline", "rb") as file:
             command = file.read()
+        # The kernel sets this flag on a process that has forked, but has not called exec.
         forked = bool(read_process_stat(pid).flags & _NOT_EXECUTED)
         with open(f"/proc/{pid}/status") as file:
             status = dict(line.split(":", 1) for line in file)
     except OSError:
         return None
-    reads, *writes = (_pipe_name(pid, fd) for fd in range(3))
+    # The pipes at stdin, stdout and stderr, where there are any.
+    input_pipe, *output_pipes = (_pipe_name(pid, fd) for fd in range(3))
     # A shell makes its background commands ignore SIGINT and SIGQUIT, which gives them away.
     ignored = int(status["SigIgn"], 16)
     background = ignored & _BACKGROUND_SIGNAL_MASK == _BACKGROUND_SIGNAL_MASK
@@ -175,8 +178,8 @@ def read_process(pid: int) -> ProcessTreeEntry | None:
         command,
         forked,
         background,
-        reads,
-        frozenset(filter(None, writes)),
+        input_pipe,
+        frozenset(filter(None, output_pipes)),
     )
 
 

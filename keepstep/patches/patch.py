@@ -133,6 +133,7 @@ class LibraryPatch:
     def _decorate_all(
         self, owner: Any, decorators: Mapping[str, Callable[[Any], Any]]
     ) -> ExitStack:
+        # Replace all of these functions or none. A missing one means that the patch does not fit.
         for name in decorators:
             if not hasattr(owner, name):
                 raise self._make_mismatch_error(name)
@@ -160,9 +161,11 @@ class LibraryPatch:
             try:
                 return wrapper(call, *args, **options)
             except Exception as error:
+                # An error of the original is no failure of the patch, so the caller gets it.
                 if call.has_raised:
                     raise
                 self.report_failure(error)
+            # The wrapper has failed. Call the original only if the wrapper has not done so yet.
             return original(*args, **options) if call.result is _ABSENT else call.result
 
         return patched
@@ -183,6 +186,8 @@ def repeat_failures() -> None:
 
 def _warn(name: str, text: str) -> None:
     print(f"keepstep: {text}", file=sys.stderr, flush=True)
+    # Inside a job, also leave the warning in the job's shared memory folder. The node's agent turns
+    # it into an event.
     shm = os.environ.get("KEEPSTEP_SHM")
     if shm:
         leave_note(

@@ -97,7 +97,10 @@ def _parse_reason(name: str) -> str | None:
 
 
 def _read_note(file: Path, allowed_reason: str | None) -> RankNote:
-    """Read a note, which must give the reason that ``_parse_reason`` has found in its name."""
+    """Read a note. If it is unreadable or has a forbidden reason, return a note that says so.
+
+    ``allowed_reason`` is the reason in the file's name, or None if ranks may not give that reason.
+    """
     try:
         note: RankNote = read_rank_json(file, RankNote)
     except (OSError, ValueError):

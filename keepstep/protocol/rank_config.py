@@ -139,13 +139,14 @@ def read_environment(env: Mapping[str, str] = os.environ) -> RankConfig:
 
 
 def background_bytes(env: Mapping[str, str] = os.environ) -> int | None:
-    """Return the size from which a state is copied in the background; None: never.
+    """Return the size in bytes from which a state is copied in the background; None: never.
 
-    The user may set it. Raises BadEnvironment.
+    The user may set it in megabytes, in BACKGROUND_VARIABLE. Raises BadEnvironment.
     """
     megabytes = _EnvironmentVariable(
         BACKGROUND_VARIABLE, _parse_whole_number, f'{_WHOLE_NUMBER}, or "never"', for_none="never"
     ).read(env)
+    # ``read`` returns None both for "never" and for a missing variable, so tell them apart here.
     if env.get(BACKGROUND_VARIABLE) == "never":
         return None
     return (BACKGROUND_MB if megabytes is None else megabytes) * 10**6

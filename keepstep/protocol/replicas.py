@@ -84,7 +84,11 @@ def read_array_digests(shm: Path, rank: int, step: int) -> ArrayDigests:
 
 
 def publish_digest(shm: Path, rank: int, digest: ReplicaDigest, arrays: ArrayDigests) -> None:
-    """Add a digest, and drop the oldest. Raises OSError."""
+    """Add a rank's digest, with the digests of its single ``arrays`` in a file of their own.
+
+    It replaces an earlier digest of the same step. Only the newest ``KEPT_DIGESTS`` stay. Raises
+    OSError.
+    """
     files = NodeFiles(shm)
     digests = [*(old for old in read_digests(shm, rank) if old.step != digest.step), digest]
     for old in digests[:-KEPT_DIGESTS]:

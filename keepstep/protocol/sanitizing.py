@@ -196,10 +196,12 @@ def _sanitize_integer(name: str, limits: ValueLimits, value: Any, _: Problems) -
 def _sanitize_float(name: str, limits: ValueLimits, value: Any, _: Problems) -> float:
     if not (isinstance(value, float) or (isinstance(value, int) and abs(value) <= MAX_INTEGER)):
         raise ValueError(f"{name} is not a number")
+    # Such a field takes every float as it is, even NaN and infinity.
     if limits is _ANY_FLOAT:
         return float(value)
     if not limits.low <= value <= limits.high:
         raise ValueError(f"{name} is not a number from {limits.low:g} to {limits.high:g}")
+    # A tiny value becomes 0, so that no quotient with it is infinite.
     return float(value) if abs(value) >= SMALLEST_FLOAT else 0.0
 
 

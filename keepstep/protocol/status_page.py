@@ -280,7 +280,9 @@ class StatusPage:
     ) -> None:
         """Publish the newest metrics. Raises ValueError if they do not fit.
 
-        ``nonfinite`` and ``since`` become ``nonfinite`` and ``nonfinite_since`` of ``StatusView``.
+        ``nonfinite`` maps each metric that has been NaN or infinite to the first step where it was.
+        ``since`` is the first step of the current series of reports with such values. It is 0 until
+        that series has lasted for several reports.
         """
         text = _metrics_text(values, nonfinite or {})
         self._put_word(_AT_NONFINITE_SINCE, since)
@@ -358,6 +360,7 @@ class StatusPage:
         metrics, nonfinite, problem = self._read_metrics()
         recent = self._read_recent_steps(newest_step=step)
         steps = tuple((number, at) for number, at, _ in recent)
+        # The seconds between consecutive steps, less the time in announced phases such as "eval".
         gaps = tuple(
             max(0.0, later_at - earlier_at - phases_s)
             for (_, earlier_at, _), (_, later_at, phases_s) in pairwise(recent)
@@ -418,7 +421,11 @@ class StatusPage:
         return step
 
     def _read_times(self, step: int) -> StepTimes | None:
-        """Return the stopwatch's values up to ``step``, or None if the ring has no valid ones."""
+        """Return how the rank has spent its time up to ``step``, or None without valid values.
+
+        The page has these running totals for each of the last RING_STEPS steps, in a ring indexed
+        by step. NaN stands for a duration that KeepStep cannot measure.
+        """
         entry_step, step_count, seconds, data_wait, communication, *other_parts = (
             _TIMES.unpack_from(self._memory, _AT_TIMES + (step % RING_STEPS) * _TIMES.size)
         )

@@ -143,6 +143,10 @@ def _as_count(value: Any) -> int | None:
 
 
 def _as_positive_float(value: Any) -> float | None:
+    """Return a number as a float, or None unless it is positive and of a plausible size.
+
+    The bounds also rule out NaN and infinity, and the exact type check rules out booleans.
+    """
     return (
         float(value)
         if type(value) in (int, float) and 1 / LARGEST_NUMBER < value < LARGEST_NUMBER

@@ -93,6 +93,8 @@ def parse_sketch(data: bytes) -> SketchFile | None:
         if xxhash.xxh3_64_intdigest(content) != checksum:
             return None
         header_json, _, body = content.partition(b"\n")
+        # ``sanitize`` leaves out invalid parts of the header, and raises ValueError if nothing is
+        # left.
         header, _problems = sanitize(
             SketchHeader, parse_json(header_json, "the sketch"), "the sketch"
         )

@@ -65,7 +65,7 @@ def claim_rank(config: RankConfig) -> ProtectionReport | None:
     global _has_started, _claim_holder_pid
     if config.shm is None:
         return None
-    _has_started = True
+    _has_started = True  # tells ``has_joined`` that the script has called ``keepstep.start``
     # A mismatch shows that another launcher, such as ``mp.spawn``, has started this process.
     mismatch = find_rank_mismatch(config.position, os.environ, _torch_rank_and_size())
     # The processes of another launcher get no snapshots, so they may all share the lock.

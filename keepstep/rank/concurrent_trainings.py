@@ -42,12 +42,15 @@ def claim_for_trainer(config: RankConfig) -> bool:
     if config.shm is None or holds_claim():
         return True
     key = find_caller().key
-    if not claim_command(config, key.command):  # another process runs the same command
+    # If another process runs the same command, tell later restarts that the command alone does not
+    # show whose state is saved.
+    if not claim_command(config, key.command):
         _leave_mark(_TWIN, key.command)
     if _wait_for_rank_if_state_saved(config, key):
         return True
     has_pending_stages = bool(_read_pending_stages(config))
-    # The saved stages may belong to a concurrent training that has not asked for them yet.
+    # Any saved stages that are left are not ours. If there are signs of a concurrent training,
+    # leave the rank to that training, which may not have asked for its stages yet.
     is_reserved = has_pending_stages and (has_secondary_trainings() or _runs_beside_same_program())
     # A command that has been a rival stays one, because it may have its own checkpoints.
     if is_reserved or is_secondary_training() or not claim_unasked(config):
@@ -90,7 +93,8 @@ def _is_own_saved_stage(key: StageKey, saved: StageKey) -> bool:
 def _read_pending_stages(config: RankConfig) -> list[StageKey]:
     """Return the keys of the saved stages that still wait to be restored.
 
-    With several ranks, return none, because each rank would decide for itself.
+    In a job with several ranks, return none. Each rank would use the keys to choose its training
+    by itself, and the ranks could disagree.
     """
     if config.position.world_size > 1:
         return []
@@ -161,6 +165,7 @@ def _leave_mark(kind: str, command: str) -> None:
 
 
 def _has_mark(kind: str, command: str) -> bool:
+    """Return whether ``command``, a hash, has a mark of this kind. "*" matches any command."""
     with contextlib.suppress(OSError):
         folder = find_records_folder()
         if folder:

@@ -73,6 +73,8 @@ class RankSession:
         reporter = RankReporter(config)
         self.reporter = reporter
         self.warn = reporter.warn
+        # An earlier process of this rank may have run stages. The start time on the status page
+        # shows whether the record that such a process has left belongs to this start of the rank.
         started_at = reporter.earlier_status.started_at if reporter.earlier_status else 0.0
         self.stages = StageSequence.take_over_or_exit(
             config, started_at, framework.store, self.warn
@@ -137,9 +139,10 @@ class RankSession:
         # still needs that state.
         if not self.stages.is_replayed:
             self.reporter.restored(stage.elastic)
-        # A training without snapshots has published its lower protection level. Withdraw that
-        # level, unless the training runs concurrently ("secondary"). In both cases, mark this
-        # stage's snapshots, so that a restart knows that they do not belong to that training.
+        # Another training of this rank may have gone without snapshots, and told the agent so. If
+        # it ran before this stage, withdraw that report. If it runs concurrently ("secondary"), the
+        # report stays. In both cases, mark this stage's snapshots, so that a restart knows that
+        # they do not belong to the other training.
         if config.shm and (has_secondary_trainings() or withdraw_protection(config)):
             stage.attach(FOLLOWS_STEP_DOWN, lambda: True)
         stage.last_step_ended_at = time.perf_counter()
@@ -194,6 +197,8 @@ class RankSession:
         restore = self.config.restore
         if not (shm and restore and restore.staged):
             return
+        # ``steps_down_on_error`` is set for a trainer. ``delays_snapshot`` means that a restart
+        # from this step would not be exact, so no snapshot of it is taken.
         if self.snapshots.steps_down_on_error and not self.stage.delays_snapshot:
             self.snapshots.check_saveable()
             self.snapshots.overdue = True  # a snapshot of this step replaces the checkpoint
@@ -204,9 +209,11 @@ class RankSession:
 
         ``keepstep.start`` and ``run.restore`` call it.
         """
+        # Publish the metrics whose values are still on the device.
         self.reporter.settle_metrics()
         if self._expects_plain_loop:
-            # Stop watching the optimizers: the next stage may make an update to create its state.
+            # Stop watching the optimizers for a plain loop. The next stage may run an optimizer
+            # once to create that optimizer's state, which would look like such a loop.
             self._expects_plain_loop = False
             sys.modules[STEP_COUNTER_MODULE].stop_counting()
         if not self.stage.restored:
@@ -446,9 +453,9 @@ class RankSession:
         stage = self.stage
         writer = self.snapshots.writer
         self.snapshots.wait_for_copy()
-        # A restart from this step would not be exact: at the end of an epoch, it would skip the
-        # script's work between epochs. So save it only once that code has run, and never for a
-        # stop.
+        # ``delays_snapshot`` means that a restart from this step would not be exact. At the end of
+        # an epoch, for example, it would skip the script's work between epochs. So save such a step
+        # only after the script's code that follows it has run, and never if the job is stopping.
         if stage.delays_snapshot and (is_regular or self.stop.requested):
             return
         is_unsaved = writer is not None and writer.newest_step < stage.job_steps
@@ -549,6 +556,8 @@ class RankSession:
             hook(*error)
 
         sys.excepthook = mark_failed
+        # ``launched``: a launcher has started this process. Python lets only the main thread
+        # install a signal handler.
         if self.config.launched and threading.current_thread() is threading.main_thread():
             self.stop.handle_sigterm(self._prepare_termination)
         call_after_fork(self._forget_in_child)
@@ -561,12 +570,13 @@ class RankSession:
         # ``release_script`` has handed the training back to the script.
         if not self.stop.is_watched:
             return True
+        # A trainer's loop or the script's own code will see the stop request.
         if not (self.is_unasked and self._has_left_trainer):
             return False
         # The trainer has returned, and the script itself never asks ``run.should_stop``. The signal
         # skips the exit handlers, so record the end of the stage here.
         self.snapshots.wait_for_copy()
-        self._record_stage_end()  # a parent may go on with another training
+        self._record_stage_end()  # the parent process may go on with another training
         self.reporter.set_phase(RankPhase.DONE)
         return True
 

@@ -43,8 +43,8 @@ def step_down(report: ProtectionReport, has_abandoned: bool = False) -> None:
     """Announce that the training that is about to begin runs without snapshots.
 
     That lasts until the next ``run.restore``. ``has_abandoned``: the training has had snapshots,
-    and has given them up. Raises ProtectionTooLow. Raises StateError if any other training would
-    ignore a state that KeepStep has saved for it.
+    and has given them up. Raises ProtectionTooLow. Unless ``has_abandoned``, raises StateError if
+    the training would ignore a state that KeepStep has saved for it.
     """
     config = read_environment()
     session = _find_session()
@@ -85,6 +85,7 @@ def step_aside(report: ProtectionReport) -> None:
     # This keeps ``require_protection`` from checking this thread's training again.
     unprotected_thread_ids.add(threading.get_native_id())
     text = f"A training has no snapshots, and its protection is {report.level}. {report.text}"
+    # Of the notes with the same key, only the first is kept. Here the text is its own key.
     leave_note(config.shm, config.position.rank, EventReason.SNAPSHOTS_DEGRADED, text, text)
     # After a restart, this training may have started over. The coordinator cannot notice that,
     # because it sees only the other training's steps.
@@ -98,7 +99,8 @@ def step_aside(report: ProtectionReport) -> None:
 def _detect_and_mark_concurrent(config: RankConfig) -> bool:
     """Return whether another process may take this rank's snapshots while this one trains.
 
-    If one trains right now, mark this command as a secondary training for later restarts too.
+    If another process is training right now, mark this process's command as a secondary training:
+    one that leaves the snapshots to another. The mark also holds after a restart.
     """
     from keepstep.rank.claim import is_worker
     from keepstep.rank.concurrent_trainings import is_secondary_training, mark_secondary_training
@@ -111,6 +113,7 @@ def _detect_and_mark_concurrent(config: RankConfig) -> bool:
         return True
     with contextlib.suppress(OSError):
         status = _read_status(config)
+        # Another process reports its steps on the status page, and its trainer has not returned.
         if is_reporting(status) and not status.has_left_trainer:
             mark_secondary_training()
             return True
@@ -123,14 +126,15 @@ def _read_status(config: RankConfig) -> StatusView:
 
 
 def leave_trainer() -> None:
-    """Note that ``fit`` or ``train`` has returned.
+    """Note that a trainer's ``fit`` or ``train`` has returned.
 
-    A script without KeepStep's calls may then be silent for any time.
+    A script that makes no calls to KeepStep may then go without a step for any length of time.
     """
     unprotected_thread_ids.discard(threading.get_native_id())
     session = _find_session()
     if session:
-        # The trainer's callback has started the run, so the stage ends with the trainer.
+        # ``is_unasked``: the script never called ``keepstep.start``, and the trainer's callback has
+        # started the run. So the training ends with the trainer, and we let go of its models.
         if session.is_unasked:
             session.release_parts()
         session.leave_trainer()
@@ -140,7 +144,10 @@ def leave_trainer() -> None:
 
 
 def note_termination() -> None:
-    """Note that a trainer's own handler has caught SIGTERM. See ``StatusPage.mark_terminated``."""
+    """Note on the status page that a trainer's own handler has caught SIGTERM.
+
+    The agent then knows that exit code 0 does not mean that the training has finished.
+    """
     if os.environ.get("KEEPSTEP_SHM"):
         with (
             contextlib.suppress(OSError, ValueError),
@@ -191,7 +198,10 @@ def _find_session() -> RankSession | None:
 
 
 def open_stages() -> StageSequence:
-    """End the current stage and return this rank's stages, even before it has joined the job."""
+    """End the current stage, and return this rank's stages: the trainings of its script.
+
+    This also works before the process has joined the job, when it has no session yet.
+    """
     # Import it here, because most scripts that step down never need it.
     from keepstep.rank.stages.sequence import StageSequence
 
@@ -199,6 +209,7 @@ def open_stages() -> StageSequence:
     if session:
         session.end_stage()
         return session.stages
+    # Without a session, continue the stages that this rank's previous process has left, if any.
     config = read_environment()
     return StageSequence.take_over_or_exit(
         config, _read_status(config).started_at, store=None, warn=lambda *_: None

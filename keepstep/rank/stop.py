@@ -39,10 +39,10 @@ class StopHandler:
             time.sleep(0.05)
 
     def handle_sigterm(self, prepare_termination: Callable[[], bool]) -> None:
-        """Install the handler in front of the script's own. Call it in the main thread.
+        """Make SIGTERM request a stop, then call the script's own handler. Needs the main thread.
 
-        Without another handler, the signal ends the process if ``prepare_termination`` returns
-        True.
+        ``prepare_termination`` returns True if no training loop would see that request. The signal
+        then ends the process as usual, unless there is another handler.
         """
         previous = signal.getsignal(signal.SIGTERM)
         if previous is signal.SIG_IGN:

@@ -70,15 +70,16 @@ def is_array(value: Any) -> bool:
 
 
 def inner_tensors(tensor: Any) -> dict[str, torch.Tensor]:
-    """Return the tensors that a tensor subclass consists of, by attribute.
+    """Return the tensors that a wrapper subclass, such as DTensor, consists of, by attribute.
 
-    Empty for any other tensor.
+    Empty for a plain tensor, and for any layout but the ordinary dense one (``strided``).
     """
     if (
         not hasattr(type(tensor), "__tensor_flatten__")
         or tensor.layout is not sys.modules["torch"].strided
     ):
         return {}
+    # In PyTorch's protocol for such subclasses, this returns (attribute names, other settings).
     names = tensor.__tensor_flatten__()[0]
     attributes = {name: getattr(tensor, name) for name in names}
     return {name: value for name, value in attributes.items() if is_torch_tensor(value)}

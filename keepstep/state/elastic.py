@@ -30,7 +30,8 @@ def adapt_local_state(
     the parts that are random generators. Raises StateError naming what cannot be adapted.
     """
     _check_resizable(owns.values(), saved_by)
-    # This rank continues that old one, and takes from it whatever is not merged.
+    # ``base`` is the state of the old rank with the same number, wrapping around if the job has
+    # grown. It supplies everything that is not merged from all old ranks.
     base = owns[rank % saved_by]
     # An added rank copies the generators of an old one, so it would draw the same numbers without a
     # new seed.

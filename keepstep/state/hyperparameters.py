@@ -53,7 +53,8 @@ def to_plain_value(value: Any) -> Any:
     An array becomes a checksum of a sample, unless it has one element. Any other object, and bytes,
     count only by the name of their type.
     """
-    if type(value) in SCALARS and type(value) is not bytes:  # pickles of equal values may differ
+    # Bytes are not compared: they may be a pickle, and pickles of equal values may differ.
+    if type(value) in SCALARS and type(value) is not bytes:
         return value
     if isinstance(value, dict):
         items = {
@@ -66,7 +67,7 @@ def to_plain_value(value: Any) -> Any:
         return sequence_type(map(to_plain_value, value))
     if hasattr(value, "shape") and hasattr(value, "tolist"):
         size = math.prod(value.shape)
-        stride = (size // SAMPLED) | 1  # odd, and so at least 1
+        stride = (size // SAMPLED) | 1  # `| 1` keeps it from being 0 for a small array
         sample = value.reshape(-1)[::stride].tolist()
         if size == 1:
             return sample[0]
@@ -87,7 +88,7 @@ def find_changes(name: str, old: Any, new: Any) -> Iterator[HyperparameterChange
     elif are_lists_of_same_length and not SCALARS.issuperset(map(type, old)):
         for index, (old_item, new_item) in enumerate(zip(old, new, strict=True)):
             yield from find_changes(f"{name}.{index}", old_item, new_item)
-    elif old != new and not trees_equal(old, new):  # the second test knows NaN
+    elif old != new and not trees_equal(old, new):  # in the second test, NaN equals NaN
         yield HyperparameterChange(name, old, new)
 
 
@@ -154,7 +155,8 @@ def _read_arguments(owner: Any) -> dict[str, Any]:
 class PartHyperparameters:
     """Records the settings of the parts, and applies those that the user changed to a restore.
 
-    Create it before the parts are restored. Subclasses add the optimizers of a framework.
+    The parts are the objects that the script passes to ``run.restore``. Create this before they are
+    restored. Subclasses add the optimizers of a framework.
     """
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
@@ -245,7 +247,7 @@ class PartHyperparameters:
             for key, new in arguments.items():
                 old = old_arguments.get(name, {}).get(key, new)
                 saved = getattr(owner, key, new)
-                if old == new or trees_equal(old, new):  # the second test knows NaN
+                if old == new or trees_equal(old, new):  # in the second test, NaN equals NaN
                     continue
                 # The restore has left the new value alone. We report that only for a callback.
                 if saved == new and name not in self._attribute_owners:
@@ -280,7 +282,11 @@ class PartHyperparameters:
         return names[:LISTED]
 
     def events(self) -> list[tuple[EventReason, str]]:
-        """Return what the job should report. Call it once, in the first step."""
+        """Return an event that lists the changed settings, if any. Call it once, in the first step.
+
+        The list includes the learning rates that the script has overwritten since the restore.
+        """
+        # The restore is over, so ``merge`` has nothing more to apply.
         self._old_record = {}
         changes = self.find_overwritten() + self._optimizer_changes + self._argument_changes
         if not changes:

@@ -72,6 +72,7 @@ def write_in_place(target: Any, value: Any) -> bool:
         for name, tensor in inner.items():
             write_in_place(tensor, getattr(value, name))
     else:
+        # A tensor that was created in inference mode can be changed only in that mode.
         with sys.modules["torch"].inference_mode(target.is_inference()):
             # An expanded tensor refuses a copy, so take one element of each axis with stride 0.
             index = tuple(slice(None) if stride else slice(1) for stride in target.stride())
@@ -96,7 +97,8 @@ def fill_in_place(state: Any, given: Any, replaced: Collection[str]) -> Any:
                 and live.shape == array.shape
                 and format_path(path) not in skipped_paths
             ):
-                # The batch reads the bytes when the ``with`` block ends.
+                # The batch reads the bytes when the ``with`` block ends. A saved array that occurs
+                # at several paths goes into the first live array, which all these paths then share.
                 reads.add(array, filled.setdefault(array, live))
     return replace_arrays(state, filled)
 
@@ -160,7 +162,8 @@ class OriginalArrays:
             for name, part in parts.items()
             if (arrays := list(_iter_restorable_arrays(part)))
         }
-        # How many arrays begin at each address.
+        # Count the arrays that begin at each address, including weights and buffers. If two share
+        # memory, restoring one would overwrite the other.
         users: Counter[Any] = Counter()
         for arrays in self._arrays_by_part.values():
             users.update(_memory_key(array) for _, array in arrays)
@@ -170,6 +173,7 @@ class OriginalArrays:
 
         def remember(path: TreePath, array: Any) -> _OriginalArray:
             is_only_user = users[_memory_key(array)] == 1
+            # Without ``memory``, a restore never fills this array once training has replaced it.
             memory = _reference_memory(array) if is_only_user else None
             return _OriginalArray(path, weakref.ref(array), memory)
 
@@ -203,9 +207,11 @@ class OriginalArrays:
     def guess_replaced(
         self, parts: Mapping[str, Any], in_place: Collection[str]
     ) -> dict[str, list[str]]:
-        """Like ``list_replaced``, for a snapshot that does not list them.
+        """Guess by part the paths of the arrays that training has replaced by others.
 
-        ``in_place`` names the trees that the script has never replaced.
+        A restore must leave these alone, and needs the guess if its snapshot does not list them.
+        ``in_place`` names the trees that the script has never replaced. In any other tree, all
+        arrays count as replaced.
         """
         paths_by_part = {}
         for name, arrays in self._arrays_by_part.items():
@@ -213,8 +219,8 @@ class OriginalArrays:
             places_by_id = Counter(id(array) for _, array in arrays)
             paths = []
             for path, array in arrays:
-                # Training may have split an array that stands in several places. We assume that it
-                # has not in an optimizer's groups.
+                # If one array is at several paths, training may have given each path its own array
+                # since. We assume that an optimizer's groups keep sharing theirs.
                 may_be_split = places_by_id[id(array)] > 1 and path[:1] != ("param_groups",)
                 if is_replaced_tree or may_be_split:
                     paths.append(format_path(path))
@@ -261,6 +267,7 @@ def _choose_array(original: Any, value: Any, is_replaced: bool, knows_devices: b
     """
     if not (is_torch_tensor(original) and is_torch_tensor(value)):
         return original if not is_replaced and write_in_place(original, value) else value
+    # Without recorded devices, assume the original's. A meta tensor has no real device.
     if value.device != original.device and not knows_devices and not original.is_meta:
         value = value.to(original.device)
     if not is_replaced and value.device == original.device and write_in_place(original, value):
@@ -376,9 +383,10 @@ def _memory_key(array: Any) -> tuple[str, int]:
 
 
 def _reference_memory(array: Any) -> weakref.ref[Any] | None:
-    """Return a reference that lives as long as anything uses the array's memory.
+    """Return a weak reference that lives as long as anything uses the array's memory.
 
-    Return None unless it is an ordinary, contiguous array that owns that memory.
+    Once it is dead, a restore may fill the array even though training has replaced it. Return None,
+    which rules that out, unless it is an ordinary, contiguous array that owns its memory.
     """
     if not is_torch_tensor(array):
         return weakref.ref(array) if array.flags.owndata else None

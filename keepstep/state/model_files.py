@@ -86,6 +86,7 @@ class FolderRelocation:
 
     def __init__(self, before: dict[str, str]) -> None:
         now = current_folders()
+        # "saved" is the checkpoint folder, and each job has its own.
         self.is_same_job = now["saved"] == before["saved"]
         # The (old, new) pair of each folder that differs.
         self._moves = [
@@ -108,9 +109,10 @@ class FolderRelocation:
         return path
 
     def copy_best_files(self) -> None:
-        """Copy the files and folders with "best" in their name.
+        """Copy the files and folders with "best" in their name to this process's folders.
 
-        Many scripts write one, and keep only its score in their state.
+        Many scripts save their best model to such a file, and keep only its score in their state.
+        So the restored state does not name the file.
         """
         for old, _ in self._moves:
             if not SOURCES.allows(old):

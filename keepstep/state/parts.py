@@ -44,6 +44,7 @@ def get_part_state(part: Any) -> Any:
 def restore_part(part: Any, state: Any, convert: NodeConverter = identity) -> Any:
     """Restore ``part`` in place and return it. For a plain tree, return the saved one instead.
 
+    ``convert`` lets a framework turn the dicts that stand for its arrays back into arrays.
     A NumPy generator's state is checked first, because NumPy would trust a forged position in it.
     """
     state = unpack_sequences(load_tree(state), convert)
@@ -66,8 +67,8 @@ def restore_part(part: Any, state: Any, convert: NodeConverter = identity) -> An
 def refill_container(part: Any, state: Any) -> bool:
     """Give a list, dict or deque the contents of ``state``, in place.
 
-    Return whether ``part`` now has that state, and so can stay. That also holds for a writable
-    array that is ``state`` itself.
+    Return True if ``part`` now holds that state, and False if the caller must replace it with
+    ``state``.
     """
     if type(part) is deque and type(state) is deque:
         if state is not part:
@@ -75,6 +76,7 @@ def refill_container(part: Any, state: Any) -> bool:
             part.extend(state)
         return True
     if (
+        # A subclass with ``state_dict`` is restored through its own methods instead.
         isinstance(part, list | dict)
         and type(state) is type(part)
         and not hasattr(part, "state_dict")
@@ -82,6 +84,7 @@ def refill_container(part: Any, state: Any) -> bool:
         if state is not part:
             _refill_items(part, state)
         return True
+    # Anything else can stay only if it is a tensor or a writable array that is ``state`` itself.
     if state is not part:
         return False
     return is_torch_tensor(part) or (type(part).__name__ == "ndarray" and part.flags.writeable)
@@ -115,9 +118,10 @@ def _items_by_key(container: Any) -> dict[Any, Any]:
 
 
 def is_new_state(value: Any, part: Any) -> bool:
-    """Return whether a value that ``run.step`` gets under a part's name is its new state.
+    """Return whether a value that ``run.step`` gets under a part's name is that part's new state.
 
-    A number for an object is a metric instead.
+    Otherwise it is a metric that happens to have the same name. That is so if the value is a single
+    number, while the part is an object, such as a model, that a number cannot replace.
     """
     is_number = isinstance(value, Real) or (_is_value_array(value) and math.prod(value.shape) == 1)
     if not is_number:

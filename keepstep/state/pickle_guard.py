@@ -174,7 +174,8 @@ def _guard_node_loaders() -> None:
 def _mark_imports(loader_class: Any) -> None:
     """Make the loaders of this class remember whether their state is imported.
 
-    They may start in a later stage.
+    A loader unpickles its state only when it starts to iterate. That may be in a later stage of the
+    script, long after the restore.
     """
 
     def load_and_mark(load: Any, loader: Any, state_dict: Any) -> None:

@@ -51,9 +51,10 @@ class RankLocalState:
         return cls(**{key: tree[key] for key in _KEYS if key in tree}, unknown=unknown)
 
     def tree(self) -> dict[str, Any]:
-        """Return the form in which it is saved.
+        """Return this state as the dict that is saved.
 
-        Empty fields are left out, except for ``parts`` and ``random``.
+        It always has ``parts`` and ``random``. Other fields are left out if they are empty, and get
+        their default when they are loaded. Keys from a later version are passed on unchanged.
         """
         return (
             {"parts": self.parts, "random": self.random}

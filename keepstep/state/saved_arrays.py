@@ -126,9 +126,9 @@ class ReadBatch:
                 _copy_into_target(read, data)
 
     def add(self, array: Any, target: Any, box: tuple[slice, ...] = ()) -> None:
-        """Fill ``target`` with a box of ``array``, or with all of it.
+        """Plan to fill ``target`` with ``array[box]``. An empty ``box`` means the whole array.
 
-        An array that is in memory is copied at once.
+        An array that is already in memory is copied at once. An empty target needs no read.
         """
         target = target.detach() if is_torch_tensor(target) else target
         if not isinstance(array, SavedArray):
@@ -165,7 +165,10 @@ class ReadBatch:
 
 
 def _copy_into_target(read: _PendingRead, data: memoryview) -> None:
-    """Finish one read. ``data`` has the bytes of its rows."""
+    """Copy ``data``, the bytes of some whole rows of a saved array, into the read's target.
+
+    The target may want only a part of each row: ``within`` has a slice for each further dimension.
+    """
     array, _, within, target = read
     shape = (-1, *array.shape[1:])
     box = (slice(None), *within)
@@ -174,6 +177,7 @@ def _copy_into_target(read: _PendingRead, data: memoryview) -> None:
         return
     torch = sys.modules["torch"]
     source = torch.frombuffer(data, dtype=array.dtype).view(shape)[box]
+    # A tensor that was created in inference mode can be written only in that mode.
     with torch.inference_mode(target.is_inference()):
         if target.is_cpu and target.element_size() == 1:  # torch cannot copy some of these types
             target, source = target.view(torch.uint8), source.view(torch.uint8)

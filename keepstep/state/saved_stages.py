@@ -75,6 +75,7 @@ def pack_stages(
         # longer keys. They are saved as attached state instead.
         *key_fields, _ = vars(stage.key).values()
         rows.append((key_fields, stage.steps, stage.generators, stage.finished, stage_own))
+    # For a single stage, the list is just [None], which ``unpack_stages`` assumes if it is missing.
     if len(stages) > 1:
         shared = shared | {STAGES: shared_trees}
     return shared, own | {STAGES: rows}

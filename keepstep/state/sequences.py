@@ -52,6 +52,7 @@ def pack_sequences(tree: Any, convert: NodeConverter = identity, depth: int = 0)
     ``convert`` may turn other values into nodes. Raises StateError if the tree is too deep.
     """
     kind = type(tree)
+    # Scalars, and flat lists and tuples of scalars, can be saved as they are.
     if kind in SCALARS or (kind in (list, tuple) and SCALARS.issuperset(map(type, tree))):
         return tree
     if depth > MAX_DEPTH:
@@ -68,7 +69,7 @@ def pack_sequences(tree: Any, convert: NodeConverter = identity, depth: int = 0)
         }
     if kind is list and len(tree) > LONG_LIST:
         first = tree[0]
-        # A list of large arrays stays as it is.
+        # Columns help only with many small values, so a list of large arrays stays as it is.
         if not is_array(first, type(first)) or _is_stackable(first):
             tree = _to_columns(tree)
     if not _is_container(tree):
@@ -191,6 +192,7 @@ def _unpack_node(node: dict[Any, Any], convert: NodeConverter) -> Any:
     if DEQUE in node:
         return deque(_require_list(node[DEQUE]), node["maxlen"])
     if NAMED in node:
+        # The checkpoint names the class, and ``tuple.__new__`` runs none of that class's own code.
         return tuple.__new__(
             _find_named_tuple(*_require_list(node[NAMED])), _require_list(node["values"])
         )
@@ -231,9 +233,10 @@ def _require_list(value: Any) -> list[Any]:
 
 @lru_cache(maxsize=256)
 def _find_named_tuple(module: str, name: str, *fields: str) -> Any:
-    """Return the class of a named tuple, or a new one with these fields.
+    """Return the named tuple class with this module, name and fields. Create one if none exists.
 
-    A checkpoint may come from anyone, so it imports nothing.
+    A checkpoint may come from anyone, so we never import the module that it names. We search only
+    the classes that are already defined.
     """
     for kind in reversed(list(_subclasses(tuple))):
         # Leave out classes whose objects run code when they are called or freed.

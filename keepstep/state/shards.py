@@ -195,8 +195,8 @@ class ShardLocations:
     def find_overlapping(self, wanted: ShardBox) -> list[int]:
         """Return the indices of the rows that overlap ``wanted``.
 
-        If several ranks have the same box, it takes the rank nearest to ``near``. So the new ranks
-        do not all read from the same old one.
+        If several old ranks have the same box, take the one nearest to ``_near``, which is this
+        rank scaled to the old number of ranks. So the new ranks do not all read from the same one.
         """
         if wanted in self._overlaps_by_box:
             return self._overlaps_by_box[wanted]
@@ -252,6 +252,7 @@ class DistributedPieces(LazyList):
         raise IndexError(index)
 
     def find_overlapping(self, wanted: ShardBox) -> list[list[Any]]:
+        """Return the [offset, array] pieces that overlap ``wanted``, without making the others."""
         return [
             self._make_piece(template, locations, index)
             for template, locations in self._sources
@@ -270,10 +271,11 @@ class DistributedPieces(LazyList):
 
 
 def read_box(reads: ReadBatch, node: dict[str, Any], wanted: ShardBox, target: Any) -> Any:
-    """Let ``reads`` fill ``target`` with a box of the node's array, and return ``target``.
+    """Add reads to the batch ``reads`` that fill ``target`` with a box of the node's array.
 
-    Raises StateError for missing elements.
+    Return ``target``. Raises StateError for missing elements.
     """
+    # After a resize, the pieces of all old ranks are made on demand. Make only those that we need.
     if isinstance(node["pieces"], DistributedPieces):
         node = {"pieces": node["pieces"].find_overlapping(wanted)}
     for copy in plan_copies(wanted, list_boxes(node)):

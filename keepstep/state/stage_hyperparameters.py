@@ -1,5 +1,5 @@
-"""Tells the trials of a search apart: they have the same command and place, but their trainers get
-other values.
+"""Tells the trials of a hyperparameter search apart. They have the same command and start at the
+same line of the script, but their trainers get different values.
 
 PURE.
 """

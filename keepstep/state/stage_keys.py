@@ -125,9 +125,11 @@ def _may_have_changed(now: StageKey, saved: StageKey) -> bool:
 
     Then commands and places may differ for the same stage.
     """
+    # ``sources`` has a word "file:content", both hashed, for each source file on the call stack.
     saved_sources, present_sources = (
         dict(source.split(":") for source in key.sources.split()) for key in (saved, now)
     )
+    # Outside a job, ``job`` is empty. Then we cannot tell where the state comes from.
     return (
         not now.job
         or now.job != saved.job
@@ -147,6 +149,8 @@ def _may_follow(now: StageKey, saved: StageKey) -> bool:
     is_same_shell_script = bool(now.job and now.shell) and now.shell == saved.shell
     if is_same_shell_script and now.program != saved.program:
         return False
+    # ``loops`` is a hash of the values of the loops around the stage. Other values mean another
+    # iteration, and so another stage. If one side has no loops, there is nothing to compare.
     both_have_loops = bool(now.loops and saved.loops)
     return not both_have_loops or now.loops == saved.loops
 

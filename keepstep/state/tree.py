@@ -217,6 +217,7 @@ def check_spec(spec: LeafSpec) -> None:
         raise ValueError("an array has no path or no kind")
     numbers = (spec.size, *spec.shape)
     are_int64 = (type(number) is int and 0 <= number < 1 << 63 for number in numbers)
+    # The limit for nesting also serves as the limit for an array's dimensions.
     if len(spec.shape) > MAX_DEPTH or not all(are_int64):
         raise ValueError(f"{spec.path!r} has an invalid shape or size")
     if math.prod(spec.shape) * _element_bytes(spec) != spec.size:
@@ -364,8 +365,9 @@ _array_types: set[type] = set()
 
 def is_array(value: Any, kind: type) -> bool:
     """Whether the value is a torch tensor, or an array or scalar of NumPy. ``kind`` is its type."""
-    if kind in _array_types:
+    if kind in _array_types:  # a cache of the types that have passed the test below
         return True
+    # If NumPy has not been imported, the value cannot come from it, so we need not import it.
     np = sys.modules.get("numpy")
     if is_torch_tensor(value) or (
         np is not None and (kind is np.ndarray or isinstance(value, np.generic))

@@ -60,6 +60,7 @@ def cgroup_percent() -> float:
     """
     shares = [0.0]
     for folder in find_memory_cgroups(os.getpid()):
+        # Try the file names of both cgroup v1 and v2. A missing file or the limit "max" is skipped.
         for names in _CGROUP_VERSIONS:
             cached_bytes = read_counter(folder / "memory.stat", names.inactive_cache)
             cached_bytes += read_counter(folder / "memory.stat", names.active_cache)
@@ -77,6 +78,7 @@ def fullest_percent(shm: Path) -> float:
     with contextlib.suppress(OSError, ZeroDivisionError):
         usage = shutil.disk_usage(shm)
         shares.append(usage.used / usage.total)
+    # ``_read_meminfo`` returns one value (by default MemAvailable), or none if it is unknown.
     shares += [
         1 - available / total
         for available in _read_meminfo()

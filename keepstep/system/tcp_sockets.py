@@ -139,7 +139,7 @@ def _parse_endpoint(text: str) -> TcpEndpoint:
 def iter_own_sockets() -> Iterator[socket.socket]:
     """Yield a copy of each TCP socket of this process, including those of native libraries.
 
-    It is closed when the next one is due.
+    Each copy is closed when the caller asks for the next one.
     """
     for name in os.listdir("/proc/self/fd"):
         try:
@@ -147,9 +147,9 @@ def iter_own_sockets() -> Iterator[socket.socket]:
             # only sockets.
             if not os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
                 continue
-            # The copy shares its mode with the library's socket. If the script has set a default
-            # timeout, Python would make both non-blocking. With SOCK_NONBLOCK, it leaves the mode
-            # alone.
+            # The copy shares its blocking mode with the original. If the script has set a default
+            # timeout, Python would make both non-blocking. SOCK_NONBLOCK tells Python that the
+            # socket is non-blocking already, so Python leaves the mode alone.
             copy = socket.socket(
                 -1, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=os.dup(int(name))
             )
@@ -170,7 +170,8 @@ def is_own_address(address: IpAddress) -> bool:
         # This fails for other machines, unless the operator has set ip_nonlocal_bind.
         probe.bind((str(address), 0))
         if address.version == 4 and not address.is_loopback:
-            # So for IPv4, also look for a local route to it.
+            # To rule that setting out for IPv4, also require a local route. The kernel's table has
+            # a line with the address, and among the lines below it "/32 host LOCAL".
             local_route = rf" {re.escape(str(address))}\n(?: +/.*\n)*? +/32 host LOCAL"
             with open("/proc/net/fib_trie") as routes:
                 return re.search(local_route, routes.read()) is not None

@@ -125,6 +125,8 @@ def _find_other_differences(
     distances: list[ValueDistance], verification: Verification, decisive: ValueDistance | None
 ) -> list[str]:
     """Return the paths of a few numbers and hints that differ too, to name in the verdict."""
+    # After a pass, name only what differs by more than rounding. Otherwise even a small difference
+    # is worth naming.
     tolerance = CLOSE if verification.has_passed else 0.0
     paths = [
         distance.path
@@ -186,8 +188,11 @@ def measure_distance(
 def judge_distances(distances: list[ValueDistance]) -> tuple[Verification, ValueDistance | None]:
     """Return the verdict, and the value that has decided it, or None if all are equal.
 
-    A learning rate that differs is always a fault. Next, the large arrays decide if any of them
-    differs. Otherwise, the small values do.
+    A learning rate that differs is always a fault. Next, the large arrays, which are those with a
+    ``trimmed`` distance, decide if any of them differs. Otherwise, the small values do.
+
+    The limits are CLOSE (at most rounding), DIFFERS (a fault), and the much higher DIFFERS_ALONE
+    (far off, even if the other values show only rounding).
     """
     unequal = [distance for distance in distances if not distance.is_equal]
     if not unequal:
@@ -227,7 +232,8 @@ def _judge_large_arrays(unequal: list[ValueDistance]) -> tuple[Verification, Val
     only rounding if the median array is within CLOSE, and no array stands out. Anything between
     stays unverified.
     """
-    # Leave out trimmed distances of 0, because a coarse type leaves most elements equal.
+    # With a coarse type such as bfloat16, most elements are equal, so a trimmed distance may well
+    # be 0. Leave those out, or they would pull the median down.
     trimmed = {array: array.trimmed for array in unequal if array.trimmed}
     if trimmed:
         is_fault_typical = median(trimmed.values()) >= DIFFERS

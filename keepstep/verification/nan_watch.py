@@ -45,10 +45,13 @@ class NanWatch:
 
     def _judge(self, nan_counts: dict[str, int], are_weights: bool) -> bool | None:
         """Return whether these counts of NaN by path mean ruin, or None if they cannot tell."""
+        # Known weights are ruined by any NaN in an array that began without it, or if most of their
+        # values are NaN.
         if are_weights:
             has_new_nan = any(nan_counts.get(path) for path in self._clean_paths)
             return has_new_nan or self._is_mostly_nan(nan_counts, set(nan_counts))
-        # A plain tree does not say which arrays are weights. But most of those that change are.
+        # We don't know which arrays are weights, but most of those that training changes are. So
+        # judge those. Until one has changed, judge all arrays that began without NaN.
         paths = self._trained_paths or self._clean_paths
         if paths.isdisjoint(nan_counts):
             return None

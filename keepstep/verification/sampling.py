@@ -98,6 +98,8 @@ def _sample_indices(size: int, device: torch.device | None = None) -> Any:
     )
     if size <= ELEMENTS:
         return positions
+    # We sample RUNS runs of RUN_LENGTH neighboring elements, which share a cache line. The array is
+    # cut into equal stretches, and each stretch has one run.
     run = positions // RUN_LENGTH
     run_spacing = size // RUNS
     # Shift each run by Knuth's multiplicative hash. Otherwise all may lie in the same columns.
@@ -136,7 +138,8 @@ def _sample_torch(tensor: torch.Tensor) -> Any:
     # only the small arrays.
     indices = _sample_indices(tensor.numel(), tensor.device)
     try:
-        # FSDP frees the memory of what it has gathered. A view into that still has an offset.
+        # Skip a tensor whose memory is freed, as FSDP does with gathered parameters. Its pointer is
+        # then 0, except in a view with an offset, so check the size of the storage too.
         if not tensor.data_ptr() or (
             tensor.storage_offset() and not tensor.untyped_storage().size()
         ):

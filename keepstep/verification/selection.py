@@ -43,8 +43,9 @@ def choose_arrays(
 ) -> dict[_Item, ReadingKind]:
     """Choose the arrays to sample, and return the kind of reading for each, by its key.
 
-    Up to ``count`` matrices get ``kind``, and a few vectors or scalars are MINOR. Without matrices,
-    those take their place.
+    The kind says what a difference in the array proves. Up to ``count`` matrices get ``kind``. A
+    few vectors or scalars get MINOR, because they may be all rounding noise. If there are no
+    matrices, up to ``count`` vectors or scalars get ``kind``.
     """
     matrices = [key for key, array in arrays.items() if len(array.shape) > 1]
     others = [key for key, array in arrays.items() if len(array.shape) <= 1]

@@ -94,9 +94,10 @@ def _to_bytes(values: Any) -> bytes:
 
 
 def has_trained(before: StateSample, after: StateSample) -> bool:
-    """Return whether a weight has changed.
+    """Return whether the state shows an update between the samples ``before`` and ``after``.
 
-    If there are no weights, other arrays count, and without those, numbers.
+    Weights are the best evidence, because only an update changes them. So other arrays decide only
+    if the state has no weights, and plain numbers only if it has no arrays at all.
     """
     for kinds in (
         (ReadingKind.WEIGHT,),

@@ -89,7 +89,10 @@ class JobUpdate:
 
     @property
     def explanation_only(self) -> bool:
-        """Whether only the explanation of a waiting job changed, such as its queue position."""
+        """Whether only the explanation of a waiting job changed, such as its queue position.
+
+        Such updates are saved together in one transaction, because the whole queue may have one.
+        """
         return (
             self.changed
             and self.job.state is JobState.PENDING

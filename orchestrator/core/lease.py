@@ -47,6 +47,7 @@ def observe_lease(
     previous: LeaseObservation | None, lease: LeaderLease, now: float
 ) -> LeaseObservation:
     """Record a ``lease`` that was read at ``now``. A new leader or heartbeat restarts the clock."""
+    # ``fence`` is the leader's fencing token, and ``beats`` its count of heartbeats.
     if (
         previous is None
         or previous.lease.fence != lease.fence

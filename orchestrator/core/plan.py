@@ -110,7 +110,8 @@ def _decide_each(
     victims = _find_victims(jobs, now)
     for job in jobs:
         key = (job.id, job.attempt)
-        # Wait until its stray group is removed.
+        # A job with a stray group and no current one must wait until the stray group is removed. If
+        # that removal has failed, show the user why the job is still pending.
         if job.id in orphaned and key not in cluster.groups:
             problem = _find_removal_problem(job, cluster)
             if problem is not None and job.state is JobState.PENDING:
@@ -121,8 +122,9 @@ def _decide_each(
             updates[job.id] = resting.steady[job.id].update
         else:
             try:
-                # A victim normally saves and ends by itself. The server ends it only if it has been
-                # unable to save for too long.
+                # A victim is an attempt that must give its nodes to a waiting job. It normally
+                # saves and ends by itself. The server ends it only if it has been unable to save
+                # for too long.
                 must_leave = key in victims and has_overstayed(job, now)
                 update = _decide_one_job(job, cluster, now, layout, must_leave)
                 updates[job.id] = update_snapshot_site(update, cluster.nodes, now)
@@ -145,9 +147,10 @@ def _find_removal_problem(job: Job, cluster: ClusterView) -> str | None:
 def _add_copy_holders(
     updates: dict[str, JobUpdate], cluster: ClusterView, queue_decision: QueueDecision, now: float
 ) -> dict[str, str]:
-    """Add the changes of copy holders to ``updates``.
+    """Decide which jobs get or lose a copy holder, and add those changes to ``updates``.
 
-    Return an error under an empty job id, because all jobs can go on without them.
+    A copy holder keeps a one-node job's snapshots on a second node. Return the errors by job id.
+    An error here belongs to no job and stops none, so its id is empty.
     """
     try:
         placed = queue_decision.schedule.placed if queue_decision.schedule else {}
@@ -216,7 +219,8 @@ def _decide_one_job(
         and (attempt is None or attempt.state is AttemptState.ENDED)
         and inactive_jobs.run_deadline(job) is None
     ):
-        # The rules would change nothing, and a queue may be long.
+        # A shortcut for long queues: the rules would change nothing for a queued job without a
+        # hold, a live attempt or a running time limit.
         return JobUpdate(job, attempt, changed=False)
     view = cluster.groups.get(group_key)
     is_removed = group_key in cluster.removed_groups

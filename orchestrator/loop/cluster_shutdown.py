@@ -118,6 +118,7 @@ def _is_awaited(update: JobUpdate, view: GroupView, save: bool) -> bool:
     ``save``: all groups were told to save their state and end. Otherwise we wait only for a group
     that has not responded, or whose ranks have all exited with 0, so that its result is near.
     """
+    # A group that is gone, or is already being removed, has nothing more to report.
     if (
         view.presence is GroupPresence.ABSENT
         or update.attempt is None

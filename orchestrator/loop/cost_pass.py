@@ -54,9 +54,10 @@ class CostPass:
         self._cached_spending: dict[tuple[str, CostLimit], _CachedSpending] = {}
 
     def run(self, cluster: ClusterView, fence: int, now: float) -> ClusterView:
-        """Check each limit, save those that change, and return the world with the new limits.
+        """Check each limit, save those that change, and return ``cluster`` with the new limits.
 
-        Raises Unavailable, LeaseLost.
+        ``fence`` is the number of this server's lease. Saving raises LeaseLost if another server
+        has taken over. Raises Unavailable too.
         """
         projects = cluster.scheduler_config.projects
         previous_spending = self._cached_spending
@@ -141,7 +142,8 @@ class CostPass:
                 (rate.hourly or 0.0) * unposted_s(attempt, now) / HOUR for attempt, rate in rates
             )
             took_s = time.perf_counter() - began
-            # Far means that twice the longest reuse would not reach the limit.
+            # While the limit is far, later passes reuse this sum for FAR_REUSE_S. It counts as far
+            # if the owner would stay below it even after twice that time.
             is_limit_far = spent + hourly * 2 * FAR_REUSE_S / HOUR < limit.amount
             valid_until = now + _choose_reuse_s(bool(running), is_limit_far, took_s)
         self._cached_spending[owner_key, limit] = _CachedSpending(spent, now, valid_until, attempts)
@@ -168,6 +170,7 @@ class CostPass:
                 owner, limit, new_limit, spending, self._costs.currency
             )
         ]
+        # A set is a Job too, so any other owner is a project.
         job_id = owner.id if isinstance(owner, Job) else None
         project = owner.project if isinstance(owner, Job) else owner.name
         # A reached limit needs no event here, because the job's state will say so.

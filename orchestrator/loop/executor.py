@@ -107,6 +107,8 @@ class ActionExecutor:
         action_name = type(action).__name__
         job_id, attempt = _get_attempt_key(action)
         log_fields = {"job": job_id, "attempt": attempt}
+        # An outage, a lost lease and secrets that cannot be decrypted are no bugs. So they get no
+        # traceback, and do not count as errors.
         if isinstance(error, Unavailable | LeaseLost | Locked):
             _log.warning("%s: %s; KeepStep tries again", action_name, error, extra=log_fields)
             return str(error)

@@ -97,8 +97,9 @@ class _BackgroundReads:
         """Return the result of ``read``, or None while it runs or after it has failed.
 
         The first call for a ``key`` starts the read in a thread, and waits a moment, so that fast
-        storage answers in the same pass. A slow or failed read sets ``problem``. ``once``: do not
-        cache the result.
+        storage answers in the same pass. A slow or failed read sets ``self.problem``, which says
+        why the set waits. With ``once``, the result is returned only once, and the next call reads
+        again. That is for data that still changes.
         """
         self._requested_in_pass.add(key)
         if key not in self._reads:
@@ -144,9 +145,10 @@ class _ConclusionRunner:
     def get(
         self, job: Job, inputs: object, conclude: Callable[[], ExperimentUpdate]
     ) -> ExperimentUpdate | None:
-        """Return the decision for ``inputs``, or None until it is there.
+        """Run ``conclude`` in the background. Return its decision, or None until it has finished.
 
-        Only new inputs start a new call, even after an error.
+        ``inputs`` are the facts that the decision depends on. Each pass asks again, but only
+        changed ``inputs`` start a new call of ``conclude``, even after an error.
         """
         lock = self._user_locks[job.user]
 
@@ -230,6 +232,7 @@ class ExperimentLoop:
         projects = self._store.projects.all() if sets else {}
         for job in sets:
             try:
+                # Without a fence there are no sets, so ``or 0`` only narrows the type.
                 self._advance(job, parents, projects, fence or 0)
             except VersionConflictError:
                 pass  # the set has just changed, so the next pass decides again
@@ -360,9 +363,9 @@ class ExperimentLoop:
     ) -> ExperimentView:
         """Add what the trials have measured and, once none is active, the cluster's failures.
 
-        An ended trial is read whole from storage, once. A running one comes from the database. If
-        the study has a target (``until``), we also keep reading its curve, to see whether it has
-        got there.
+        The results of an ended trial are read from storage, once. Those of a running trial come
+        from the database. If the study has a target value for its metric (``until``), we also keep
+        reading each running trial's curve, to see whether the trial has reached the target.
         """
         study = job.spec.study
         trials = dict[str, TrialResult]()
@@ -385,6 +388,8 @@ class ExperimentLoop:
             )
         if experiment.active:
             return replace(experiment, trials=trials)
+        # No trial is active, so the study may conclude. For that it needs the cluster's failure
+        # rate.
         now = self._clock.now()
         recent_failures = self._store.ledger.failures(now - 30 * DAY, now)
         reliability = ClusterReliability(*recent_failures, self._costs.currency)
@@ -399,6 +404,7 @@ class ExperimentLoop:
         origin = None  # the checkpoint that the member starts from
         if retried_job is not None:
             checkpoints, _ = self._store.checkpoints(retried_job.id, CHECKPOINTS_SEARCHED, None)
+            # If that job has no valid checkpoint, start from where it started.
             origin = find_newest_valid(retried_job, checkpoints) or retried_job.origin
         elif start.spec.start_from or job.spec.sweep:
             origin = job.origin
@@ -416,6 +422,7 @@ class ExperimentLoop:
             origin=origin,
             project=job.project,
             user=job.user,
+            # An input that names an earlier sweep comes from that sweep's best member, its winner.
             chain=JobDependencies(winners=job.chain.winners),
             member_of=job.id,
             stop_at=start.stop_at,
@@ -435,6 +442,8 @@ class ExperimentLoop:
         for job_id, desired in decision.requests.items():
             with suppress(RefusedError, NotFoundError, ForbiddenError):
                 if desired is DesiredJobState.CANCEL:
+                    # Only studies ask for this, to stop a trial at once and without a final
+                    # checkpoint.
                     service.cancel(job_id, force=True)
                 elif desired is DesiredJobState.RUN:
                     service.resume(job_id)

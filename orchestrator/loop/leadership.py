@@ -56,7 +56,9 @@ class LeaderElector:
         self._monotonic = monotonic
         self._held_lease: LeaderLease | None = None
         self._renewed_at = 0.0
+        # While this server does not lead: the lease as last read, and since when it is unchanged.
         self._observation: LeaseObservation | None = None
+        # When the running reconciler pass began, and when the last complete one ended.
         self._pass_began: float | None = None
         self._last_pass_at: float | None = None
         self._stopping = threading.Event()
@@ -106,9 +108,11 @@ class LeaderElector:
         if lease is None:
             self._take_if_free(began)
             return
-        # A sole server needs no renewal. A stuck one lets its lease expire for another server.
+        # A sole server needs no renewal. A server whose reconciler pass is stuck lets its lease
+        # expire, so that another server can take over.
         if self._is_sole_server or self._is_pass_stuck(began):
             return
+        # The lease also records when the leader's last reconciler pass ended.
         renewed = self._leases.renew(lease, self._last_pass_at)
         if renewed is None:
             self.drop(lease.fence)
@@ -123,13 +127,15 @@ class LeaderElector:
     def _take_if_free(self, now: float) -> None:
         """Take the lease if it was released, or has gone without a renewal for long enough.
 
-        We time that on our own clock, from when we first saw the lease as it is now.
+        We measure that time on our own clock, from when we first saw the lease's latest renewal. So
+        the servers' clocks need not agree. A sole server takes the lease at once.
         """
         self._observation = observe_lease(self._observation, self._leases.lease(), now)
         if not (self._is_sole_server or can_take_lease(self._observation, self._cluster, now)):
             return
         taken = self._leases.take(self._observation.lease, self._holder, self._cluster)
         if taken is not None:
+            # The reconciler has completed no pass under this new lease.
             self._last_pass_at = None
             self._held_lease = taken
             self._renewed_at = now

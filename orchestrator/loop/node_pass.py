@@ -103,6 +103,7 @@ class NodePass:
 
         plan = plan_nodes(observed, now)
         self._save(plan, fence)
+        # Later passes need not read the incidents that are too old to change.
         self._skip_settled_incidents(observed.incidents, now)
         # Apply the saved changes to our copy of the records. A renamed node loses its former ones.
         replaced = {record.name for change in plan.changes for record in change.former}
@@ -144,8 +145,12 @@ class NodePass:
         check_results, reports_after_clear = self._collect_results(records)
         # The regular reports may be older than a clear, and still show its condition.
         self._reports |= reports_after_clear
+        # The last day's incidents that blame a node. Skip those that an earlier pass has read and
+        # that are too old to change.
         incidents = self._store.blaming(self._last_settled_incident_id, now - DAY)
         alarms = self._store.alarms()
+        # The rules weigh an incident by who submitted the job. They also get the hash of its code
+        # (``bundles``), to notice a program that fails on other nodes too.
         submitters = (
             self._store.submitters({incident.job_id for _, incident in incidents})
             if incidents

@@ -104,9 +104,12 @@ class Reconciler:
     ) -> None:
         """Assemble the loop. It runs only after ``start``.
 
-        ``ActionExecutor`` explains ``settle``, ``submit`` and ``with_user``, and
-        ``ClusterObserver`` explains ``ranks_may_outlive_ray``. A pass that is None is skipped.
-        ``member_ended`` is called when a member of a sweep or study has ended.
+        - ``settle`` gets a job's id after its group is removed, to update its list of checkpoints.
+        - ``submit`` runs an action in a thread. By default, our own thread pool does that.
+        - ``ranks_may_outlive_ray``: ranks may keep running after their node has lost Ray.
+        - ``with_user`` adds the job's Unix user to a spec.
+        - ``member_ended`` is called when a member of a sweep or study has ended.
+        - ``node_pass``, ``cost_pass`` and ``warm_up_pass`` are parts of a pass. None skips one.
         """
         self._store = store
         self._clock = clock
@@ -212,8 +215,9 @@ class Reconciler:
         cluster = self._judge_costs(cluster, fence, now)
         # Decide. ``_resting`` remembers unchanged jobs, which the plan can skip.
         plan = plan_jobs(cluster, now, self._layout, resting=self._resting)
-        # A job is "broken" if deciding about it raised an error. The next pass ignores its report,
-        # which may be the cause. If the job broke even without its report, we read it again.
+        # A job is "broken" if deciding about it raised an error. The next pass ignores the report
+        # of its group, which may be the cause. If this pass has ignored the report already, then
+        # the cause lies elsewhere, so the next pass uses the report again.
         self._failed_job_ids = plan.broken.keys() - self._failed_job_ids
         for job_id, error in plan.broken.items():
             self._errors += 1

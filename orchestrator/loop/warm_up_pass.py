@@ -156,6 +156,7 @@ class WarmUpPass:
             if site not in self._calls:
                 del self._states[site]
                 continue
+            # This warm-up still runs. Its state stays, because ``_collect_results`` needs it.
             is_taken_by_own_job = any(
                 place.node_id == site.node_id
                 for job_id, workload in workloads.items()

@@ -22,6 +22,7 @@ def log_events(*events: JobEvent) -> None:
             "rank": event.rank,
             "reason": event.reason,
         }
+        # ``mark_source`` puts "[job]" before a message that contains text written by the job.
         _log.info("%s", mark_source(event.message, event.source), extra=log_fields)
 
 

@@ -49,7 +49,8 @@ class GroupStopwatch:
     ) -> dict[AttemptKey, GroupView]:
         """Return the newly observed ``views`` with how long each state has lasted.
 
-        A new ``fence`` resets them, because another server may have led.
+        ``fence`` is a number that grows whenever a server becomes the leader. If it has changed,
+        another server may have led in between, so all durations start again from zero.
         """
         now = self._monotonic()
         previous_times = self._times if fence == self._fence else {}
@@ -96,6 +97,8 @@ def _advance_times(
     absent_s = None
     if is_absent:
         absent_s = 0.0 if last.absent_s is None else last.absent_s + passed_s
+    # ``watched_s`` is for billing, not for deadlines. It counts the whole gap, but starts again
+    # after a break.
     had_break = last.was_presence_unknown or now - last.at > BREAK_S
     watched_s = 0.0 if had_break else last.watched_s + now - last.at
     return _GroupTimes(now, state, in_state_s, absent_s, watched_s, is_unknown)

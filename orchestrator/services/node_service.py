@@ -105,7 +105,10 @@ class NodeService(ScopedService):
         return self._build_view(ray_nodes=None, ref=ref)
 
     def explain(self, records: Sequence[NodeRecord], stale: bool = True) -> list[NodeView]:
-        """Add each node's jobs and advice."""
+        """Return a view of each record, with the jobs that hold the node and advice for operators.
+
+        ``stale``: Ray has not just confirmed the records, so they show what was seen last.
+        """
         alarms = self._store.alarms()
         jobs_by_node_id = self._store.jobs()
         now = self._clock.now()
@@ -141,7 +144,10 @@ class NodeService(ScopedService):
     def cordon(
         self, ref: str, reason: str, wish: Wish = Wish.CORDONED, deadline_s: float | None = None
     ) -> NodeView:
-        """Cordon or drain a node. ``deadline_s``: in how many seconds the machine goes away."""
+        """Cordon or drain a node, as ``wish`` says.
+
+        ``deadline_s``: in how many seconds the machine goes away.
+        """
         deadline = None if deadline_s is None else self._clock.now() + deadline_s
         view = self._change_node(
             ref, lambda change, _: operator_requests.cordon_node(change, reason, wish, deadline)
@@ -173,8 +179,8 @@ class NodeService(ScopedService):
             event = NodeEventRecord(
                 None, now, NodeReason.BREAKER_RESET, reason, self.principal.actor
             )
-            # Cordons from before ``breaker_reset_at`` no longer count, or it would trip again at
-            # once.
+            # The breaker ignores cordons up to ``breaker_reset_at``. Set that to the time of the
+            # trip, or the same cordons would trip the breaker again at once.
             self._save(
                 NodePlan(
                     alarms={"breaker_since": None, "breaker_reset_at": tripped_at}, events=[event]

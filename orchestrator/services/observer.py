@@ -91,11 +91,12 @@ class ClusterObserver:
             if attempt.state is not AttemptState.ENDED
         ]
         views = self._observe_groups(live_keys, fence)
-        # If Ray does not respond, mark the jobs now instead of waiting for more calls.
+        # If Ray does not respond, skip the further calls to it. They would only delay the plan,
+        # which records that problem on the jobs.
         is_ray_silent = any(view.problem is not None for view in views.values())
         nodes = None if is_ray_silent else self._observe_nodes()
-        # Complete the views: what Ray has lost of an absent group, reports that ended groups have
-        # left in storage, a check of all reports, and how long each state has lasted.
+        # Complete the views in four steps: say why a group is absent, add the reports that ended
+        # groups have left in storage, validate all reports, and add how long each state has lasted.
         views = {
             (job_id, number): self._classify_absence(view, attempts[job_id], nodes)
             for (job_id, number), view in views.items()
@@ -106,7 +107,7 @@ class ClusterObserver:
         orphaned_groups = frozenset[AttemptKey]()
         if nodes is not None:
             orphaned_groups = self._find_orphaned_groups({job.id: job for job in jobs}, attempts)
-        # The active sweeps and studies.
+        # "Sets" are sweeps and studies: jobs that consist of other jobs.
         sets = {job.id: job for job in self._store.sets.open()}
         # A waiting job must not start if this server cannot decrypt its secrets.
         locked = self._secrets.find_locked_jobs(
@@ -127,6 +128,7 @@ class ClusterObserver:
             orphaned_groups=orphaned_groups,
             scheduler_config=config,
             experiments=sets,
+            # The jobs that these jobs name in ``after``, and so wait for.
             awaited_jobs=self._store.sets.parents(jobs),
         )
 
@@ -138,7 +140,7 @@ class ClusterObserver:
             views = self._groups.observe(keys, fence) if keys else {}
         except Unavailable as error:
             _log.warning("groups cannot be seen: %s", error)
-            # ClusterGone is proof that Ray has ended, and says for how long we have had it.
+            # ClusterGone proves that the Ray cluster has ended. ``seconds`` is that proof's age.
             absence = (
                 GroupAbsence(AbsenceKind.RAY, error.seconds)
                 if isinstance(error, ClusterGone)
@@ -154,16 +156,18 @@ class ClusterObserver:
     ) -> GroupView:
         """Add to the view of an absent group what Ray has lost: the group, a node, or everything.
 
-        That decides whether its ranks may still run. ``nodes`` is None if Ray did not list them.
+        That decides whether its ranks may still run. ``nodes`` is None if Ray did not list them. We
+        then cannot tell what is lost, so the group counts as unknown.
         """
         if view.presence is not GroupPresence.ABSENT:
             return view
         if nodes is None:
             return GroupView(GroupPresence.UNKNOWN)
         group_node_ids = {place.node_id for place in attempt.nodes}
-        # GROUP: only its actors are gone. RAY: so is the cluster that it ran in, and LOCAL_RAY if
-        # its ranks have certainly ended with that. NODE: a node may only be cut off, and still
-        # train.
+        # GROUP: only the group's actors are gone.
+        # RAY: its whole Ray cluster is gone, but its ranks may still run.
+        # LOCAL_RAY: its whole Ray cluster is gone, and its ranks have ended too.
+        # NODE: one of its nodes is gone from Ray, but may only be disconnected and still train.
         missing = AbsenceKind.GROUP
         if group_node_ids.isdisjoint(node.id for node in nodes):  # a restarted Ray has new ids
             missing = AbsenceKind.RAY if self._ranks_may_outlive_ray else AbsenceKind.LOCAL_RAY
@@ -186,6 +190,7 @@ class ClusterObserver:
             for (job_id, _), view in views.items()
             if view.absence and view.absence.missing is AbsenceKind.RAY
         }
+        # An attempt that is REMOVING has its outcome already, so it needs no report.
         jobs_without_result = (
             job
             for job in jobs
@@ -208,7 +213,8 @@ class ClusterObserver:
     ) -> frozenset[AttemptKey]:
         """Return groups that should not exist: their attempt has ended or is not in the database.
 
-        Late calls can create them.
+        A delayed call to Ray can create a group after its attempt has ended. If Ray does not
+        respond, return none; a later pass looks again.
         """
         try:
             existing = self._groups.existing()
@@ -271,7 +277,8 @@ class LastReports:
             if key in folders and not (read.done() and read.exception())
         }
         for key in folders.keys() - reads.keys():
-            with suppress(TimeoutError):  # the next pass has capacity
+            # TimeoutError means that all threads are busy. The next call tries this read again.
+            with suppress(TimeoutError):
                 reads[key] = self._calls.begin(read_last_report, folders[key], *key)
         self._reads = reads
         return {

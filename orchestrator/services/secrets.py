@@ -71,11 +71,12 @@ class JobSecrets:
         return Secrets(values)
 
     def merge(self, parent: Job, names: Iterable[str], new: Mapping[str, str]) -> str | None:
-        """Return the encrypted secrets after a change, or None if there are none.
+        """Return the encrypted secrets of a changed or retried job, or None if it has none.
 
-        They are the ``new`` values, and those of ``parent`` for the other ``names``. Raises Locked,
-        Unavailable.
+        ``names`` are all the secrets that it needs. Those that ``new`` lacks keep their values from
+        ``parent``, which is the job before the change. Raises Locked, Unavailable.
         """
+        # Nothing changes, so reuse the encrypted text without decrypting it.
         if not new and set(names) == set(parent.spec.secrets):
             return self._store.sealed(parent.id)
         kept = [name for name in names if name not in new]

@@ -116,7 +116,10 @@ class Agent:
         secrets: Secrets,
         owner: str,
     ) -> None:
-        """Start the agent. It cannot wait for a call, because it must exit if none ever comes."""
+        """Set up the agent, and start its supervisor at once.
+
+        The supervisor must not wait for a first call, because the agent must exit if none comes.
+        """
         check_schema(spec)
         # A new id shows the coordinator that this node's agent has been replaced.
         self.incarnation = uuid.uuid4().hex
@@ -398,6 +401,7 @@ class Agent:
                 "the job started as root, so only an admin may run commands in it; "
                 "suspend and resume it to change its user"
             )
+        # The node's folders may have been removed while the job ran.
         self.parts.folders.create()
         return self.parts.execs.open(order.exec)
 

@@ -67,11 +67,12 @@ class CopyHolder:
         check_schema(spec)
         self.spec = spec
         self.index = place.index
-        self.incarnation = uuid.uuid4().hex
-        self.version = 1
+        self.incarnation = uuid.uuid4().hex  # tells this process from earlier ones on the node
+        self.version = 1  # of the status; it grows with each change
         self.leader = LeaderTracker(place.node_id)
         self._mark = node_mark(spec.key, place.index, owner)
-        # Become the job's Unix user, if it has one. Our memory limit must hold two steps.
+        # Become the job's Unix user, if it has one. Raise the job's memory limit for this process,
+        # because it must hold the snapshots of two steps.
         resources = replace(
             spec.resources, memory_gb=MEMORY_LIMIT_FACTOR * spec.resources.memory_gb
         )
@@ -82,8 +83,10 @@ class CopyHolder:
         self.keeper = StateKeeper(self.shm, isolation.key)
         self._wake_poll = asyncio.Event()
         self._seal_lock = asyncio.Lock()
-        # The newest such order. None until the first one arrives.
+        # The newest ``AdoptActiveNodes`` order. None until the first one arrives.
         self._adoption: AdoptActiveNodes | None = None
+        # The survey lists the copies once they are sealed. Generation -1 means that no ranks were
+        # launched here. The share writer writes this node's part of a checkpoint.
         self._survey = SnapshotSurvey(self.shm, ranks=(), world_size=spec.world_size, generation=-1)
         self._shares = self._make_share_writer()
         notify_from_thread = partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
@@ -112,6 +115,8 @@ class CopyHolder:
     async def follow(self, term: int) -> FollowResponse:
         """Accept the coordinator of ``term`` as the leader, and return the state that we keep."""
         previous_term = self.leader.term
+        # ``max`` keeps ``accept`` from raising for a coordinator with an outdated term. The
+        # response shows it the higher term instead.
         self.leader.accept(max(term, previous_term))
         state = self.keeper.kept.state
         # ``needs_copy`` means that the job is to resume from the copies on this node. An earlier
@@ -139,6 +144,8 @@ class CopyHolder:
         self.leader.accept(term)
         if state is not None:
             self.keeper.update(state)
+            # If the write fails, the state is still in memory. The file matters only if the
+            # coordinator and this process die together.
             with contextlib.suppress(OSError):
                 self.keeper.write()
         match order:
@@ -175,8 +182,8 @@ class CopyHolder:
             sketches=self._survey.sketches,
             replica_samples=self._survey.samples.digests,
             saving=self._shares.progress,
-            # A wrong hash makes the coordinator send ``AdoptActiveNodes`` before it uses the
-            # copies.
+            # Until the first ``AdoptActiveNodes``, report a wrong hash on purpose. The coordinator
+            # then sends that order, which seals the copies, before it uses them.
             active_nodes_hash=self.spec.active_nodes_hash
             if self._adoption
             else NO_ACTIVE_NODES_HASH,

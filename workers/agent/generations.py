@@ -103,8 +103,8 @@ class GenerationController:
         # The job ends, so finish checking its losses now. A later warning would reach no user.
         if self._ranks.all_succeeded:
             await asyncio.to_thread(self._parts.recorder.finish_check, self._ranks.generation)
-        # The survey makes this node count as stopped. Start the copying first, so that the same
-        # status shows that the coordinator has to wait for files.
+        # Start copying the files before the survey, which makes this node report "stopped". The
+        # first such report then also tells the coordinator that it must wait for the files.
         self._parts.files.on_ranks_stopped(generation)
         # A process that has survived the kill could still write to the snapshots.
         if not self.stuck_pids:
@@ -132,9 +132,11 @@ class GenerationController:
         the snapshots again. Nothing changes while processes of ranks are left.
         """
         context = self._context
+        # Orders may arrive out of order. The ``stamp`` is the version of the coordinator's state.
         if order.stamp > self._adoption.stamp:
             self._adoption = order
-        # Store our metrics now. Rank 0 may move to another node, which compares its own with them.
+        # Rank 0 may move to another node, which compares the new losses with the stored ones. So
+        # store our metrics now.
         self._parts.recorder.flush_soon()
         async with self._lock:
             # ``lineup`` has the indexes of the active nodes, and ``newcomers`` describes those that
@@ -151,6 +153,8 @@ class GenerationController:
                 context.storage.expect_owner()
             await self._snapshots.staging.clear()
             context.adopt_active_nodes(nodes)
+            # The keeper holds what the coordinator's successor must know, including the active
+            # nodes.
             self._parts.keeper.adopt(nodes)
             self._snapshots.reset_for_new_ranks()
             await self._snapshots.take_survey(self._ranks.generation)
@@ -257,7 +261,8 @@ class GenerationController:
             raise RuntimeError(
                 f"generation {order.generation} cannot start before {previous} is stopped"
             )
-        # Only the job's nodes may connect to the ranks. The order omits them if they are the same.
+        # Only the job's hosts may connect to the ranks. An order omits ``hosts`` if this node
+        # already has the current list.
         self._trusted_hosts = order.hosts or self._trusted_hosts
         self._parts.network.trust_hosts(self._trusted_hosts)
         self._snapshots.prepare_launch(order)
@@ -282,6 +287,10 @@ class GenerationController:
         self._context.notify_change()
 
     def _remove_old_logs(self, generation: int) -> None:
+        """Remove old logs in the background, if a check is due.
+
+        A check is due once the node's ranks have changed or have printed enough since the last one.
+        """
         ranks = self._context.all_ranks
         if self._log_retention.take_turn(ranks, self._ranks.printed_bytes):
             self._tasks.start_quietly(

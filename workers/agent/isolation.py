@@ -98,10 +98,11 @@ def isolate_process(spec: GroupSpec, mark: str | None = None) -> IsolationResult
 
 
 def _keep_user(mark: str | None) -> IsolationResult:
-    """Stay the current user, and make the node's folders before the agent reads a state there.
+    """Stay the current user. In an agent, also create its private folders on the node.
 
-    Another user could have planted a state. If we cannot make the folders, a random signing key
-    makes any state there invalid.
+    That must happen before the agent reads a saved state from these folders, because another user
+    could have planted one. If we cannot create them, return a random signing key, so that no state
+    there has a valid signature.
     """
     try:
         if mark:
@@ -118,7 +119,8 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     the second case do we provide a ``home`` and the groups of the GPUs. Raises UserSwitchError,
     OSError.
     """
-    # This comes before any refusal, because a refused process gives up root too.
+    # Change the certificate before anything can raise. A process that fails here gives up root too,
+    # and must then hold only a certificate that a job may see.
     has_tls = _switch_to_client_certificate()
     if user.refusal is not None:  # the server has no user for this project
         raise UserSwitchError(user.refusal)
@@ -161,7 +163,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
             )
 
     switch_user(account, device_groups() if home else ())
-    if mark:
+    if mark:  # create the agent's folders after the switch, so that the user owns them
         make_folders(mark)
     _check_rights(cache_of_root, Path(spec.storage_url) if user.gets_folder else None)
     if mark and home:
@@ -184,21 +186,26 @@ def _switch_to_client_certificate() -> bool:
 
 
 def _hold_folder(folder: Path, account: pwd.struct_passwd) -> None:
-    """If all users can write to its parent, make ``folder`` the user's, and keep it so.
+    """Make ``folder`` the user's and keep it so, if all users can write to its parent.
 
-    It does not matter who created it first. Raises OSError.
+    If another user has created it first, that user's folder is moved aside. Raises OSError.
     """
     is_parent_public = folder.parent.is_dir() and folder.parent.stat().st_mode & stat.S_IWOTH
     if not is_parent_public:
         return
     claim_folder(folder, account.pw_uid, account.pw_gid)
-    # We hold a lock until this process ends. Otherwise systemd-tmpfiles would free the name.
+    # systemd-tmpfiles skips locked folders. If it deleted this one, another user could create it.
+    # The descriptor stays open, so the lock lasts until this process ends.
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     with contextlib.suppress(BlockingIOError):
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
 
 def _hand_over_with_retries(user: UnixUser, spec: GroupSpec, account: pwd.struct_passwd) -> None:
+    """Make the user the owner of the job's folders in storage, and retry if storage fails.
+
+    Only the last try, after the loop, raises its OSError.
+    """
     for pause in STORAGE_PAUSES_S:
         with contextlib.suppress(OSError):
             _hand_over_storage(user, spec, account)
@@ -208,6 +215,11 @@ def _hand_over_with_retries(user: UnixUser, spec: GroupSpec, account: pwd.struct
 
 
 def _hand_over_storage(user: UnixUser, spec: GroupSpec, account: pwd.struct_passwd) -> None:
+    """Make the user the owner of the job's folder, and of the folders that the job reads.
+
+    ``gets_folder`` means that the job's folder is in KeepStep's own storage, where root must create
+    it.
+    """
     if user.gets_folder:
         hand_over_folder(Path(spec.storage_url), account)
     # These belong to earlier jobs of the project that this job reads.

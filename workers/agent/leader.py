@@ -44,7 +44,9 @@ class LeaderTracker:
     def __init__(self, node_id: str) -> None:
         self.term = 0
         self._node_id = node_id
-        # The first clock counts the time that the machine was suspended, and the second does not.
+        # The last contact, by two clocks. The first includes time that the machine was suspended,
+        # in which the job may have moved on, so it decides when we ask Ray whether we are cut off.
+        # The second leaves that time out, and measures how long we have waited for a leader.
         self._last_contact = seconds_since_boot()
         self._last_contact_awake = time.monotonic()
         self._raylet_pid = find_raylet()

@@ -34,14 +34,14 @@ class NodeContext:
     ) -> None:
         self.spec = spec  # with the nodes that are active now
         self.index = index
-        self.mark = mark  # see ``node_mark``
-        self.shm = shm
+        self.mark = mark  # identifies this node of this attempt, as in the names of its folders
+        self.shm = shm  # its folder in shared memory
         self.shm_files = NodeFiles(shm)
         self.tmp = tmp
         self.home = home  # the job's own folder, as this node sees it
-        self.notify_change = notify_change  # for all that the coordinator must learn at once
+        self.notify_change = notify_change  # call it when the coordinator must learn news at once
         self.storage = StorageMonitor(spec, index, notify_change)
-        self.mask = SecretMask(())
+        self.mask = SecretMask(())  # hides the job's secrets in texts; it knows none yet
         self.notes = NodeNotes()
         self.is_closed = False
 
@@ -88,10 +88,13 @@ class NodeNotes:
         self._counts_at_launch.append(len(self._notes))
 
     def list_recent(self) -> tuple[tuple[RankNote, ...], int]:
-        """Return the notes of the last launches for a status, and how many older ones it omits.
+        """Return the notes for the agent's status, and the number of older notes that are omitted.
 
-        The coordinator asks whether snapshots were ever degraded, so those notes always stay.
+        A status repeats the notes of the last NOTED_LAUNCHES launches. Older notes about degraded
+        snapshots stay too, without duplicates, because the coordinator checks whether that ever
+        happened.
         """
+        # This many notes existed before the oldest of those launches.
         older_count = self._counts_at_launch[0]
         lasting = dict.fromkeys(
             (rank, reason, text)

@@ -60,7 +60,8 @@ class NodeSetup:
         """Try several times, because errors of disks, storage and package indexes may pass."""
         storage = self._context.storage
         for pause_s in (*PREPARE_PAUSES_S, None):
-            # The job already has a folder, so wait while it is not mounted or does not answer.
+            # ``expects_owner`` means that the job has already claimed its folder in storage. Then
+            # the folder must exist, so wait while it is not mounted or does not answer.
             if storage.expects_owner:
                 await storage.reading.wait_until_passed()
             try:
@@ -101,8 +102,11 @@ class NodeSetup:
         context = self._context
         preparation = self._preparation
         preparation.use_working_dir(working_dir)
+        # The job's first node resolves the package versions, and the other nodes wait for its
+        # result.
         is_first = context.index == context.spec.active_indexes[0]
         runtime = await run_in_thread(prepare_node, preparation, is_first)
+        # Pass the warnings of the preparation on to the user.
         for text in preparation.changed_inputs.values():
             context.notes.add(0, EventReason.SETTINGS_CHANGED, text)
         if preparation.package_conflicts:
@@ -114,6 +118,7 @@ class NodeSetup:
         self.storage_refused = isinstance(error, StorageRefused)
         is_user_error = isinstance(error, UnusableJob)
         self._problem_kind = FailureClass.USER if is_user_error else FailureClass.INFRASTRUCTURE
+        # The message of a CannotPrepare gives the reason. Any other error needs its type too.
         is_explained = isinstance(error, CannotPrepare)
         self.problem = str(error) if is_explained else f"{type(error).__name__}: {error}"
 
@@ -144,6 +149,10 @@ class NodeSetup:
 
 
 def _classify_problem(isolation: IsolationResult) -> FailureClass:
+    """Return who is to blame if the agent could not switch to the job's Unix user.
+
+    Return UNKNOWN if there was no problem.
+    """
     if isolation.is_transient:
         return FailureClass.INFRASTRUCTURE
     if isolation.problem:

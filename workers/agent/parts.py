@@ -150,6 +150,7 @@ def open_parts(
     # Only an active node inherits the snapshots of a lost attempt.
     may_inherit = place.index in spec.positions and not isolation.problem
     inherited = inheritance.take_over(spec) if may_inherit else None
+    # Remove the checkpoints that a killed agent had loaded into shared memory for a restore.
     clear_staged(context.shm)
     keeper = StateKeeper(context.shm, isolation.key)
     # The active nodes may have changed since ``spec`` was made. If so, the earlier agent has left
@@ -208,10 +209,11 @@ def open_parts(
 def _make_context(
     spec: GroupSpec, index: int, mark: str, notify_change: Callable[[], None]
 ) -> NodeContext:
+    """Return what all parts of the agent share, including the node's folders, named by ``mark``."""
     tmp = temporary_folder(mark)
-    # A warm container outlives the attempt, so its temporary files need a folder that does too. A
-    # job with a Unix user, whose ``user_folder`` differs, gets no warm container: the container's
-    # engine would die with the attempt's cgroup.
+    # A warm container keeps running after the attempt, so its temporary folder must outlive the
+    # attempt too. ``user_folder`` returns its argument unless the job has its own Unix user. Such a
+    # job gets no warm container: the container's engine would die with the attempt's cgroup.
     if spec.warm and spec.in_container and user_folder(SHM) == SHM:
         tmp = container_temporary_folder(mark)
     home = job_home(spec.storage_url, spec.job_id)

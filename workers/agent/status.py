@@ -39,7 +39,11 @@ class StatusChanges:
                     await self._wake_poll.wait()
 
     async def answer_instead_of_poll(self, work: Awaitable[AgentStatus]) -> AgentStatus:
-        """Let an order's answer report the changes. If it is lost, the next heartbeat does."""
+        """Await ``work``, an order that answers with the status, and hold back the poll meanwhile.
+
+        So the coordinator does not get the same changes twice. If the order's answer is lost, the
+        next heartbeat reports them.
+        """
         self._pending_answers += 1
         try:
             status = await work
@@ -61,12 +65,16 @@ def read_progress(parts: AgentParts, only_urgent: bool = False) -> None:
 def collect_status(
     parts: AgentParts, generations: GenerationController, changes: StatusChanges, incarnation: str
 ) -> AgentStatus:
-    """Return the node's status with the ranks' newest progress. Secrets are masked."""
+    """Return the node's status with the ranks' newest progress. Secrets are masked.
+
+    ``incarnation`` identifies this agent process, and differs after its restart.
+    """
     context = parts.context
     ranks = parts.ranks
     snapshots = parts.snapshots
     survey = snapshots.survey
-    # This means that all ranks have ended, and the ``survey`` has listed their snapshots.
+    # ``stopped`` means that all ranks have ended, and ``survey`` lists the snapshots that they
+    # left.
     stopped = generations.is_stopped
     if ranks.living:
         read_progress(parts)

@@ -91,7 +91,8 @@ class StorageProbe:
         except TimeoutError:
             return f"it did not respond within {ANSWER_S:.0f} s"
         except (Untrusted, IsADirectoryError):
-            # The job has put something in the way, and the storage works.
+            # The job has left a link, a pipe or a folder where we expect a plain file. The storage
+            # itself has answered, so this is no outage.
             return None
         except Exception as error:  # storage libraries raise many types
             return getattr(error, "strerror", None) or str(error) or type(error).__name__
@@ -139,7 +140,8 @@ class StorageMonitor:
         usage = describe_full_disks([str(path)]) if path is not None else None
         if usage:
             raise StorageFull(f"the disk is full: {usage}")
-        if self.expects_owner:  # else there may be no folder yet
+        # Try a real write only once the job has claimed its folder. Until then, it may not exist.
+        if self.expects_owner:
             folder = open_folder(self._url)
             folder.write(self._test_file_name, [os.urandom(PROBE_BYTES)], make_folder=False)
             folder.remove(self._test_file_name)

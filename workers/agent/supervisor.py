@@ -68,6 +68,7 @@ class AgentSupervisor:
             await self._pause()
             try:
                 if self._ranks.living:
+                    # Skip the full reading of ranks that have only made routine steps.
                     read_progress(self._parts, only_urgent=True)
                 await self._generations.free_old_copies()
                 await self._generations.check_success_files()
@@ -102,7 +103,8 @@ class AgentSupervisor:
         links = self._parts.network.links
         while not self._context.is_closed:
             await asyncio.sleep(PROBE_S)
-            # Ranks that have called ``run.restore`` take snapshots, so a restart loses little.
+            # Ranks that have called ``run.restore`` take snapshots, so a restart loses little. A
+            # silent link may then count as broken sooner.
             has_restored = any(report.restored_at for report in self._ranks.reports())
             links.probe(restart_is_cheap=has_restored)
             broken = links.list_broken()
@@ -138,15 +140,18 @@ class AgentSupervisor:
         snapshots = self._parts.snapshots
         self._parts.network.recreate_files()
         self._parts.keeper.forget_file()  # so that the coordinator's state is written again
+        # Rewrite the lineage file, without which no later attempt inherits the snapshots.
         snapshots.inheritance.record(snapshots.inheritance.lineage)
+        # If the agents agree on snapshots in rounds, that has its own files.
         if snapshots.redundancy.rounds:
             snapshots.redundancy.rounds.recreate_files()
         await self._parts.folders.finish_repair(cleaned)
 
     async def _watch_ports(self) -> None:
-        """Report untrusted peers at the servers of TensorFlow and JAX.
+        """Report untrusted peers that are connected to the servers of TensorFlow and JAX.
 
-        These open their ports themselves, so no gate can stand before them.
+        These frameworks open their ports themselves, so KeepStep cannot check a peer before it
+        connects.
         """
         while not self._context.is_closed:
             await asyncio.sleep(PORT_POLL_S)

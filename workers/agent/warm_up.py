@@ -61,7 +61,10 @@ class NodeWarmUp:
 
 
 async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
-    """Build the job's runtime on this node, and start a launcher once. Raises CannotPrepare."""
+    """Build the job's runtime on this node, and start a launcher once. Raises CannotPrepare.
+
+    ``mark`` names the warm-up's folders, and tags its processes so that the cleanup finds them.
+    """
     from ray.util import get_node_ip_address
 
     check_schema(spec)
@@ -98,6 +101,7 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
     preparation = PreparationContext(
         spec, spec.nodes[0].label, tmp, env, environment.secrets.values, lambda: None
     )
+    # The job's first node has already chosen the package versions, and we have copied its choice.
     runtime = prepare_node(preparation, is_first=False)
     warm = warm_launcher_for(spec, runtime, isolation.cgroups)
     if warm is None:  # the job starts cold, so its runtime in the cache is all that helps

@@ -30,6 +30,8 @@ def stream_archive(
     if the manifest is damaged, and OSError.
     """
     folder = open_folder(url)
+    # We need only the list of files. ``scan`` finds it without parsing a large manifest, which
+    # saves memory.
     manifest, manifest_size = read_manifest(folder, scan=True)
     files = [_describe_manifest(folder, manifest_size), *manifest.files]
     reserve(sum(estimate_size(file.name, file.xxh3) for file in files))

@@ -111,8 +111,9 @@ def list_checkpoints(
 
     Reads only manifests. Raises OSError if storage itself cannot be read.
 
-    ``scan`` limits the memory that this takes, which the server must do. ``deadline`` is the
-    ``time.monotonic()`` after which it raises TimeoutError.
+    The server sets ``scan`` to limit its memory: large manifests are then not parsed in full, and
+    too many folders raise ListTooLarge. ``deadline`` is the ``time.monotonic()`` after which this
+    raises TimeoutError.
     """
     root = open_folder(storage_url).child(FOLDER)
     names = root.folders()
@@ -212,8 +213,8 @@ def _flag_abandoned(
     pending_marks = sorted(marks)  # the newest generation is last
     refs = []
     lowest_good_step = math.inf  # among the marks that apply to ``ref``
-    # A mark applies to its generation and all earlier ones. So once it applies, it does for the
-    # rest.
+    # A mark applies to the checkpoints of its generation and of all earlier ones. We go from new to
+    # old, so a mark that applies to one checkpoint also applies to all that follow.
     for ref in newest_first:
         while pending_marks:
             mark = pending_marks[-1]
@@ -222,6 +223,8 @@ def _flag_abandoned(
             lowest_good_step = min(lowest_good_step, mark.good_step)
             pending_marks.pop()
         if ref.step > lowest_good_step:
+            # A record has one flag, ``ruined``, for both NaN and rollbacks. It makes a retry skip
+            # the checkpoint.
             record = replace(ref.record, ruined=True) if ref.record else None
             refs.append(replace(ref, abandoned=True, record=record))
         else:
@@ -321,8 +324,9 @@ def verify_checkpoint(
 ) -> CheckpointProblem | None:
     """Read a checkpoint and compare it with its checksums. Returns None if all is correct.
 
-    By default, it reads every byte. With ``files``, it reads back only these, and of a frozen file
-    that was verified before, only the next slice. For ``scan``, see ``list_checkpoints``.
+    By default, it reads every byte. With ``files``, it reads back only those. A frozen file among
+    them is read whole only once per generation, and each later check reads the next slice of it.
+    ``scan`` saves memory by not parsing a large manifest in full.
     """
     try:
         folder = open_checkpoint(url)
@@ -395,7 +399,9 @@ def stage_checkpoint(
         check_ranks(manifest, world_size)
         contents = open_contents(folder, manifest)
         old_ranks = assign_old_ranks(ranks, world_size, manifest.world_size)
-        # The share is the replicated state, and that of the old ranks that fall to this node.
+        # The node's share is the replicated state, and the rank-local state of ``old_ranks``: those
+        # of the ranks that wrote the checkpoint whose state this node takes over. MARGIN adds
+        # headroom, so that the node does not hit its memory limit.
         needed_bytes = round(MARGIN * size_of_share(contents, old_ranks))
         free_bytes = reclaim_memory(shm, needed_bytes)
         if needed_bytes > free_bytes:
@@ -536,7 +542,8 @@ def read_manifest(
 ) -> tuple[CheckpointManifest, int]:
     """Return the manifest of a checkpoint and its size in bytes.
 
-    ``scan``: see ``scan_manifest``. Raises StateError, OSError.
+    ``scan`` saves memory: a large manifest is then only scanned, and the result lacks details such
+    as its nodes and trees. Raises StateError, OSError.
     """
     try:
         if scan:
@@ -570,6 +577,7 @@ def read_verified_chunks(
     digest = xxhash.xxh3_64()
     size = 0
     with _open_and_check_size(folder, file) as content:
+        # The check of the size has left the position at the end.
         content.seek(0)
         while size < file.bytes and (chunk := content.read(chunk_size)):
             digest.update(chunk)
@@ -615,6 +623,7 @@ def build_checkpoint_record(
         generation=manifest.generation,
         step=manifest.step,
         url=url,
+        # Both totals include the manifest itself.
         bytes=manifest_bytes + sum(file.bytes for file in manifest.files),
         files=len(manifest.files) + 1,
         world_size=manifest.world_size,

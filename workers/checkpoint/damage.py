@@ -18,8 +18,9 @@ NEWEST_IS_PINNED = (
 def corrupt_byte(url: str) -> str:
     """Change one byte in the checkpoint's largest file, and return a message that says which.
 
-    A second call does not undo the change. It spares frozen files, because the previous checkpoint
-    needs them too. Raises ValueError if the checkpoint is pinned, else StateError or OSError.
+    We add 1 to the byte, so a second call does not undo the change. We spare the files of frozen
+    (unchanging) arrays, because the previous checkpoint shares them. Raises ValueError if the
+    checkpoint is pinned to keep it from deletion, else StateError or OSError.
     """
     folder = open_folder(url)
     if folder.size(PINNED) is not None:

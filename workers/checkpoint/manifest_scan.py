@@ -127,7 +127,8 @@ def _build_manifest(matches: Iterable[re.Match[bytes]]) -> CheckpointManifest:
             raise ValueError(f"it has {name} twice")
         fields[name] = json.loads(match["value"])
     check_format(fields["format"])
-    # Format 1 has "elastic" in its trees, which we skip. So allow it, and let the nodes check.
+    # "elastic" says whether another number of ranks can restore the checkpoint. Format 1 has that
+    # only in its trees, which the scan skips. So assume True, and let the nodes check.
     fields.setdefault("elastic", True)
     manifest = CheckpointManifest(**fields, nodes=[], files=files)
     check_plausible(manifest)

@@ -65,6 +65,8 @@ class PinnedPart:
 
     def _invalidate_and_build_error(self) -> UnusableSnapshot:
         """After a wrong checksum, mark the snapshot as invalid, and return the error to raise."""
+        # If no slot has this step anymore, the rank has reused the slot. That explains the wrong
+        # checksum, so the memory is not at fault.
         if not invalidate_snapshot(self._shm, self._rank, self._step):
             return UnusableSnapshot(f"the {self.slot.name} was overwritten while it was read")
         remedy = "KeepStep will not use it. If this happens again, test this node's memory"
@@ -96,6 +98,8 @@ def open_pinned(
 
 def _open_parts(slot: SlotView, shm: Path, rank: int, step: int) -> dict[SectionKind, PinnedPart]:
     """Return both parts of a rank's open slot, checked against the checksums in its header."""
+    # Find the slot's header for its checksums. If no header has this step anymore, the rank has
+    # reused the slot since we opened it.
     for _, _, _, header in iter_headers(shm, [rank]):
         if header.complete and header.step == step:
             return {

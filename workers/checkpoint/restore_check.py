@@ -67,7 +67,8 @@ def try_restoring_share(
     # The replicated part is equal on all ranks, so the first one stands for all.
     parts = [(rank, SectionKind.SHARED) for rank in ranks[:1]]
     parts += [(rank, SectionKind.OWN) for rank in ranks]
-    # If a snapshot is unusable, the block ends early, and the check below takes over.
+    # If a snapshot is missing, damaged or overwritten meanwhile, the block ends without a result,
+    # and the weaker check below takes over.
     with suppress(UnusableSnapshot), open_pinned(shm, ranks, step) as slots:
         for rank, section_kind in parts:
             _compare_with_snapshot(contents, rank, section_kind, slots, abandoned)
@@ -111,7 +112,8 @@ def _compare_with_snapshot(
 
     if contents.tree(rank, section_kind) != slots[rank][section_kind].slot.tree:
         raise build_error(f"the description of its {section_kind} state")
-    # Its arrays are spread over the slots of the node's ranks.
+    # The arrays of the SHARED part are spread over the slots of all the node's ranks. Those of an
+    # OWN part are in that rank's slot.
     if section_kind is SectionKind.SHARED:
         pinned_parts = [parts[section_kind] for parts in slots.values()]
     else:
@@ -120,7 +122,8 @@ def _compare_with_snapshot(
     arrays = _list_arrays_to_test(contents, rank, section_kind)
     for path, offset, block, start, end in _stream_array_pieces(contents, arrays, abandoned):
         slot = part_by_path[path].slot
-        # ``startswith`` compares without a copy.
+        # Compare ``block[start:end]`` with the array's bytes from ``offset`` on. ``startswith``
+        # does that without a copy.
         if not block.startswith(slot.arrays[path][offset : offset + end - start], start):
             # The bytes differ, but the snapshot may be the damaged side. Reading its pieces
             # verifies them, and raises UnusableSnapshot then. A tied array is stored under the path

@@ -23,8 +23,8 @@ _KEPT_MARK = re.compile(r"kept-step-(\d{1,12})")
 def find_base(storage_url: str, newest: CheckpointRef) -> CatalogEntry | None:
     """Return the base checkpoint that belongs to ``newest``, or None if there is no complete one.
 
-    It holds an earlier step of the same generation, from which a restart repeats steps to verify
-    its resume. That takes its sketches too.
+    A base holds an earlier step of the same attempt and generation as the checkpoint ``newest``. It
+    is complete if it has a manifest, and the sketches that the repeated steps are compared with.
     """
     root = open_folder(storage_url).child(FOLDER)
     for name in root.folders():

@@ -215,7 +215,9 @@ def _plan_shared_files(
 ) -> list[_PlannedFile]:
     """Plan this node's file of replicated arrays. Returns an empty list if it has none to write.
 
-    The first nodes split these arrays by size. Node 0 also writes their description.
+    Every node has all of these arrays, so the nodes split the writing by size. Only the first
+    MOST_SHARED_FILES nodes take part, because every node of a restart opens all of these files.
+    Node 0 also writes the tree that describes the arrays, so it always has a file.
     """
     tree = parts[0].slot.tree
     specs = _list_stored_leaves(tree, tied)
@@ -251,6 +253,8 @@ def _plan_file(
     missing = [spec.path for spec in specs if spec.path not in part_by_path]
     if missing:
         raise StateError(f"this node's snapshots lack {len(missing)} arrays, such as {missing[0]}")
+    # Frozen arrays get a file of their own, which later checkpoints share instead of writing it
+    # again. If they are small, or a small share of this file, they stay with the other arrays.
     frozen_sizes = {spec.path: spec.size for spec in specs if spec.path in frozen_paths}
     total_bytes = sum(spec.size for spec in specs)
     min_frozen_bytes = max(MIN_FROZEN_BYTES, MIN_FROZEN_SHARE * total_bytes)
@@ -510,6 +514,8 @@ class _FileContent:
             for chunk in self.chunks(report):
                 digest.update(chunk)
                 size += len(chunk)
+        # The name has the checksums of the whole file and of its index, which ``chunks`` has just
+        # set as ``self._index``.
         return self.build_entry(
             frozen_file(digest.hexdigest(), xxhash.xxh3_64_hexdigest(self._index)),
             size,
@@ -519,7 +525,11 @@ class _FileContent:
 
 
 def nan_bytes(specs: Iterable[LeafSpec], arrays: Mapping[str, memoryview]) -> int:
-    """Return the total size in bytes of the arrays that have a NaN near their start."""
+    """Return the total size in bytes of the float arrays that have a NaN near their start.
+
+    Only the start of each array is read, as a sample. The commit calls a checkpoint ruined if such
+    arrays make up a notable share of its bytes.
+    """
     total_bytes = 0
     for spec in specs:
         float_format = _WIDTH_AND_INFINITY.get(safetensors_type(spec) or "")

@@ -268,7 +268,10 @@ class GroupSpec:
 
     @cached_property
     def _ring(self) -> tuple[list[int], dict[int, int]]:
-        """The indexes of the nodes in the order of the ring, and where each one is in it."""
+        """The ring that gives each active node its two neighbors, on other machines if possible.
+
+        Returns the nodes' indexes in ring order, and each node's position in it by its index.
+        """
         ring = [
             self.active_indexes[position]
             for position in order_ring([place.name for place in self.nodes])

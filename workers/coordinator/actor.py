@@ -94,8 +94,9 @@ class Coordinator:
     def __init__(self, *pieces: bytes) -> None:
         """Start to take over the group.
 
-        ``pieces``: (spec, secrets, fencing token of the server), from ``split_arguments``.
-        Secrets are never saved.
+        ``pieces`` are the pickled (spec, secrets, fencing token of the server), cut up so that Ray
+        sends them inline. Large arguments go to Ray's object store, which may lose them before Ray
+        restarts this actor. Secrets are never saved.
         """
         # Take the raylet's out-of-memory score. Without that, the kernel might kill the coordinator
         # when a rank runs out of memory.
@@ -337,7 +338,8 @@ class Coordinator:
     def _adoption(self) -> AdoptActiveNodes:
         """Return the order that tells the agents which nodes are active now."""
         spec = self.group.spec
-        # ``self.spec`` still has the nodes with which the attempt began.
+        # Agents know the nodes with which the attempt began, and ``self.spec`` still has those. So
+        # the order describes only the nodes that have joined since.
         newcomers = tuple(place for place in spec.nodes if place.index not in self.spec.positions)
         stamp = (self.core.term, self.core.sequence)
         return AdoptActiveNodes(stamp, spec.active_indexes, newcomers, spec.owns_folder)
@@ -422,6 +424,8 @@ class Coordinator:
 
     async def _fetch(self, action: FetchState) -> None:
         """Tell each node which snapshots its ranks need, and where to get them."""
+        # This runs as a task, so the group may have moved on to another generation since the
+        # decision.
         if action.generation != self.group.generation.number:
             return
         fetches_by_node = plan_fetches(self.group, self._observation())
@@ -524,6 +528,7 @@ class Coordinator:
                 stacks = await asyncio.wait_for(
                     self.agents.call_one(index, ShowStacks()), SHOW_STACKS_S
                 )
+            # KeyError means that the pool has no agent for that node yet.
             except (RayActorError, TimeoutError, KeyError):
                 return dict.fromkeys(spec.processes_on(index), "  its node does not respond")
             return dict.fromkeys(spec.processes_on(index), "  not running") | stacks
@@ -572,8 +577,9 @@ class Coordinator:
 
         Returns whether nothing is left to clean up on any node. The caller removes this actor.
 
-        With ``keep_snapshots``, the nodes keep their snapshots. A holder is an extra machine with a
-        backup of the snapshots of a job on one node.
+        ``fence`` is the calling server's fencing token. With ``keep_snapshots``, the nodes keep
+        their snapshots. Holders are released too: these extra machines keep a backup of the
+        snapshots of a single-node job.
         """
         self._follow_server(fence)
         self.agents.closed = True
@@ -584,6 +590,8 @@ class Coordinator:
         await self.agents.leave()
         # Only root can remove the cgroups of a job with a Unix user, so that work is still left.
         needs_root = self.spec.unix_user is not None
+        # ``held`` has the nodes that the group has not released. One that is silent may not be
+        # clean.
         all_answered = surviving_pids_by_node.keys() >= build_node_report(self.group).held
         nodes_are_clean = all_answered and not any(surviving_pids_by_node.values())
         return nodes_are_clean and holders_are_clean and not needs_root

@@ -89,6 +89,7 @@ class AgentPool:
         self._clock = clock
         self._on_change = changed
         self._record_event = say
+        # Indexes of the nodes that have left the job, and that ``release`` has given back.
         self.released: set[int] = set()
         self._places: dict[int, NodePlace] = {}
         self._agents: dict[int, Any] = {}
@@ -125,7 +126,8 @@ class AgentPool:
         """
         answers: dict[int, FollowResponse] = {}
         started = time.monotonic()
-        # The group may have got more nodes since its spec was made. Their reservations show them.
+        # The group may have got more nodes since its spec was made. Each node has a reservation (a
+        # Ray placement group), so list those.
         self._add_nodes(await asyncio.to_thread(list_reserved_nodes, self._key))
         missing = list(self.observations)
         limit_s = FIND_S
@@ -155,7 +157,8 @@ class AgentPool:
     async def _find_holders(self) -> dict[int, FollowResponse]:
         """Find the group's copy holder by its actor's name, and return its answer by node index.
 
-        It has no reservation. So only the saved state that it keeps says which node it is.
+        Unlike other nodes, a holder has no Ray placement group that names its node. So we read the
+        node from the saved state that the holder keeps.
         """
         try:
             agents = await asyncio.to_thread(find_holders, self._key, set(self.observations))
@@ -192,7 +195,10 @@ class AgentPool:
             return None
 
     async def lead(self, term: int, responses: Mapping[int, FollowResponse]) -> None:
-        """Make the agents follow ``term`` from now on."""
+        """Record the ``responses`` from ``find``, and make those agents follow ``term``.
+
+        Failed calls are ignored here, because ``_watch`` deals with agents that do not answer.
+        """
         self.term = term
         for index, response in responses.items():
             self.record_status(index, response.status)
@@ -210,7 +216,8 @@ class AgentPool:
             self._spec = PickledArgument(group.spec)
         self._add_nodes(group.members)
         self._holders |= group.membership.copy.indexes
-        # A holder is leaving while it hands its copy over to the job.
+        # Leaving nodes offer their snapshots until the active nodes have the state. Remember a copy
+        # holder among them, because ``broadcast`` falls back to it.
         self._leaving_holders = [
             place.index for place in group.membership.leaving if place.index in self._holders
         ]
@@ -277,9 +284,10 @@ class AgentPool:
             agent.poll.remote(self.term, last_version, wait_s), wait_s + POLL_S
         )
         self.record_status(index, status)
-        # In a large job, pause after a change. The node's other ranks will soon change too, and
-        # one answer can then cover all.
+        # Only jobs with many nodes have a heartbeat interval above the minimum.
         is_large_job = wait_s > SHORTEST_S
+        # In a large job, pause after a change. The node's other ranks will soon change too, and one
+        # answer can then cover all.
         if status.version != last_version and is_large_job:
             await asyncio.sleep(wait_s / 8)
 
@@ -321,6 +329,7 @@ class AgentPool:
             await self._mark_node_lost(index)
         except Exception as error:
             _log.warning("Ray does not report on node %s: %s", index, error)
+        # The agent may have answered while we waited for Ray. Mark it only if it is still silent.
         if self.observations[index].missing_since is not None:
             self.observations[index] = replace(self.observations[index], alive=alive)
 
@@ -366,7 +375,9 @@ class AgentPool:
     def _report_new_events(self, status: AgentStatus, previous: AgentStatus | None) -> None:
         """Pass on the notes and curve jumps in ``status`` that ``previous`` did not have yet.
 
-        An event is marked as ``again`` if an earlier coordinator may have recorded it.
+        A note is an agent's message for the user. An event is marked as ``again`` if an earlier
+        coordinator may have recorded it, so that the policy checks it for a duplicate. That applies
+        to all jumps, and to the first notes that we see from an agent.
         """
         reported_notes = 0
         reported_jumps = 0
@@ -414,8 +425,12 @@ class AgentPool:
     async def _send(
         self, index: int, order: PickledArgument[AgentOrder[ResponseT]], state: StatePayload
     ) -> ResponseT:
-        """Send a pickled order and return the answer. If that is a status, record it too."""
+        """Send a pickled order and return the answer. If that is a status, record it too.
+
+        ``state`` is the group's saved state or its stamp, if the order carries one.
+        """
         agent = self._agents[index]
+        # A ``long`` order takes as long as its data needs.
         timeout_s = None if order.value.long else ORDER_S
         answer: ResponseT = await asyncio.wait_for(
             agent.apply.remote(self.term, order, state), timeout_s
@@ -430,8 +445,9 @@ class AgentPool:
     ) -> Mapping[int, ResponseT]:
         """Send one order to the active nodes except ``without``, and return the answers by node.
 
-        If that leaves none, it goes to the copy holder that hands over its copy. With ``everyone``,
-        it goes to all agents but copy holders. Raises the first error after all have answered.
+        If ``without`` has all active nodes, the order goes to a copy holder that is handing over
+        its snapshots, so that the holder can write the checkpoint. With ``everyone``, the order
+        goes to all agents but copy holders. Raises the first error after all have answered.
         """
         if everyone:
             return await self.call_each(
@@ -484,9 +500,10 @@ class AgentPool:
     # ending
 
     async def release(self, place: NodePlace) -> None:
-        """Clean up a retired node and free its resources.
+        """Clean up a node that has left the job, and free its resources.
 
-        Raises an error while it is cut off, so that it is not granted again yet.
+        If its agent fails to clean up, we try without the agent. That raises an error while the
+        node is cut off, so the node does not count as released, and is not granted again yet.
         """
         is_holder = place.index in self._holders
         timeout_s = HOLDER_S if is_holder else CLOSE_S
@@ -498,8 +515,8 @@ class AgentPool:
         remove_from_ray = kill_holder if is_holder else release_node
         await asyncio.to_thread(remove_from_ray, self._key, place)
         self._agents.pop(place.index, None)
-        # If its agent has not cleaned up, do it without the agent: now, or when its machine is
-        # back.
+        # ``_clean_up_node`` returns False if the machine has left the cluster. Then we clean up
+        # when it is back.
         if not is_clean and not await self._clean_up_node(place):
             self._cleanup_tasks.append(asyncio.create_task(self._clean_up_when_back(place)))
         self.released.add(place.index)
@@ -536,6 +553,7 @@ class AgentPool:
 
     async def leave(self) -> None:
         """End the agents' processes. Their ranks must have ended."""
+        # ``release_holders`` ends the copy holders.
         agents = [agent for index, agent in self._agents.items() if index not in self._holders]
         await asyncio.gather(
             *(asyncio.wait_for(agent.leave.remote(), ORDER_S) for agent in agents),

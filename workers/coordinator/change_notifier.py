@@ -32,6 +32,7 @@ class ChangeNotifier:
         if summary != self._summary:
             self._summary = summary
             self.count += 1
+            # Wake the calls that wait now. Later calls wait on a new event, for the next change.
             self._changed.set()
             self._changed = asyncio.Event()
 

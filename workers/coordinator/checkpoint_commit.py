@@ -129,7 +129,8 @@ class CheckpointCommitter:
         # The claim keeps earlier attempts and generations from committing.
         owner = FolderOwner(spec.job_id, spec.attempt, task.generation)
         await self.storage_calls.make(claim_ownership, spec.storage_url, owner, limit_s=STALL_S)
-        # The previous coordinator may have committed it without reporting it.
+        # The previous coordinator may have committed this checkpoint without reporting it. Then we
+        # need not write it again.
         record = await self.storage_calls.make(
             find_committed_checkpoint,
             spec.storage_url,
@@ -167,7 +168,11 @@ class CheckpointCommitter:
         )
 
     def _classify_failure(self, task: SaveCheckpoint, error: BaseException) -> TaskFailed:
-        """Turn the error of a save into a result that tells the policy what is to blame."""
+        """Turn the error of a save into a result that tells the policy what is to blame.
+
+        ``storage_away``: storage has failed. ``unusable``: this step's snapshot is damaged or gone.
+        ``unwanted``: the generation ended before the commit, so storage is not to blame.
+        """
         if isinstance(error, TimeoutError):
             return TaskFailed(task, str(error) or self._describe_stall(), storage_away=True)
         if isinstance(error, UnusableSnapshot):
@@ -211,8 +216,8 @@ class CheckpointCommitter:
 
         After STALL_S without progress, abandon them and raise TimeoutError or _AgentSilentError.
         """
-        # The nodes in ``task.absent`` get no order. Others write their shares, as ``task.repairs``
-        # says.
+        # The nodes in ``task.absent`` get no order. ``task.repairs`` says which other node writes
+        # the share of an absent one, and which snapshots a writer must fetch first.
         order = WriteShare(task.step, task.generation, task.repairs, task.is_base)
         writes = asyncio.ensure_future(self.broadcast(order, without=task.absent))
         last_progress = None
@@ -272,6 +277,7 @@ def _is_from_storage(error: BaseException, storage_url: str) -> bool:
 
 def _describe_write_error(error: BaseException, storage_url: str) -> str:
     """Describe a failed write: path, cause and remedy."""
+    # KeepStep's own errors have these types, and their messages need no addition.
     if isinstance(error, StateError | RuntimeError | NotMounted):
         return str(error)
     if isinstance(error, OSError) and error.strerror:

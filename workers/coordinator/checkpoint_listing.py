@@ -109,7 +109,8 @@ class CatalogReader:
                 lambda: SegmentStore(self.spec.storage_url, current_generation_id).last_step()
             )
             self._last_step_reads = {generation: read}
-        # This is the step from before a resume that did not reproduce the original run.
+        # If a resume did not reproduce the original run, the checkpoint from before that resume
+        # must not be removed. ``kept_step`` is its step.
         if group.inventory.kept_step is not None:
             self._start_writing_mark(mark_kept, group.inventory.kept_step)
         for rollback in group.protection.rollbacks:
@@ -227,8 +228,8 @@ def read_catalog(
     # then stay and count as damaged, so that the job does not start from zero.
     if has_complete or not has_ever_committed(spec.storage_url):
         remove_uncommitted(spec.storage_url, spec.attempt, newest_generation)
-        # Beside complete checkpoints, the removed ones stay in the list, so that the user hears
-        # that they were skipped. If the job has never committed, they are left out.
+        # If there is a complete checkpoint, the folders without a manifest stay in the list, so
+        # that the user hears that they were skipped. If the job has never committed, drop them.
         refs = [ref for ref in refs if ref.has_manifest or has_complete]
     require_mounted(spec.storage_url, is_claimed=True)  # it may have gone during the listing
     # A rollback is known from its mark in storage, or from the job's ``protection``.
@@ -284,8 +285,11 @@ def read_origin(origin: Origin) -> list[CheckpointRef]:
         ref_age = age_key(ref.step, ref.attempt, ref.generation)
         if origin_id is not None and ref_age > age_key(*origin_id):
             continue  # it is newer than the origin
+        # An older generation may have reached a later step. The ranks treat any step after the
+        # origin's as this job's own, and let its state name any file. Another project must not get
+        # that trust.
         if origin.is_of_other_project and ref.step > origin.step:
-            continue  # the ranks would trust a later step as the job's own
+            continue
         # The origin itself stays usable even if its job has abandoned it.
         abandoned = ref.abandoned and ref.url != origin.url
         refs.append(_reject_foreign(replace(ref, abandoned=abandoned), origin.job_id))
@@ -293,7 +297,10 @@ def read_origin(origin: Origin) -> list[CheckpointRef]:
 
 
 def _refuse_planted(origin: Origin, storage_url: str) -> None:
-    """Raise Fenced if the ranks would trust a checkpoint that another user has made."""
+    """Raise Fenced if another Unix user may have made the folder of the origin's job.
+
+    The ranks trust a checkpoint from their own project, so a planted one would be dangerous.
+    """
     folder = local_path(storage_url)
     # An object store has no Unix owners, and the ranks do not trust another project anyway.
     if folder is None or origin.is_of_other_project:

@@ -115,6 +115,7 @@ class CheckpointTasks:
                 case SaveCheckpoint():
                     await self.committer.save(task)
                 case TryRestore(url, step):
+                    # A restore test: each node tries its share of the checkpoint.
                     call = self._call(TryShare(url, step))
                     answers = await asyncio.wait_for(call, RESTORE_TEST_S)
                     results = tuple(answers[index] for index in sorted(answers))
@@ -128,6 +129,7 @@ class CheckpointTasks:
         except RayActorError:
             self._report(TaskFailed(task, "KeepStep's agent on a node died"))
         except Exception as error:
+            # A TimeoutError has no message.
             problem = str(error) or f"{self._spec.storage_url} did not respond in time"
             self._report(TaskFailed(task, problem))
         finally:
@@ -136,7 +138,8 @@ class CheckpointTasks:
 
     async def _name_difference(self, task: NameDifference) -> DifferenceNamed:
         """Find the arrays in which the replicas of two ranks differ. On errors, name none."""
-        with contextlib.suppress(Exception):  # the difference counts without a name too
+        # The names only improve the message. The difference is reported without them too.
+        with contextlib.suppress(Exception):
             answers = await asyncio.wait_for(
                 self._call(ReadArrayDigests(task.step, task.ranks)), NAME_DIFFERENCE_S
             )
@@ -159,7 +162,8 @@ class CheckpointTasks:
         # If the storage is no longer mounted, missing files must not count as damage.
         await self.committer.require_mounted()
         damage = None if problem is None else str(problem)
-        if damage is not None or task.drilled:  # no retention follows, so it needs no listing
+        # The listing serves to remove old checkpoints, which never follows damage or a drill.
+        if damage is not None or task.drilled:
             return CheckpointVerified(task, damage, seconds)
         refs = await self._calls.make(list_checkpoints, self._spec.storage_url, limit_s=STALL_S)
         # Marks in storage name the steps that retention must keep.

@@ -32,6 +32,8 @@ class ClockOffset:
         if status.at is None:
             return
         offset_s = now - status.at
+        # Keep the smallest sample. But if a sample is more than JUMP_S above it, assume that a
+        # clock was changed, and start again from that sample.
         if (
             self.smallest_s is None
             or offset_s < self.smallest_s

@@ -114,6 +114,7 @@ def _with_progress_of(saved: Group, group: Group) -> Group:
     saved_later = saved.protection.later_stage
     if later and saved_later:
         group = group.with_protection(later_stage=replace(later, step=saved_later.step))
+    # Keep ``reports_steps``, so that a change of this flag is still noticed and saved.
     progress = replace(saved.progress, reports_steps=group.progress.reports_steps)
     return replace(group, time_account=saved.time_account, progress=progress)
 
@@ -139,10 +140,11 @@ class CoordinatorCore:
         self.version = 1
         self.end_request: EndRequest | None = None
         self.grant: Grant | None = None
-        # Not saved, so that the server sends the secrets to each successor.
+        # The newest change of the job's spec that this process has received. It is not saved, so a
+        # successor reports an old revision, and the server sends it the changed secrets again.
         self.revision = spec.revision
         self.keepers: dict[int, str | None] = {}  # index -> incarnation
-        self._fence = fence
+        self._fence = fence  # the fencing token of the newest server that has called
         self._max_keepers = keepers
         self._saved: Group | None = None
         self._takeover_generation: int | None = None
@@ -295,7 +297,8 @@ class CoordinatorCore:
         has_taken_over = self.term > 0
         if not has_taken_over or revision < self.group.spec.revision:
             return False
-        # A successor gets the same revision again, for its secrets. That needs no event.
+        # The server sends the same revision again to a new coordinator, because the saved state
+        # lacks the secrets that came with it. Such a repeat needs no event.
         if revision > self.group.spec.revision:
             self.group = self.group.with_event(
                 now, EventReason.SPEC_CHANGED, "the running attempt has received the change"
@@ -337,8 +340,8 @@ class CoordinatorCore:
     ) -> GroupReport:
         """Return the group's report for the server.
 
-        ``stored``: the caller stores the report. It then keeps its last ranks if the report has
-        none, so a large job may leave them out.
+        ``stored``: the caller stores the report, and keeps the previous report's ranks if this one
+        has none. Only then may a large job leave its ranks out.
         """
         group = self.group
         phase, message = describe_phase(group)
@@ -352,6 +355,7 @@ class CoordinatorCore:
         report = GroupReport(
             job_id=group.spec.job_id,
             attempt=group.spec.attempt,
+            # Each term has its own range of versions, so that they keep growing after a takeover.
             version=self.term * TERM_NUMBERS + self.version,
             generation=group.generation.number,
             phase=phase,
@@ -378,6 +382,8 @@ class CoordinatorCore:
             checkpoint_step=group.checkpoint_step,
             unsaved=group.result.unsaved,
             ended_at=group.result.ended_at,
+            # Before the takeover (term 0), ``group`` lacks the saved state, so its nodes, timesheet
+            # and protection are unknown.
             nodes=build_node_report(group) if self.term else None,
             timesheet=build_timesheet(group, now) if self.term else None,
             run_ended=observation.run_ended,
@@ -402,7 +408,11 @@ def _list_reported_ranks(group: Group, ranks: Sequence[RankReport]) -> tuple[Ran
 
 
 def _merge_metrics(agents: Sequence[AgentObservation]) -> dict[str, float]:
-    """Return the newest metrics of the first and the last node. On equal names, the first wins."""
+    """Return the newest metrics of the first and the last node. On equal names, the first wins.
+
+    A job's metrics come from rank 0 and from the last rank, because in a pipeline only the last
+    rank knows the loss.
+    """
     metrics: dict[str, float] = {}
     for agent in (*agents[-1:], *agents[:1]):
         if agent.status:

@@ -34,7 +34,8 @@ class DecisionPacer:
 
         ``cost_s`` is the CPU time of the last decision. ``limit_s`` is the longest wait, or None.
         """
-        # Even urgent news waits for ``rest_s``. Mere heartbeats wait for the longer
+        # Rest in proportion to the cost, so that news collects meanwhile. Even urgent news waits
+        # for ``rest_s``, unless the decision was nearly free. Mere heartbeats wait for the longer
         # ``routine_rest_s``.
         rest_s = min(REST_FACTOR_FOR_CHANGES * cost_s, LONGEST_REST_S) if cost_s > FREE_S else 0.0
         routine_rest_s = min(REST_FACTOR_FOR_HEARTBEATS * cost_s, LONGEST_REST_S)

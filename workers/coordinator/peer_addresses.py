@@ -34,6 +34,8 @@ def build_launch_orders(
     is_resize = bool(order.restore.world_size)
     order = replace(order, holders=tuple(addresses) if is_resize else ())
     orders = []
+    # A node's ``position`` counts only the active nodes, like ``addresses``. Its ``index`` is its
+    # number in the group.
     for position, parity_group in enumerate(covered_members(spec, addresses)):
         index = spec.active_indexes[position]
         neighbors = (spec.neighbor(index, side=1), spec.neighbor(index, side=-1))

@@ -65,8 +65,8 @@ class ShutdownWatch:
             _log.warning("the last report could not be written to storage: %r", error)
         # The nodes also learn whether storage has the job's newest state.
         has_ended_well = group.result.outcome is not Outcome.LOST and group.result.unsaved is None
-        # The nodes may still hold the snapshots of a lost attempt (``inherits``). A group can save
-        # those only after it has launched from them.
+        # If ``inherits`` is set, the nodes may still hold the snapshots of an earlier, lost
+        # attempt. A group that ends before it has launched from those snapshots has not saved them.
         may_leave_inherited_state = group.spec.inherits is not None and not group.may_hold_state
         is_saved = has_ended_well and not may_leave_inherited_state
         try:

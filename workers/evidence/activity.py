@@ -152,8 +152,9 @@ def was_busy(
 def _measure_cpu_demand_ns(before: ThreadTimes, after: ThreadTimes, idle_polls: float) -> int:
     """Return the nanoseconds that a thread ran or would have run between two readings.
 
-    Time in the queue counts only for a thread with real work. Up to ``idle_polls`` brief runs count
-    as nothing. Their cost adds up on a slow machine, or with many threads, but they are not work.
+    Time spent waiting for a processor counts only for a thread with real work. A thread that only
+    polls counts as 0 unless it woke up more than ``idle_polls`` times. Such wake-ups add up on a
+    slow machine, or with many threads, but they are not work.
     """
     running_ns, queued_ns, runs = (new - old for old, new in zip(before, after, strict=True))
     # A thread with real work runs for long each time. One that only polls runs very briefly.
@@ -168,7 +169,8 @@ def classify_wait(
 ) -> KernelWait:
     """Return what a thread has been waiting for ever since ``before``.
 
-    A thread that ran in between, however briefly, is not stuck.
+    SOMETHING means that the wait may end by itself. That is also the answer for a thread that ran
+    in between, however briefly, because it is not stuck.
     """
     if before is None or after is None or tid not in before.threads:
         return KernelWait.UNKNOWN
@@ -176,7 +178,8 @@ def classify_wait(
         return KernelWait.SOMETHING
     kind = _read_kernel_wait(pid, tid)
     if kind is KernelWait.FILE and machine_was_busy(before, after):
-        return KernelWait.SOMETHING  # the traffic may be that file's
+        # The machine's disk or network traffic may be for that file, which is then only slow.
+        return KernelWait.SOMETHING
     return kind
 
 

@@ -53,8 +53,8 @@ class OutputWatch:
     def progress_at(self, thread: int, printed: object, now: float) -> float:
         """Take a sample, and return when ``thread`` last showed progress, or -inf.
 
-        Progress is a large write, or a write while the log grew. ``printed`` changes whenever the
-        rank's log grows.
+        Progress is a large write, as in saving a model, or any write while the log grew.
+        ``printed`` changes whenever the rank's log grows.
         """
         try:
             thread_bytes = _read_written_bytes(f"/proc/{thread}/task/{thread}/io")

@@ -90,6 +90,8 @@ class StackCollector:
             return
         self._newest_request_at = asked_at
         taken: tuple[RankStacks, ...] = ()
+        # The limit covers the dumps, the time that we watch, and two queries of the flight
+        # recorders.
         with contextlib.suppress(Exception):
             taken = await asyncio.wait_for(
                 asyncio.to_thread(take_stacks, pids, shm), STACKS_S + WATCH_S + 2 * ANSWER_S
@@ -132,9 +134,9 @@ def take_stacks(pids: dict[int, int], shm: Path | None = None) -> tuple[RankStac
 def describe_ranks(pids: dict[int, int]) -> dict[int, str]:
     """Return the stacks of each rank as text for a person. ``pids``: rank -> process.
 
-    They have no process ids, so that ranks at the same place get the same text. Unlike
-    ``take_stacks``, this asks the ranks nothing, so it adds no activity and takes no answer from a
-    check for hangs.
+    The texts have no process ids, so that ranks at the same place get the same text. Unlike
+    ``take_stacks``, this does not query the ranks' flight recorders. So it cannot disturb a check
+    for hangs, which watches the ranks' activity and waits for its own answers.
     """
     children = {rank: list_descendants(pid)[:MAX_CHILDREN] for rank, pid in pids.items()}
     # The ranks come first, in case the time runs out.
@@ -252,8 +254,8 @@ def _find_pending_collective(
     pending = answer.get("pending")
     if not pending:
         return None
-    # ``still_s`` is for how long no collective has moved. That counts only once the GPU has started
-    # this one.
+    # ``still_s`` says for how long no collective has begun or ended. Once the GPU has started the
+    # pending one, we take that as its running time. It may take longer if the node moves data.
     overdue = pending["started"] and is_overdue(
         running_s=answer["still_s"],
         elements=pending["elements"],
@@ -273,10 +275,14 @@ def _build_process_stack(pid: int, observed: _ProcessObservation) -> ProcessStac
         frames=tuple(map(_format_frame, _list_frames(main))) if main is not None else (),
         place=_find_user_frame(main) if main is not None else None,
         is_active=was_busy(pid, observed.before, observed.after),
+        # The main thread's id equals ``pid``. A lock inside a C extension does not count as a lock
+        # here, because the extension's threads may release it.
         waits_for=_discount_native_lock(
             pid, main, classify_wait(pid, pid, observed.before, observed.after)
         ),
         busy_thread_place=_find_busy_helper(pid, observed.threads, main),
+        # A function that the framework has compiled can run collectives without a Python frame. We
+        # then see only a line of the user that waits for a native thread.
         in_compiled_call=waits_for_native_thread(pid, _RUNTIMES)
         and _may_be_in_extension(pid, main),
     )
@@ -320,6 +326,7 @@ def _may_be_in_extension(pid: int, main: dict[str, Any] | None) -> bool:
     innermost = frames[0]
     if _is_library(innermost["filename"]):
         return False
+    # A relative file name starts at the working directory of that process, not at ours.
     source_path = os.path.join(f"/proc/{pid}/cwd", innermost["filename"])
     return not TAKES_LOCK.search(linecache.getline(source_path, innermost["line"]))
 

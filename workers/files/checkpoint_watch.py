@@ -92,6 +92,8 @@ class CheckpointWatch:
             # checkpoint must not replace our backup.
             if newest.fingerprint == self.doubtful_fingerprint:
                 return
+            # The list includes our backup, whose files are not stored under the checkpoint's own
+            # name.
             is_only_backup_left = newest.stored_at != newest.name
             if is_only_backup_left:
                 # If the checkpoint stays missing, the script has probably deleted it on purpose,
@@ -161,6 +163,7 @@ class CheckpointWatch:
         # it overwrites its files in place.
         is_saved_in_place = earlier and newest.list_rewritten(earlier)
         needs_backup = len(existing_names) == 1 or is_saved_in_place
+        # We back up only finished saves, so warn if this one does not seem to end.
         if needs_backup and now - self._saving_since >= STALE_S:
             text = (
                 f"KeepStep has no current copy of {self.checkpoints.when}, "
@@ -199,6 +202,8 @@ class CheckpointWatch:
         may_be_open_elsewhere = self._other_nodes and now - self._changed_at < OTHER_NODES_S
         if problem or (unverified and may_be_open_elsewhere):
             return False
+        # Compare it with the previous checkpoint. If the same gap lasts, no save is under way, and
+        # the script simply saves less than before.
         gap = find_gap(newest, older, unverified)
         return gap is None or self._has_gap_lasted(gap, now, _settle_time_s(newest))
 
@@ -270,6 +275,8 @@ class LogFinder:
         The names are keys of ``folder.all_files``.
         """
         for file, (size, mtime_ns) in folder.all_files.items():
+            # A sample has a file's size, time and last bytes at our previous look. A new file
+            # counts as empty until now. ``tail`` is None if the file's content cannot be a log.
             old = self._samples.get(file) or _FileSample(0, 0, b"", now + LOG_S)
             new = old
             has_gained_lines = False

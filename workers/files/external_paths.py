@@ -35,6 +35,8 @@ def find_named_places(files: ScriptFiles, texts: Iterable[str]) -> set[str]:
         word.rpartition("=")[2].strip("'\"") for text in texts for word in (text, *text.split())
     ]
     named_directly = set(paths)
+    # ``files`` identifies each file by its name. OUTSIDE is the prefix of the names outside the
+    # job's folder.
     job_start_ns = files.read_start_ns(OUTSIDE)
     places: set[str] = set()
     searched: set[str] = set()
@@ -82,4 +84,5 @@ def _read_paths(files: ScriptFiles, name: str, names_in_work: set[str]) -> list[
     paths = [
         word for word in words if word.startswith("/") or word.partition("/")[0] in names_in_work
     ]
+    # A file with more paths than this is a list of data, not a script or a config.
     return sorted(paths) if len(paths) <= MAX_PATHS else []

@@ -43,6 +43,8 @@ class _PatternReader:
 
     def accept(self, pattern: re.Pattern[bytes]) -> re.Match[bytes] | None:
         """Match ``pattern`` at the current position, and move past it. Return None if it fails."""
+        # Read ahead by the longest allowed entry, so that the end of a chunk cannot cut a match
+        # short.
         while len(self._text) - self._offset < LONGEST_ENTRY and (chunk := next(self._chunks, b"")):
             self._text = self._text[self._offset :] + chunk
             self._offset = 0

@@ -49,9 +49,11 @@ def is_portable(path: str) -> bool:
 def store_kernels(
     tmp: Path, files: dict[str, stat_result], storage_url: str, position: int, tick: TickCallback
 ) -> None:
-    """Replace the archive of ``position``.
+    """Zip the cache's ``files``, and store them as the archive of the node at ``position``.
 
-    Raises Changed, StateError, and the errors of storage.
+    ``files`` has each file's ``stat`` from the scan. A file that has changed since raises Changed.
+    ``tick`` is called for each chunk, and may raise to cancel. Also raises StateError if the files
+    are too large, and the errors of storage.
     """
     _check_size(info.st_size for info in files.values())
     with tempfile.TemporaryFile(dir=tmp) as packed:

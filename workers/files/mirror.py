@@ -103,13 +103,17 @@ class FileMirror:
         return self._root.size(STATE) is None
 
     def begin(self, generation: FileGeneration, tick: TickCallback) -> None:
-        """Bring the folders up to date before ``generation`` starts. Raises StateError too."""
+        """Bring the folders up to date before ``generation`` starts. Raises StateError too.
+
+        ``tick`` is called after each piece of work, and may raise to cancel the rest.
+        """
         with self._lock_state() as state:
             # If the generation has already begun, another agent on this machine was faster. Its
             # ranks may be running, so we must not touch the files.
             if state.generation < generation:
                 # First upload what an earlier agent left when it died.
                 self._push(state, state.generation, tick, _list_no_inodes, killed=True)
+                # Then download ``work/``, ``saved/`` and the backup of the script's own checkpoint.
                 self._pull(state, tick, (*SCRIPT_TOPS, BACKUP))
                 state.generation = generation
                 self._save_state(state)
@@ -127,7 +131,7 @@ class FileMirror:
         ``writing``: returns the inodes that are open for writing.
         ``killed``: the generation's ranks did not all exit with code 0.
         """
-        if self.is_new:
+        if self.is_new:  # no rank has run in these folders yet
             return []
         with self._lock_state() as state:
             if generation is None:
@@ -150,10 +154,15 @@ class FileMirror:
         files, _ = self._scan()
         written = {path: info for path, info in files.items() if info.st_ctime_ns >= since_ns}
         versions = {path: self._export_file(path, info) for path, info in written.items()}
+        # The generation NEVER sorts before all real ones, so whatever the job writes later wins.
         new_index_name = _MirrorState().name
         files_folder(self._url).write(new_index_name, [MirrorIndex(NEVER, versions).dumps()])
 
     def _export_file(self, path: str, info: os.stat_result) -> FileVersion:
+        """Upload a file for a job that moves from a disk to an object store. Return its version.
+
+        The version gets the generation NEVER, which sorts before all real ones.
+        """
         version = self._upload(path, info, NEVER, whole=True, tick=lambda: None)
         for home in (self._root.url, os.path.realpath(self._root.url)):
             # Make links into the job's folder relative, because it has another path on a node.
@@ -161,8 +170,8 @@ class FileMirror:
                 version = replace(
                     version, link=os.path.relpath(version.link, Path(home, path).parent)
                 )
-        # Use the mtime, not the ctime as usual. After `chown -R`, ctimes would put checkpoints in
-        # any order.
+        # ``written_ns`` becomes the file's mtime on a node, by which scripts find their newest
+        # checkpoint. ``_upload`` has used the ctime, but a `chown -R` may have changed all ctimes.
         return replace(version, written_ns=info.st_mtime_ns)
 
     def _push(
@@ -190,8 +199,8 @@ class FileMirror:
         open_inodes = list_open_inodes()
         if open_inodes is None:  # a rank has died, so a closed file may be half-written
             return []
-        # Killed ranks may have left the changed files half-written. Save that on the node first,
-        # because the upload may fail now, and succeed only in a later call.
+        # Killed ranks may have left the changed files half-written. Record those files on the node
+        # first, because the upload may fail now, and succeed only in a later call.
         if killed:
             state.doubtful = {
                 path: file_stamp(info)
@@ -207,7 +216,8 @@ class FileMirror:
                 new_versions[path] = self._upload(path, changed[path], generation, is_whole, tick)
             except Changed:
                 unfinished.append(path)
-                # Postpone deletions: the script may have deleted an old checkpoint for this one.
+                # The file has changed during the upload. It may be a new checkpoint for which the
+                # script has deleted an old one, so postpone all deletions.
                 deleted = set()
         # The time of a deletion is unknown, so another node's write in this generation wins.
         new_versions |= dict.fromkeys(deleted, FileVersion(generation, written_ns=0))

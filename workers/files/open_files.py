@@ -36,9 +36,10 @@ class OpenFileLists:
         self._published = data
 
     def read(self, among: set[str]) -> set[str]:
-        """Return those of the names that a node is writing."""
+        """Return the names in ``among`` of the files that some node is writing."""
         names: set[str] = set()
         for file in self._folder.files():
+            # A node removes its list once it has no open files, perhaps since we listed the folder.
             with contextlib.suppress(FileNotFoundError):
                 open_on_node = os.fsdecode(read_small_file(self._folder, file.name)).split("\0")
                 names |= among.intersection(open_on_node)

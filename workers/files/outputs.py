@@ -116,6 +116,7 @@ def _list_output(files: ScriptFiles, name: str, top: str) -> OutputListing:
         # Listing a folder that contains one of the links that led here would never end.
         is_circular = any(is_below(link, str(target)) for link in links)
         entries = {}
+        # ``files_left`` is negative once a link has exceeded MAX_FILES. Then we list nothing more.
         if target is not None and not is_circular and files_left >= 0:
             entries = dict(files.walk(target))
         problem = _find_problem(path, entries, files_left)
@@ -150,6 +151,8 @@ def _find_problem(top: str, entries: dict[str, os.stat_result], files_left: int)
                 f"{path!r} is a mount point, unreadable, or over {MAX_DEPTH} folders deep. "
                 "Move its files"
             )
+        # Check both, because they differ behind a link: ``top`` is the path that the script sees,
+        # and ``path`` is where the file really lies.
         if stat.S_ISREG(info.st_mode) and not (is_plain_path(path) and is_plain_path(top)):
             return f"{path!r} has a backslash or invalid UTF-8 in its name. Rename it"
     return None
@@ -164,7 +167,11 @@ def read_manifest(outputs: ReadableFolder, name: str) -> list[OutputFile]:
 
 
 def stream_manifest(outputs: ReadableFolder, name: str) -> Iterator[OutputFile]:
-    """Do the same as ``read_manifest``, with one file in memory at a time."""
+    """Yield the files that the manifest of the output ``name`` lists, parsing one at a time.
+
+    Yields nothing if the output is not stored. Raises StateError if the manifest is damaged, and
+    OSError.
+    """
     bytes_read = 0
     try:
         for text in split_entries(outputs.read(f"{name}.json"), _OPENING, FLAT_OBJECT, _CLOSING):

@@ -52,7 +52,11 @@ EventCallback = Callable[[str, EventReason], None]
 
 
 def select_newest(files: Mapping[str, os.stat_result], free_bytes: int) -> list[str]:
-    """Return the newest files that fit into ``free_bytes``, the small ones first. PURE."""
+    """Return the newest files that fit into ``free_bytes``, in the order of copying. PURE.
+
+    Small files come first, and among them the newest, which is most likely a log. The larger ones
+    follow by size.
+    """
     chosen: list[str] = []
     for name in sorted(files, key=lambda name: -files[name].st_mtime_ns):
         if files[name].st_size <= free_bytes and len(chosen) < MAX_FILES:

@@ -94,7 +94,9 @@ class ScriptCheckpoints:
         self.files = files
         self.when = when
         self.report_event = say
+        # A relative pattern starts in the job's saved/ folder if it has that prefix, else in work/.
         self._pattern_base = files.home / ("saved" if when.startswith(SAVED_PREFIX) else "work")
+        # Start with an empty record, unless a readable one is stored for the same pattern.
         self.record = _ResumeRecord(when)
         with contextlib.suppress(FileNotFoundError, ValueError, StateError):
             stored = _RECORD.validate_json(
@@ -124,7 +126,8 @@ class ScriptCheckpoints:
         """Return the matches and the backup, the newest first."""
         matches = {match.name: match for match in self._list_matches(tick)}
         checkpoints = list(matches.values())
-        # We may have found more logs in the folder since we made the backup.
+        # Logs are files in a checkpoint's folder that are not part of a save. We may have found
+        # more since we made the backup, so set them apart in the backup too, as in the matches.
         backup = self.record.backup.split_logs(self.record.logs) if self.record.backup else None
         if backup and self._is_backup_complete(backup):
             equals_original = backup.name in matches and matches[backup.name].files == backup.files
@@ -168,6 +171,8 @@ class ScriptCheckpoints:
             checkpoint = ScriptCheckpoint(
                 path, name, stored_at=name, files=files, written_ns=max(write_times_ns, default=0)
             )
+            # Set apart the known logs: files in the checkpoint's folder that are not part of a
+            # save.
             yield checkpoint.split_logs(self.record.logs)
 
     def _is_backup_complete(self, backup: ScriptCheckpoint) -> bool:
@@ -412,7 +417,7 @@ class ScriptCheckpoints:
         if chosen is None or not chosen.written_ns:  # without a time, it came with the code
             return None
         name = self.files.resolve(self._pattern_base / chosen.path)
-        if name is None:
+        if name is None:  # in this job, the path leads out of our reach
             return None
         if is_below(name, OUTSIDE) and chosen.stored_at == name:  # both jobs use this very file
             return None
@@ -452,6 +457,8 @@ class ScriptCheckpoints:
         self, source: ScriptFiles, checkpoint: ScriptCheckpoint, tick: TickCallback
     ) -> None:
         """Copy a checkpoint from ``source``, and let the copy replace the earlier backup."""
+        # Each backup gets a new folder, so that the earlier one stays until this one is whole. The
+        # checkpoint, which may be a single file, lies in that folder under the name "copy".
         folder = f"{BACKUP}/{uuid.uuid4().hex}"
         with self.files.creating(folder) as temporary:
             self._copy_files(source, checkpoint, f"{temporary}/copy", tick)

@@ -62,7 +62,9 @@ class ScriptFiles:
         home = Path(os.path.realpath(self.home))
         if real.is_relative_to(home):
             name = str(real.relative_to(home))
+            # In the job's folder, only the subfolders ``SCRIPT_TOPS`` belong to the script.
             return name if name.partition("/")[0] in SCRIPT_TOPS else None
+        # A folder above the job's folder would include KeepStep's own files.
         contains_job_folder = home.is_relative_to(real)
         if self.reaches_outside and not contains_job_folder:
             return f"{OUTSIDE}{real}"
@@ -98,7 +100,11 @@ class ScriptFiles:
         return read_unchanged(*self._split_root(name), listed, tick)
 
     def read_prefix(self, name: str, size: int, tick: TickCallback) -> Iterator[bytes]:
-        """Yield the first ``size`` bytes of a file that may grow. Raises Changed too."""
+        """Yield the first ``size`` bytes of a file that may grow, in chunks.
+
+        ``tick`` is called before each chunk, and may raise to cancel. Raises Changed if the file
+        has become shorter than ``size``.
+        """
         with self.open(name) as file:
             while file.tell() < size:
                 tick()
@@ -110,7 +116,10 @@ class ScriptFiles:
     def write(
         self, name: str, chunks: Iterable[bytes], written_ns: int, durable: bool = True
     ) -> None:
-        """Write a file with the given time. The name should be a temporary one."""
+        """Create a new file from ``chunks``, with ``written_ns`` as its mtime.
+
+        The write is not atomic, so ``name`` should be a temporary one from ``creating``.
+        """
         folder, base = locate_file(*self._split_root(name))
         folder.make()
         with folder.open(base, "xb") as raw, open(raw.fileno(), "wb", closefd=False) as file:
@@ -174,9 +183,11 @@ class ScriptFiles:
         return lambda info: info.st_ctime_ns > start_ns and info.st_mtime_ns not in code_times
 
     def mark_code_in(self, copy: ScriptFiles) -> None:
-        """Record in a copy of this folder how old the job's code is.
+        """Leave an empty marker file in ``copy`` whose mtime is that of the job's oldest code file.
 
-        The copy has kept the mtimes, and can then tell the code from what the job wrote.
+        We tell the job's code from the files that it wrote by their ctimes. In a copy of this
+        folder, all ctimes are new, but the mtimes are kept. There, files with an mtime between the
+        marker's and the job's start count as code.
         """
         is_written = self.make_written_test()
         code_times_ns = [info.st_mtime_ns for _, info in self.walk("work") if not is_written(info)]

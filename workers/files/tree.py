@@ -54,6 +54,11 @@ def walk_files(
 def _walk_entry(
     root: LocalFolder, path: str, info: os.stat_result, budget: MemoryBudget
 ) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the entry at ``path``, or everything below it if it is a folder that we can walk.
+
+    A folder that is too deep, a mount point (``Untrusted``) or unreadable is yielded itself.
+    ``budget`` limits the memory for listing names.
+    """
     if not stat.S_ISDIR(info.st_mode) or path.count("/") >= MAX_DEPTH:
         yield path, info
         return

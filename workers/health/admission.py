@@ -100,9 +100,10 @@ def min_clock_offset(sent_at: float, their_time: float, received_at: float) -> f
 
 
 def check_clock(sent_at: float, their_time: float, received_at: float) -> str:
-    """Compare the clocks of node and server, on either of them.
+    """Compare the clocks of the node and the server. Either machine can run this check.
 
-    The other one has answered a request with ``their_time``.
+    The caller sent a request at ``sent_at`` and got the answer at ``received_at``, both by its own
+    clock. ``their_time`` is the other machine's time in that answer.
     """
     offset_s = abs(min_clock_offset(sent_at, their_time, received_at))
     if offset_s > MAX_CLOCK_SKEW_S:
@@ -229,7 +230,7 @@ def listen_on_test_ports(address: str) -> Iterator[list[int]]:
 def check_ports(host: str, ports: list[int], source: str = "this machine") -> str:
     """Check that ``host`` accepts connections at all ``ports``.
 
-    ``source``: how the reader calls the machine that tries.
+    ``source`` names the connecting machine in the messages.
     """
     for port in ports:
         try:

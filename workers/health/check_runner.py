@@ -61,7 +61,8 @@ class CheckRunner:
     """Runs a node's active checks in child processes.
 
     ``gpus``: those that checks may use, from ``idle_gpus``.
-    ``failing``: the checks whose data we corrupt on purpose, because a recorded device says so.
+    ``failing``: the checks whose data we corrupt on purpose. That happens in a drill, which plays
+    back the recording of a faulty device.
     ``killed``: for each check, the last process that took too long. The runners of a node share it,
     so that unkillable processes don't pile up.
     """
@@ -80,6 +81,7 @@ class CheckRunner:
         self._gpus = gpus
         self._failing_checks = failing
         vendor = detect_vendor() or NVIDIA
+        # The child processes see only the GPUs that checks may use.
         self._env = {
             vendor.visible: ",".join(gpus) or vendor.none_visible,
             "OMP_NUM_THREADS": "1",

@@ -15,6 +15,10 @@ from importlib import import_module
 
 
 def main() -> None:
+    """Run each call from stdin, and write its result or its error to stdout.
+
+    A call is ``["module.function", arguments]``, for a module in ``workers.health``.
+    """
     # Keep stdout for our answers. What libraries print there goes to stderr instead.
     answers = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)

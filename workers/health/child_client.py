@@ -32,6 +32,8 @@ class ProbeProcess:
     """
 
     def __init__(self, env: Mapping[str, str] | None = None) -> None:
+        # -P keeps the current folder out of the child's module path. With its own session,
+        # ``close`` can kill the child together with all that it has started.
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", "workers.health.child"],
             stdin=subprocess.PIPE,
@@ -80,6 +82,10 @@ class ProbeProcess:
         return self._process.poll() is None
 
     def close(self) -> None:
+        """Kill the process and its group, and close the pipes.
+
+        We wait at most EXIT_S, because a process that hangs in the kernel survives SIGKILL.
+        """
         if self._process.returncode is None:
             with contextlib.suppress(ProcessLookupError, subprocess.TimeoutExpired):
                 os.killpg(self._process.pid, signal.SIGKILL)
@@ -150,6 +156,7 @@ class IsolatedProbe:
     def close(self) -> None:
         if self._child is not None:
             self._child.close()
+            # It may still hang in the kernel. We start no new child until it is gone.
             self._killed_child = self._child
         self._child = None
         self._asked_at = None

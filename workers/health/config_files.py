@@ -204,6 +204,7 @@ def _parse_content(path: Path, kind: Any, content: object) -> Any:
     raise _build_file_error(
         path,
         [
+            # This is pydantic's wording for an unknown field of a dataclass.
             problem.replace("Unexpected keyword argument", "there is no such field")
             for problem in problems
         ],

@@ -54,7 +54,9 @@ def misses_gpu_faults(reading: ProbeReading) -> bool:
     probes = reading.get("probe", {}).values()
     if _driver_error(reading):
         return True
-    # The kernel log's probe sets ``gpus_known`` if NVML's events cannot stand in for it.
+    # Two failures hide GPU faults: that of the probe "gpus", which reads the GPUs, and that of the
+    # kernel log's probe if NVML's events fail too. Only then does the latter set ``gpus_known``,
+    # the number of GPUs whose XIDs go unseen.
     failing_probes = [probe for probe in probes if probe.get("error")]
     return any(probe["name"] == "gpus" or probe.get("gpus_known") for probe in failing_probes)
 

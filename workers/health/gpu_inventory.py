@@ -76,10 +76,13 @@ def _describe_gpus(device_module: Any) -> list[dict[str, Any]]:
     from workers.health.probes.nvml import read_gpus
 
     # NVML shows which GPUs are idle. We match them with PyTorch's devices by their UUIDs.
+    # ``release`` closes NVML again. ``idle_gpus`` never lists a GPU that MIG has partitioned, so
+    # treat such a GPU as unknown to NVML.
     reading = read_gpus(release=True)
     uuids_in_nvml = {
         gpu.get("uuid") for gpu in reading.get("gpu", {}).values() if not gpu.get("mig")
     }
+    # These arguments ask for all GPUs, including those that allow only one process.
     idle_uuids = idle_gpus(reading, visible="", reserved=True)
     device_module.init()  # without a GPU, it raises the reason
     gpus = []
@@ -88,7 +91,8 @@ def _describe_gpus(device_module: Any) -> list[dict[str, Any]]:
         uuid = f"GPU-{getattr(properties, 'uuid', '')}"
         if uuid in uuids_in_nvml:
             in_use = uuid not in idle_uuids
-        else:  # only without NVML, because this question itself takes memory on the GPU
+        else:
+            # This is only the fallback, because ``mem_get_info`` itself takes memory on the GPU.
             free, total = device_module.mem_get_info(index)
             in_use = total - free > IN_USE_BYTES
         gpus.append({"name": properties.name, "memory": properties.total_memory, "in_use": in_use})

@@ -16,7 +16,10 @@ PROBE_S = 20.0
 
 
 def examine_machine(gpus: int | None) -> list[Finding]:
-    """Run the checks that need no other machine. ``gpus``: see ``check_gpus``."""
+    """Run the checks that need no other machine.
+
+    ``gpus``: how many GPUs the node offers to jobs; None: all that it has.
+    """
     return [
         run_check("shared memory", admission.check_shared_memory),
         run_check("GPUs", admission.check_gpus, gpus),
@@ -25,12 +28,17 @@ def examine_machine(gpus: int | None) -> list[Finding]:
 
 
 def check_monitoring(gpus: int | None) -> str:
-    """Read this machine as its monitor does. Only unseen faults of offered GPUs are a problem."""
+    """Run the health monitor's probes once, and return a text on which checks cannot work here.
+
+    Raises AdmissionError only if the node offers GPUs and the monitor would miss their faults.
+    ``gpus``: how many GPUs the node offers to jobs; None: all that it has.
+    """
     with closing(RealDevice(PROBE_S)) as device:
         # Poll until every probe has answered, or has failed more than once.
         while not device.is_complete:
             device.poll(time.time())
             time.sleep(0.05)
+    # Some checks need PyTorch, so pass whether it is installed.
     unavailable = list_unavailable_checks(device.latest, find_spec("torch") is not None)
     text = f"cannot check {'; '.join(unavailable)}" if unavailable else "all health checks can work"
     if gpus != 0 and misses_gpu_faults(device.latest):

@@ -47,6 +47,7 @@ def merge_reports(reports: Mapping[str, HealthReport]) -> HealthReport:
         settled=all(report.settled for report in all_reports),
         notice=notices[-1] if notices else None,
         unavailable_checks=tuple(unavailable),
+        # This text only has to change when the storage mount of any worker changes.
         storage_mount=",".join(report.storage_mount for report in all_reports),
         parts=tuple(reports.items()),
     )
@@ -61,7 +62,8 @@ def add_conditions(memory: str, others: Iterable[str]) -> str:
     other_onsets = {}
     for other in others:
         # Each container numbers its GPUs differently, so translate to this monitor's numbers.
-        # ``real`` leaves out the conditions of drills, and ``onsets`` are those that hold now.
+        # ``real`` is the state without the faults that drills simulate. Its ``onsets`` are the
+        # conditions that hold now.
         other_health = renumber_gpus(load_monitor_state(other).real, state.real.slots)
         if other_health.boot_id == state.real.boot_id:
             other_onsets.update(other_health.onsets)

@@ -100,9 +100,9 @@ class NodeMonitor:
         self._failing_checks: tuple[str, ...] = ()
         # For each check, the last process that we killed because it took too long.
         self._killed: dict[str, ProbeProcess] = {}
-        self._numbers = itertools.count()
-        self._lock = threading.Lock()
-        self._checking = threading.Lock()
+        self._numbers = itertools.count()  # of our answers, so that the server can order them
+        self._lock = threading.Lock()  # guards the state and the devices
+        self._checking = threading.Lock()  # held while active checks run
 
     def poll(
         self, now: float, clock_offset_s: float | None = None, recording: Recording | None = None
@@ -174,7 +174,8 @@ class NodeMonitor:
             for state in (monitor_state.real, monitor_state.recorded)
         )
         settled = polled and not has_pending_fault and all(device.is_complete for device in devices)
-        # The recorded device comes last, so its signals replace the real ones.
+        # Merge the devices' readings, which have values by signal and then by subject. The recorded
+        # device comes last, so each signal for which it has any values replaces the real one.
         reading = {
             name: subjects
             for device in devices
@@ -216,6 +217,11 @@ class NodeMonitor:
         return self._runner(rendezvous.gpus > 0).run_network_check(rendezvous, node, address)
 
     def _runner(self, use_gpus: bool, reserved: bool = False) -> CheckRunner:
+        """Return a runner for active checks. With ``use_gpus``, they may use the idle GPUs.
+
+        ``reserved``: the node is reserved for the checks, so they may also use GPUs that allow
+        only one process.
+        """
         return CheckRunner(
             self._config,
             self._storage,
@@ -265,7 +271,7 @@ def idle_gpus(
     for index, gpu in reading.get("gpu", {}).items():
         if visible and {index, gpu.get("uuid")}.isdisjoint(visible.split(",")):
             continue
-        # GPUs that MIG has partitioned are always left out.
+        # KeepStep uses only whole GPUs, so always leave out those that MIG has partitioned.
         if gpu.get("mig") or (gpu.get("exclusive") and not reserved):
             continue
         # In a container, NVML hides the processes of other containers, so look at the memory too.
@@ -278,6 +284,7 @@ def idle_gpus(
 
 def _usage(reading: ProbeReading) -> Usage:
     """Return how much of its CPU, memory, temporary disk and GPUs a node uses."""
+    # A reading has values by signal, then by subject, such as a disk. The host's subject is "".
     host = reading.get("host", {}).get("", {})
     disks = reading.get("disk", {}).values()
     temporary_disk = next((disk for disk in disks if disk.get("use") == "temporary"), {})
@@ -313,13 +320,17 @@ class WarmLauncherManager:
         It may hang on a sick disk. With ``release_gpus``, end all that have imported libraries. A
         library that has counted the GPUs keeps their files open, which prevents a reset.
         """
+        # In a container, the cgroup's limit may be reached long before the machine's memory is
+        # full.
         memory_percent = max(usage.memory_percent or 0.0, cgroup_percent())
         try:
-            # Warm launchers in this folder live as long as a registered raylet does.
+            # Note our raylet's pid in the folder. Its warm launchers live as long as a raylet that
+            # is noted there.
             register_node(self._folder)
             self.latest = trim_launchers(self._folder, self._wanted, memory_percent, release_gpus)
             # This ends the warm launchers of projects with their own Unix user.
             expire_warm_cgroups(memory_percent >= SHORT_MEMORY_PERCENT)
+            # We start launchers only on an idle node, so we need readings of both CPU and memory.
             if (
                 self._launchers
                 and usage.cpu_percent is not None
@@ -340,7 +351,8 @@ class WarmLauncherManager:
         # ``_retry_at`` has the frameworks that we must not start yet. Drop those whose pause is
         # over.
         self._retry_at = {name: at for name, at in self._retry_at.items() if at > now}
-        # Renew the pause of each launcher that is still importing, in case its import kills it.
+        # Renew the pause of each launcher that is still importing. If its import kills it, we then
+        # wait RETRY_S before we start it again.
         self._retry_at |= {
             name: now + RETRY_S for name in is_ready_by_name if not is_ready_by_name[name]
         }

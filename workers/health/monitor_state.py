@@ -23,7 +23,11 @@ class MonitorState:
 
 
 def dump_monitor_state(monitor_state: MonitorState) -> str:
-    """Return the state as JSON."""
+    """Return the state as JSON.
+
+    It holds two health states: "real" for the node's devices, and "recorded" for a recording that a
+    drill plays. Their dicts have tuples as keys, so they need encoding.
+    """
     encoded = {
         "real": _encode_state(monitor_state.real),
         "recorded": _encode_state(monitor_state.recorded),
@@ -32,9 +36,9 @@ def dump_monitor_state(monitor_state: MonitorState) -> str:
 
 
 def load_monitor_state(text: str) -> MonitorState:
-    """Return what ``dump_monitor_state`` wrote.
+    """Return the state that ``dump_monitor_state`` has written as ``text``.
 
-    Other text gives an empty memory: a monitor that starts over is better than none.
+    Invalid text gives an empty state, because a monitor that starts over is better than none.
     """
     try:
         plain = json.loads(text)
@@ -49,6 +53,10 @@ def load_monitor_state(text: str) -> MonitorState:
 
 
 def _encode_state(state: HealthState) -> dict[str, Any]:
+    """Return the fields of a health state that the next monitor needs, in a form that JSON takes.
+
+    JSON has no tuples as keys, so "onsets" and "events" become lists of (name, subject, value).
+    """
     return {
         "boot_id": state.boot_id,
         "last_line": state.last_line,
@@ -61,6 +69,7 @@ def _encode_state(state: HealthState) -> dict[str, Any]:
 
 
 def _decode_state(plain: dict[str, Any]) -> HealthState:
+    """Rebuild a health state from JSON, which has lists of (name, subject, value) for two dicts."""
     onsets = {(name, subject): ConditionOnset(**onset) for name, subject, onset in plain["onsets"]}
     events = {(name, subject): tuple(times) for name, subject, times in plain["events"]}
     return HealthState(

@@ -27,6 +27,7 @@ def record_device(config: HealthConfig, seconds: float) -> Iterator[dict[str, An
         while True:
             poll = device.poll(time.time())
             lines = [line for line in poll.lines or () if _is_read_by_a_rule(line, config)]
+            # A kernel line is dated to when it was logged, not to this poll.
             yield from (
                 {"at": round(elapsed_s - line.age_s, 1), "kernel": [line.text]} for line in lines
             )
@@ -42,7 +43,12 @@ def record_device(config: HealthConfig, seconds: float) -> Iterator[dict[str, An
 
 
 def _as_frame(reading: signals.ProbeReading) -> dict[str, Any]:
-    """Return a reading in the form that a recording's file has."""
+    """Return a reading in the form that a recording's file has.
+
+    A reading is {signal: {subject: values}}, where a subject is a GPU, for example. A signal of the
+    whole node has only the subject "", so the frame omits that level. The signal "probe" describes
+    the probes themselves, and the frame only names those that have timed out.
+    """
     frame: dict[str, Any] = {
         name: subjects[""] if name in WHOLE_NODE else subjects
         for name, subjects in reading.items()

@@ -83,10 +83,12 @@ def play_back_until(recording: Recording, at: float) -> PlaybackState:
         if frame.failing_checks is not None:
             failing_checks = frame.failing_checks
     # Unless the recording says otherwise, the driver works and finds all recorded GPUs.
+    # A reading is keyed by signal and then by subject, where "" means the whole node.
     driver = reading["driver"][""]
     driver.setdefault("error", "")
     if not driver["error"]:
         driver.setdefault("gpus", len(reading["gpu"]))
+    # The time of the boot also serves as the boot id.
     return PlaybackState(
         reading, lines, str(booted_at), at - booted_at, hanging_probes, failing_checks
     )

@@ -69,7 +69,10 @@ _XID = re.compile(
 
 
 def extract_signals(reading: ProbeReading, slots: Sequence[str]) -> list[HealthSignal]:
-    """Return the signals in a reading. ``slots``: see ``gpu_slots``."""
+    """Return one signal for each subject of a reading, such as a disk, a link or a GPU.
+
+    ``reading`` has the values by the name of the signal, and then by subject.
+    """
     return [
         _make_gpu_signal(subject, values, slots)
         if name == "gpu"
@@ -81,7 +84,11 @@ def extract_signals(reading: ProbeReading, slots: Sequence[str]) -> list[HealthS
 
 def _make_gpu_signal(index: str, values: dict[str, Any], slots: Sequence[str]) -> HealthSignal:
     """Return a GPU's signal, named after its slot, with the values that follow from its reading."""
+    # ``index`` is the GPU's position in this reading, which shifts when another GPU disappears. So
+    # use it only if the GPU's PCI address is unknown.
     slot = slots.index(values["pci"]) if values.get("pci") in slots else index
+    # Probes set ``error`` only if there is one. A ``recovery_action`` of 0 means that the driver
+    # asks for no reset or reboot.
     all_values = {"error": "", "needs_no_recovery": values.get("recovery_action") == 0} | values
     if "slowdown_bits" in values:
         all_values["hardware_slowdown"] = bool(int(values["slowdown_bits"]) & HARDWARE_SLOWDOWN)
@@ -150,9 +157,13 @@ def with_shortfalls(
     compared = []
     for signal in signals:
         values = dict(signal.values)
+        # ``SHORTFALLS`` maps a count to the name of its shortfall, such as "gpus" to
+        # "gpus_missing".
         for name in SHORTFALLS.keys() & values.keys():
             key = inventory_key(SHORTFALLS[name], signal.subject)
             highest_counts[key] = max(highest_counts.get(key, 0), values[name])
+            # Keep a shortfall that is set already, such as the 0 of a GPU whose NVLinks are turned
+            # off by MIG.
             values.setdefault(SHORTFALLS[name], highest_counts[key] - values[name])
         compared.append(replace(signal, values=values))
     return compared, highest_counts

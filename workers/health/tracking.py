@@ -153,8 +153,9 @@ def _keep_types(
 def _apply_reboot(state: HealthState, boot_id: str, rules: HealthRules) -> HealthState:
     """End what a reboot cures. Polled conditions stay until their signals are good."""
     lasting_types = {name for name, rule in rules.items() if rule.latch != "until_reboot"}
-    # After a real reboot, every line of the new log counts. If we see this node for the first time,
-    # None makes ``_follow_log`` skip the old lines.
+    # ``last_line`` is the number of the last kernel log line that is dealt with. After a real
+    # reboot, -1 makes every line of the new log count. Without an earlier boot id, we see this node
+    # for the first time, and None makes ``_follow_log`` skip the old lines.
     last_line = -1 if state.boot_id else None
     return HealthState(
         boot_id,
@@ -251,7 +252,8 @@ def _advance_condition(
     if rule.latch != "no":  # only a reboot or an operator ends it
         return onset, 0
     # The condition holds, so see whether it ends. ``stays_while`` can keep it although ``when`` is
-    # no longer met. The result is None if a value that the rule tests could not be read.
+    # no longer met. ``still_holds`` is None if a value that the rule tests could not be read. The
+    # condition then stays, and is marked as unknown.
     still_holds = signal is not None and (
         passes_all_tests(signal, rule.when)
         or passes_all_tests(signal, rule.stays_while or rule.when)
@@ -284,6 +286,8 @@ def _follow_log(state: HealthState, poll: HealthPoll, rules: HealthRules) -> Hea
         signal = signals.parse_log_signal(text, state.slots)
         for name, rule in _find_rules_met_by(signal, rules).items():
             key = (name, signal.subject)
+            # Only lines that meet a rule move ``last_line``. Reading the others again has no
+            # effect. NVML's XIDs have no line number.
             if line_number is not None:
                 last_line = max(line_number, last_line or 0)
             times = events.get(key, ())
@@ -307,9 +311,11 @@ def _follow_log(state: HealthState, poll: HealthPoll, rules: HealthRules) -> Hea
 def _list_new_messages(
     state: HealthState, poll: HealthPoll, last_line: int | None
 ) -> list[tuple[str, int | None]]:
-    """Return each new text of the kernel log with its last line number, then NVML's new XIDs.
+    """Return (text, line number) for the kernel log's new lines, then for NVML's new XIDs.
 
-    Those have no line number.
+    A text that repeats in the log appears once, with its last line number, because repeats within
+    one poll count as one event. NVML's XIDs have None for a number. ``last_line`` is the last line
+    that is dealt with, or None if the log has not been readable yet.
     """
     number_by_text = {}
     for line in poll.lines or ():
@@ -341,6 +347,8 @@ def _came_from_nvml(line: KernelLogLine, state: HealthState, poll: HealthPoll) -
     """Return whether we have already counted this line's XID, as an event from NVML."""
     if not state.from_nvml:
         return False
+    # Both times are the node's uptime. A line that was logged after NVML's last report of the same
+    # XID is a new error.
     reported_at = state.from_nvml.get(_xid_key(line.text))
     logged_at = poll.uptime_s - line.age_s
     return reported_at is not None and logged_at <= reported_at
@@ -400,7 +408,8 @@ def clear_conditions(
     accepts_missing_gpus = signals.inventory_key("gpus_missing", "") in inventory_to_forget
     return replace(
         state,
-        # ``slots`` has the GPUs' addresses by number. Without it, they are numbered again.
+        # ``slots`` has the PCI address of each GPU number, also for missing GPUs. Empty it, so that
+        # the next poll numbers only the GPUs that are left.
         slots=() if accepts_missing_gpus else state.slots,
         inventory={
             key: count for key, count in state.inventory.items() if key not in inventory_to_forget
@@ -412,9 +421,11 @@ def clear_conditions(
 
 
 def list_conditions(state: HealthState, rules: HealthRules) -> list[Condition]:
-    """Return the conditions that hold.
+    """Return the conditions that hold, each with its action and remedy.
 
-    If the driver names a recovery action for a GPU, it decides about that GPU's XIDs.
+    NVIDIA's driver may name a recovery action for a GPU, such as a reset. Rules with ``overrules``
+    watch for that. While such a rule's condition holds, its action and remedy replace those of the
+    same GPU's XID conditions.
     """
     onsets = dict(sorted(_keep_types(state.onsets, rules).items()))
     overruling = {}  # for each GPU, the newest rule that decides about its XIDs
@@ -424,9 +435,9 @@ def list_conditions(state: HealthState, rules: HealthRules) -> list[Condition]:
     conditions = []
     for (name, subject), onset in onsets.items():
         rule = rules[name]
-        # Rules with ``overrules`` read the driver's recovery action for a GPU.
         deciding_rule = overruling.get(subject, rule) if rule.signal == "xid" else rule
         status = ConditionStatus.UNKNOWN if onset.unknown else ConditionStatus.TRUE
+        # A rule that is not enforced only records its condition.
         action = deciding_rule.action if rule.enforce else HealthAction.RECORD
         conditions.append(
             Condition(

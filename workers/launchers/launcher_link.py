@@ -99,14 +99,17 @@ class LauncherLink:
         Raises OSError.
         """
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        # With SEQPACKET, a whole message must fit into the send buffer.
         for end in (ours, theirs):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
         ours.setblocking(False)
         files = NodeFiles(Path(config.shm))
+        # Create the file first, so that only our user can ever read it.
         files.launcher_config().touch(mode=0o600)
         files.launcher_config().write_bytes(encode_message(config))
         request = StartLauncher(
-            # This leads from the job's processes to us, even if we are not their ancestor.
+            # The job's processes inherit this variable. It names their agent, even if we are not
+            # their ancestor.
             env | {AGENT_MARK: str(os.getpid())},
             config.cwd,
             str(files.launcher_config()),
@@ -188,7 +191,8 @@ class LauncherLink:
         process.kill()
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._closed.wait(), wait_s)
-        # If the link is open for another process, the next launcher has already started.
+        # The next launcher may have started meanwhile. Then the open socket is that one's, and the
+        # killed launcher has ended.
         is_stuck = self.is_open and self.process is process
         return [process.pid] if is_stuck else []
 

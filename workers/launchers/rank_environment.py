@@ -50,13 +50,15 @@ def node_environment(
 ) -> dict[str, str]:
     """Return the part of a launcher's environment that is the same for all jobs of a runtime.
 
-    ``base``: that of a Ray worker.
+    ``base``: the environment of a Ray worker.
     """
     # Drop Ray's and our own variables. With Ray's, a script's ray.init() would join our cluster.
     env = {name: value for name, value in base.items() if not name.startswith(_REMOVED_PREFIXES)}
     if CLUSTER_MARK in base:  # by this mark, an embedded cluster finds and ends its processes
         env[CLUSTER_MARK] = base[CLUSTER_MARK]
-    if JOBS_HOME in base:  # with a Unix user, the agent itself has no home
+    # An agent that runs as a project's Unix user has HOME=/nonexistent. It keeps that user's real
+    # home in JOBS_HOME, for the job's processes.
+    if JOBS_HOME in base:
         env["HOME"] = base[JOBS_HOME]
     env["PYTHONUNBUFFERED"] = "1"  # the log shows what a rank printed just before a crash
     env["PYTHONFAULTHANDLER"] = "1"  # and the Python stack when a signal such as SIGSEGV ends it
@@ -97,7 +99,8 @@ def launcher_environment(
     if interface is not None and not nccl_file:
         # "=": this interface only, not all with that prefix.
         env.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
-    # Show only the job's GPUs. Then add its own ``env``, which may choose only among them.
+    # Show only the job's GPUs, and record that assignment in a variable for the ranks. Then add the
+    # job's own ``env``, which may choose only among these GPUs.
     env.update(assigned_gpus(spec.resources.gpus_per_node, base))
     env.update(encode_gpu_assignment(spec.resources.gpus_per_node, env))
     env.update(confine_variables(spec.env, spec.resources.gpus_per_node, base))
@@ -165,7 +168,8 @@ def expand_for_rank(
 ) -> VariableExpansion:
     """Expand the references in the job's ``env`` with the variables of a node and a rank.
 
-    It cannot copy KeepStep's private variables, because ``keepstep exec`` would get the copies.
+    References cannot reach KeepStep's private variables, with which a process could write a rank's
+    snapshots. Otherwise a command of ``keepstep exec`` would get copies through the job's ``env``.
     """
     public = {
         name: value
@@ -233,12 +237,14 @@ def _required_rank_protection(spec: GroupSpec) -> ProtectionLevel:
 def _source_folders(spec: GroupSpec, step: int) -> list[str] | None:
     """Return the folders whose files the restored state of ``step`` may name.
 
-    This matters if the job starts from the checkpoint of another job, its origin. None allows any
-    folder, because this job or the one that it retries wrote the state.
+    A job may start from a checkpoint that it has not written, its origin. Such a state must not
+    point the job at arbitrary files, so it gets only the folders of the origin's job. None allows
+    any folder, because this job or the one that it retries wrote the state.
     """
     origin = spec.origin
     if origin is None or step > origin.step:  # a later step is this job's own
         return None
+    # A checkpoint from a plain path or from another project may have any author. Allow no folder.
     if not origin.job_id or origin.is_of_other_project:
         return []
     is_retry_of_origin = os.path.basename(spec.parent_url or "") == origin.job_id
@@ -276,6 +282,7 @@ def _accelerate_variables(spec: GroupSpec) -> dict[str, str]:
     """
     if spec.resources.gpus_per_node:
         return {}
-    # "true" turns DeepSpeed off.
+    # ACCELERATE_USE_CPU=true turns DeepSpeed off. So the default is "false" for a job that asks for
+    # DeepSpeed on CPUs.
     default = "false" if spec.env.get("DS_ACCELERATOR") == "cpu" else "true"
     return {"ACCELERATE_USE_CPU": spec.env.get("ACCELERATE_USE_CPU", default)}

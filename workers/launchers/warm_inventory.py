@@ -78,8 +78,10 @@ def trim_launchers(
 ) -> tuple[WarmUsage, ...]:
     """End the warm launchers that the node should not keep, and return those that stay.
 
-    ``choose_launchers_to_end`` decides. With ``end_libraries``, all that have imported libraries
-    end too. Running jobs need none of them. ``folder``: see ``node_folder``.
+    ``folder`` holds this node's launchers. A launcher ends if its framework is not ``allowed``, its
+    import is stuck, or it exceeds the memory budget. All end if ``memory_percent``, the node's
+    memory in use, is too high. With ``end_libraries``, all that have imported a job's libraries end
+    too. Running jobs need no warm launcher.
     """
     running = list(_survey_launchers(folder))
     if not running:
@@ -171,6 +173,8 @@ def _is_abandoned(home: Path) -> bool:
     is_marked_unusable = is_base_launcher and (home / UNUSABLE).exists()
     if is_marked_unusable or time.time() - last_use(home) < KEEP_FOLDER_S:
         return False
+    # The launcher's forks inherit its shared lock on the folder. While one of them runs, our
+    # exclusive lock fails with OSError.
     with closing_fd(os.open(home, _READ_FLAGS)) as folder:
         fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
     return True

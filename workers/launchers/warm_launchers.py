@@ -92,15 +92,16 @@ class _StillImportingError(WarmStartError):
 def node_folder() -> Path:
     """In a Ray worker, return the folder of its node's warm launchers.
 
-    The nodes of an embedded cluster share theirs. The Unix user of a project has its own, which no
-    other project can enter.
+    The nodes of an embedded cluster run on one machine and share a folder, unless SEPARATE_MARK
+    asks them to act like real machines. A project's Unix user has its own folder, which no other
+    project can enter.
     """
     import ray
     from ray._private.worker import _global_node
 
     is_shared = CLUSTER_MARK in os.environ and SEPARATE_MARK not in os.environ
     name = "warm" if is_shared else f"warm-{ray.get_runtime_context().get_node_id()[:12]}"
-    if user_folder(TMP) != TMP:
+    if user_folder(TMP) != TMP:  # this process runs as a project's Unix user
         return user_folder(TMP) / name
     return Path(_global_node.get_session_dir_path()).resolve() / name
 
@@ -192,6 +193,7 @@ class WarmLauncher:
 
         Does not wait for its imports.
         """
+        # Record our raylet, so that the warm launcher stays alive as long as this Ray node does.
         register_node(self.home.parent)
         make_home(self.home)
         env = import_environment(
@@ -223,7 +225,11 @@ class WarmLauncher:
                 raise
 
     def _base_environment(self) -> dict[str, str]:
-        """Return the variables with which a base launcher imports its framework."""
+        """Return the variables with which a base launcher imports its framework.
+
+        It serves any job, so leave out the variables that select GPUs (the keys of NO_GPUS). It
+        imports with one OpenMP thread, and each fork sizes the thread pools for its own job.
+        """
         node = {
             name: value
             for name, value in node_environment(os.environ, self.runtime).items()
@@ -240,7 +246,8 @@ class WarmLauncher:
         used first. If none fits, a new one imports this job's libraries. Raises WarmStartError, and
         then ``link`` is unused.
         """
-        # The launchers of a family agree in project, runtime and visible GPUs.
+        # The launchers of a family agree in project, runtime and visible GPUs. The keys of NO_GPUS
+        # are the variables that select GPUs, such as CUDA_VISIBLE_DEVICES.
         visible_gpus = map(request.env.get, NO_GPUS)
         family_prefix = f"{self._framework}-{_digest(project, self.runtime.key, *visible_gpus)}-"
         for_this_job = self._sibling(family_prefix + _digest(request.env.get("KEEPSTEP_JOB_ID")))
@@ -413,6 +420,7 @@ class ContainerLauncher(WarmLauncher):
             mounted = await run_in_thread(_identify_files, container.mounts)
         except OSError as error:
             raise WarmStartError(f"a folder of its container cannot be used: {error}") from error
+        # Only launchers with an equal ``project`` argument are reused, so mix the mounts into it.
         return await super().fork(
             link,
             replace(request, env=container.drop_hidden(request.env)),
@@ -441,7 +449,8 @@ def warm_launcher_for(
         return None
     if runtime.container is None:
         return WarmLauncher(node_folder(), base_framework(spec.framework), runtime, cgroups)
-    # The container lacks the folder for warm launchers in a warm-up, and with a Unix user.
+    # A warm launcher in a container needs its folder mounted there. That mount is missing if the
+    # runtime is only being prepared in advance, or if the job runs as a project's Unix user.
     if str(container_folder(spec.job_id)) not in runtime.container.mounts:
         return None
     return ContainerLauncher(node_folder(), base_framework(spec.framework), runtime, spec.job_id)

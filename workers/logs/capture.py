@@ -70,7 +70,8 @@ class _RankStream:
 class LogPump:
     """Moves output from the ranks' pipes to files.
 
-    Calls ``problem`` once for each log that cannot be written. ``mask`` hides secrets.
+    Calls ``problem`` with the rank and a message, once for each log that cannot be written.
+    ``mask`` hides secrets. With ``remote``, the logs go to an object store.
     """
 
     def __init__(
@@ -85,7 +86,9 @@ class LogPump:
         self.closed_bytes = 0  # of all logs that have ended
         self._streams: dict[int, _RankStream] = {}  # by rank
         self._by_fd: dict[int, _RankStream] = {}
+        # The streams that the writing thread has to look at.
         self._unstored_streams: set[_RankStream] = set()
+        # The monotonic time at which the current write began; None between writes.
         self._writing_since: float | None = None
         self._work_available = threading.Event()
         self._epoll = select.epoll()
@@ -93,9 +96,10 @@ class LogPump:
             threading.Thread(target=run, name=f"log{run.__name__}", daemon=True).start()
 
     def open(self, rank: int, path: Path, last_words: FatalLineBuffer | None = None) -> int:
-        """Start a log at ``path``.
+        """Start a rank's log at ``path``, and end its previous one.
 
-        Returns the write end for the rank; the caller must close it after the fork.
+        ``last_words`` also gets the output, and keeps the lines that show fatal errors. Returns the
+        write end of the pipe for the rank; the caller must close it after the fork.
         """
         self.close(rank)
         read_end, write_end = os.pipe2(os.O_CLOEXEC)
@@ -119,6 +123,8 @@ class LogPump:
             return ""
         # Allow a longer queue than usual, so that slow storage does not hide the last lines.
         self._read_pipe(stream, limit=4 * PIPE_BYTES, queue_capacity=QUEUE_BYTES + PIPE_BYTES)
+        # The masker holds back the last bytes while they may be the start of a secret. ``rest``
+        # has them in a form that is safe to show.
         text = (bytes(stream.tail) + stream.masker.rest).decode("utf-8", "replace")
         return "\n".join(render_lines(text.removesuffix("\n"))[-TAIL_LINES:])
 
@@ -132,6 +138,8 @@ class LogPump:
         stream = self._streams.pop(rank, None)
         if stream is None:
             return
+        # Allow a longer queue than usual, so that slow storage does not cost us the last lines. But
+        # limit what we read, because a stray process could write forever.
         self._read_pipe(stream, limit=16 * PIPE_BYTES, queue_capacity=QUEUE_BYTES + 16 * PIPE_BYTES)
         with stream.lock:
             self._end_stream(stream)
@@ -144,7 +152,8 @@ class LogPump:
         Returns False if that takes longer than ``seconds``.
         """
         deadline = time.monotonic() + seconds
-        # An ended stream stays in that set until the writing thread has closed its file.
+        # Also wait for ended streams. They stay in ``_unstored_streams`` until the writing thread
+        # gets to close their files.
         while any(
             stream.queued_bytes or stream.queue or not stream.is_open
             for stream in list(self._unstored_streams)
@@ -164,6 +173,7 @@ class LogPump:
                 for stream in streams
                 if stream is not None
             ]
+            # A pipe whose queue is full stays readable, so without a pause this loop would spin.
             if not all(had_room):
                 time.sleep(FULL_QUEUE_PAUSE_S)
 
@@ -193,7 +203,7 @@ class LogPump:
 
     def _record_output(self, stream: _RankStream, data: bytes, is_queue_full: bool) -> None:
         """Remember the end of the masked output, and queue it. With a full queue, skip it."""
-        # This keeps the lines with which a library may end the rank.
+        # ``last_words`` keeps the lines about fatal errors, which may later explain a failure.
         if stream.last_words is not None:
             stream.last_words.feed(data, time.time())
         stream.tail += data
@@ -215,11 +225,16 @@ class LogPump:
         stream.queued_bytes += len(data)
 
     def _end_stream(self, stream: _RankStream) -> None:
-        """Queue what the masker still holds back, and close the pipe. Hold the stream's lock."""
+        """Queue the bytes that the secret masker still holds back, and close the pipe.
+
+        The caller must hold the stream's lock.
+        """
         if stream.is_open:
             stream.is_open = False
             self._record_output(stream, stream.masker.end(), is_queue_full=False)
-            self._enqueue(stream, b"")  # marks skipped bytes at the end of the log
+            # Each entry carries the number of bytes skipped before it. So an empty one marks a gap
+            # at the very end of the log.
+            self._enqueue(stream, b"")
             with contextlib.suppress(OSError):
                 self._epoll.unregister(stream.fd)
             self._by_fd.pop(stream.fd, None)

@@ -48,7 +48,7 @@ class FatalLineBuffer:
         self._total_bytes = 0
 
     def feed(self, data: bytes, now: float) -> None:
-        """Take the next piece of output, with its secrets masked."""
+        """Search the next piece of output for markers. Its secrets must already be masked."""
         if not data:
             return
         text = self._last_bytes + data
@@ -82,6 +82,7 @@ class FatalLineBuffer:
         """
         # A line did not end the rank if it is old, or if the rank finished a step well after it.
         since = max(failed_at - RECENT_S, (step_at or 0.0) - SURVIVED_S)
+        # Iterate over a copy, because another thread may call ``feed`` meanwhile.
         lines = (
             line
             for marked in sorted(self._line_by_marker.copy().values())

@@ -61,9 +61,11 @@ class RemoteLogParts:
                     return
                 part = _RemoteLogPart(part.number - 1)
                 self._parts.append(part)
+            # There is room, so first tell the reader how much output was lost before ``data``.
             if self._skipped_bytes:
                 data = gap_mark(self._skipped_bytes) + data
             if data:
+                # Each part has a file of times, with one (offset, length, time) per write.
                 part.times += RECORD.pack(len(part.data), len(data), at)
                 part.data += data
             self._skipped_bytes = 0
@@ -85,7 +87,7 @@ class RemoteLogParts:
             folder.write(f"{name}.{part.number}{SUFFIX}", [times])
             folder.write(f"{name}.{part.number}", [data])
             # We keep KEPT_PARTS parts, so each new one pushes out the oldest, with a higher number.
-            is_new_part = part.stored_bytes < 0
+            is_new_part = part.stored_bytes < 0  # it is -1 before the first upload
             expired_number = part.number + KEPT_PARTS
             if is_new_part and expired_number <= FIRST_PART_NUMBER:
                 folder.remove(f"{name}.{expired_number}{SUFFIX}")

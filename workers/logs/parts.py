@@ -55,6 +55,7 @@ class LogParts:
         unwritten = memoryview(data)
         try:
             self._make_room(len(data))
+            # Before the new data, write a line that says how many bytes are missing at this place.
             if self._skipped_bytes:
                 mark = memoryview(gap_mark(self._skipped_bytes))
                 while mark:
@@ -68,16 +69,20 @@ class LogParts:
             self._skipped_bytes += len(unwritten)
 
     def _make_room(self, size: int) -> None:
-        """Open the newest part. Begin a new one if it cannot take ``size`` more bytes."""
+        """Open the newest part, and begin a new one if it is too large.
+
+        It is too large if it cannot take ``size`` more bytes, or if the disk has less free space
+        than the part takes. Even on a small disk, a part may grow to MIN_PART_BYTES.
+        """
         if self._log_fd < 0:
             self._folder.make()
             self._log_fd = self._open(self._newest_name)
         is_full = size > 0 and self._stored_bytes + size + RECORD.size > PART_BYTES
         is_disk_short = self._stored_bytes > max(MIN_PART_BYTES, self._measure_free_bytes())
-        if not self._stored_bytes:
+        if not self._stored_bytes:  # a new part would have no more room than this empty one
             return
-        # On a short disk, first try to delete the older part. If ``_drop_older`` succeeds, it has
-        # already begun a new part.
+        # If the disk is short of space, first try to delete the older part. If ``_drop_older``
+        # succeeds, it has already begun a new part.
         if is_full or (is_disk_short and not self._drop_older()):
             self._rotate()
 
@@ -114,10 +119,14 @@ class LogParts:
         return True
 
     def _append(self, data: memoryview, at: int) -> int:
+        """Write some of ``data`` to the newest part, and return how many bytes were written.
+
+        Also record in the file of times that they were printed ``at`` these Unix nanoseconds.
+        """
         with contextlib.suppress(OSError):  # output without a time is better than none
             if self._times_fd < 0:
                 self._times_fd = self._open(self._newest_name + SUFFIX)
-            # The time goes first, so a reader that sees the bytes also finds it.
+            # The time goes first, so a reader that sees the bytes also finds their time.
             offset = os.lseek(self._log_fd, 0, os.SEEK_END)
             self._stored_bytes += os.write(self._times_fd, RECORD.pack(offset, len(data), at))
         written = os.write(self._log_fd, data)
@@ -139,14 +148,16 @@ class LogParts:
         new_fd = self._open(new_name)
         try:
             os.ftruncate(new_fd, 0)
-            # The new part's first line counts all dropped output. Our own marks are not output.
+            # The new part begins with a mark: a line that counts all dropped output. That includes
+            # the older part, which is replaced now, except for its own mark.
             dropped = self._dropped_bytes
             older_bytes = self._folder.size(self._older_name)
             if older_bytes is not None:
                 dropped += older_bytes - self._older_mark_bytes
             mark = f"[keepstep: {dropped} bytes dropped here]\n".encode() if dropped else b""
             mark_bytes = os.write(new_fd, mark)
-            # In this order, a part never lies beside the times of another.
+            # Remove the older times first, so that a reader never pairs a part with the times of
+            # another part.
             self._folder.remove(self._older_name + SUFFIX)
             self._folder.rename(self._newest_name, self._older_name)
             with contextlib.suppress(FileNotFoundError):

@@ -25,8 +25,8 @@ REMOVED_NOTE = (
 class RetentionSchedule:
     """Decides when to run ``remove_old_logs``.
 
-    That looks at every generation. At each launch, it would make each recovery slower than the one
-    before.
+    That function looks at every earlier generation. If it ran at each launch, each recovery would
+    be slower than the one before.
     """
 
     def __init__(self) -> None:
@@ -34,9 +34,10 @@ class RetentionSchedule:
         self._printed_bytes = 0
 
     def take_turn(self, ranks: Sequence[int], printed_bytes: int) -> bool:
-        """Return whether to check now: if the node has other ranks, or they have printed enough.
+        """Return whether to run ``remove_old_logs`` now. If so, remember this check.
 
-        ``printed_bytes``: all that this node's ranks have printed so far.
+        A check is due if the node's ``ranks`` have changed since the last one, or have printed
+        CHECK_BYTES since. ``printed_bytes``: all that this node's ranks have printed so far.
         """
         if ranks == self._ranks and printed_bytes - self._printed_bytes < CHECK_BYTES:
             return False
@@ -51,7 +52,9 @@ def remove_old_logs(home: Path, ranks: Sequence[int], generation: int) -> None:
     earlier = [(number, folder) for number, folder in generations if number < generation]
     earlier.sort(key=lambda pair: pair[0], reverse=True)  # the newest first
     for rank in ranks:
-        remaining_bytes = RANK_BYTES - 2 * PART_BYTES  # the new generation may fill both its parts
+        # A log has at most two parts, and the new generation may fill both. The rest of the budget
+        # is large enough for the two newest earlier logs, so those always stay.
+        remaining_bytes = RANK_BYTES - 2 * PART_BYTES
         log = f"rank-{rank}.log"
         # Beside a log lie its times, and its older part ".1" with that part's times.
         companion_files = [log + suffix for suffix in (SUFFIX, f".1{SUFFIX}", ".1")]

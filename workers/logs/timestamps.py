@@ -4,7 +4,8 @@ It has one record per write, in the order of their offsets. A byte belongs to th
 starts at or before it. If that record ends before the byte, or the file is missing, the byte has no
 time.
 
-With times inside the log, output could pass for a time, and a progress bar would keep its first.
+The times are not inside the log, because a job's output could then be mistaken for a time, and a
+progress bar that redraws its line would keep the time of its first write.
 """
 
 from __future__ import annotations
@@ -45,5 +46,6 @@ def read_times(file: IO[bytes], offsets: Sequence[int]) -> list[int]:
     # An empty record in front catches the offsets that come before the first real one.
     records = np.frombuffer(bytes(RECORD.size) + whole_records, "<i8").reshape(-1, 3)
     record_of_offset = np.searchsorted(records[:, 0], offsets, side="right") - 1
+    # A record is three int64: the offset of a write, its length in bytes, and its time.
     starts, lengths, times = records[record_of_offset].T
     return list(np.where(offsets - starts < lengths, times, 0).tolist())

@@ -123,6 +123,7 @@ class SegmentStore:
         name = old_files[-1].name.replace(".segment", ".merged")
         self._folder.write(name, [encode_segment(merged)])
         for file in old_files:
+            # If the last old file was a merged one, we have just overwritten it with the result.
             if file.name != name:
                 self._folder.remove(file.name)
 
@@ -149,6 +150,7 @@ class SegmentStore:
             return None
         # Use the metric that reaches the furthest step.
         points = max(metrics.values(), key=lambda series: series[-1, STEP])
+        # Neighboring points may be several steps apart. ``clip`` avoids a division by zero.
         durations_s = np.diff(points[:, TIME]) / np.diff(points[:, STEP]).clip(1)
         step_s = float(np.median(durations_s)) if len(durations_s) else 0.0
         key = _parse_name(files[-1])
@@ -299,10 +301,13 @@ def _parse_name(file: StoredFile) -> _SegmentKey:
 def _plan_spans(files: Sequence[StoredFile], first: int, last: int) -> list[_SegmentSpan]:
     """Return which segment provides which of the steps ``first`` to ``last``, oldest first."""
     spans = []
-    newest_files = files[-5 * MAX_SEGMENTS :]  # only a job that fills the folder itself has more
+    # Merging keeps the number of files near MAX_SEGMENTS. This limit only bounds our work if the
+    # job's own code has put files into the folder.
+    newest_files = files[-5 * MAX_SEGMENTS :]
     # A segment replaces all earlier ones from its first step on, so we go backward.
     for file in reversed(newest_files):
         step, kind = file.name.rpartition("-s")[2].split(".")
+        # A merged file holds the history from its beginning, whatever step its name has.
         segment_start = 0 if kind == "merged" else int(step)
         span_start = max(first, segment_start)
         if span_start <= last:

@@ -68,6 +68,7 @@ def find_jumps(
     the middle of a long job.
     ``new``: the values since the resume. Only the first ones count, up to the largest of WINDOWS.
     """
+    # Compare within the stage of the first step after the resume.
     (stage,) = _find_stages(new, np.array([resume.step + 1.0]))
     jumps = []
     for name in filter(is_loss, new):
@@ -122,16 +123,16 @@ def _find_return_to_start(
         start_level = levels[0]
         level_before = float(np.median(before[-max(5, width) :]))
         level_after = float(np.median(after[:width]))
-        gain = start_level - level_before
+        fall = start_level - level_before
         noise_limit = SIGMAS * _estimate_spread(before, width)
-        had_fallen_clearly = gain > max(noise_limit, MIN_FALL_SHARE * abs(level_before))
-        is_back_at_start = abs(level_after - start_level) < gain / 3
+        had_fallen_clearly = fall > max(noise_limit, MIN_FALL_SHARE * abs(level_before))
+        is_back_at_start = abs(level_after - start_level) < fall / 3
         if had_fallen_clearly and is_back_at_start:
             # A loss that has gone back up before may do so again, whatever the resume did. So once
-            # it had made half of its gain, it must never have come near its start again.
-            has_fallen = np.logical_or.accumulate(levels < start_level - gain / 2)
+            # it had made half of its fall, it must never have come near its start again.
+            has_fallen = np.logical_or.accumulate(levels < start_level - fall / 2)
             later_levels = levels[has_fallen & is_undisturbed[: len(levels)]]
-            if (later_levels < start_level - gain / 3).all():
+            if (later_levels < start_level - fall / 3).all():
                 return LossJump(name, level_before, level_after)
     return None
 

@@ -60,6 +60,7 @@ class LossRiseWatch:
                 # Each flush repeats its whole segment, so skip to the steps that we don't know.
                 series = metrics[name]
                 unseen = series[series[:, STEP].searchsorted(known_step) :]
+                # Keep only the finite values of the current stage, and drop ``known_step`` itself.
                 new = select_stage_series({**metrics, name: unseen}, name, self._stage)
                 new = new[(new[:, STEP] > known_step) & np.isfinite(new[:, MEAN])]
                 # To limit the memory, keep only the first and the newest values.
@@ -145,7 +146,8 @@ def _is_calm(series: SeriesArray) -> bool:
 def _find_good_step(series: SeriesArray, levels: MetricArray, limit: float) -> int:
     """Return the last step whose weights still gave a loss of at most ``limit``.
 
-    We search only up to the block after the last low one of ``levels``.
+    We first find the last block whose level is that low. The rise may begin inside the following
+    block, so we search the single values up to the end of that block.
     """
     last_low_block = np.flatnonzero(levels <= limit)[-1]
     search_end = (last_low_block + 2) * BLOCK

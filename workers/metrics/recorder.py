@@ -64,6 +64,7 @@ class _MetricBufferReader:
         self.is_last_rank = is_last_rank
         self.rise_watch: LossRiseWatch | None = None
         self.path = path
+        # The script could replace the file, so follow no link, and don't block on a named pipe.
         self.descriptor = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK)
         self.stored_count = -1  # how many of its values are in storage; -1 before the first flush
 
@@ -154,6 +155,8 @@ class MetricRecorder:
 
         Call it instead of ``start``.
         """
+        # ``close`` opens the buffers, so we can still read them after their files are removed. It
+        # also makes the thread, which we start below, do only the final flush.
         self.close()
         for buffer in self._buffers.values():
             buffer.path.unlink(missing_ok=True)
@@ -216,12 +219,13 @@ class MetricRecorder:
                 has_begun_segment = True
             while self._store_segment(generation, buffer):
                 has_begun_segment = True
-            # Its ranks have ended, so this buffer is complete. ``drain`` has already removed its
-            # files, and their names may belong to the next attempt by now.
+            # The ranks of an earlier generation have ended, so their buffer is complete and can go.
+            # After ``drain``, the file is already gone, and the next attempt may use its name.
             if generation < newest_generation and not self._is_draining:
                 with self._lock:
                     buffer.path.unlink(missing_ok=True)
                     os.close(self._buffers.pop((generation, buffer.is_last_rank)).descriptor)
+        # Look for a jump of the losses after a resume.
         self.check.compare(newest=newest_generation)
         if has_begun_segment:  # there may be too many now, so merge the oldest
             for is_last_rank in {buffer.is_last_rank for _, buffer in buffers}:

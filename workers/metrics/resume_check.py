@@ -65,7 +65,8 @@ class LossJumpCheck:
         each loss, which is all that the comparison needs.
         """
         pending = self.pending.get(generation)
-        # We ignore later segments, and a script that has restored nothing and starts over.
+        # Only values that begin right after the restored step matter. That leaves out later chunks
+        # of the generation's metrics, and a script that has restored nothing and starts over.
         if pending is None or first_step != pending.step + 1:
             return
         last_step = pending.step + NEW_STEPS
@@ -74,6 +75,7 @@ class LossJumpCheck:
         losses = {
             name: slice_series(metrics[name], 0, last_step)[:wanted_count].copy() for name in names
         }
+        # ``compare`` looks at this resume again only if more loss values have arrived.
         known_count = sum(len(series) for name, series in pending.new.items() if name != STAGE)
         if sum(map(len, losses.values())) > known_count:
             pending.has_new_values = True
@@ -134,13 +136,15 @@ class LossJumpCheck:
 def read_around_resume(
     history: SegmentStore, names: set[str], first: int, resumed: int
 ) -> dict[str, SeriesArray]:
-    """Return each value of the job's steps from ``first`` on, and around the step ``resumed``.
+    """Return the stored series of the metrics ``names`` for two ranges of steps.
 
-    The middle of a long job is left out.
+    The first range begins at the job's ``first`` step, and shows the loss with which training
+    began. The second surrounds the step ``resumed``. The middle of a long job is left out.
     """
     recent_from = max(first, resumed - PAST_STEPS)
     start_range = (first, min(first + START_STEPS, recent_from) - 1)
     recent_range = (recent_from, resumed + NEW_STEPS)
+    # Ask for one point per step, so that the overview merges no values.
     parts = [
         history.overview(names, low, high, points=high - low + 1)
         for low, high in (start_range, recent_range)

@@ -40,17 +40,21 @@ def choose_level(series: SeriesArray, points: int) -> int:
     """Return the lowest level at which the series has at most ``points`` buckets."""
     if len(series) <= points:
         return 0
-    # Only ``points - 1`` pairs of neighbors may stay apart, so the next widest pair must merge.
+    # The distance of two neighbors is the XOR of their steps, counted from 0. Its bit length is the
+    # lowest level at which they share a bucket. With ``points`` buckets, only ``points - 1`` pairs
+    # of neighbors may stay apart, so the pair with the next largest distance must merge.
     widest_to_merge = np.partition(_neighbor_distances(series), -points)[-points]
     level = int(widest_to_merge).bit_length()
-    return max(1, level)  # level 0 merges nothing, and a forged series can repeat a step
+    # A forged series can repeat a step, which gives a distance of 0. But level 0 merges nothing.
+    return max(1, level)
 
 
 def coarsen_series(series: SeriesArray, level: int) -> SeriesArray:
     """Merge the points that share a bucket of ``level``."""
     if not level or not len(series):
         return series
-    # The indexes of the first and the last point in each bucket.
+    # Find the indexes of the first and the last point in each bucket. The distance of two neighbors
+    # is the XOR of their steps, counted from 0. A bucket starts where bits survive the shift.
     starts = np.append(0, np.flatnonzero(_neighbor_distances(series) >> level) + 1)
     lasts = np.append(starts[1:], len(series)) - 1
     merged: SeriesArray = series[lasts]  # a copy, with the step and time of each last point

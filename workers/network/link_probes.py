@@ -106,7 +106,8 @@ class LinkMonitor:
     def list_broken(self) -> tuple[BrokenLink, ...]:
         """Return the links that have been silent for ``limit_s`` seconds.
 
-        With ``network_s: auto``, a link that has never worked gets at most FIRST_CONTACT_S.
+        If the job leaves that limit to KeepStep (``network_s: auto``), a link that has never
+        answered a probe counts as broken after FIRST_CONTACT_S at the latest.
         """
         first_contact_limit_s = self.limit_s
         if self._is_auto:

@@ -39,6 +39,8 @@ class PortBlock:
     def __init__(self, host: str) -> None:
         """Reserve a random free block. If there is none, let the kernel choose a single port."""
         self._sockets: list[socket.socket] = []
+        # The kernel takes the ports of outgoing connections from this range, so blocks lie outside
+        # it.
         low, high = map(int, OUTGOING.read_text().split())
         candidates = list_port_blocks(low, high)
         random.shuffle(candidates)
@@ -96,6 +98,7 @@ class ReservedPorts:
         Within a generation, the answer stays the same.
         """
         if not self._blocks or self._generation != generation:
+            # Reserve the new blocks before we free the old ones, so that their ports differ.
             fresh = [PortBlock(host) for _ in range(count)]
             self.free()
             self._generation = generation

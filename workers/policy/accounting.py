@@ -64,7 +64,7 @@ def update_time_account(group: Group, now: float) -> Group:
             account = _book_start(group, account, now)
         if first_rank.generation == account.generation:  # its start is settled, maybe just now
             account = _book_training(group, account, now)
-        # Only rank 0 counts the updates of a later stage.
+        # In a later stage, we see only the calls of optimizer.step(), and only rank 0 counts them.
         if first_rank.rank == 0 and group.later_stage:
             account = _book_later_stage(group, account, group.later_stage, now)
     if group.stage is CoordinatorState.ENDED:
@@ -207,6 +207,7 @@ def _book_start(group: Group, account: TimeAccount, now: float) -> TimeAccount:
     # KeepStep has restored this step, or the script has loaded it from its own checkpoint.
     restored_step = first_to_step.restored or first_to_step.loaded_step or 0
     best_step = max(account.best_step, restored_step)
+    # The new ranks count their step times from zero, so forget the totals of the previous ones.
     account = replace(account, generation=generation, best_step=best_step, times={})
     return _advance_to_step(account, restored_step + 1)
 
@@ -222,8 +223,9 @@ def _book_unmeasured(group: Group, account: TimeAccount, now: float) -> TimeAcco
     is_running = generation == group.generation.number and group.stage in RANKS_RUN
     if is_running:
         return account
-    # A script that reports steps has only failed to start if it has made steps before, or if a rank
-    # has restored its state and then not succeeded. That time is left to the next start's gap.
+    # If the script is known to report steps, a generation without any may be a failed start. We
+    # assume so if the job has made steps before, or if a rank has restored its state and then not
+    # succeeded. Leave that time unsettled, so that it counts toward the next generation's start.
     was_cut_short = any(rank.exit_code != 0 and rank.restored_at is not None for rank in ranks)
     if group.progress.reports_steps and (account.best_step or was_cut_short):
         return account
@@ -236,9 +238,10 @@ def _book_unmeasured(group: Group, account: TimeAccount, now: float) -> TimeAcco
 
 
 def _find_finished_step(group: Group, now: float) -> tuple[int, float]:
-    """Return the newest step that all running ranks have reported, and its time.
+    """Return the newest finished step, and when it ended; (0, now) if there is none.
 
-    Once they stop, return the newest that any rank has finished.
+    While the group trains, a step is finished only when all running ranks have reported it. Once
+    the group stops training or no rank runs, the newest step of any rank counts.
     """
     steps_of_all = []
     steps_of_running = []
@@ -272,6 +275,9 @@ def _book_steps(group: Group, account: TimeAccount, now: float) -> TimeAccount:
         bucket: share * new_share
         for bucket, share in _split_step_time(group.ranks, account.times).items()
     }
+    # A step number that comes up again proves a repetition only if the numbering goes on across
+    # restarts. It does after run.restore, or if we count the optimizer's steps for the script and
+    # know from which one it has resumed.
     has_restored = any(rank.restored is not None for rank in group.ranks)
     if has_restored or _continues_counted_steps(group, account):
         shares[Bucket.REPEATED_STEPS] = repeated_share
@@ -281,6 +287,7 @@ def _book_steps(group: Group, account: TimeAccount, now: float) -> TimeAccount:
         shares[Bucket.UNMEASURED] = repeated_share
     shares[Bucket.VERIFICATION] = verification_share
     account = _settle(account, finished_at, now, shares)
+    # Remember the ranks' running totals, so that the next call splits only the time since now.
     times = {rank.rank: rank.times for rank in group.ranks if rank.times}
     return _advance_to_step(replace(account, times=account.times | times), step)
 
@@ -303,28 +310,29 @@ def _book_later_stage(
 ) -> TimeAccount:
     """Settle the time of a training without snapshots that follows one with them.
 
-    We see at most the updates of rank 0's optimizer. They are not the job's steps, so their time is
-    unmeasured, unless they provably repeat updates from before a restart.
-
-    There are three steps: settle the gap before this generation if that is still open, settle all
-    time as unmeasured if no updates are counted, or else split it into repeated and other updates.
+    All that we may see of it are "updates": the calls of optimizer.step() on rank 0. They are not
+    the job's steps, so their time is unmeasured, unless they provably repeat updates from before a
+    restart.
     """
     rank = group.ranks[0]
     updates = group.ranks[0].updates
+    # ``later.step`` is None if we have never seen an update of this training. Its time can then be
+    # settled at once, because no report will explain it.
     runs_without_updates = (
         later.step is None and rank.has_stepped_down and group.stage is CoordinatorState.TRAINING
     )
     if not (updates or runs_without_updates):
         return account
-    if account.generation < rank.generation:  # the generation has begun with this training
+    # The generation has begun with this training, so the time of its restart is not settled yet.
+    if account.generation < rank.generation:
         began_at = updates.first_step_at if updates else now
         gap_bucket = _classify_gap(group, account, rank.generation)
         account = _settle(account, began_at, now, {gap_bucket: 1.0})
         account = replace(account, generation=rank.generation, step=later.after_step, times={})
     if updates is None:
         return _settle(account, now, now, {Bucket.UNMEASURED: 1.0})
-    # ``later_step`` is the last update that is settled. After a restart, that is the first one of
-    # this generation, which the gap includes.
+    # Find the last settled update. After a restart, that is the first one of this generation,
+    # because the first update counts toward the restart.
     settled_generation, settled_step = account.later_step
     if settled_generation != rank.generation:
         settled_step = (later.resumed_step or 0) + 1
@@ -362,9 +370,10 @@ def _advance_to_step(account: TimeAccount, step: int) -> TimeAccount:
 def _split_step_time(
     ranks: tuple[RankReport, ...], settled: dict[int, StepTimes]
 ) -> dict[Bucket, float]:
-    """Return how the ranks have spent their time since the last entry, as shares that add up to 1.
+    """Return how the ranks have spent their unsettled step time, as shares that add up to 1.
 
-    A rank's ``times`` are running totals. ``settled`` has them as of that entry, by rank.
+    A rank's ``times`` are running totals. ``settled`` has the totals that are already in the
+    account, by rank.
     """
     totals = [
         (rank.times, settled.get(rank.rank, StepTimes(0, 0.0))) for rank in ranks if rank.times
@@ -381,9 +390,10 @@ def _split_step_time(
     def mean_share(field: str) -> float:
         return sum(list_seconds(field)) / sum(elapsed_s)
 
-    # A stall of one rank holds up all, so the slowest rank decides its share.
+    # A claim is the share of the time that a bucket should get. If one rank stalls (it compiles,
+    # saves or works between steps), all others wait. So the longest stall decides the claim.
     claims = {bucket: max(list_seconds(field)) / max(elapsed_s) for field, bucket in STALLS.items()}
-    # The ranks that waited for it have measured that time as communication.
+    # The waiting ranks have measured that wait as communication. Don't count it twice.
     waited_for_stalls = sum(claims.values()) - sum(map(mean_share, STALLS))
     claims[Bucket.DATA_WAIT] = mean_share("data_wait")
     claims[Bucket.COMMUNICATION] = mean_share("communication") - max(0.0, waited_for_stalls)
@@ -432,7 +442,8 @@ def _guess_pending_bucket(group: Group, account: TimeAccount) -> Bucket:
         return Bucket.VERIFICATION
     if account.step >= account.best_step:
         return Bucket.PRODUCTIVE
-    # The step is below the best one. That proves a repetition only if the numbering goes on.
+    # The step is below the best one. That proves a repetition only if the steps keep their numbers
+    # across a restart, instead of counting from 1 again.
     if group.progress.reports_steps or _continues_counted_steps(group, account):
         return Bucket.REPEATED_STEPS
     return Bucket.UNMEASURED

@@ -26,7 +26,8 @@ def lacks_snapshot_memory(observation: GroupObservation) -> bool:
     for agent in observation.agents:
         notes = agent.status.notes if agent.status else ()
         for _, reason, text in notes:
-            # With COPIES_BLOCK, that warning is about time, not about memory.
+            # The same reason also warns that snapshots now pause training for longer. Such a
+            # warning contains the sentence COPIES_BLOCK, and says nothing about memory.
             if reason == EventReason.SNAPSHOTS_DEGRADED and COPIES_BLOCK not in text:
                 return True
     return False
@@ -87,6 +88,7 @@ def save_and_vacate(group: Group, observation: GroupObservation, now: float) -> 
     if is_at_rung(group):
         unsaved = f"its newest state could not be saved: {problem}" if problem else ""
         return close_group(group, now, Outcome.STOPPED, Reason.AT_RUNG, unsaved)
+    # Unless the request was withdrawn, end if the state is stored, and refuse if it is not.
     if group.membership.vacate is not None and group.membership.should_vacate:
         if problem is None:
             return close_group(

@@ -6,10 +6,10 @@ ranks, begins only when no process of an earlier one is left on any node. An out
 
 ``group.stage`` is what the coordinator is doing, and each stage has a handler. A handler returns a
 ``GroupDecision``, or a ``Group`` in its next state, which is handled at once. ``group.stage_since``
-is when the stage began, ``group.recovery`` the open incident, and ``group.end`` the server's
-request to end. A verdict says what has failed and who is to blame. To vacate is to save and end, so
-that the nodes become free. ``lose_group`` ends only this attempt, and the server then starts
-another.
+is when the stage began, ``group.recovery`` the open incident, and ``group.end_request`` the
+server's request to end. A verdict says what has failed and who is to blame. To vacate is to save
+and end, so that the nodes become free. ``lose_group`` ends only this attempt, and the server then
+starts another.
 """
 
 from __future__ import annotations
@@ -215,7 +215,8 @@ def _decide_transition(group: Group, observation: GroupObservation, now: float) 
     ):
         group = end_idle_group(group, now)
     is_idle = group.stage in _BETWEEN_GENERATIONS
-    # The group must give up its nodes, and has no training ranks to pause, so it saves at once.
+    # The group must give up its nodes, and has no training ranks to pause. So it saves at once,
+    # unless new nodes must first receive the state that they are to save.
     if group.membership.should_vacate and is_idle and not _is_state_on_its_way(group):
         group = group.enter_stage(CoordinatorState.SAVING, now)
     if must_save_now(group, observation, now):  # a node shuts down
@@ -293,7 +294,8 @@ def _record_observation(group: Group, observation: GroupObservation, now: float)
 
     A note is a message from an agent for the user. It is dropped if it says nothing new.
     """
-    # A stall of the coordinator must not use up the stage's time limits.
+    # ``lapse_s`` is how long the coordinator has stalled, which must not use up the stage's time
+    # limits. ``fence`` is the highest fencing token of any server, by which older ones are refused.
     group = replace(
         group,
         stage_since=group.stage_since + observation.lapse_s,
@@ -350,6 +352,7 @@ def _record_training_ranks(group: Group, observation: GroupObservation, now: flo
     # Track a training without snapshots that follows one with them. This needs the new
     # ``best_step``.
     group = remember_later_stage(group, now)
+    # The job's protection says how much of its work a restart would keep.
     return remember_protection(group, now)
 
 
@@ -405,6 +408,7 @@ def _decide_warming(group: Group, observation: GroupObservation, now: float) -> 
     )
     is_late = now - group.stage_since > PROBLEM_REPORTS_S
     # Whether the other nodes fail too decides who is to blame, so wait a while for their reports.
+    # There is no need to wait if the verdict already blames the user.
     if verdict is not None and (all_reported or verdict.kind == FailureClass.USER or is_late):
         return handle_unready_nodes(group, observation, now, verdict)
     if not lost_agents and all(
@@ -480,8 +484,10 @@ def _decide_training(group: Group, observation: GroupObservation, now: float) ->
     # A lost node is the cause, unless a rank has failed for a reason of its own. A secondary
     # failure is that of a rank that has only lost a peer.
     if node_failure is not None and (verdict is None or all(map(is_secondary_failure, failed))):
+        # The ranks on the surviving nodes may show that the loss happened earlier than we saw it.
         return handle_failure(group, now, correct_by_survivors(node_failure, group, observation))
-    # A planned move comes before the verdict, because its SIGTERM makes ranks exit.
+    # A planned move to other nodes comes before the verdict, because the move's SIGTERM makes ranks
+    # exit, which would look like a failure.
     move_result = finish_move(group, observation, ranks, now)
     if move_result is not None:
         return move_result
@@ -524,7 +530,10 @@ def _decide_without_failure(
 def _watch_progress(
     group: Group, observation: GroupObservation, ranks: tuple[RankReport, ...], now: float
 ) -> Transition:
-    """Check running ranks for a hang, note when they train, and move them if that is due."""
+    """Check running ranks for a hang, note when they train, and begin a move if one is due.
+
+    A move stops the ranks on purpose, because better nodes are ready or the group must vacate.
+    """
     hang = check_hang(group, observation, ranks, now)
     if hang.verdict is not None:
         storage_result = blame_storage(group, observation, now, hang.verdict)
@@ -576,8 +585,8 @@ def _handle_clean_exit(
     group: Group, observation: GroupObservation, ranks: tuple[RankReport, ...], now: float
 ) -> Transition:
     """After all ranks have exited with code 0, check ``success`` and store the outputs."""
-    # Ranks that went back to an older step to verify the resume must not end without the newest
-    # state.
+    # The ranks may have restored an older step, to repeat steps and so verify the resume. If the
+    # script has ended without reproducing the newest state, give up that repeat.
     problem = find_wrong_ending(group)
     if problem:
         return abandon_repeat(group, now, problem)
@@ -629,6 +638,7 @@ def _decide_stopping(group: Group, observation: GroupObservation, now: float) ->
             text = f"processes {stuck_pids} survived SIGKILL. Restart their node"
             return lose_group(group, now, Reason.PROCESSES_STUCK, text)
         return stop_ranks(group, observation, now)
+    # Wait while nodes copy the script's files, or a node that shuts down retries their upload.
     # This wait needs no limit: agents give up if storage stalls, and a shutdown ends the group.
     if is_copying_files(observation) or would_strand_files(group, observation):
         return GroupDecision(group, (), "CopyingFiles", now + REPEAT_S)
@@ -642,8 +652,8 @@ def _decide_stopping(group: Group, observation: GroupObservation, now: float) ->
     if group.recovery is not None and group.recovery.stopped_at is None:
         group = replace(group, recovery=replace(group.recovery, stopped_at=now))
     if group.history.not_before is not None and now < group.history.not_before:
-        # This is the backoff after repeated failures. Time limits count from ``since``, so move it:
-        # the pause must not use up the time in which a lost agent may return.
+        # This is the backoff after repeated failures. Time limits count from ``stage_since``, so
+        # move it: the pause must not use up the time in which a lost agent may return.
         group = replace(group, stage_since=group.history.not_before)
         return GroupDecision(group, (), "BackingOff", group.history.not_before)
     if not all(agent.status and agent.status.ready for agent in observation.agents):

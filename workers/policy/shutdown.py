@@ -139,9 +139,10 @@ def _mark_unsaved(group: Group, now: float, why: str) -> Group:
 
 
 def end_idle_group(group: Group, now: float) -> Group:
-    """End a group that is not training.
+    """End a group that is not training, at the server's request.
 
-    Save the snapshots of the last generation if requested, unless the group was rolling back.
+    If the request asks for a save and the nodes may hold snapshots worth saving, begin that save.
+    Otherwise close the group at once. Snapshots are not worth saving during a rollback.
     """
     assert group.end_request is not None
     if group.end_request.save and group.may_hold_state:
@@ -279,8 +280,9 @@ def close_group(
 def _must_await_upload(group: Group, observation: GroupObservation, now: float) -> bool:
     """Return whether the group must stay until an object store accepts the script's files.
 
-    It stays while a responding node retries an upload. A canceled job does not wait. Neither does
-    one whose nodes go away in any case, unless a shutdown still leaves time.
+    The group stays while a responding node retries an upload. A canceled job does not wait.
+    Neither does a job that must urgently leave nodes that are going away, unless a node that got
+    SIGTERM still has time until its deadline.
     """
     request = observation.end_request or group.end_request
     is_canceled = request is not None and not request.will_resume

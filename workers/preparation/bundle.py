@@ -70,6 +70,7 @@ def unpack_bundle(url: str | None, into: Path, paths: Collection[str] = EVERYTHI
         for bundle, entry in entries:
             target = Path(bundle.extract(entry, into))
             mode = (entry.external_attr >> 16) & 0o777  # zip keeps Unix modes in the upper bits
+            # Mode 0 means that the zip has stored none. The owner may always read and write.
             if mode and target.is_file():
                 os.chmod(target, mode | 0o600)
 

@@ -115,6 +115,7 @@ class NodeCache:
         """Fill the entry's folder from scratch with ``make``, and mark it as complete."""
         Path(f"{entry.path}.complete").unlink(missing_ok=True)
         _remove_folder(entry.path)
+        # Make room before the new folder fills up.
         self.evict()
         entry.path.mkdir()
         try:
@@ -122,6 +123,7 @@ class NodeCache:
         except BaseException:
             _remove_folder(entry.path)
             raise
+        # A mark without a size holds only for this boot. The flush then adds the size.
         mark = self._write_mark(entry.path.name, size=None)
         self._flush_in_background(entry, mark)
 
@@ -133,6 +135,8 @@ class NodeCache:
         try:
             yield
         finally:
+            # Each mark has a unique id. A new mark keeps a flush that began before the end of these
+            # changes from declaring them to be on disk.
             with contextlib.suppress(OSError):
                 mark = self._write_mark(entry.path.name, size=None)
                 self._flush_in_background(entry, mark)
@@ -204,6 +208,7 @@ class NodeCache:
         with _closing(lock):
             if not even_if_complete and self._read_mark(name) is not None:
                 return False
+            # The pattern also matches drafts of the mark that an interrupted write has left.
             for mark in self.root.glob(f"{name}.complete*"):
                 mark.unlink(missing_ok=True)
             _remove_folder(self.root / name)
@@ -227,6 +232,8 @@ class NodeCache:
         """Return the mark of a complete folder; None for any other."""
         with contextlib.suppress(FileNotFoundError, ValueError):
             mark: dict[str, object] = json.loads((self.root / f"{name}.complete").read_text())
+            # The mark gets its size only after the flush. Without that, a power failure may have
+            # lost files, so the mark counts only during the boot that wrote it.
             is_on_disk = mark["bytes"] is not None
             is_valid = is_on_disk or mark["boot"] == _read_boot_id()
             if is_valid and (self.root / name).is_dir():

@@ -48,6 +48,9 @@ def fit_leftovers(
     extra_requirements = []
     for package in replacements:
         for name, leftover in leftovers.items():
+            # The lock has all that the replacement always needs, so it can require a leftover only
+            # optionally. Several extras may do so, each with its own bounds. The leftover may stay
+            # if it fits any of them. Otherwise we ask for the first.
             bounds = [
                 requirement.specifier
                 for requirement in _parse_requirements(package)
@@ -67,6 +70,8 @@ def describe_broken(job_lock: PackageLock, installed: Mapping[str, Distribution]
     """
     versions = {package["name"]: package.get("version") for package in job_lock.packages}
     warnings = []
+    # Skip KeepStep's own packages: the resolver excludes them, so the warning's advice would not
+    # work for them.
     for name in sorted(installed.keys() - versions.keys() - {"keepstep", "keepstep-server"}):
         for requirement in filter(_is_required, _parse_requirements(installed[name])):
             version = versions.get(requirement.name)

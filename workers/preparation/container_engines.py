@@ -86,6 +86,7 @@ class ContainerEngine:
         binds |= {
             path: f"{path}:{path}:{'rw' if writable else 'ro'}" for path, writable in mounts.items()
         }
+        # Sorted by destination, a folder comes before the mounts inside it.
         options = [f"{bind}={binds[destination]}" for destination in sorted(binds)]
         options += [option for device in devices for option in _DEVICES[self.name][device]]
         if self.name == APPTAINER:
@@ -136,8 +137,9 @@ def hidden_variables(
 ) -> dict[str, str]:
     """Return the node's variables that a container must not get.
 
-    These would hide a variable of the image, or name a path that the container does not see. The
-    job's own variables always pass.
+    Such a variable would override one that the image sets (``image_names``), is a search path, or
+    names a path outside of the container's ``mounts``. The job's own variables (``job_names``), the
+    GPU variables and TMPDIR always pass.
     """
 
     def is_hidden(name: str, value: str) -> bool:

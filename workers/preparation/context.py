@@ -117,7 +117,10 @@ class PreparationContext:
 
     @contextlib.contextmanager
     def working(self) -> Iterator[None]:
-        """Store the log while the work runs. After a failure, ``activity`` stays."""
+        """Wrap the whole preparation, and copy its log to storage in a thread meanwhile.
+
+        Success clears ``activity``. After a failure, ``activity`` still says what was being done.
+        """
         done = threading.Event()
         storing = start_thread(self._store_log_until, done)
         try:
@@ -217,7 +220,7 @@ class PreparationContext:
         """Run a program, and return its exit code and the end of its output.
 
         ``quiet``: don't log. ``prefix``: a command that runs it in a container. Raises
-        CannotPrepare after ``close`` or at the time limit, and OSError.
+        CannotPrepare after ``close``, UnusableJob at the time limit, and OSError.
         """
         if not quiet:
             self.log(f"$ {shlex.join([os.path.basename(command[0]), *command[1:]])}")

@@ -71,7 +71,8 @@ def prepare_runtime(
     key = _compute_cache_key(preparation, uv, runtime, locked, interpreter)
     build = partial(_build_environment, preparation, uv, runtime, locked, interpreter)
     # A cached environment may have been changed, or be too old. Other jobs may still use it, so we
-    # leave it alone, and build a new one under the next number.
+    # do not delete it, and build a new one under the next number. ``discard`` only makes it the
+    # first to go when the cache needs space.
     for number in itertools.count():
         entry = preparation.use_cache_entry(f"env-{key}-{number}", "its runtime", build)
         if _is_intact(entry.path):
@@ -123,11 +124,12 @@ def _summarize_conflicts(conflicts: list[str]) -> str:
 
 
 def _list_versions(interpreter: BaseInterpreter, modules: tuple[str, ...]) -> str:
-    names = {
+    """Return text such as "torch 2.5.1, jax". A module without a package has only its name."""
+    text_by_package = {
         name: f"{package.name} {package.version}"
         for name, package in interpreter.packages().items()
     }
-    return ", ".join(names.get(canonicalize_name(module), module) for module in modules)
+    return ", ".join(text_by_package.get(canonicalize_name(module), module) for module in modules)
 
 
 def _compute_cache_key(
@@ -148,6 +150,7 @@ def _compute_cache_key(
     # A setup command sees the secrets and the indexes.
     setup_facts = runtime.setup and (runtime.setup, uv.secrets, sorted(uv.variables.items()))
     # No hash covers a package from a folder outside the code, so such a job shares with no other.
+    # The URL of its own folder makes its key unique.
     job_identity = lock.list_external_packages(locked) and preparation.spec.storage_url
     facts = (lock.with_secrets(locked, uv.secrets).text, node_facts, setup_facts, job_identity)
     return hashlib.sha256(repr(facts).encode()).hexdigest()[:32]
@@ -208,6 +211,7 @@ def _activation_variables(
         folders.append(os.path.dirname(base.path))
     folders.append(search_path)
     variables = {"VIRTUAL_ENV": str(venv), "PATH": os.pathsep.join(folders)}
+    # Keep the node's packages from getting in through its PYTHONPATH.
     if not runtime.inherits:
         variables["PYTHONPATH"] = ""
     return variables
@@ -248,6 +252,7 @@ def _build_environment(
     if runtime.inherits:
         (site / "inherited.pth").write_text(interpreter.path_file)
     env = _activation_variables(preparation, venv, runtime, interpreter)
+    # Unless the job turns it off, uv compiles the Python files now, so that ranks start faster.
     env["UV_COMPILE_BYTECODE"] = uv.variables.get("UV_COMPILE_BYTECODE", "1")
     # A setup may edit installed files, and hard links would spread that to other environments.
     if runtime.setup:
@@ -369,6 +374,7 @@ def _make_read_only(folder: Path) -> None:
         for place, _, files in os.walk(folder)
         if any(name.endswith(".py") for name in files)
     ]
+    # Create the folders now, because Python cannot do so later. A parent may be read-only already.
     for cache in caches:
         cache.parent.chmod(0o755)
         cache.mkdir(exist_ok=True)

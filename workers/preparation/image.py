@@ -129,6 +129,7 @@ def open_image(preparation: PreparationContext, runtime: RuntimeSpec) -> ImagePy
 
     mounts = _choose_mounts(preparation)
     inputs = list_input_mounts(preparation.spec.inputs)
+    # The engines' mount options use colons and commas as separators.
     unmountable = [path for path in (*mounts, *inputs.values(), *inputs) if set(path) & set(":,")]
     if unmountable:
         raise CannotPrepare(
@@ -136,15 +137,16 @@ def open_image(preparation: PreparationContext, runtime: RuntimeSpec) -> ImagePy
             "because that path has a colon or a comma"
         )
     visible_paths = [*mounts, *inputs]
-    # Keep the node's variables out if they would hide the image's, or name a path that it lacks.
+    # The container does not get a variable of the node that would override one of the image, or
+    # that names a path which the container cannot see.
     job_names = [*preparation.spec.env, *preparation.secrets]
     hidden = container_engines.hidden_variables(
         preparation.env, python.env, job_names, visible_paths
     )
     command = engine.command(image, python.path, mounts, _list_devices(preparation), inputs)
     container = ContainerCommand(command, engine_env, hidden, sorted({*mounts, *inputs.values()}))
-    # References in the job's ``env``, such as $PATH, mean what a container would see without that
-    # ``env``. So we also need the hidden variables for a job that sets none.
+    # A reference such as $PATH in the job's ``env`` expands to the value that the container has
+    # before ``env`` is applied. So list the hidden variables again, as if the job set none.
     hidden_before_job = container_engines.hidden_variables(
         preparation.env, python.env, job_names=(), mounts=visible_paths
     )
@@ -161,21 +163,22 @@ def _inspect_python(
     """
     preparation = images.preparation
     engine = images.engine
+    # ``_DESCRIBE`` is the script that we run in the image. Another script needs a new entry.
     cache_key = repr((content_id, engine.name, engine.options, runtime.venv, _DESCRIBE))
     name = f"image-{hashlib.sha256(cache_key.encode()).hexdigest()[:32]}"
     entry = preparation.use_cache_entry(
         name, "its image", partial(_describe_python, images, runtime, image)
     )
-    described = preparation.keep(entry)
+    description_folder = preparation.keep(entry)
     path, version, sites, frameworks, scripts, search_path, variables = json.loads(
-        (described / "python.json").read_text()
+        (description_folder / "python.json").read_text()
     )
     python = ImagePython(
         path,
         tuple(version),
         tuple(sites),
         tuple(frameworks),
-        described,
+        description_folder,
         search_path,
         tuple(scripts),
         env=variables,
@@ -198,7 +201,8 @@ def _choose_mounts(preparation: PreparationContext) -> dict[str, bool]:
     spec = preparation.spec
     index_settings = index_variables(preparation.env, {})
     tmp = preparation.tmp
-    if tmp.parent == container_folder(spec.job_id):  # a warm container serves later attempts too
+    # A container that stays warm serves later attempts too, so mount the parent of their folders.
+    if tmp.parent == container_folder(spec.job_id):
         tmp = tmp.parent
     writable = [
         preparation.cache.root,
@@ -214,12 +218,14 @@ def _choose_mounts(preparation: PreparationContext) -> dict[str, bool]:
         for word in index_settings.get(name, "").split(",")
     ]
     read_only = [Path(keepstep.__file__).parent, find_uv_bin(), "/etc/uv", *index_paths]
-    if spec.inputs:  # they are prepared later, but only a path that exists can be mounted
+    # The links to the inputs are made later. Create their folder now, so that it can be mounted.
+    if spec.inputs:
         make_private(user_folder(LINKS))
         read_only.append(user_folder(LINKS))
     is_writable_by_path = dict.fromkeys(map(str, read_only), False) | dict.fromkeys(
         map(str, writable), True
     )
+    # Mount each path both as given and with its symbolic links resolved. Programs may use either.
     return {
         spelling: is_writable
         for path, is_writable in is_writable_by_path.items()

@@ -118,7 +118,8 @@ class ImagePuller:
             elif image := self._inspect(pin.name, reference):
                 return image.id
         for problem in problems:
-            # Such an error may be an outage of the registry, so don't blame the job.
+            # UnusableJob means that the registry lacks the image. Any other error may be an outage
+            # of the registry, so raise that one instead of blaming the job.
             if not isinstance(problem, UnusableJob):
                 raise problem
         raise UnusableJob(
@@ -171,6 +172,7 @@ class ImagePuller:
 
     def _ensure_sif_file(self, pin: ImagePin) -> str:
         """Return the path of the pinned image for Apptainer. Pull it if the cache lacks it."""
+        # The job names a .sif file, so there is nothing to pull. Check that it is unchanged.
         if pin.name.startswith("/"):
             if _identify_sif_file(pin.name) != pin.id:
                 raise UnusableJob(
@@ -191,6 +193,8 @@ class ImagePuller:
             assert problem is not None
             raise problem
 
+        # The node's cache calls ``pull`` if it lacks the image. ``keep`` then holds the entry for
+        # as long as the job is on this node.
         entry = self.preparation.use_cache_entry(f"sif-{pin.id[-32:]}", "its image", pull)
         return str(self.preparation.keep(entry) / "image.sif")
 
@@ -216,6 +220,10 @@ def _read_pin(storage_url: str) -> ImagePin | None:
 
 
 def _identify_sif_file(path: str) -> str:
+    """Return an id for the content of an Apptainer image file. Raises UnusableJob.
+
+    Hashing its header is enough, because the header has a random id for each build.
+    """
     try:
         with open(path, "rb") as file:
             return f"sif:{hashlib.sha256(file.read(SIF_HEADER_BYTES)).hexdigest()}"

@@ -29,9 +29,10 @@ def _path_in_container(name: str, source: Path) -> Path:
 
 
 def list_link_targets(name: str, source: Path) -> list[Path]:
-    """Return where inputs/NAME may lead on this node, best first.
+    """Return the paths in the container to which the job's link inputs/NAME may point, best first.
 
-    Only at its own path do an input's relative links reach other mounts.
+    ``source`` is the input's path on the node. We prefer that same path in the container, because
+    only from there do relative links inside the input reach other mounts.
     """
     in_container = _path_in_container(name, source)
     return (
@@ -45,12 +46,14 @@ def list_input_mounts(inputs: Iterable[InputSpec]) -> dict[str, str]:
     """Return the node's path for each destination. Raises OSError."""
     mounts: dict[str, str] = {}
     for job_input in inputs:
-        # Uploads are copied, not mounted. Whoever knows their path can read them, and all users
-        # see the engine's command line.
+        # Uploads are copied, not mounted. Whoever knows an upload's path can read it, and a mount
+        # would show that path to all users, in the container engine's command line.
         source = None if job_input.kind == "upload" else local_path(job_input.url)
         if source is None or not os.path.exists(source):
             continue
         destinations = [str(_path_in_container(job_input.name, source))]
+        # If it is safe, also mount the input at the path that it has on the node, both as written
+        # and with links resolved. Then links from one input to another still work.
         if not _others_can_redirect(source):
             destinations += [os.path.normpath(source), os.path.realpath(source)]
         mounts |= dict.fromkeys(destinations, str(source))
@@ -81,9 +84,10 @@ def _others_can_redirect(path: Path) -> bool:
 
 
 def _is_shared(folder: Path) -> bool:
-    """Return whether anyone but its owner can write there.
+    """Return whether anyone but the folder's owner can write in it.
 
-    A group with only the owner in it does not count, because Ubuntu lets that write by default.
+    Write permission for the owner's private group, which has no other member, does not count.
+    Ubuntu grants that permission by default.
     """
     info = folder.stat()
     if info.st_mode & stat.S_IWOTH:

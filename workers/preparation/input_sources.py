@@ -116,7 +116,10 @@ class _PathSource:
         }
 
     def tasks(self, listing: InputListing, into: Path) -> Iterator[CopyTask]:
-        """Return a download for each file that is not empty, the largest first."""
+        """Return a download for each file that is not empty, the largest first.
+
+        The caller has created all files in ``into`` already, so empty ones need no download.
+        """
         sizes = {path: size for path, (size, _) in listing.items()}
         self._total_bytes = sum(sizes.values())
         largest_first = sorted(sizes, key=lambda path: -sizes[path])
@@ -133,7 +136,8 @@ class _PathSource:
         expected_size, _ = listed
         filesystem, top = self._remote
         options = {}
-        if self._url.startswith(S3):  # each file gets its share of the parallel requests
+        if self._url.startswith(S3):
+            # The files share ``S3_RANGES`` parallel requests, in proportion to their sizes.
             options["max_concurrency"] = max(1, S3_RANGES * expected_size // self._total_bytes)
         filesystem.get_file(
             top if self._is_file else f"{top}/{path}",
@@ -172,7 +176,9 @@ class _OutputSource(_PathSource):
         present = super().listing()
         manifest_mtime = 0.0
         paths = set(in_manifest)
-        if self.in_place:  # ranks would see additional files there, but a copy leaves them out
+        # Files that the manifest lacks count as damage only if ranks read the folder in place. A
+        # copy leaves them out.
+        if self.in_place:
             manifest_mtime = os.stat(f"{self.in_place}.json").st_mtime
             paths.update(present)
         for path in sorted(paths):
@@ -182,7 +188,8 @@ class _OutputSource(_PathSource):
             expected_size, checksum = in_manifest[path]
             if size != expected_size:
                 raise self._make_damage_error(path)
-            # If a file is not older than the manifest, another job may have written to it.
+            # If a file is not older than the manifest, another job may have written to it. Only
+            # then do we read the whole file to compare its checksum.
             if self.in_place and (self.in_place / path).stat().st_mtime >= manifest_mtime:
                 self._verify(path, self.in_place / path, checksum)
         return in_manifest
@@ -231,6 +238,7 @@ class _UploadSource:
             return {}
 
     def tasks(self, listing: InputListing, into: Path) -> Iterator[CopyTask]:
+        """Yield a download for each part of the upload, with the pieces of files that it holds."""
         manifest = self._read_manifest()
         for part, spans in zip(
             manifest.parts,
@@ -245,6 +253,7 @@ class _UploadSource:
         """Download a part, which is named after its checksum, and spread it over its files."""
         try:
             data = b"".join(self._folder.child(upload_manifest.PARTS).read(part))
+        # A missing part fails the checksum below, and so is reported as damage.
         except FileNotFoundError:
             data = b""
         if upload_manifest.part_checksum(data) != part:
@@ -253,6 +262,7 @@ class _UploadSource:
         unwritten = memoryview(data)
         # A part holds pieces of several files, one after the other. ``spans`` says where each goes.
         for path, offset, length in spans:
+            # The file exists already. Don't truncate it, because other parts write to it too.
             with (into / path).open("r+b") as file:
                 file.seek(offset)
                 file.write(unwritten[:length])

@@ -101,7 +101,8 @@ def _prepare_input(
     )
     runtime = preparation.spec.runtime
     is_mounted_in_container = source.in_place and runtime and runtime.image
-    # A container may see the data at another path than the node does.
+    # A container may see the data at another path than the node does. Then there can be several
+    # valid targets, the best first.
     targets = [data_path]
     if is_mounted_in_container:
         targets = list_link_targets(job_input.name, data_path)
@@ -129,8 +130,8 @@ def _list_and_check(
     _wait_for_calls(preparation, [call])
     error = call.exception()
     if isinstance(error, PermissionError):
-        # If there is a record, another node could read the input. Then only this node may lack a
-        # login, and the job is not at fault.
+        # A record proves that some node was able to read the input. Then perhaps only this node
+        # lacks a login, so we blame the node (CannotPrepare) and not the job (UnusableJob).
         error_class = UnusableJob if _read_record(url, job_input) is None else CannotPrepare
         raise error_class(
             f"cannot read {job_input.url}: {error}; give the nodes access to it"
@@ -340,7 +341,8 @@ def _wait_for_calls(
 ) -> set[futures.Future[T]]:
     """Return the finished calls, once all have finished or one has failed.
 
-    Raises like ``check``, even if storage hangs.
+    Every ``CHECK_S``, it calls ``waiting`` and checks the preparation. So even if storage hangs, it
+    raises UnusableJob at the time limit, and CannotPrepare once the job has left this node.
     """
     while True:
         finished, running = futures.wait(calls, CHECK_S, futures.FIRST_EXCEPTION)
@@ -358,6 +360,7 @@ def _make_link(link: Path, target: Path, *alternatives: Path) -> None:
     """
     folder = LocalFolder(link.parent)
     folder.make()
+    # Work through a handle of the folder, and with only the job's rights.
     with folder.entered() as handle:
         entry = descriptor_path(handle) / link.name
         with contextlib.suppress(FileExistsError):

@@ -168,7 +168,7 @@ def find_interpreter(
 
 
 def _find_other_python(preparation: PreparationContext, uv: UvRunner, version: str) -> str:
-    """Find a Python on the node, or let uv download one."""
+    """Return the path of a Python of ``version``: one on the node, or one that uv downloads."""
     env = {**preparation.env, **uv.variables}
     code, output = preparation.run(
         [uv.program, "python", "find", "--no-cache", "--no-config", "--system", version],
@@ -181,6 +181,7 @@ def _find_other_python(preparation: PreparationContext, uv: UvRunner, version: s
 
     def download(folder: Path) -> None:
         preparation.begin(f"downloading Python {version}")
+        # Keep uv from reading settings in the folders above, which other users may have written.
         end_search_at(folder)
         what = (
             f"runtime.python: this node has no Python {version} on its PATH, and cannot download it"
@@ -189,6 +190,8 @@ def _find_other_python(preparation: PreparationContext, uv: UvRunner, version: s
             "python", "install", "--no-bin", "--install-dir", folder, version, cwd=folder, what=what
         )
 
+    # Download only if the node's cache lacks this version, and hold the entry while the job uses
+    # it.
     folder = preparation.keep(
         preparation.use_cache_entry(
             f"python-{version.replace('.', '-')}", f"Python {version}", download
@@ -199,6 +202,8 @@ def _find_other_python(preparation: PreparationContext, uv: UvRunner, version: s
 
 def _describe_interpreter(preparation: PreparationContext, path: str) -> BaseInterpreter:
     """Start a Python, and ask it for its version, its folders of packages and its frameworks."""
+    # -E ignores variables such as PYTHONPATH. The script prints its answer as the last line, in
+    # JSON.
     code, output = preparation.run(
         [path, "-E", "-c", _DESCRIBE], preparation.tmp, preparation.env, quiet=True
     )

@@ -107,9 +107,10 @@ def _list_files(package: LockedPackage) -> Iterator[dict[str, Any]]:
 
 
 def keep_allowed_files(job_lock: PackageLock, hashes: Mapping[str, set[str]]) -> str | None:
-    """Remove the files that lack one of their package's ``hashes``.
+    """Remove from the lock each wheel or sdist whose SHA-256 the user has not allowed.
 
-    Return the name of a package that has no file left, if any.
+    ``hashes``: the allowed ones by package name. Packages without an entry keep all their files. If
+    a package would have no file left, stop and return its name. Otherwise return None.
     """
     for package in job_lock.packages:
         has_no_files = package.keys() & {"directory", "vcs"}
@@ -136,6 +137,7 @@ def without_secrets(job_lock: PackageLock, secrets: Mapping[str, str]) -> Packag
         # The longest go first, because one secret may contain another.
         for name in sorted(secrets, key=lambda name: -len(secrets[name])):
             value = secrets[name]
+            # A shorter value may be in the URL by chance.
             if len(value) >= SHORTEST_SECRET:
                 for spelling in (value, quote(value, safe="")):
                     url = url.replace(spelling, f"${{{name}}}")
@@ -180,11 +182,13 @@ def list_external_packages(job_lock: PackageLock) -> list[str]:
 def list_source_paths(packages: Sequence[LockedPackage], setup: Sequence[str]) -> list[str]:
     """Return the paths in the job's code that the environment may be made from.
 
-    These are the paths that the packages name, and all words of ``setup`` that could be one.
+    These are the paths that the packages name, and all words of the job's ``setup`` command that
+    could be a path. Absolute paths and those that begin with ".." lie outside the job's code.
     """
     words = [
         file["path"] for package in packages for file in _list_files(package) if "path" in file
     ]
+    # An argument may be a path itself, or a line of shell code that names some.
     for argument in setup:
         try:
             words += [argument, *shlex.shlex(argument, posix=True, punctuation_chars=True)]

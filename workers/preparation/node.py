@@ -33,6 +33,7 @@ def _prepare_inputs(preparation: PreparationContext, is_first: bool) -> None:
 
 
 def _prepare_runtime(preparation: PreparationContext, is_first: bool) -> PreparedRuntime:
+    """Return the job's own runtime, built if needed, or the node's if the job asks for none."""
     wanted = preparation.spec.runtime
     if wanted is None:
         return NODE_RUNTIME
@@ -42,7 +43,8 @@ def _prepare_runtime(preparation: PreparationContext, is_first: bool) -> Prepare
     try:
         return prepare_runtime(preparation, wanted, is_first)
     except UnusableJob as error:
-        # If the job has run before, other nodes have built its runtime, so it is not at fault.
+        # UnusableJob blames the job, and CannotPrepare only this node. If the job has run before,
+        # its runtime has been built once, so the job is not at fault.
         if preparation.spec.first_generation > 0:
             raise CannotPrepare(str(error)) from error
         raise

@@ -47,6 +47,7 @@ class JobRequirements:
             if hashes:
                 self.hashes.setdefault(name, set()).update(hashes)
             return
+        # Only an index whose URL has a ${VARIABLE} matters: uv needs that login again to download.
         index_with_login = re.match(
             r"\s*(?:-i|--index-url|--extra-index-url)[= ]\s*(\S*\$\{\S+)", line
         )
@@ -64,7 +65,8 @@ def collect_requirements(
     requirements = JobRequirements(lines=list(runtime.packages))
     if runtime.project is not None:
         requirements.lines += _export_project(uv, code, runtime.project)
-    # uv's lock lacks some facts of these lines, such as their hashes, so we note them ourselves.
+    # uv will resolve these lines into a lock, which omits some of what they say, such as their
+    # hashes. ``note`` records those facts.
     for line in requirements.lines:
         requirements.note(line)
     if runtime.project is not None:
@@ -96,9 +98,10 @@ def _note_file(requirements: JobRequirements, file: Path, visited: set[Path]) ->
 
 
 def _export_project(uv: UvRunner, code: Path, project: str) -> list[str]:
-    """Return the project's lock as requirements.
+    """Return the packages in the project's uv.lock as lines of a requirements file.
 
-    They go through the node's indexes, which may be mirrors of the ones in uv.lock.
+    As plain requirements, they are installed from the node's package indexes, which may be mirrors
+    of the indexes in uv.lock.
     """
     for name in ("pyproject.toml", "uv.lock"):
         if not (code / project / name).is_file():
@@ -106,6 +109,7 @@ def _export_project(uv: UvRunner, code: Path, project: str) -> list[str]:
                 f"runtime.project: {project}/{name} is not among the uploaded files; "
                 "name the folder that `uv lock` writes to"
             )
+    # Hashes are left out here, because ``_add_project`` reads them from uv.lock.
     options = (
         "--frozen",
         "--no-dev",
@@ -122,7 +126,7 @@ def _export_project(uv: UvRunner, code: Path, project: str) -> list[str]:
         cwd=code / project,
         what="runtime.project: cannot read the project",
     )
-    # Its paths start at the project's folder, but uv will read them in the root of the code.
+    # The exported paths are relative to the project, but uv will read them in the root of the code.
     return [
         re.sub(r"^(-e )?\.", rf"\1./{project}/.", line)
         for line in (code / ".keepstep.txt").read_text().splitlines()

@@ -227,7 +227,11 @@ def _apply_hashes(job_lock: PackageLock, requirements: JobRequirements) -> None:
 def _add_sources(
     job_lock: PackageLock, runtime: RuntimeSpec, code: Path, bundle_url: str | None
 ) -> PackageLock:
-    """Return the lock with the paths in the job's code that the build needs, and their hash."""
+    """Return the lock with the paths in the job's code that the build needs, and their hash.
+
+    These are the local files that the locked packages name, and each word of the ``setup`` command
+    that names a file or folder in ``code``.
+    """
     sources = sorted(
         {
             str(path.relative_to(code))
@@ -240,10 +244,14 @@ def _add_sources(
 
 
 def _list_missing_frameworks(framework: str, asked: set[str], importable: list[str]) -> list[str]:
-    """Return the packages that the job's framework needs, and that the job has not asked for."""
+    """Return the packages that the job's framework needs, and that the job has not asked for.
+
+    ``asked``: the names in the job's requirements. ``importable``: the frameworks that it inherits.
+    """
     description = FRAMEWORKS[framework]
     missing = []
     for package in filter(None, (description.module, *description.packages)):
+        # A package may go by another name, such as tensorflow-cpu or pytorch-lightning.
         variants = (package, f"{package}-cpu", f"{package}-rocm", f"pytorch-{package}")
         if asked.isdisjoint(variants):
             # Prefer the variant that is installed.
@@ -310,7 +318,9 @@ def _fit_leftovers(
             leftovers.update({name: installed[name] for name in sorted(names)})
     if not replacements:
         return []
-    # A lock lacks the extras, so read them from the wheels. uv caches those for the build.
+    # A package's optional dependencies (its extras) say which versions of a leftover it accepts. A
+    # lock lacks them, so install the wheels into a scratch folder and read their metadata. uv
+    # caches the wheels, so the build does not download them again.
     target = code.parent / "replacements"
     options = ["--python", interpreter.path, "--target", str(target)]
     uv.install(
@@ -338,11 +348,13 @@ def _compile_lock(
     stand_ins = code.parent / STAND_INS
     excluded = code.parent / EXCLUDED
     (code / ".keepstep.kept").write_text("".join(f"{name}=={available[name]}\n" for name in kept))
-    # Hide the job's own uv.toml, which would count only if its code happens to be unpacked.
+    # Blank the job's own uv.toml. We unpack the job's code only if its requirements need it, and
+    # uv's settings must not depend on that.
     (code / "uv.toml").write_text("")
     (code / ".keepstep.in").write_text(
         "\n".join([*requirements.lines, *RANK_REQUIREMENTS, "-c .keepstep.kept"])
     )
+    # A stored lock has placeholders for the secrets in its URLs, so fill them in for uv.
     if parent_lock:
         parent_lock = lock.with_secrets(parent_lock, uv.secrets)
     # uv keeps the versions that it finds in its output file where it can.

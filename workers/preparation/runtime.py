@@ -35,10 +35,13 @@ class PreparedRuntime:
 
     def variables_inside(self, given: Mapping[str, str]) -> dict[str, str]:
         """Return the variables that a command sees if we start it with ``given``."""
+        # Without an image, there is no container that changes the variables.
         if self.image_env is None:
             return dict(given)
+        # ``hidden`` has the node's values that must stay outside the container. The same variable
+        # with another value, such as one that the job has set, does pass.
         passed = {name: value for name, value in given.items() if self.hidden.get(name) != value}
-        # The image's own home is read-only.
+        # The image's own home is read-only, so HOME defaults to the temporary folder.
         return {**self.image_env, "HOME": given["TMPDIR"], **passed}
 
     def command(self, *arguments: str) -> list[str]:

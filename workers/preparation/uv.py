@@ -62,7 +62,8 @@ def index_variables(node: Mapping[str, str], job: Mapping[str, str]) -> dict[str
             # Drop the weaker values under all their names. ``uv_variables`` replaces them below.
             if is_set_for_uv:
                 variables = _without(variables, (name, *aliases))
-        # uv has no variable for this, so ``UvRunner`` turns it into an option.
+        # uv has no variable for pip's "no-index". Keep pip's, which ``UvRunner`` turns into an
+        # option.
         no_index = env.get("PIP_NO_INDEX", pip_settings.get("no-index", ""))
         if no_index.lower() in ("1", "true", "yes", "on"):
             variables["PIP_NO_INDEX"] = "1"
@@ -146,10 +147,12 @@ class UvRunner:
     def install(
         self, locked: lock.PackageLock, options: list[str], code: Path, env: dict[str, str]
     ) -> None:
-        """Install exactly the packages of a lock, where ``options`` say.
+        """Install exactly the packages of a lock file, at the target that uv's ``options`` name.
 
-        ``code``: has its sources. Raises like ``call``.
+        ``code``: the folder with the job's code, against which the lock's relative paths resolve.
+        Raises UnusableJob, CannotPrepare, OSError.
         """
+        # Fill in the values of the secrets that the lock refers to.
         locked = lock.with_secrets(locked, self.secrets)
         options = [*options, "--no-deps", "--preview-features", "pylock"]
         # A package from a folder outside the job's code may have changed since uv cached it.
@@ -180,7 +183,8 @@ class UvRunner:
         # uv's own cache is a folder of the node's cache. It starts empty, and uv fills it.
         uv_cache = preparation.use_cache_entry(self._cache_name, "uv's cache", lambda _: None)
         with contextlib.closing(uv_cache), preparation.cache.changing(uv_cache):
-            # uv must not see the node's active environment. Its settings are in ``self.variables``.
+            # Hide the node's active virtual or conda environment from uv. Drop the node's UV_
+            # variables too, because ``self.variables`` has them, merged with the job's.
             node_variables = {
                 name: value
                 for name, value in preparation.env.items()

@@ -95,9 +95,11 @@ def _unpack_work(home: LocalFolder, bundle_url: str | None, outputs: Iterable[st
 
 
 def _make_home(home: Path, storage_url: str) -> None:
+    """Create the job's folder. Raises StorageRefused if its storage forbids that, else OSError."""
     try:
         make_storage_folder(home)
     except OSError as error:
+        # With an object store, the folder is in /tmp, so the storage is not to blame.
         if local_path(storage_url) is not None and (refusal := explain_refusal(storage_url, error)):
             raise StorageRefused(refusal) from error
         raise

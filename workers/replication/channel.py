@@ -38,10 +38,12 @@ class PeerChannel:
 
     def __init__(self, connection: socket.socket, silence_s: float = SILENCE_S) -> None:
         self._socket = connection
-        connection.setblocking(True)  # with Python's timeouts, MSG_WAITALL would not wait
+        # Use the kernel's timeouts instead of Python's. Python's make the socket non-blocking, and
+        # then a read with MSG_WAITALL would return before its buffer is full.
+        connection.setblocking(True)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         seconds, microseconds = divmod(round(silence_s * 1e6), 10**6)
-        timeout = struct.pack("ll", seconds, microseconds)
+        timeout = struct.pack("ll", seconds, microseconds)  # a ``struct timeval``
         for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
             connection.setsockopt(socket.SOL_SOCKET, option, timeout)
 

@@ -37,6 +37,8 @@ _FILE = re.compile(r"snap-(\d+)-\d")
 
 def list_copies(shm: Path) -> tuple[SnapshotCopy, ...]:
     """List the copies on this node, without verifying them."""
+    # Build the pattern ``<shm>/copies-*/snap-*-0``. A folder of copies names its files as ``shm``
+    # does.
     folders = NodeFiles(Path(glob.escape(str(shm)))).copies("*")
     pattern = str(NodeFiles(folders).snapshot("*", 0))
     copies = []

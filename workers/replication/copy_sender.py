@@ -165,7 +165,11 @@ class CopySender:
         return poll_s if self._awaits_sketches else max(poll_s, due_at - time.monotonic())
 
     def _count_failure(self, error: Exception) -> None:
-        """Count a failed transfer. Ask for rounds if ranks keep overwriting; give up at TRIES."""
+        """Count a failed transfer, and give up after TRIES failures in a row.
+
+        If a rank has overwritten the snapshot during the transfer, and this is not the first
+        failure, ask the owner to start rounds. They make the ranks keep a step while it is sent.
+        """
         self._failures += 1
         if isinstance(error, SnapshotOverwrittenError) and self._failures > 1:
             self._on_overtaken()
@@ -280,8 +284,9 @@ def _answer_reads(
 ) -> CopyAck:
     """Send the ranges that the holder asks for, and return its confirmation of the step.
 
-    Ranks may skip snapshots meanwhile. So it gives up early on the first transfer (``is_first``) if
-    that cannot finish in time. Raises StateError, OSError.
+    A transfer has a time limit, because ranks may have to skip snapshots while it runs. The first
+    transfer (``is_first``) also gives up as soon as it is too slow to meet that limit. Raises
+    StateError, OSError.
     """
     total_bytes = sum(snapshot.header.end for snapshot in snapshots)
     limit_s = min(LONGEST_S, SILENCE_S + total_bytes / SLOWEST_BYTES_PER_S)

@@ -80,10 +80,12 @@ class _OfferSource:
 
     @contextlib.contextmanager
     def read(self, address: SectionAddress, start: int, size: int) -> Iterator[BufferFiller]:
+        """Ask the sender for a range of bytes, and yield the function that receives them."""
         try:
             self.channel.send(ReadRange(address, start, size))
             yield self.channel.receive_into
         except ConnectionError as error:
+            # The fetcher would retry after a ConnectionError, but not after a StateError.
             raise StateError(str(error)) from error
 
 
@@ -127,9 +129,10 @@ class CopyStore:
         return [step for (step, world_size), count in counts.items() if count == world_size]
 
     def seal(self) -> None:
-        """Accept no more offers, so that the complete steps can be handed over. It blocks.
+        """Accept no more offers, so that the job can restore from the complete steps. It blocks.
 
-        The older step is removed if the job would lack the memory to restore beside it.
+        The older step is removed if free memory is less than what the copies take, plus a margin.
+        The job needs that room to restore beside them.
         """
         self._is_sealed = True
         with self._interrupt_and_get_lock(channel=None), contextlib.suppress(OSError):
@@ -140,10 +143,12 @@ class CopyStore:
     def give_way(self, why: str) -> None:
         """Free memory for others: accept no more steps, and keep only the newest. It blocks.
 
-        That one may be the job's last good state, which only the coordinator knows.
+        The newest step stays because it may be the job's last good state. Only the coordinator
+        knows whether it is.
         """
         self.shortage = why
         with self._interrupt_and_get_lock(channel=None):
+            # A sealed store is handing its steps over to the job, so they all stay.
             if not self._is_sealed:
                 self._keep_only(self.list_steps()[-1:])
         self._changed()
@@ -160,6 +165,10 @@ class CopyStore:
         return self._write_lock
 
     def _answer_offer(self, offer: CopyOffer, channel: PeerChannel) -> None:
+        """Receive the offered step, and tell the sender the newest step that the store has.
+
+        A new offer interrupts any transfer that is still in progress. Raises StateError.
+        """
         with self._interrupt_and_get_lock(channel):
             if self._is_sealed:
                 raise StateError("the holder is handing its copy over")
@@ -267,7 +276,11 @@ class CopyStore:
             shutil.rmtree(folder, ignore_errors=True)
 
     def _receive_sketches(self, message: SketchTransfer, channel: PeerChannel) -> None:
-        """Receive a rank's sketches and its file about stages, and keep the newest sketches."""
+        """Receive a rank's sketches and its file about stages, and keep the newest sketches.
+
+        A stage is one of several trainings in a job. The file passes what the rank knows about them
+        on to its next process.
+        """
         sizes = (message.stages_size, *message.sizes)
         are_too_many = len(message.sizes) > RANK_SLOTS
         if are_too_many or not all(0 <= size <= MAX_FILE_BYTES for size in sizes):

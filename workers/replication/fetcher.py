@@ -120,7 +120,8 @@ class SnapshotFetcher:
         ``is_older``: another slot has the rank's newest state, so this one must not look newer.
         """
         existing = {slot: header for _, slot, _, header in iter_headers(self._shm, [request.rank])}
-        headers = {0: NOTHING, 1: NOTHING} | existing  # the first two slots may be created
+        # Slots 0 and 1 are created if they are missing. The third is used only if it exists.
+        headers = {0: NOTHING, 1: NOTHING} | existing
 
         def overwrite_order(slot: int) -> tuple[bool, bool, bool, int]:
             """Rank a slot for overwriting. The lowest goes first.
@@ -136,6 +137,7 @@ class SnapshotFetcher:
                 header.sequence,
             )
 
+        # The highest sequence number marks the rank's newest slot, so an older state gets 0.
         sequence = 0
         if not is_older:
             sequences = [header.sequence for header in existing.values() if header.valid]
@@ -410,6 +412,7 @@ class _PartInFile:
         """
         size = min(offsets[-1] + BLOCK, self._image_bytes) - offsets[0]
         mapped_blocks = None
+        # This is set only if the file held a complete image of an earlier snapshot in this place.
         if self._previous_description:
             mapped_blocks = self._file.map_blocks(self._image_range.start + offsets[0], size)
         with source.read(self.address, offsets[0], size) as fill:

@@ -65,6 +65,8 @@ class SnapshotInbox:
         """Read the stream of one rank to its end. Raises EOFError, OSError."""
         while True:
             header = parse_header(await reader.readexactly(PACKED_HEADER))
+            # Only a valid header says where the next message begins, and ranks send no more than
+            # MAX_BYTES. So give up this stream.
             if not header or not header.valid or header.own_bytes > MAX_BYTES:
                 return
             data = await reader.readexactly(header.own_bytes)
@@ -76,7 +78,10 @@ class SnapshotInbox:
 
 
 def read_backups(shm: Path, generation: int) -> list[tuple[SlotHeader, bytes]]:
-    """Return the snapshots that an ended agent's inbox has left, like ``SnapshotInbox.take``."""
+    """Return the snapshots of ``generation`` from the backup files of a killed agent's inbox.
+
+    Each is (its header, the bytes of the sending rank's own state). Unreadable files are skipped.
+    """
     snapshots = []
     for path in _list_backups(shm):
         with contextlib.suppress(OSError):

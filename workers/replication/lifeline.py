@@ -1,8 +1,8 @@
-"""A silent connection from a training node's agent to its copy holder.
+"""A silent connection from a training node's agent to the machine that copies its snapshots.
 
-It shows when that agent's process has ended, and its ranks with it. The agent sends a byte before
-it closes the connection. So only its kernel closes it in good order without one. A reset proves
-nothing.
+It shows that machine, the copy holder, when the agent's process has ended, and its ranks with it.
+A living agent sends a byte before it closes the connection. So an orderly close without that byte
+comes from the kernel, and proves that the process has ended. A TCP reset proves nothing.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ class LifelineRequest:
 
 
 def open_lifeline(holder: PeerAddress, incarnation: str) -> threading.Event:
-    """Connect to the copy holder in the background. Set the returned event to close cleanly."""
+    """Connect to the copy holder in the background. Set the returned event to close cleanly.
+
+    ``incarnation`` is the random id of this agent's process.
+    """
     ended = threading.Event()
 
     def hold() -> None:
@@ -36,7 +39,7 @@ def open_lifeline(holder: PeerAddress, incarnation: str) -> threading.Event:
         ):
             channel.send(LifelineRequest(incarnation))
             ended.wait()
-            channel.send_bytes(b".")
+            channel.send_bytes(b".")  # tells the holder that we close on purpose
 
     start_thread(hold)
     return ended
@@ -55,7 +58,7 @@ class LifelineWatch:
         ended = self._ended  # read once, because another thread sets it
         if ended is None:
             return None
-        incarnation, ended_at = ended
+        incarnation, ended_at = ended  # an incarnation is the random id of an agent's process
         return AgentEnd(incarnation, age_s=time.monotonic() - ended_at)
 
     def _watch(self, lifeline: LifelineRequest, channel: PeerChannel) -> None:

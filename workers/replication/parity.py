@@ -120,7 +120,8 @@ class ParityWriter:
         if not can_reuse_files:
             drop_parity(self._shm, lambda head: head.step <= restored)
             return
-        # Use copies of the objects, because an old round may still call ``free_removed`` on them.
+        # Copy the file objects. A thread of the previous generation may still call
+        # ``before.free_removed``, which must not drop the mappings that we use.
         self._files = [[copy.copy(file) for file in pair] for pair in before._files]
         for path, _, head in iter_parity_files(self._shm):
             if head and head.step > restored:
@@ -218,11 +219,11 @@ class ParityWriter:
     def _preallocate_other_file(self, local_rank: int, size: int) -> None:
         """Create the local rank's second file with ``size`` bytes, if it does not exist yet.
 
-        New pages are slow. Better to get them all in the first round, because ranks skip snapshots
-        during any later round that takes long.
+        Allocating pages is slow, so we do it for both files in the first round (call of
+        ``protect``). If a later round took that long, the ranks would skip snapshots meanwhile.
         """
         for other in self._files[local_rank]:
-            # The next round reports a lack of memory.
+            # Ignore a lack of memory here. The next round needs this file, and reports it.
             with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
                 with self._lock:
                     self._raise_if_interrupted()

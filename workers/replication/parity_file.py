@@ -52,6 +52,11 @@ class ParityHeader:
 
     @property
     def stripes(self) -> list[ParityStripe]:
+        """The stripes whose XOR this file holds, one from each covered rank.
+
+        With n entries in ``covered``, stripe i is every n-th block of a rank's own arrays, starting
+        at block i.
+        """
         return [
             ParityStripe(header, number, len(self.covered))
             for number, header in enumerate(self.covered)

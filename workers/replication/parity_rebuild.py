@@ -179,9 +179,10 @@ def serve_parity(peer_server: PeerServer, shm: Path) -> None:
 def _open_covering_file(
     shm: Path, address: SectionAddress, fits: Callable[[ParityHeader], bool] = bool
 ) -> Iterator[tuple[int, ParityHeader, ParityStripe]]:
-    """Yield the open parity file that covers a part, its head, and the part's stripe in it.
+    """Yield the open parity file that covers a part, its header, and the part's stripe in it.
 
-    It skips files whose head ``fits`` rejects. Raises StateError if there is none.
+    Skips damaged or incomplete files, which have no header, and files whose header ``fits``
+    rejects. The default, ``bool``, accepts every header. Raises StateError if no file is left.
     """
     for _, file, head in iter_parity_files(shm):
         if not head or not fits(head):
@@ -214,6 +215,8 @@ def _request_rows(
     """Yield a channel on which the blocks of another covered rank arrive."""
     header = stripe.header
     with contextlib.closing(PeerChannel.open(node)) as channel:
+        # Training waits for this rebuild. ``urgent`` keeps the other node from serving it at a
+        # lower thread priority.
         channel.send(ReadRows(stripe, rows, urgent=True))
         if channel.receive(SnapshotFound).header.own_xxh3 != header.own_xxh3:
             raise StateError(

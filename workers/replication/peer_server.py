@@ -68,12 +68,15 @@ class PeerServer:
                 try:
                     connection, _ = await asyncio.get_running_loop().sock_accept(self._listener)
                 except OSError:
+                    # The process may be out of file descriptors. Pause, or this loop would spin.
                     await asyncio.sleep(ACCEPT_PAUSE_S)
                     continue
                 task = asyncio.create_task(self._serve_one(connection))
                 self._callers.add(task)
                 task.add_done_callback(self._callers.discard)
-                await asyncio.sleep(0)  # while callers wait, accepting lets no other task run
+                # ``sock_accept`` does not yield to the event loop while connections are queued, so
+                # a flood of callers would starve the other tasks.
+                await asyncio.sleep(0)
         finally:
             self._listener.close()
             for task in self._callers:
@@ -93,6 +96,8 @@ class PeerServer:
             try:
                 await run_in_thread(self._answer_requests, channel)
             finally:
+                # If this task is cancelled, the thread may still wait for a request. A shutdown
+                # also applies to the thread's duplicate, and so ends that wait.
                 with contextlib.suppress(OSError):
                     connection.shutdown(socket.SHUT_RDWR)
 

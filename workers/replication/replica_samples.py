@@ -45,10 +45,15 @@ class ReplicaSamples:
     """
 
     def __init__(self, shm: Path, ranks: Iterable[int]) -> None:
+        """Read the sketches of ``ranks``, and digest their samples.
+
+        ``arrays`` gets a digest for each array, which shows where replicas differ. ``digests`` gets
+        one for each replica as a whole, which shows whether they differ.
+        """
         self.arrays: dict[tuple[int, int], ArrayDigests] = {}
         digests = []
         for rank in ranks:
-            # A job may write anything.
+            # The job's code can write anything into these files, so skip a rank with invalid ones.
             with contextlib.suppress(OSError, StateError, ValueError, TypeError, RecursionError):
                 for (generation, step), arrays in dict(_digest_samples(shm, rank)).items():
                     self.arrays[rank, step] = arrays
@@ -79,7 +84,8 @@ def _digest_samples(shm: Path, rank: int) -> Iterator[tuple[tuple[int, int], Arr
             # Each row of a sample has an array's path first, and its sampled values last.
             rows, unread = split_sample(unread)
             description = _read_shared_description(shm, rank, header.generation, step)
-            # Search the description as text, because parsing it is too slow.
+            # The description is JSON that lists the arrays that are equal on all ranks, each as
+            # "shared/<path>". Search it as text, because parsing it is too slow.
             digests = {
                 path: digest_bytes(values)
                 for path, *_, values in rows[:MAX_ROWS]

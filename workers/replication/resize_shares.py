@@ -136,7 +136,8 @@ def _read_verified_pieces(
 def _describe_old_rank(path: Path, header: SlotHeader) -> bytes:
     """Return the description of an old rank's own part, from its copy at ``path``."""
     copy = _OldRankCopy(path, header)
-    # Reading verifies the arrays that a resize may compare between ranks.
+    # A resize may compare all arrays except shards between the old ranks, and the description has
+    # only their checksums. So read those arrays here, which verifies that they are undamaged.
     for name in compared_paths(copy.part):
         copy.read(name, 0, len(copy.part.arrays[name]))
     return describe_section(copy.part)
@@ -161,7 +162,8 @@ class _OldRankCopy:
             self.part = view_slot(header, data).own
         if xxhash.xxh3_64_intdigest(self.part.text) != header.own_xxh3:
             raise StateError(f"{self.part.name}: its description does not match its checksum")
-        # Verify the image's header, which says where the arrays are. It begins with its length.
+        # The arrays are stored as a safetensors file. Verify its header, which says where each
+        # array is. The header's length comes first, so verify that before we use it.
         header_bytes = int.from_bytes(self._read_verified(0, _LENGTH_BYTES), "little")
         self._read_verified(0, _LENGTH_BYTES + header_bytes)
 

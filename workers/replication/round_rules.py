@@ -99,7 +99,8 @@ def collect_steps(
 ) -> RoundResponse:
     """Return a node's answer while the root collects: the steps that all its ranks can offer.
 
-    ``ranks`` has the headers of each rank's slots. Steps before ``oldest`` are left out.
+    ``ranks`` has the headers of each rank's slots. Steps before ``oldest`` are left out, because a
+    rank may have decided to overwrite them before it saw this verdict.
     """
     # In a generation's first round, ``next`` equals ``safe``, the restored step. The round may
     # choose that step, because it may lack parity. Only ``large`` snapshots take part in rounds.
@@ -211,7 +212,8 @@ def _decide_protecting(root: RoundState, response: RoundResponse, now: float) ->
             verdict=replace(verdict, agreed=verdict.safe, next=_choose_future_step(root, response)),
             attempt=0,
         )
-    # The step becomes safe without parity. Unless damage was the cause, so do the next for a while.
+    # Give up: the step becomes safe without parity. Later steps skip parity too, during a pause
+    # that doubles with each failure. Damage concerns only this snapshot, so it starts no pause.
     pause_s = 0.0 if response.damaged else min(RETRY_MAX_S, max(RETRY_S, 2 * root.pause_s))
     return _mark_safe(
         replace(root, problem=problem, pause_s=pause_s, retry_at=now + pause_s),
@@ -229,8 +231,8 @@ def _mark_safe(root: RoundState, response: RoundResponse, protected: bool) -> Ro
     is_restored_step = step == root.request.verdict.safe
     # ``misses`` counts recent rounds without a common step. Each success forgives a part of one.
     root = replace(root, misses=max(0.0, root.misses - FORGIVEN))
-    # After the restored step, any new one may follow. Otherwise skip those that ranks may have
-    # passed.
+    # After the restored step, the next round may choose any later step. Otherwise the ranks have
+    # trained on during this round, so aim at a step that none of them has finished yet.
     next_step = step + 1 if is_restored_step else _choose_future_step(root, response)
     verdict = RoundVerdict(safe=step, agreed=step, next=next_step)
     return _with_next_request(root, verdict=verdict, attempt=0, protected=step if protected else 0)

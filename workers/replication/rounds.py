@@ -113,7 +113,7 @@ class RoundRunner:
         self._ended = threading.Event()
         self._channels: dict[PeerAddress, PeerChannel] = {}
         self._parity_write: Future[None] | None = None  # of ``request.verdict.agreed``
-        # The parity of a step that the root has given up may still be running.
+        # One parity write at a time: that of a step which the root has given up may still run.
         self._protecting = threading.Lock()
         self._held_steps: list[int] = []  # steps that are being sent to a copy holder
         self._bell = self._files.install_bell()
@@ -231,9 +231,9 @@ class RoundRunner:
                 continue
             answered_at = time.monotonic()
             state = decide_round(state, response, answered_at)
-            # Parity has failed because of one damaged snapshot, or for a lasting reason, which
-            # pauses it. Each gets its own warning, so that the first does not use up that of the
-            # second.
+            # ``state.problem`` says why parity has failed. A lasting cause pauses parity for a
+            # while, but a damaged snapshot does not. We track the two apart, so that a warning
+            # about damage does not suppress a later one about a lasting cause.
             cause = "paused" if state.pause_s else "damaged"
             if state.problem and cause not in given_warnings:
                 given_warnings.add(cause)
@@ -292,8 +292,8 @@ class RoundRunner:
             self._refuse_if_ended()
             self._files.publish(request.verdict)
             previous_verdict = self.request.verdict if self.request else None
-            # Read the ranks' progress only after they can see the verdict. Until then, they may
-            # have overwritten a step that it wants.
+            # Read the ranks' progress only after they can see the verdict. Until then, a rank may
+            # have chosen to overwrite an older snapshot, so we must not offer one to the root.
             self._oldest_usable_step = oldest_usable_step(
                 previous_verdict, request.verdict, self._get_finished_step()
             )
@@ -311,14 +311,17 @@ class RoundRunner:
         """Write the parity of the agreed step, after a pause if this is a retry."""
         self._ended.wait(RETRY_PARITY_S if request.attempt > 1 else 0)
         with self._protecting:
+            # If a cleaner has deleted parity files, release their memory before we check the
+            # capacity.
             parity.free_removed()
             self._check_capacity(request.verdict.agreed)
             parity.protect(request.verdict.agreed)
 
     def _check_capacity(self, step: int) -> None:
-        """Raise an error unless the parity of two steps fits into memory, before any is written.
+        """Raise StateError unless the parity of two steps fits into memory, before any is written.
 
-        We assume that the group's other nodes have as much state as this one.
+        A node keeps the parity of the safe step while it writes that of the agreed one. We assume
+        that the other nodes of its parity group have as much state as this one.
         """
         headers = [
             header
@@ -328,7 +331,8 @@ class RoundRunner:
         ]
         parity_files = self._shm.glob(NodeFiles(self._shm).parity("*", "*").name)
         allocated_bytes = sum(file.stat().st_size for file in parity_files)
-        # The parity of a step has the size of one stripe of each local rank.
+        # A rank's own state is cut into one stripe for each other node of the parity group. The
+        # parity of a step is an XOR of stripes, so it has the size of one for each local rank.
         needed_bytes = 2 * sum(header.own_bytes for header in headers) // self._position.stripes
         missing_bytes = needed_bytes - allocated_bytes
         # Check only for a large growth. Each parity file checks for a small one itself.
@@ -346,8 +350,8 @@ class RoundRunner:
             return collect_steps(
                 self._read_slot_headers(), request.verdict, self._oldest_usable_step
             )
-        # A single node has no parity. It only holds back a newer safe step while the current one is
-        # being sent to its copy holder.
+        # A job on one node has no parity. Instead it sends its safe step to a copy holder, which is
+        # another machine. The ranks must keep that step meanwhile, so no newer one may become safe.
         if self._parity is None:
             is_advancing = 0 < request.verdict.safe < request.verdict.agreed
             return RoundResponse(waiting=is_advancing and request.verdict.safe in self._held_steps)

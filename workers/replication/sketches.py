@@ -52,9 +52,10 @@ class _StageBoundary:
 
 
 def list_sketches(shm: Path, ranks: Iterable[int]) -> tuple[SketchHeader, ...]:
-    """Return the headers of the usable sketches.
+    """Return the headers of the usable sketches of these ranks, without duplicates.
 
-    Of those that differ only in their step's duration, return one.
+    Each rank sketches the same step, but measures its own duration for it. So we compare the
+    headers only by their steps, world size and last verification.
     """
     headers = (header for rank in ranks for header in _iter_usable_headers(shm, rank))
     distinct = {
@@ -72,9 +73,10 @@ def _iter_usable_headers(shm: Path, rank: int) -> Iterator[SketchHeader]:
     """
     try:
         stage = read_rank_json(NodeFiles(shm).stages(rank), _StageBoundary)
-        # A stage that was only stopped will continue, so its sketches still count.
+        # ``step`` is the job's step at which the newest stage ended. If a stop has interrupted that
+        # stage, it will continue, so its sketches count from its start, ``stopped_from``.
         first_usable_step = stage.step if stage.stopped_from is None else stage.stopped_from
-    except (OSError, ValueError):
+    except (OSError, ValueError):  # we know of no stage that has ended
         first_usable_step = 0
     for base_step, sketch in read_sketches(shm, rank).items():
         with contextlib.suppress(StateError, OSError):

@@ -78,6 +78,8 @@ def serve_stripes(peer_server: PeerServer, memory: MemorySource) -> None:
 
     def answer(request: ReadRows, channel: PeerChannel) -> None:
         stripe = request.stripe
+        # Ranks wait for an urgent request, which rebuilds lost state. Any other request yields the
+        # CPU to training.
         if not request.urgent:
             lower_thread_priority()
         with memory.opened(stripe.address) as (file, header):

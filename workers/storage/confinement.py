@@ -66,6 +66,7 @@ def enter_folder(root: Path, path: Path, *, cross_mounts: bool) -> Iterator[int]
     """
     with closing_fd(open_resolved(root)) as current, contextlib.ExitStack() as rights:
         mount = None if cross_mounts else mount_id(current)
+        # Open one name at a time, so that we can refuse each link or mount on the way.
         for depth, name in enumerate(path.relative_to(root).parts):
             with _checked_handle(current, name, path, stat.S_IFDIR, mount) as folder:
                 # This is the job's own folder, so from here on we use the rights of its user.
@@ -132,8 +133,11 @@ def _choose_user(job_folder: Path, parent: os.stat_result, owner: int) -> FileUs
     # Only the server registers a lookup. If a caller has already chosen a user, that choice holds.
     if not _user_lookups or has_chosen_rights():
         return None
+    # If the group or others can write to the parent, only the sticky bit keeps them from renaming
+    # any folder in it.
     many_can_rename = bool(parent.st_mode & 0o022) and not parent.st_mode & stat.S_ISVTX
-    # No job can have put this folder here, so we need not look up its user.
+    # If we own both folders and others cannot rename, no job can have put this folder here. Then
+    # our own rights are safe.
     both_are_ours = owner == parent.st_uid == os.geteuid()
     if both_are_ours and not many_can_rename:
         return None

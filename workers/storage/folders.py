@@ -102,21 +102,24 @@ class LocalFolder:
     """A folder on a file system of this machine. All methods raise Untrusted and OSError.
 
     A job controls all below ``root``, so we follow no link and cross no mount there. By default,
-    that is the path above a job's folder. A ``name`` is that of one entry, never a path.
+    that is the path above a job's folder. ``entered()`` opens the folder under these rules, and
+    yields its descriptor. A ``name`` is that of one entry, never a path.
     """
 
     def __init__(self, path: Path, root: Path | None = None, *, cross_mounts: bool = False) -> None:
         root = root or find_root(path)
         self._path = path
         self._root = root or path
-        # Outside of jobs' folders, operators mount what they like.
+        # Without a root, the path is in no job's folder. Operators may mount what they like there.
         self._cross_mounts = cross_mounts or root is None
         self.url = str(path)
 
     def child(self, name: str) -> LocalFolder:
         path = self._path / name
+        # Only a path with a job's id has a root. Inside a job's folder, we must cross no mounts, so
+        # don't pass on this folder's root and its permission to cross them.
         enters_job_folder = self._cross_mounts and find_root(path) is not None
-        if enters_job_folder:  # from here on, the strict rules apply
+        if enters_job_folder:
             return LocalFolder(path)
         return LocalFolder(path, self._root, cross_mounts=self._cross_mounts)
 
@@ -144,6 +147,8 @@ class LocalFolder:
         if self._path == self._root:
             make_storage_folder(self._path)
             return
+        # Below the root, make one level at a time, through the parent's descriptor. A plain path
+        # could lead through a link that the job has made.
         above = self._parent()
         above.make()
         with above.entered() as folder:
@@ -174,6 +179,10 @@ class LocalFolder:
             yield from self._stat_all(names[start : start + _STAT_BATCH]).items()
 
     def _list_names(self, budget: MemoryBudget, *, only_folders: bool = False) -> list[str]:
+        """Return the names in the folder; empty if it does not exist.
+
+        Each name is charged to ``budget``, so that a huge folder cannot exhaust our memory.
+        """
         names = []
         with (
             contextlib.suppress(FileNotFoundError),
@@ -329,6 +338,7 @@ class LocalFolder:
                 parent.child(self._path.name).entered() as folder,
             ):
                 remove_contents(folder)
+        # Remove the emptied folder, or the file or link that is in its place.
         with contextlib.suppress(OSError), parent.entered() as folder:
             remove_entry(folder, self._path.name)
 
@@ -371,6 +381,7 @@ class RemoteFolder:
 
     def _list_entries(self, kind: str) -> list[StoredFile]:
         """Return the entries of one of fsspec's types, "file" or "directory"."""
+        # fsspec caches listings, which miss the changes of other processes.
         self._fs.invalidate_cache()
         stored = []
         with contextlib.suppress(FileNotFoundError):
@@ -381,6 +392,7 @@ class RemoteFolder:
         return stored
 
     def size(self, name: str) -> int | None:
+        # fsspec caches listings, which miss the changes of other processes.
         self._fs.invalidate_cache()
         try:
             return int(self._fs.info(self._key(name))["size"])
@@ -484,6 +496,7 @@ def _explain_full_disk(path: Path, error: OSError) -> str | None:
     usage = describe_full_disks([str(place)])
     if usage is not None:
         return f"{usage}; {_REMEDIES[errno.ENOSPC]}"
+    # The disk has space, but the error may still name a limit, such as a quota or a file size.
     if error.errno in _REMEDIES:
         return (
             f"{error.strerror}, although {shutil.disk_usage(place).free} bytes are free on "

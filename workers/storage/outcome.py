@@ -47,7 +47,8 @@ def read_outcome(storage_url: str, job_id: str) -> RunEnded | None:
         ended = _RUN_ENDED.validate_json(read_small_file(folder, NAME))
     except (ValidationError, StateError):
         return None
-    # The job can forge this file. Any outcome but a final one could end attempt after attempt.
+    # The job can forge this file. So accept only a time that makes a valid date, and only success
+    # or failure. Any other outcome could lead to a new attempt, which would end on this file again.
     has_valid_time = 0 <= (ended.at or 0) < _LATEST
     if ended.job_id == job_id and ended.outcome in FINAL_OUTCOMES and has_valid_time:
         return ended
@@ -68,9 +69,10 @@ def write_last_report(storage_url: str, report: GroupReport) -> None:
 
 
 def read_last_report(storage_url: str, job_id: str, attempt: int) -> GroupReport | None:
-    """Return the report with which this attempt ended, if it has left one.
+    """Return the report with which this attempt ended; None if it is missing or invalid.
 
-    The job can forge it. Raises OSError.
+    The job can forge the file, so we limit its size, drop invalid fields, and check whose report it
+    is. Raises OSError.
     """
     folder = open_folder(storage_url)
     try:

@@ -67,6 +67,8 @@ def read_owner(storage_url: str) -> FolderOwner | None:
     folder = open_folder(storage_url)
     if folder.size(OWNER) is None:
         return None
+    # The job can write anything into this file, such as an infinite number or deeply nested JSON.
+    # Every way in which reading it can fail on that means that it is invalid.
     with contextlib.suppress(
         ValueError, TypeError, KeyError, OverflowError, RecursionError, StateError
     ):
@@ -74,6 +76,7 @@ def read_owner(storage_url: str) -> FolderOwner | None:
         owner = FolderOwner(
             str(record["job_id"]), int(record["attempt"]), int(record["generation"])
         )
+        # Larger numbers would not fit into the names of checkpoints, so they are invalid too.
         if max(abs(owner.attempt), abs(owner.generation)) < _NUMBER_LIMIT:
             return owner
     return None

@@ -146,9 +146,10 @@ def remove_contents(top: int) -> None:
 
 
 def _remove_leaves(folder: Path) -> list[str]:
-    """Unlock a folder, and remove its files and empty folders without holding their names.
+    """Remove a folder's files and empty subfolders, and return the names that are left.
 
-    Return the names that are left.
+    It removes entries while it scans them, so that a huge folder needs no list of all its names in
+    memory. First it gives the owner full access, because the folder may be read-only.
     """
     mode = folder.stat().st_mode
     if mode & stat.S_IRWXU != stat.S_IRWXU:

@@ -32,10 +32,12 @@ def describe_full_disks(folders: Iterable[str]) -> str | None:
 
 
 def _describe_if_full(folder: str) -> str | None:
+    """Return a description if the folder is nearly out of bytes or inodes, else None."""
     with contextlib.suppress(OSError):
         usage = os.statvfs(folder)
         free = usage.f_bavail * usage.f_frsize
         size = usage.f_blocks * usage.f_frsize  # 0 if the file system reports no limit
+        # On a small file system, the limit is a hundredth of its size.
         if size and free < min(MIN_FREE_BYTES, size // 100):
             return f"{folder} has {free} bytes free of {size}"
         if usage.f_files and usage.f_favail < MIN_FREE_FILES:

@@ -16,7 +16,9 @@ def sweep_at_exit(key: str) -> None:
 
     Raises OSError, SubprocessError.
     """
-    # We never close the write end. The kernel does at our exit, and that wakes the program.
+    # Run this module as a program. It forks and exits at once, so we do not block. Its fork waits
+    # for the end of this pipe, and then cleans up. We never close the write end, so that end comes
+    # only when the kernel closes it at our exit.
     read_end, _ = os.pipe()
     try:
         subprocess.run(

@@ -76,8 +76,9 @@ def find_cgroup_problem() -> str | None:
 def limit_job(mark: str, limit_bytes: int, uid: int) -> LauncherCgroups:
     """Move this process into a new cgroup for one node of a job, with this limit of memory.
 
-    The limit includes its files in shared memory. The result also has the cgroup for the warm
-    launchers of the user ``uid``. Raises OSError.
+    ``mark`` is the unique name of the job's processes on this node. The limit includes the job's
+    files in shared memory. Return the job's cgroup, together with the one that the warm launchers
+    of the user ``uid`` share. Raises OSError.
     """
     parent = find_parent_cgroup()
     if parent is None:

@@ -44,7 +44,8 @@ def list_cleanup_sites() -> dict[str, str]:
 def find_successors(nodes: Sequence[Mapping[str, Any]], node_id: str) -> list[str]:
     """Return the ids of the living ``nodes`` that may see the files of the node ``node_id``.
 
-    That is the node itself while it lives, and then the workers with its address or host name.
+    That is the node itself while it lives. A machine that joins again gets a new id, so for a dead
+    node, return the workers with its address or host name. A worker is a node that offers CPUs.
     """
     original = next((node for node in nodes if node["NodeID"] == node_id), None)
     if original is None:

@@ -70,7 +70,8 @@ def make_private(folder: Path) -> None:
     """Make a folder that only its owner can enter, or restrict an existing one.
 
     Use it where others can write and guess the name, as in /tmp. Raises PermissionError if another
-    user owns it. Root takes its standard names back instead.
+    user owns it. But if we are root and the name is one of root's (``ROOTS_PREFIX``), we move the
+    other user's entry aside instead.
     """
     # This is a fast path, because watchers call us several times per second.
     with contextlib.suppress(OSError):
@@ -149,10 +150,10 @@ def _explain_ownership(folder: Path) -> tuple[str, str]:
 
 
 def explain_planted(job_folder: Path) -> str | None:
-    """Return why another user may have made a job's folder, with their own code; None if not.
+    """Return a reason to suspect that another user has made a job's folder, or None.
 
-    Raises OSError. After FileNotFoundError, don't look again: that user could make the folder
-    meanwhile.
+    That user could have put their own code there. Raises OSError. After FileNotFoundError, the
+    caller must not read the folder, because that user could create it right after this check.
     """
     # On NFS, root's files may belong to SQUASHED_ROOT.
     trusted_uids = (os.geteuid(), 0, SQUASHED_ROOT) if os.geteuid() == 0 else (os.geteuid(), 0)

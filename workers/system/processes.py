@@ -94,8 +94,9 @@ def container_temporary_folder(mark: str) -> Path:
 def make_folders(mark: str) -> None:
     """Make a node's folders in shared memory and for temporary files.
 
-    A link beside the second one carries the node's mark. Raises OSError, with a remedy if another
-    user owns the folder.
+    The temporary folder is named after a short hash of the mark. So we add a link to it that has
+    the full mark as its name, by which the cleanup finds the folder. Raises OSError, with a remedy
+    if another user owns the folder.
     """
     for root, folder in (
         (user_folder(SHM), user_folder(SHM) / mark),
@@ -200,6 +201,8 @@ def end_group(key: str, wait_s: float = 5.0) -> list[int]:
     Returns the pids that are still alive after ``wait_s`` seconds.
     """
     deadline = time.monotonic() + wait_s
+    # Confirm an empty result with a second search, because a process shows no environment in the
+    # middle of an exec.
     while survivors := list_group_processes(key) or _search_again(key):
         if time.monotonic() > deadline:
             return survivors
@@ -260,7 +263,11 @@ def _list_node_folders(roots: Sequence[Path], key: str) -> list[Path]:
 
 
 def _remove_node_folder(path: Path) -> None:
-    """Remove a node's folder. A link stands for its temporary folder, see ``make_folders``."""
+    """Remove a node's folder, or a link together with the temporary folders that it stands for.
+
+    Such a link is named after the node's mark. The temporary folders, one on the host and one for
+    the job's container, are named after a hash of that mark.
+    """
     if not path.is_symlink():
         shutil.rmtree(path, ignore_errors=True)
         return
@@ -317,8 +324,8 @@ def _remove_isolated(key: str, keep_snapshots: bool) -> None:
 def leftover_groups(owner: str) -> set[str]:
     """Return the groups of an owner that still have processes or folders on this machine.
 
-    Each is named ``<job>.<attempt>``. A job cannot start while it has leftovers. So the folders and
-    processes of other users do not count: they could name any job.
+    Each is named ``<job>.<attempt>``. We ignore the folders and processes of other users. A job
+    cannot start while it has leftovers, so another user could block any job by faking its mark.
     """
     names = [folder.name for root in _list_own_roots() for folder in root.glob("job-*")]
     names += [mark for pid, mark in _list_marked_processes() if _is_own_process(pid)]

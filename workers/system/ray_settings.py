@@ -26,7 +26,8 @@ def find_raylet() -> int:
 def copy_parent_settings(pid: int = 0, with_limits: bool = True) -> None:
     """Give a process the raylet's out-of-memory score, niceness and resource limits.
 
-    ``pid`` 0 means this process. What the kernel does not permit is skipped.
+    ``pid`` 0 means this process. What the kernel does not permit is skipped. A process in a
+    container needs ``with_limits=False``, because the container engine may have set other limits.
     """
     raylet = find_raylet()
     with contextlib.suppress(OSError):

@@ -66,6 +66,7 @@ def list_local_hosts() -> set[str]:
     hosts = {*LOOPBACK_HOSTS, socket.gethostname()}
     for addresses in psutil.net_if_addrs().values():
         hosts.update(
+            # Drop the interface from an IPv6 address such as fe80::1%eth0.
             entry.address.partition("%")[0]
             for entry in addresses
             if entry.family in (socket.AF_INET, socket.AF_INET6)
@@ -89,6 +90,7 @@ def issue_pem(token: str, hosts: Iterable[str] = ()) -> bytes:
 
     extensions: list[x509.ExtensionType] = [x509.BasicConstraints(ca=False, path_length=None)]
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    # A certificate can hold only ASCII host names.
     names = [alternative_name(host) for host in hosts if host.isascii()]
     if names:
         extensions.append(x509.SubjectAlternativeName(names))
@@ -119,7 +121,8 @@ def hold_pem(pem: bytes) -> Path:
     """
     descriptor = os.memfd_create("ray-tls")
     os.write(descriptor, pem)
-    # Or a job's link could make its agent write another authority there.
+    # Make it read-only. Otherwise a job could plant a symlink to this path, and so trick its agent
+    # into overwriting the file with another certificate authority.
     os.fchmod(descriptor, 0o444)
     return Path(f"/proc/self/fd/{descriptor}")
 

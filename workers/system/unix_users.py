@@ -104,7 +104,11 @@ def list_user_folders(folder: Path) -> dict[Path, int]:
 
 
 def remove_as_user(uid: int, paths: Iterable[Path]) -> None:
-    """Remove files and folders with the rights of a user, as far as possible."""
+    """Remove files and folders with the rights of a user, as far as possible.
+
+    A child process does it under that uid, so a link that the user has planted cannot make us
+    delete files with root's rights.
+    """
     existing = [path for path in paths if os.path.lexists(path)]
     if not existing:
         return
@@ -139,9 +143,9 @@ def find_user(name: str) -> pwd.struct_passwd:
 
 
 def make_account(name: str, uid: int, home: Path) -> pwd.struct_passwd:
-    """Return an account that the machine need not know.
+    """Return an account that need not exist in the machine's user database.
 
-    Its group has the same number. Raises UserSwitchError if another has that number.
+    Its gid equals ``uid``. Raises UserSwitchError if a user or group with another name has that id.
     """
     for kind, find in (("user", pwd.getpwuid), ("group", grp.getgrgid)):
         try:
@@ -207,13 +211,18 @@ def choose_umask(folder: Path) -> bool:
 
 
 def hand_over_folder(folder: Path, account: pwd.struct_passwd) -> None:
-    """Create a folder for the user, or make it the owner of all in it.
+    """Create a folder for the user, or make the user the owner of an existing one and its content.
 
-    Only call this where users cannot write above. Raises OSError.
+    Only call this if users cannot write to the folders above it, where they could swap it for
+    another one. Raises OSError.
     """
+    # If the parent is shared with the server's group, this folder is too, and our umask changes to
+    # match.
     shared = choose_umask(folder)
     folder.mkdir(mode=0o770 if shared else 0o700, exist_ok=True)
     with closing_fd(os.open(folder, FOLDER_HANDLE)) as handle:
+        # ``change_owner`` changes the folder itself last, so the right owner means that all is
+        # done.
         if os.fstat(handle).st_uid != account.pw_uid:
             change_owner(handle, account.pw_uid)
 
@@ -228,6 +237,7 @@ def switch_user(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> 
     gid = account.pw_gid
     # Find the file now, because ``_replace_logins`` removes the variables that lead to it.
     token_file = find_token_file()
+    # Keep root's terminal and open files from the programs that this process starts later.
     _leave_terminal()
     _close_descriptors_on_exec()
     os.chdir("/")
@@ -278,10 +288,11 @@ def _replace_logins(account: pwd.struct_passwd) -> None:
     Libraries run code from files in the home folder, such as the pickle of gcsfs. So this process
     gets no home. Only the job's processes get the user's.
     """
-    # The logins of package indexes stay, or builds would use the public index instead.
+    # Keep the credentials for pip's and uv's package indexes, or builds would use the public index.
     secrets = (name for name in find_secrets(os.environ) if not name.startswith(INDEX_PREFIXES))
     for name in {*secrets, *(name for name in os.environ if name.startswith(ROOT_LOGIN_PREFIXES))}:
         del os.environ[name]  # the job can read the environment of all that we start
+    # ``LOGINS`` has the variables that lead the AWS and Google libraries to their credential files.
     os.environ.update({name: os.path.join(account.pw_dir, path) for name, path in LOGINS.items()})
     # Otherwise the user's AWS config could name a folder of rules, which call methods in botocore.
     os.environ.setdefault("AWS_DATA_PATH", "/nonexistent")
@@ -293,7 +304,7 @@ def _replace_logins(account: pwd.struct_passwd) -> None:
             "LOGNAME": account.pw_name,
         }
     )
-    # At its import, fsspec has copied root's settings.
+    # At its import, fsspec has copied root's settings from the environment, so clear that copy too.
     fsspec_config = sys.modules.get("fsspec.config")
     if fsspec_config is not None:
         fsspec_config.conf.clear()

@@ -19,7 +19,8 @@ def register(app: typer.Typer) -> None:
     command: Callable[..., None]
     for command in (server.up, server.down, server.api, server.reconciler, join.join):
         app.command()(_explain_outages(command))
-    # For Kubernetes and Slurm, which pass Ray's token themselves.
+    # These two are hidden, because they are for Kubernetes and Slurm, which pass Ray's token
+    # themselves.
     for command in (machine.head, machine.worker):
         app.command(hidden=True)(_explain_outages(command))
     for command in (server.doctor, machine.record, server.demo):
@@ -46,6 +47,7 @@ def _explain_outages(command: Callable[..., None]) -> Callable[..., None]:
         try:
             command(*args, **options)
         except Unavailable as error:
+            # With ``nothing_listens``, the message would add advice on how to start the server.
             raise ServerDown(str(error), nothing_listens=False) from error
 
     return run

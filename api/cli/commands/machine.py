@@ -188,6 +188,7 @@ def record(
 
 
 def _announce_start(as_json: bool) -> None:
+    """Say that the node is starting, and warn if Ray runs without TLS. Silent with --json."""
     from workers.system import ray_tls
 
     if not as_json:

@@ -254,6 +254,8 @@ def _serve(
     # Everything is closed. A normal exit waits for all threads, and a thread stuck on unresponsive
     # storage never ends.
     logging.shutdown()
+    # The service of `keepstep up` exits with an error unless `keepstep down` has stopped it,
+    # because only that command may end the service for good.
     is_service = role is ServerRole.UP and notify_systemd is not None
     os._exit(choose_exit_code(is_service, stopped_by))
 
@@ -366,8 +368,8 @@ def down(
     if force and save_jobs:
         raise SettingsError("--force saves nothing, so it does not go with --save-jobs; choose one")
     if not force:
-        # A cluster that was started on another machine looks lost from here, and we would delete
-        # its record.
+        # With a state folder on a shared disk, the cluster may run on another machine. Refuse then:
+        # from here that cluster looks lost, and we would delete its record.
         maintenance.require_own_cluster(settings)
     stopped_processes = [name for name in server_record.NAMES if _stop_process(settings, name)]
     # Hold the lock, so that no server starts on this cluster while it is being stopped.

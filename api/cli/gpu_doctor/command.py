@@ -148,6 +148,7 @@ def _print_report(
                 "ok": _has_passed(checks),
                 "machine": facts,
                 "items": [asdict(check) for check in checks],
+                # The CLI's other JSON lists have this field too.
                 "next_cursor": None,
             }
         )

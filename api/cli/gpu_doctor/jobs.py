@@ -26,7 +26,9 @@ def build_job_spec(
 ) -> dict[str, Any]:
     """Return the spec of a test job.
 
-    ``fault`` is a key of ``EXPECTED_INCIDENTS``, or "undisturbed".
+    ``fault`` is a key of ``EXPECTED_INCIDENTS``, or "undisturbed". ``state_bytes``: the size of the
+    training state. ``visibility_variable``: the environment variable that lists the job's GPUs,
+    such as CUDA_VISIBLE_DEVICES.
     """
     # The undisturbed job measures how long a snapshot takes, so it never copies in the background.
     snapshot_env = {} if fault in EXPECTED_INCIDENTS else {"KEEPSTEP_BACKGROUND_MB": "never"}

@@ -62,9 +62,9 @@ def find_gpus() -> tuple[dict[str, Any], list[DetectedGpu] | None]:
 
 
 def cluster_has_gpus() -> bool:
-    """Return whether a Ray node on this machine offers GPUs.
+    """Return whether a Ray node on this machine offers GPUs, judging by the raylet's arguments.
 
-    They look idle between its jobs, and while ranks restart.
+    Such GPUs look idle between jobs and while ranks restart, but a job may take them at any time.
     """
     return any(
         OFFERS_GPUS.match(word)

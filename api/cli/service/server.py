@@ -80,7 +80,7 @@ def install_server_service(
     gpus_per_node: int | None,
     say: Callable[[str], None],
 ) -> ServerRecord:
-    """Install or update the service, and return its record once it answers.
+    """Install or update the service. Once it answers, return its record: address, pid and token.
 
     Raises SettingsError, Unavailable.
     """

@@ -110,6 +110,11 @@ def render_node(program: Sequence[str], drain_s: float, mounts: Sequence[str]) -
 def _render(
     name: str, description: str, command: Sequence[str], lifecycle: str, mounts: Sequence[str]
 ) -> str:
+    """Return the text of a unit that runs ``command``.
+
+    ``lifecycle`` has further lines for the unit. It starts after ``mounts``, and after NVIDIA's
+    fabric manager, which GPUs with NVSwitch need.
+    """
     return _UNIT.format(
         name=name,
         description=description,
@@ -132,10 +137,11 @@ def _quote(text: str) -> str:
 
 
 def render_environment(variables: Mapping[str, str]) -> str:
-    """Return an EnvironmentFile.
+    """Return the text of a systemd EnvironmentFile with ``variables``.
 
-    It lacks the variables of the login, and those that systemd refuses, such as functions of a
-    shell.
+    It leaves out variables that describe the current login session, such as SSH_AUTH_SOCK, because
+    they are wrong once that ends. It also leaves out names that systemd refuses, such as those of
+    exported shell functions.
     """
     names = [
         name

@@ -76,9 +76,11 @@ def choose_time_ticks(scale: AxisScale) -> list[tuple[float, str]]:
     utc_offset_s = (to_local_time(scale.high).utcoffset() or timedelta()).total_seconds()
     local_scale = AxisScale(scale.low + utc_offset_s, scale.high + utc_offset_s)
     ticks = []
+    # If no round time lies within the scale, its start gets the only tick.
     for local_s in _list_multiples(local_scale, interval_s) or [local_scale.low]:
         unix_s = local_s - utc_offset_s
         if local_s % DAY == 0:
+            # ``local_s`` includes the zone's offset, so reading it as UTC gives the local date.
             label = f"{datetime.fromtimestamp(local_s, UTC):%b %-d}"
         else:
             label = to_local_time(unix_s).strftime(clock_format)

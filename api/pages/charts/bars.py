@@ -16,16 +16,20 @@ LEAST_RANGE = 0.1  # of the median, so that noise between equal ranks stays flat
 
 
 def draw_stacked_bar(uses: Iterable[tuple[str, str, str, float, float]]) -> Markup:
-    """Draw shares from left to right. Each tuple starts with a color and ends with a share."""
+    """Draw one bar whose segments, from left to right, are shares of the whole.
+
+    Each tuple is a segment. Its first item names a color in the CSS classes, and its last is the
+    share. The items between are not drawn.
+    """
     shapes = Markup()
     x = 0.0
-    for kind, *_, share in uses:
+    for color, *_, share in uses:
         shapes += Markup('<rect class="b-{}" x="{:.2%}" width="{:.2%}" height="30"/>').format(
-            kind, x, share
+            color, x, share
         )
         if share >= MIN_LABELED_SHARE:
             shapes += Markup('<text class="t-{}" x="{:.2%}" dx="6" y="20">{:.1%}</text>').format(
-                kind, x, share
+                color, x, share
             )
         x += share
     return _wrap_in_svg("stack", 30, shapes)
@@ -37,6 +41,7 @@ def draw_waterfall_bar(start: float, length: float, kind: str) -> Markup:
         '<line class="base" x2="100%" y1="8" y2="8"/>'
         '<rect class="b-{}" x="{:.2%}" width="{:.2%}" y="2" height="12"/>'
     )
+    # The minimum length keeps a very short bar visible.
     return _wrap_in_svg("span", 16, shapes.format(kind, start, max(length, 0.002)))
 
 

@@ -415,4 +415,5 @@ def _fit_scale(axis: ChartAxis, values: Sequence[float]) -> AxisScale:
     scale = fit_value_scale(covered)
     if axis.log is None:  # the values decide whether it is logarithmic
         return scale
+    # The axis has chosen. But a logarithmic scale is possible only if all values are positive.
     return AxisScale(scale.low, scale.high, log=axis.log and scale.low > 0)

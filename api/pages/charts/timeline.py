@@ -91,6 +91,7 @@ def draw_timeline(run: JobTimeline) -> Markup:
             axis, nonfinite_times, CURVE_Y + CURVE_HEIGHT, height=8, apart=1
         ),
     }
+    # A cross marks each damaged checkpoint, up to a limit that keeps the markup small.
     crosses = [
         _draw_at(axis, at, SAVES_Y, '<path class="damaged" d="M-4 0l8 8m0-8l-8 8"/>')
         for at in run.damaged[:MARK_SLOTS]
@@ -143,9 +144,11 @@ def _draw_strokes(axis: AxisScale, times: Iterable[float], y: int, height: int, 
 
 
 def _draw_time_grid(axis: AxisScale, height: int) -> Iterator[str]:
+    """Draw a vertical line and a label for each tick of the time axis."""
     yield '<g class="grid">'
     for number, (at, label) in enumerate(choose_time_ticks(axis)):
         x = axis.percent(at)
+        # Narrow screens hide the "minor" ticks, which are every second one.
         kind = "minor" if number % 2 else "major"
         # A centered label would stick out at the edges.
         if axis.share(at) < 0.06:
@@ -230,7 +233,11 @@ def _draw_curve(run: JobTimeline, height: int) -> Iterator[str]:
 
 
 def _draw_markers(run: JobTimeline) -> Iterator[str]:
-    """Draw a link for each incident. If there are many, neighbors share one."""
+    """Draw a link for each incident.
+
+    If there are too many, divide the axis into ``MARK_SLOTS`` equal slots. Each shows only its
+    incident with the highest weight, and says how many more it has.
+    """
     is_crowded = len(run.marks) > MARK_SLOTS
     slots = defaultdict[int, list[IncidentMarker]](list)
     for number, mark in enumerate(run.marks):

@@ -25,4 +25,6 @@ async def files_page(
             request, "job/list.html", job=job, kind="files", rows=rows, following=next_cursor
         )
 
+    # Listing reads the storage, which may hang. So it runs in the thread pool for files, with a
+    # time limit.
     return await STORAGE.run_with_timeout(render)

@@ -213,6 +213,8 @@ def incident_page(
     number: Annotated[int, Query(ge=0, le=10**9)] = 0,
 ) -> Response:
     job = use_cases.jobs.job(ref)
+    # ``number`` counts the restarts of single ranks, from 1. 0 is the failure that ended the
+    # generation.
     incident = use_cases.jobs.incident(job.id, attempt, generation, number)
     view = IncidentView(
         incident,
@@ -395,4 +397,5 @@ def _list_trials(use_cases: UseCases, study: Job) -> list[Job]:
             None, {}, MAX_MEMBERS - len(trials), cursor, member_of=study.id
         )
         trials += more
+    # The query returns the newest first.
     return trials[::-1]

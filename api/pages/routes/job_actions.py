@@ -27,12 +27,16 @@ class DrillForm(DrillRequest):
 
 
 def _make_confirmation_route(action: str) -> Callable[..., Response]:
+    """Return the GET handler for the page that asks the user to confirm ``action``."""
+
     def confirm(use_cases: InjectedUseCases, request: Request, ref: JobRefParam) -> Response:
         return render_page(
             request,
             "job/confirm.html",
             job=use_cases.jobs.job(ref),
             action=action,
+            # These are for a drill's form: the faults to choose from, and a one-time key that keeps
+            # a form that is sent twice from injecting two faults.
             faults=FAULTS,
             key=uuid.uuid4(),
         )

@@ -47,7 +47,8 @@ async def login_form(request: Request, next: str = HOME, code: str = "") -> Resp
     """Show the form, or exchange the ``code`` of a login link for a session."""
     verifier = credentials.get_verifier(request)
     next_path = choose_redirect_path(next)
-    # This is None if there is no code, or if it is forged or expired.
+    # A ticket is a login link or a session. The id is None if there is no code, or if the code is
+    # forged or expired.
     link_id = verifier.links.read_ticket_id(code)
     signed_in = await verifier.verify_session(request)
     link_principal = None if link_id is None else await verifier.verify_ticket(request, link_id)
@@ -62,7 +63,8 @@ async def login_form(request: Request, next: str = HOME, code: str = "") -> Resp
         return await _start_session(request, link_principal, next_path, "with a login link")
     if signed_in:
         return redirect(next_path)
-    # The browser has sent a link or a cookie, and neither is valid.
+    # The browser has sent a link or a cookie, and neither is valid. Both get the delay, but only a
+    # bad link goes into the audit log, which skips an empty reason.
     if code or verifier.sessions.cookie in request.cookies:
         await verifier.refuse(request, "the login link is wrong, used or expired" if code else "")
     return _render_login_form(request, next_path, "link" if code else None)

@@ -162,10 +162,9 @@ def _render_confirmation(
     """Render the form that confirms ``actions``, with the error of a refused try if any."""
     if refused is None:
         status = 200
-    # The user's input is invalid. Without a field, the node's state forbids the action.
-    elif refused.field:
+    elif refused.field:  # the user's input in that field is invalid
         status = 422
-    else:
+    else:  # the node's state forbids the action
         status = 409
     return render_page(
         request,

@@ -174,6 +174,8 @@ def _render_review(
     if parent is None:
         origin = use_cases.validator.starts_from(use_cases.validator.with_defaults(spec))
     else:
+        # A retry is submitted as changes to its parent's spec, so review the result of applying
+        # them.
         spec = with_changes(_submitted_spec(parent), changes)
         origin = use_cases.submission.retry_starts_from(parent, draft.start_step())
     # Fill in the resources that KeepStep chooses. The plan says where the job would run, or why it

@@ -89,7 +89,7 @@ async def audit_export(
         while True:
             entries, cursor = use_cases.audit(
                 drop_empty_filters(user=user, action=action, target=target),
-                None,
+                None,  # no earliest time
                 EXPORT_PAGE,
                 cursor,
             )
@@ -98,6 +98,7 @@ async def audit_export(
                 return
 
     headers = {"Content-Disposition": 'attachment; filename="audit.jsonl"'}
+    # ``lines`` blocks on the database, so it runs in the thread pool for exports.
     return StreamingResponse(
         _EXPORTS.iterate(lines()), media_type="application/jsonl", headers=headers
     )

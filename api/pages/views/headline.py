@@ -47,8 +47,8 @@ def build_headline(
     The time since the last step appears only if it exceeds both ``QUIET_S`` and the duration of
     ``QUIET_STEPS`` recent steps. ``totals``: the job's time and cost, by what they were spent on.
     """
-    recent = job.pace.recent
-    step_s = recent.stepping_s / recent.steps if recent.steps > 0 else 0
+    recent_progress = job.pace.recent
+    step_s = recent_progress.stepping_s / recent_progress.steps if recent_progress.steps > 0 else 0
     last_step_at = max((rank.step_at for rank in ranks if rank.step_at), default=now)
     quiet_s = now - last_step_at
     is_unusually_quiet = job.state is JobState.RUNNING and quiet_s > max(

@@ -50,6 +50,11 @@ def build_job_row(
     incident_steps: Sequence[int],
     now: float,
 ) -> JobRow:
+    """Return a job's row in the job list.
+
+    An unfinished job with a goal gets a progress bar (``rail``), which marks ``incident_steps``,
+    the steps at which the job had incidents.
+    """
     goal = job.spec.success.steps
     progress_bar = ""
     if goal and job.step is not None and not job.state.final:

@@ -76,7 +76,7 @@ def rate_urgency(record: NodeRecord) -> NodeUrgency:
         return NodeUrgency.NEEDS_YOU
     if record.automatic:  # KeepStep itself has cordoned it
         return NodeUrgency.NEEDS_YOU
-    # A fault is a condition that calls for a cordon or a drain.
+    # A fault is a problem that calls for a cordon or a drain, and that no person has overruled.
     if has_problem and record.faults:
         return NodeUrgency.NEEDS_YOU
     if has_problem or record.cordon:
@@ -147,6 +147,8 @@ def _mark_cell(cell: HeatMapCell, action: HealthAction | None) -> HeatMapCell:
     """Mark a GPU's cell as warned or faulty, by the ``action`` of its worst condition."""
     if action is None or action is HealthAction.RECORD:
         return cell
+    # A cell's first argument has its CSS classes. "u4" is the shade of a busy GPU, "hot" gives it
+    # the warning color, and "gone" is the color of a fault.
     if action is HealthAction.WARN:
         return HeatMapCell("u4 hot", f"{cell.text}!")
     return HeatMapCell("gone", "fault")

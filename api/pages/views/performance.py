@@ -140,6 +140,7 @@ def describe_rank_state(
         return "cancelled", "Stopped"
     if unreachable:
         return "unreachable", "Unreachable"
+    # Show the phase only for a script that has called ``keepstep.start``.
     if rank.phase is not None and rank.reports_steps:
         return PHASES[rank.phase]
     return ("running", "Running") if rank.state is RankState.RUNNING else PHASES[RankPhase.START]

@@ -44,11 +44,15 @@ def format_spec(spec: JobSpec) -> str:
     explicit_resources = spec.resources.model_dump(include=set(FOLLOW_GPUS), exclude_unset=True)
     if explicit_resources:
         fields["resources"] = fields.get("resources", {}) | explicit_resources
-    if spec.needs_strategy:  # the user has not chosen one
+    # The user has named no strategy, and the default one cannot use several nodes. Leave it out, so
+    # that the server chooses one that can.
+    if spec.needs_strategy:
         del fields["strategy"]
     if spec.env:
         fields["env"] |= dict.fromkeys(find_secrets(spec.env))
-    if spec.sweep and spec.sweep.metric:  # some metrics have no default goal
+    # Show even the default goal, because validation requires one if the metric's name suggests that
+    # higher is better.
+    if spec.sweep and spec.sweep.metric:
         fields["sweep"]["metric"]["goal"] = spec.sweep.metric.goal
     return yaml.safe_dump(fields, sort_keys=False, allow_unicode=True, width=120)
 

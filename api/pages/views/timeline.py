@@ -119,14 +119,16 @@ def build_timeline(
     attempt_ends = [end for _, end in spans.values()]
     next_starts = [*(attempt.created_at for attempt in attempts[1:]), axis.high]
     gaps = zip(attempt_ends, next_starts, strict=True)
-    starts = [(each.created_at, each.started_at or each.ended_at or axis.high) for each in attempts]
+    startups = [
+        (each.created_at, each.started_at or each.ended_at or axis.high) for each in attempts
+    ]
     recoveries = [(each.at, each.recovered_at or axis.high) for each in incidents]
     saves = [each for each in checkpoints if each.committed_at >= axis.low]
     return JobTimeline(
         axis,
         attempts={number: (start, end) for number, (start, end) in spans.items() if end > axis.low},
         waits=[gap for gap in gaps if _is_visible(axis, *gap)],
-        starts=[span for span in starts if _is_visible(axis, *span)],
+        starts=[span for span in startups if _is_visible(axis, *span)],
         recoveries=[span for span in recoveries if _is_visible(axis, *span)],
         saves=[each.committed_at for each in saves if each.problem is None],
         damaged=[each.committed_at for each in saves if each.problem is not None],
@@ -146,6 +148,7 @@ def _build_marker(incident: Incident, now: float) -> IncidentMarker:
     text = f"{formats.when(incident.at, now)}: {view.title}."
     if seconds is not None:
         text += f" Back after {formats.duration(seconds)}."
-    # Of overlapping markers, the longest outage is drawn.
+    # Of overlapping markers, only the one with the highest weight is drawn. That is the longest
+    # outage, and one from which the job has not recovered counts as endless.
     weight = float("inf") if incident.recovered_at is None else seconds or 0.0
     return IncidentMarker(incident.at, view.shape, view.href, text, weight)

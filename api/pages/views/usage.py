@@ -93,6 +93,8 @@ class UsageUnit:
 
     def parts(self, totals: LedgerTotals) -> list[UsageShare]:
         """Return what the amount was spent on. The shares add up to 1."""
+        # USES groups the ledger's buckets, its categories of time, and gives each group a color.
+        # ``basis`` computes shares of the cost, or else of the GPU or CPU hours.
         return [
             UsageShare(
                 color,
@@ -108,6 +110,8 @@ class UsageUnit:
 
 def split_gpu_hours(idle: IdleGpuTime) -> list[UsageShare]:
     """Split the cluster's GPU hours into held, idle and free, and idle and out of service."""
+    # The first word of each part names its color. ``idle.gpu_hours`` counts all idle time,
+    # including that of cordoned nodes.
     parts = (
         ("compute", "Held by jobs", "", idle.capacity_gpu_hours - idle.gpu_hours),
         (
@@ -151,7 +155,7 @@ def waste_name(totals: LedgerTotals) -> str:
         return ""
     if waste.kind == Bucket.UNMEASURED:
         return "No steps reported"
-    return WASTES[waste.kind][1]
+    return WASTES[waste.kind][1]  # an entry is (buckets, label, remedy)
 
 
 def list_periods(today: date) -> dict[str, tuple[date, date]]:

@@ -149,6 +149,7 @@ async def download(
             *_resolve_job_and_step(use_cases, ref, step)
         )
     )
+    # Charge the memory that the download needs to the user, until the response has been sent.
     reserve_memory(request, archive.memory)
     name = f"{record.job_id}-step-{record.step}.tar"
     headers = {

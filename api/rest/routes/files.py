@@ -164,12 +164,15 @@ async def download_file(
         archive = await STORAGE.run_with_timeout(
             source.pack_folder, path, entries, use_cases.clock.now()
         )
+        # The list of files stays in memory during the download, so count it toward the user's
+        # memory limit.
         reserve_memory(request, archive.memory)
         headers = {
             "Content-Length": str(archive.size),
             "Content-Disposition": _content_disposition(f"{name}.tar"),
         }
         return GuardedStreamResponse(threads.DOWNLOADS.iterate(archive.chunks), 200, headers, TAR)
+    # Check the file first, because a streamed response can no longer change its status.
     await STORAGE.run_with_timeout(source.check, file)
     return _build_file_response(source, file, name, range_header=wanted, if_range=if_range)
 

@@ -68,6 +68,8 @@ async def _has_own_token(request: Request) -> bool:
         return False
     if await verifier.verify_token(request, token.encode("latin-1")):
         return True
+    # This logs the wrong token's sender and waits, but raises nothing. The empty reason keeps it
+    # out of the audit log.
     await verifier.refuse(request, "")
     return False
 

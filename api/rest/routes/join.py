@@ -73,6 +73,8 @@ async def join(
     request: Request,
     asked: Annotated[messages.JoinRequest, Depends(json_body(messages.JoinRequest))],
 ) -> messages.JoinVerdict:
+    # Decide whether a machine may join the cluster. The checks block on the network and on storage,
+    # so they run in a thread. ISSUER is the admin who created the join token.
     return await THREADS.run(
         get_join_gate(request).decide,
         asked,

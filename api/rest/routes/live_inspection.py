@@ -40,7 +40,7 @@ def _validate_command(command: list[str]) -> list[str]:
         raise make_spec_error(
             "must not contain NUL (\\u0000), and its first string must not be empty"
         )
-    size = sum(len(word.encode()) + 1 for word in command)
+    size = sum(len(word.encode()) + 1 for word in command)  # each argument ends with a NUL
     if size > COMMAND_BYTES:
         raise make_spec_error(
             f"has {size} bytes; at most {COMMAND_BYTES} are possible, send long text as input"
@@ -195,6 +195,8 @@ async def read_exec(
 
     Secrets are masked as in logs.
     """
+    # These reads mostly wait. Their own small thread pool keeps them from using up the calls to
+    # Ray.
     output = await _OUTPUT.run(use_cases.inspection.read, ref, exec_id, number)
     return schemas.ExecOutput(
         stdout=b64encode(output.stdout).decode(),

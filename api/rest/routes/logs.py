@@ -104,16 +104,19 @@ async def logs(
         return use_cases.jobs.job(job.id)
 
     selection = log_stream.LogSelection(rank, generation, tail, follow)
+    # Open the logs in the thread pool of the job's storage, which may hang.
     store = await threads.get_logs_pool(job.spec.checkpoint.storage).run_with_timeout(
         use_cases.logs_of, job
     )
     wants_events = EVENT_STREAM_TYPE in accept
     plain = None
     if not wants_events:
+        # ``marked`` adds a line at each restart, because a tail may span several generations.
         plain = log_stream.PlainTextFormat(
             timed=timestamps, prefixed=rank is None, marked=tail is not None
         )
     since = _parse_last_event_id(last_event_id)
+    # Read the first chunk now, while an error can still set the response's status.
     source = await log_stream.prefetch_first_chunk(
         log_stream.stream_logs(store, selection, job, reload_job, since, plain)
     )
@@ -140,6 +143,7 @@ async def preparation(use_cases: InjectedUseCases, ref: JobRefParam) -> GuardedS
     source = threads.get_logs_pool(job.spec.checkpoint.storage).iterate(
         read_preparation_log(use_cases.folder_of(job))
     )
+    # Read the first chunk now, while an error can still set the response's status.
     return GuardedStreamResponse(
         await log_stream.prefetch_first_chunk(source), media_type="text/plain; charset=utf-8"
     )

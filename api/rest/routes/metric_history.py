@@ -113,6 +113,7 @@ async def _build_response(
             Page[schemas.Metric].model_construct(items=items, next_cursor=cursor).model_dump_json()
         )
 
+    # Each storage has its own threads for these reads, so one that hangs blocks no other.
     return Response(
         await threads.get_metrics_pool(job.spec.checkpoint.storage).run_with_timeout(build_json),
         media_type="application/json",

@@ -178,8 +178,7 @@ def _node_metrics(
         "keepstep_node_conditions", "Conditions that hold now.", labels=["node", "type", "severity"]
     )
     records = [view.record for view in views]
-    # The conditions of the cluster's head count too. If it only runs the server, ``views`` lacks
-    # it.
+    # ``views`` lacks a head that only runs the server, but that head's conditions count too.
     if head and head.seen.is_server:
         records.append(head)
     condition_counts = Counter(

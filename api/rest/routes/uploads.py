@@ -159,9 +159,10 @@ async def delete_upload(use_cases: InjectedUseCases, upload_id: UploadId) -> Non
 def _announce(
     use_cases: UseCases, upload_id: str, manifest: bytes, sender: str | None
 ) -> tuple[UploadRecord, list[str]]:
-    """Store an upload's manifest within the storage quota.
+    """Store an upload's manifest within the storage quota, and count it toward that quota.
 
-    Return the upload, and the checksums of the parts that are still missing.
+    Return the upload, and the checksums of the parts that are still missing. ``sender``: the
+    user's name if they are an unproven sender, else None.
     """
     progress = use_cases.uploads.announce(
         upload_id, manifest, sender, partial(use_cases.storage_quota.require_capacity, upload_id)
@@ -180,6 +181,10 @@ def _store_part(
 
 
 def _require_may_send(use_cases: UseCases, upload_id: str) -> None:
+    """Raise NotFoundError unless the user may use the upload, or has sent its manifest.
+
+    Another user's upload gets the same answer as one that does not exist.
+    """
     if not use_cases.ownership.may_send(upload_id):
         raise NotFoundError(
             "upload_not_found",
@@ -188,8 +193,10 @@ def _require_may_send(use_cases: UseCases, upload_id: str) -> None:
 
 
 async def _read_body(request: Request, limit: int) -> bytes:
+    """Return the request's body. Raises HttpError 413 as soon as it exceeds ``limit`` bytes."""
     body = bytearray()
     async for chunk in stream_body(request):
+        # Count the chunk toward the memory that this user's open requests may take.
         reserve_memory(request, len(chunk))
         body += chunk
         if len(body) > limit:

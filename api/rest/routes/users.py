@@ -106,6 +106,7 @@ async def me(use_cases: InjectedUseCases) -> schemas.User:
     return schemas.User(
         name=principal.user,
         role=principal.role.value,
+        # The server's own token has no list of projects, and may use them all.
         projects=sorted(principal.projects) or [ALL_PROJECTS],
     )
 

@@ -16,6 +16,11 @@ DIGITS = 4  # of seconds
 
 
 def serialize_totals(totals: LedgerTotals, currency: str | None) -> schemas.Totals:
+    """Return a ledger's totals for the API.
+
+    A bucket is one use of the nodes' time, such as repeating lost steps. Buckets without time are
+    listed too. Without a ``currency``, the total cost and its breakdowns are None.
+    """
     buckets = {
         name: round(seconds, DIGITS)
         for name, seconds in _fill_missing_buckets(totals.seconds).items()

@@ -220,6 +220,7 @@ def serialize_incident(incident: Incident, warnings: Sequence[JobEvent]) -> sche
     ``warnings``: all those of the job.
     """
     incident_warnings = job_warnings.select_incident_warnings(incident, warnings)
+    # If the incident has warnings, its message ends with "the resume may be wrong: see ...".
     doubt = describe_doubt(warning.reason for warning in incident_warnings)
     return {
         "attempt": incident.attempt,
@@ -294,6 +295,7 @@ def _serialize_cost_stop(forecast: CostForecast) -> schemas.CostStop | None:
 
 
 def _serialize_members(state: ExperimentState | None) -> schemas.Members | None:
+    """Return the progress of the jobs that a sweep or study runs; None for an ordinary job."""
     if state is None:
         return None
     states = {each.value: count for each, count in state.counts.items()}
@@ -324,6 +326,7 @@ def _serialize_nodes(places: Iterable[NodePlace]) -> list[schemas.NodeRef]:
 
 
 def _serialize_progress(job: Job) -> schemas.CheckpointProgress | None:
+    """Return the progress of the checkpoint that a running or recovering job is writing, if any."""
     if job.saving is None or job.state not in (JobState.RUNNING, JobState.RECOVERING):
         return None
     return schemas.CheckpointProgress(
@@ -343,6 +346,10 @@ def _serialize_loss(loss: WorkAtRisk | None) -> schemas.Loss | None:
 
 
 def _serialize_shares(times: StepTimes | None) -> schemas.StepShares | None:
+    """Return how a rank's mean step divides into fractions; None if no step was measured.
+
+    A fraction is None if KeepStep cannot measure it for this script.
+    """
     if times is None or (step := mean_step(times)) is None:
         return None
     return schemas.StepShares(

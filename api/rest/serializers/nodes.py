@@ -45,6 +45,7 @@ def serialize_node(
         next_step=advice.next_step,
         remedy=advice.remedy,
         jobs=list(view.jobs),
+        # The server itself has detected those in ``found``. The node's monitor reports the others.
         conditions=[
             _serialize_condition(condition, by_server=condition in record.found)
             for condition in record.conditions

@@ -139,6 +139,7 @@ def add_user(
     """
     client = connect(state_dir, reason)
     # The server creates unknown projects silently, so find out beforehand which ones are new.
+    # "*" is not a project: it stands for all of them.
     existing_projects = {project["name"] for project in client.projects()}
     new_projects = set(projects or ()) - existing_projects - {"*"}
     added = client.add_user(name, role, projects or (), days)

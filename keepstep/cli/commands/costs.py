@@ -340,6 +340,7 @@ def _cost_cells(totals: Totals, unit: str) -> tuple[str | None, ...]:
     """Return the cells for ``_cost_columns``: the total, what failures cost, and the goodput."""
     amounts = _amounts_by_bucket(totals, unit)
     goodput = _format_percent(totals["goodput"])
+    # The table's unit is a currency, but this row has no cost in it.
     if not amounts:
         return "no price", None, goodput
     return (

@@ -73,6 +73,7 @@ def download(
     )
     with progress.Progress(
         *columns,
+        # The bar needs control characters, which our wrapper of stderr would escape.
         console=Console(file=raw_stream(sys.stderr)),
         transient=True,
         disable=as_json or not sys.stderr.isatty(),

@@ -171,6 +171,7 @@ def _describe_related_jobs(job: Job) -> FactRows:
 
 
 def _describe_priority(job: Job) -> str:
+    """Return the job's priority, and whether other jobs can preempt it."""
     if job["preemptible"]:
         return f"{job['priority']}, can be preempted"
     # With "auto", a job becomes preemptible once it has shown that it can resume.

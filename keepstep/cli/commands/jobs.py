@@ -259,7 +259,9 @@ def _print_spec_advice(loaded: LoadedJobSpec) -> None:
     # ``split_command`` turns a line with shell syntax into the words of ``SHELL`` and then that
     # line.
     runs_in_shell = tuple(command[:-1]) == command_line.SHELL
-    if runs_in_shell and not spec.get("sweep"):  # a sweep's variables need no shell
+    # Skip a sweep: ``$NAME`` in its command looks like shell syntax, but may be only a parameter,
+    # which needs no shell.
+    if runs_in_shell and not spec.get("sweep"):
         show.print_remark(
             "command: has shell syntax, so bash runs it, and each restart repeats the script's "
             "imports. A plain command is faster"
@@ -448,9 +450,12 @@ def _format_step(job: Job) -> int | str | None:
 
 
 def _format_eta(job: Job) -> str | None:
+    """Return the time until the job's cost limit stops it, until it starts, or until it ends."""
     start = job["estimated_start_at"]
     end = job["estimated_end_at"]
-    if end and job.get("cost_stop"):  # an older server has no such field
+    # ``cost_stop`` is set if a cost limit will stop the job before its last step. An older server
+    # has no such field.
+    if end and job.get("cost_stop"):
         return f"max_cost in {show.format_time_until(end)}"
     if start:
         return f"starts in {show.format_time_until(start)}"

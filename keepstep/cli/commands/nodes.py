@@ -309,6 +309,8 @@ def reset_breaker(
     reason: NodeReasonOption, as_json: AsJson = False, state_dir: StateDir = None
 ) -> None:
     """Let KeepStep cordon nodes again after an alarm."""
+    # The circuit breaker stops automatic cordons after KeepStep has cordoned too many nodes in a
+    # short time.
     cluster = connect(state_dir).reset_breaker(reason)
     if as_json:
         show.print_json(cluster)

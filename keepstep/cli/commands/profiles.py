@@ -43,17 +43,15 @@ def profile(
     if download is None:
         download = client.profile(job, rank)["id"]
         show.print_remark(f"Profile {download}: waiting for five steps of rank {rank}")
-    finished = client.wait_for_profile(job, download)
-    file = client.download_profile(job, download, output) if finished["state"] == "READY" else None
+    result = client.wait_for_profile(job, download)
+    file = client.download_profile(job, download, output) if result["state"] == "READY" else None
     if as_json:
-        show.print_json({**finished, "saved_as": str(file) if file else None})
+        show.print_json({**result, "saved_as": str(file) if file else None})
     elif file:
-        viewer = (
-            "https://ui.perfetto.dev" if str(finished["file"]).endswith(".json.gz") else "XProf"
-        )
+        viewer = "https://ui.perfetto.dev" if str(result["file"]).endswith(".json.gz") else "XProf"
         show.print_line(f"Saved {file} ({format_bytes(file.stat().st_size)}). Open it in {viewer}")
     else:
-        show.print_remark(f"No trace: {finished['problem']}")
+        show.print_remark(f"No trace: {result['problem']}")
     if file is None:
         raise typer.Exit(1)
 
@@ -71,6 +69,7 @@ def _print_profiles(client: Client, job: str, as_json: bool) -> None:
                 item["rank"],
                 item["state"],
                 item["steps"],
+                # A profile without a trace has no size to format.
                 item["bytes"] and format_bytes(item["bytes"]),
                 item["problem"],
             ]

@@ -137,6 +137,7 @@ def remove_project(
 
 
 def _print_projects(projects: Sequence[Project]) -> None:
+    # A project that names no Unix user shows its numeric ``uid`` instead, if it has one.
     rows = [
         [
             item["name"],

@@ -73,6 +73,7 @@ def _print_tables(findings: Report) -> None:
                 for name, verdict, figure, advice in table["rows"]
             )
         else:
+            # Headings are in capitals. One that has a capital letter already keeps its spelling.
             headings = [
                 column.upper() if column.islower() else column for column in table["columns"]
             ]

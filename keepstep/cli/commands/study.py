@@ -294,6 +294,7 @@ def _run_study(files: Sequence[Path], output: _OutputOptions, kind: str, **optio
     client = connect(output.state_dir)
     study_spec = client.study(files, kind, **options)
     plan = client.plan(study_spec)
+    # "chosen" has the settings that the job file left out and the server filled in.
     if plan.get("chosen") and not output.as_json:
         show.print_remark(f"chose {format_settings(plan['chosen'])}; change that in {files[0]}")
     show_plan_warnings(plan, study_spec)
@@ -312,7 +313,7 @@ def _run_study(files: Sequence[Path], output: _OutputOptions, kind: str, **optio
         if not output.detach:
             job = follow_progress(client, job, until=lambda: bool(received_signals))
         if received_signals:
-            with suppress(ApiError):  # it has just ended
+            with suppress(ApiError):  # the study may have just ended
                 client.cancel(job["id"], force=True)
             show.print_remark(f"\ncancelled study {job['id']}")
             raise typer.Exit(show.INTERRUPTED)

@@ -97,6 +97,7 @@ def logs(
     if timestamps:
         chunks = _in_local_time(chunks)
     has_output = _print_log(chunks, raw)
+    # Explain an empty log, unless the user has asked for no lines with `--tail 0`.
     if not has_output and tail != 0:
         show.print_remark(
             f"no output found; {job_info['id']} is {job_info['state']}: "
@@ -203,6 +204,7 @@ def incidents(
             ]
             for i in items
         ],
+        # A narrow terminal leaves out some of these columns. The most important comes first.
         optional=("RANK", "LOST", "TOOK", "RESUME", "ACTION", "FROM", "MESSAGE", "CLASS"),
     )
     if not items:
@@ -339,7 +341,11 @@ def _format_most_blamed_node(items: Sequence[Incident]) -> str:
 
 
 def _format_lost_steps(items: Sequence[Incident]) -> str | None:
-    """Sum up the incidents' lost steps, without those whose resume has a warning."""
+    """Sum up the incidents' lost steps, with "at least" in front if the sum may be too low.
+
+    An incident with a warning is left out: its resume may be wrong, and so may its count. If no
+    count is left, return "unknown" if there was such a warning, and otherwise None.
+    """
     step_counts = [
         i["lost_steps"] for i in items if i["lost_steps"] is not None and not i["warnings"]
     ]
@@ -376,7 +382,8 @@ def _lower_bound_prefix(items: Sequence[Incident], summed_count: int) -> str:
 def _name_restore_source(incident: Incident) -> str | None:
     """Return where the state came from after an incident; None if the job has not resumed.
 
-    If KeepStep restored nothing, the script has loaded its own state, or began at the start.
+    ``restored_from`` is "none" if KeepStep restored nothing. Then the script has loaded its own
+    state ("script"), or began again at step 0 ("start").
     """
     if incident["restored_from"] != "none":
         return str(incident["restored_from"])

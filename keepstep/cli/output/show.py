@@ -73,6 +73,7 @@ def print_csv(
     """Print one line per row, by default to stdout. None becomes an empty cell."""
     print(",".join(columns), file=file)
     writer = csv.writer(file or sys.stdout, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
+    # Escape texts, so that a spreadsheet does not run one as a formula.
     writer.writerows(
         [_escape_csv_text(value) if isinstance(value, str) else value for value in row]
         for row in rows

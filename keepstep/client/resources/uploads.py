@@ -38,6 +38,7 @@ class UploadClient(BaseClient):
     def delete_upload(self, upload: str) -> None:
         """Delete an upload by its ``id`` or its ``input``. It cannot be undone."""
         name = upload.removeprefix("upload://")
+        # In a URL, an empty name, "." or ".." would lead to another route.
         if not name.strip("."):
             raise BadInput(
                 f"{upload!r} is not the id of an upload; `keepstep upload --list` shows them"

@@ -21,9 +21,11 @@ from keepstep.common.validation.secret_detection import find_written_secret
 
 
 def needs_folder(spec: Mapping[str, Any], folder: Path) -> bool:
-    """Return whether the job has no other code, and names something in ``folder``.
+    """Return whether to upload ``folder``, the job file's own, as the job's working directory.
 
-    Raises BadInput if that would upload a home folder.
+    Never do so if the spec names a ``bundle``, which is code that was uploaded before. Otherwise do
+    so if the runtime is built from files, or if the command names something in the folder. Raises
+    BadInput if that would upload a home folder.
     """
     if spec.get("bundle") is not None:
         return False
@@ -40,7 +42,8 @@ def needs_folder(spec: Mapping[str, Any], folder: Path) -> bool:
 def refuse_home_folder(folder: Path, remedy: str) -> None:
     """Raise BadInput if ``folder`` is or contains the user's home folder.
 
-    ``remedy``: how to set ``working_dir`` to the value in {}.
+    ``remedy`` tells the user how to set ``working_dir``. It is a template with ``{}`` for the
+    value, such as "add `--set working_dir={}`".
     """
     if Path(os.path.expanduser("~")).resolve().is_relative_to(folder.resolve()):
         raise BadInput(

@@ -90,6 +90,7 @@ class FolderSurvey:
             bytes_left -= len(item.name) + len(item.rule)
             if bytes_left < 0:
                 break
+            # Skip names that are too long, unprintable, or have a backslash.
             if _can_be_packed(item.name):
                 kept[item.name] = item.rule
         return kept

@@ -109,6 +109,8 @@ def read_job_file(
     if is_file and "working_dir" not in spec and needs_folder(spec, base_folder):
         refuse_written_secrets(spec_as_written)
         spec["working_dir"] = "."
+    # ``bundle`` names code that has already been uploaded. With neither field, the job gets no
+    # files, and the CLI says so.
     skips_folder = is_file and "working_dir" not in spec and spec.get("bundle") is None
     folder = spec.pop("working_dir", None)
     if folder is not None and spec.get("bundle") is not None:
@@ -189,6 +191,8 @@ def _fill_from_environment(spec: dict[str, Any], section: str) -> list[str]:
     values = spec.get(section)
     if not isinstance(values, dict):
         return []
+    # Skip invalid names. Under `secrets`, such a name may be a secret value in the wrong place, and
+    # our error line would print it.
     null_names = [
         name for name, value in values.items() if value is None and _is_variable_name(name)
     ]

@@ -87,6 +87,10 @@ class RestrictedYamlLoader(yaml.SafeLoader):
         return node
 
     def scan_flow_scalar(self, style: str) -> Any:
+        """Scan a quoted text, but raise a YAML error for an escape beyond the range of Unicode.
+
+        PyYAML passes its number to ``chr``, which raises ValueError or OverflowError.
+        """
         try:
             return super().scan_flow_scalar(style)
         except (ValueError, OverflowError):
@@ -97,6 +101,7 @@ class RestrictedYamlLoader(yaml.SafeLoader):
             raise RejectedYamlError(problem=problem, problem_mark=self.get_mark()) from None
 
     def scan_directive(self) -> Any:
+        """Scan a line such as `%YAML 1.1`. Raise a YAML error if ``int`` rejects its version."""
         try:
             return super().scan_directive()
         except ValueError:

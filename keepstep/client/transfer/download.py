@@ -230,7 +230,10 @@ def _name_for_dir_fd(folder_fd: int | None, path: Path) -> str:
 
 
 def _open_file(folder_fd: int | None, name: str, mode: str) -> IO[bytes]:
-    """Open a file in the target folder, but never through a link, which a job may have planted."""
+    """Open a file in the target folder, but never through a link, which a job may have planted.
+
+    ``folder_fd`` is the folder's descriptor. On Windows it is None, and ``name`` is a whole path.
+    """
     if folder_fd is None:
         if os.path.islink(name):
             raise BadInput(f"{name} is a link. Download into a new folder")
@@ -238,6 +241,7 @@ def _open_file(folder_fd: int | None, name: str, mode: str) -> IO[bytes]:
     return open(
         name,
         mode,
+        # O_NOFOLLOW refuses a link. O_NONBLOCK keeps the call from hanging on a named pipe.
         opener=lambda _, flags: os.open(
             name, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666, dir_fd=folder_fd
         ),

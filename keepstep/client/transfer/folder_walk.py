@@ -28,6 +28,11 @@ def _walk_folder(
     ancestor_inodes: frozenset[tuple[int, int]],
     on_broken_link: Callable[[str], None],
 ) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield (``prefix`` + relative path, status) for each file below ``folder``, in name order.
+
+    ``ancestor_inodes`` has the (device, inode) of each folder that we have entered on the way here,
+    so that a circular link ends the descent. Pipes, sockets and devices are skipped.
+    """
     info = os.stat(folder)
     inode = (info.st_dev, info.st_ino)
     if inode in ancestor_inodes:  # a link leads back up

@@ -49,9 +49,10 @@ class UploadManifest:
 
     @classmethod
     def parse(cls, data: bytes) -> UploadManifest:
-        """Parse and validate a manifest.
+        """Parse and validate a manifest. Raises ValueError.
 
-        Raises ValueError. Only the server and the nodes parse, so this may need Python 3.11.
+        The reader's possessive regexes need Python 3.11. A client may have an older version, but
+        only the server and the nodes parse manifests.
         """
         manifest = cls(**_ManifestReader(data).read_fields())
         if not (manifest.files and 0 < manifest.part_bytes <= PART_BYTES):

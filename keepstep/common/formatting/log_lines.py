@@ -8,7 +8,8 @@ NO_TIME = "-"
 def label_line(text: str, rank: int | None, time: str | None) -> str:
     """Prefix a line with its time and rank, unless they are None.
 
-    A labeled line gets a newline if it lacks one. A progress bar keeps its final carriage return.
+    A labeled line gets a newline if it lacks one, so that the next label begins a line. A progress
+    bar keeps its final carriage return instead.
     """
     label = ""
     if time is not None:

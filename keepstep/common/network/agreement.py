@@ -54,7 +54,8 @@ class RankAgreement:
     def __init__(
         self, store: KeyValueStore | None, rank: int, world_size: int, secret: str = ""
     ) -> None:
-        # This becomes None once a call to the store has failed.
+        # A rank that decides only for itself uses a store in its own memory. ``_store`` becomes
+        # None once a call to the store has failed.
         self._store: KeyValueStore | None = (
             store if store is not None and world_size > 1 else LocalStore()
         )
@@ -85,6 +86,7 @@ class RankAgreement:
             margin_steps = 0
             if not self._decides_for_itself_only:
                 # Leave time for the stop signal, and for this decision, to reach all ranks.
+                # The decision needs LAG_STEPS steps, and the signal SIGNAL_SPREAD_S seconds.
                 signal_spread_steps = math.ceil(SIGNAL_SPREAD_S / max(step_seconds, 1e-3))
                 margin_steps = max(LAG_STEPS, signal_spread_steps)
             self._publish("keepstep/stop", step + margin_steps)
@@ -110,7 +112,8 @@ class RankAgreement:
 
     def _read(self, key: str) -> int | None:
         """Return the number under ``key``, or None if it is missing or wrongly signed."""
-        # Unlike `get`, `compare_set` never blocks.
+        # `get` would block until the key exists. `compare_set` returns the value at once, and
+        # replacing the placeholder MISSING with itself changes nothing.
         value = self._call_store(lambda store: store.compare_set(key, MISSING, MISSING)) or b""
         # The value is "NUMBER SIGNATURE". Anyone may have written it, so limit the number's length.
         digits, _, _ = value.partition(b" ")

@@ -54,7 +54,8 @@ def describe_untrusted_peer(shm: Path, local: TcpEndpoint, remote: TcpEndpoint) 
     peer_socket = find_socket(remote, local)  # found only if the peer is on this machine
     if peer_socket is not None and peer_socket.user in (os.geteuid(), 0):  # root can do anything
         return None
-    # The kernel does not find a socket that is bound to a device, so the address counts too.
+    # ``find_socket`` misses a local socket that is bound to a network interface. So a peer also
+    # counts as local if it has one of this machine's addresses.
     is_local = peer_socket is not None or is_own_address(remote_address)
     if _is_trusted(shm, remote_address, is_local=is_local):
         return None
@@ -161,7 +162,11 @@ def _cut_connection(local: object, remote: object) -> None:
 
 
 def report_untrusted_peers_at(shm: Path, ranks_by_port: dict[int, int]) -> None:
-    """Report untrusted peers that are connected to these ports of other processes now."""
+    """Report untrusted peers that are connected to the ranks' ports now.
+
+    The agent polls this for frameworks that open their own ports. Those sockets belong to other
+    processes of our user, so we can only report a peer, not cut its connection.
+    """
     for connection in iter_tcp_sockets():
         if connection.state != ESTABLISHED or connection.user != os.geteuid():
             continue

@@ -149,16 +149,20 @@ class EchoStreamMasker(StreamMasker):
     _shown_early = b""  # the start of the held-back bytes, as far as the user has seen it
 
     def feed(self, data: bytes) -> bytes:
-        """Return the bytes to show now. A short start of a secret is shown before it is decided."""
+        """Return the bytes to show now, including a possible start of a secret if it is short.
+
+        The base class holds such bytes back, and releases them later. We must not show them twice.
+        """
         released = super().feed(data)
-        # Decide how much of the held-back bytes the user sees. If they are too few to give a secret
-        # away, show all. Otherwise show nothing new, and only keep track of those that an earlier
-        # call has shown and that are still held back.
+        # ``shown_early``: the held-back bytes that are on the screen after this call.
         if len(self._held_back) < MIN_BYTES:
+            # They are too few to give a secret away, so show all.
             shown_early = self._held_back
         elif self._shown_early.startswith(released):
-            shown_early = self._shown_early[len(released) :]  # it is on the screen already
+            # Show no more of them. Those that an earlier call has shown stay on the screen.
+            shown_early = self._shown_early[len(released) :]
         else:
+            # All that was shown early has been released since.
             shown_early = b""
         return self._skip_already_shown(released + shown_early, shown_early)
 

@@ -136,8 +136,9 @@ class RestoreAllowlist:
         The script may call it from there. So allow only harmless or held ones, mathematical
         functions that the script names, and the script's own classes and functions.
 
-        ``is_imported``: the state comes from a path or from another project. It may not refer to
-        that last group, because it could choose the arguments of a helper that runs a command.
+        ``is_imported``: the state comes from a path or from another project. Then the script's own
+        classes and functions are refused too, unless they are held. Such a state could otherwise
+        pick a helper that runs a command, and choose its arguments.
         """
         if isinstance(value, Enum) or isinstance_by_name(value, "torch.dtype"):
             # A constant is harmless, unless its enum class makes it callable.
@@ -212,9 +213,10 @@ def is_listed(value: Any, names_by_module: dict[str, str]) -> bool:
 
 
 def may_set(owner: Any, name: Any) -> bool:
-    """Whether ``name`` is a place for data.
+    """Return whether a restore may set the attribute or key ``name`` of ``owner``.
 
-    That rules out methods, properties, and the internals of Python and torch.
+    It may set only data: any item of a container, but no method, no property, and none of the
+    internals of Python and torch.
     """
     if isinstance(owner, dict | list | tuple):
         return True
@@ -270,7 +272,10 @@ def _subclasses(kind: type) -> Iterator[type]:
 
 
 def _is_record(kind: type) -> bool:
-    """Whether it is a dataclass or a named tuple without methods of its own."""
+    """Return whether the class is a dataclass or a named tuple without methods of its own.
+
+    The standard methods of such classes, in ``_RECORD_METHODS``, do not count.
+    """
     if not hasattr(kind, "__dataclass_fields__") and not (
         issubclass(kind, tuple) and hasattr(kind, "_fields")
     ):
@@ -314,7 +319,9 @@ def _find_referenced(function: FunctionType, owner: Any) -> list[Any]:
     values: list[Any] = [function.__globals__.get(name) for name in names]
     values += [sys.modules.get(name) for name in names]  # imported inside the function
     package = function.__globals__.get("__package__")
-    while package:  # the same with a relative import
+    # A relative import inside the function names a module in its package, or in a parent package.
+    # The name is empty in ``from . import x``, and then stands for the package itself.
+    while package:
         values += [sys.modules.get(f"{package}.{name}".rstrip(".")) for name in names]
         package = package.rpartition(".")[0]
     values += [

@@ -192,10 +192,9 @@ def _is_installed(kind: type) -> bool:
 def fields_of(value: Any, weights: bool = True) -> dict[Any, Any]:
     """Return the attributes of an object, or the items of a dict, list or tuple.
 
-    ``weights=False`` leaves out the children and the mode of a torch module, and all that its
-    ``state_dict`` has.
-
-    Such a module keeps its plain attributes, and the buffers that are not persistent.
+    For a torch module, torch's own bookkeeping is left out. With ``weights=False``, so are its
+    children, its training mode and all that its ``state_dict`` has, because those are saved
+    elsewhere. What remains are its plain attributes, and the buffers that are not persistent.
     """
     if isinstance(value, dict):
         return dict(value)
@@ -252,9 +251,10 @@ def module_internals() -> frozenset[str]:
 
 
 def find_library_attributes(packages: frozenset[str], owner: Any) -> frozenset[str]:
-    """Return the attributes that the base classes from ``packages`` assign.
+    """Return the names of the attributes that ``owner``'s base classes from ``packages`` assign.
 
-    That tells a library's attributes from those of a subclass.
+    Callers use them to tell a library's attributes from those of the user's subclass. The model
+    classes of ``transformers`` do not count as library here.
     """
     bases: list[type] = [base for base in type(owner).__mro__ if package_of(base) in packages]
     return frozenset().union(

@@ -309,6 +309,7 @@ class ValueSaver:
         restore then copies that "original" again. So the copy and all modules inside it
         (``in_copy``) need no class, and only their scalars, tensors and submodules.
         """
+        # Note the object before saving its fields, because they may refer back to it.
         self.seen[id(value)] = path, value
         original = (
             self._known_objects.original_of(value) if is_module(value) and not in_copy else None
@@ -368,7 +369,7 @@ def _save_array(value: Any) -> ValueNode:
         raise UnsavableValueError(value) from None
     if not is_torch_tensor(value):
         return {"value": value}
-    if value.is_meta:
+    if value.is_meta:  # it has no data
         raise UnsavableValueError(value)
     is_parameter = isinstance(value, sys.modules["torch"].nn.Parameter)
     return {
@@ -376,6 +377,7 @@ def _save_array(value: Any) -> ValueNode:
             value.detach(),
             value.device.type,
             is_parameter,
+            # The autograd graph is not saved, so only a leaf gets ``requires_grad`` back.
             value.requires_grad and value.is_leaf,
         ]
     }
@@ -403,7 +405,8 @@ def _get_importable_name(value: Any) -> list[str]:
     name = [value.__module__, value.__qualname__]
     try:
         if "<locals>" in value.__qualname__:
-            can_be_found = isinstance(value, type)  # a local function cannot be found again
+            # ``find_object`` finds a local class by searching all classes, but no local function.
+            can_be_found = isinstance(value, type)
         else:
             can_be_found = find_object(name) is value
     except LookupError:
@@ -601,8 +604,9 @@ class ValueLoader:
 
 
 def fill_container(container: Any, items: list[Any]) -> Any:
-    """Replace the contents of a container with the result of ``ValueLoader.items``, and
-    return it.
+    """Replace the contents of a container in place, and return it.
+
+    For a dict, ``items`` are (key, value) pairs.
     """
     if not isinstance(container, list | dict | set | deque):
         raise TypeError("it has another type")

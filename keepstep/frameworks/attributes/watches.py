@@ -173,9 +173,12 @@ class _TensorWatch(ValueWatch):
         return saver.save(self.value, path)
 
     def load(self, saved: Any, loader: ValueLoader, path: str) -> None:
+        """Restore the saved values into the watched tensor, so that references to it stay valid."""
         torch = sys.modules["torch"]
+        # The list has the data first, then the device type and two flags.
         tensor = saved["tensor"][0]
         with torch.inference_mode(self.value.is_inference()), torch.no_grad():
+            # If the shape or type has changed, a copy is impossible, so swap the tensor's data.
             if not write_in_place(self.value, tensor):
                 self.value.data = tensor.to(self.value.device)
 

@@ -109,15 +109,19 @@ class JaxAdapter(PlainAdapter):
         return cls()
 
     def begin(self, parts: dict[str, Any]) -> None:
+        """Take note of the parts: which ones may grow, and which arrays they start with.
+
+        ``run.restore`` calls this, and so does ``run.step`` after the script has replaced a part.
+        """
         super().begin(parts)
         self._initial_list_lengths = {
             name: len(part) for name, part in parts.items() if type(part) is list
         }
         self._growing_parts = {name for name, part in parts.items() if not _is_pytree(part)}
-        # Without a finished step, the caller is ``run.restore``, and not a step that has replaced
-        # a part. The first step compares its arrays with these, to find parts that do not train.
-        if not self._arrays_at_last_step:
+        if not self._arrays_at_last_step:  # no step has finished, so this is ``run.restore``
+            # Connect now, because the first collective allows too little time for that.
             jax_group.connect_devices()
+            # The first step compares its arrays with these, to find parts that do not train.
             self._initial_arrays = {name: _make_array_refs(part) for name, part in parts.items()}
 
     def _is_growing(self, name: str, part: Any) -> bool:
@@ -174,6 +178,8 @@ class JaxAdapter(PlainAdapter):
         self._arrays_at_last_step = [(part, _make_array_refs(part)) for part in watched_parts]
         for _, references in self._arrays_at_last_step:
             for reference in references:
+                # The references are weak, and JAX may have deleted an array, as after donating it
+                # to a jitted function.
                 array = reference()
                 if array is not None and not array.is_deleted():
                     array.block_until_ready()
@@ -220,6 +226,10 @@ class JaxAdapter(PlainAdapter):
         )
 
     def settings(self, parts: dict[str, Any]) -> JaxHyperparameters:
+        """Return the script's hyperparameters, so that changed ones can win over restored ones.
+
+        The result reads and replaces them through the two functions that it gets here.
+        """
         return JaxHyperparameters(
             parts,
             lambda part: _get_leaves_by_path(part) if _is_pytree(part) else {},
@@ -276,6 +286,7 @@ class JaxAdapter(PlainAdapter):
         return parts | trees | super().apply(other_parts, shared={}, rank_local=rank_local)
 
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
+        """Return the shape of each leaf by part and path, which a saved state must fit."""
         trees = {
             name: _get_leaves_by_path(part) for name, part in self._select_pytrees(parts).items()
         }
@@ -332,6 +343,7 @@ class JaxAdapter(PlainAdapter):
             for part, _ in self._arrays_at_last_step
             for array in _list_arrays(part)
         ]
+        # If we know no array, assume that the script uses all devices.
         return bool(
             jax.process_count() > 1 or max(devices_per_array, default=jax.device_count()) > 1
         )
@@ -400,9 +412,10 @@ def _changes_in_place(part: Any) -> bool:
 
 
 def _is_pytree(part: Any) -> bool:
-    """Whether the part is saved by its leaves.
+    """Return whether the part is saved by its leaves, instead of whole.
 
-    Plain containers without arrays are saved whole, so that they may grow.
+    Random generators and objects with a ``state_dict`` are saved whole, as for plain code. So are
+    plain containers without arrays, so that they may grow.
     """
     if _is_nnx(part):
         return True
@@ -436,6 +449,8 @@ def _holds_arrays(node: Any) -> bool:
     """Return whether an array or an NNX object lies anywhere in the tree."""
     if type(node) in (list, *MAPPINGS.values()):
         items = list(node.values()) if isinstance(node, dict) else node
+        # ``are_scalars`` is a shortcut, so that a long list of numbers is not searched item by
+        # item.
         return not are_scalars(items) and any(map(_holds_arrays, items))
     return any(
         _is_nnx(leaf) or hasattr(leaf, "shape") for leaf in jax.tree.leaves(node, is_leaf=_is_nnx)

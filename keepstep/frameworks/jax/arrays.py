@@ -105,6 +105,7 @@ def _describe_array(
         "key": key_impl,
         "memory": sharding.memory_kind,
     }
+    # A restore chooses the sharding differently if the number of devices has changed.
     description["device_count"] = jax.device_count()
     if isinstance(sharding, NamedSharding):
         if getattr(sharding.spec, "unreduced", None):

@@ -104,8 +104,8 @@ def _write_on_any_rank(
     key: str, seconds: float, name: str, backend: Any, executable: Any, host_callbacks: Any = ()
 ) -> None:
     """Stand in for JAX's ``_cache_write``, which writes a compiled program only on rank 0."""
-    # The addresses of callbacks are valid in this process only. Newer versions bind them on
-    # loading.
+    # Do not cache a program that calls back into Python, because the callbacks' addresses are valid
+    # in this process only. Newer versions of JAX bind the callbacks on loading instead.
     if host_callbacks:
         return
     try:

@@ -74,7 +74,9 @@ def choose_rank_gpus(local_rank: int, local_world_size: int, visible: str) -> li
     """
     if local_world_size == 1:
         return None
+    # Without a list, assume one GPU per rank.
     gpu_count = len(visible.split(",")) if visible else local_world_size
+    # With fewer GPUs than ranks, each rank gets one, and the positions wrap around.
     gpus_per_rank = max(1, gpu_count // local_world_size)
     return [(local_rank * gpus_per_rank + i) % gpu_count for i in range(gpus_per_rank)]
 
@@ -219,8 +221,10 @@ class _RecordedExit(SystemExit):
     """
 
     def __getattribute__(self, name: str) -> Any:
+        """Record a failure if this exit really ends the script, with a code other than 0."""
         value = super().__getattribute__(name)
-        # Without a calling frame, the interpreter itself asks: the script has not caught the exit.
+        # The interpreter reads ``code`` when the script has not caught the exit. Only that read has
+        # no calling Python frame.
         if name == "code" and value and sys._getframe().f_back is None:
             exit_status.mark_failed(value if isinstance(value, int) else 1)
         return value
@@ -259,7 +263,11 @@ class CoordinationStore:
         self._client().key_value_set(key, value, allow_overwrite=True)
 
     def compare_set(self, key: str, expected: str, desired: str) -> bytes:
-        """Return the key's value, or ``expected`` if it has none. This store never writes here."""
+        """Return the key's value without waiting, or ``expected`` if it has none.
+
+        Despite its name, this never writes, and ignores ``desired``. ``KeyValueStore`` has this
+        method because in torch's stores, ``get`` would block until the key exists.
+        """
         try:
             return bytes(self._client().key_value_try_get_bytes(key))
         except RuntimeError as error:

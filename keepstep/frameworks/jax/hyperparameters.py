@@ -38,6 +38,7 @@ class JaxHyperparameters(PartHyperparameters):
         super().__init__(parts)
         self._leaves_of = leaves_of
         self._with_leaves = with_leaves
+        # Note the script's own values now, before a restore replaces them with the saved ones.
         self._script_values = {
             name: {
                 path: _read_scalar(leaf) for path, leaf in self._find_hyperparameters(part).items()
@@ -47,6 +48,8 @@ class JaxHyperparameters(PartHyperparameters):
 
     def _find_hyperparameters(self, part: Any) -> dict[str, jax.Array]:
         """Return the scalars that ``optax.inject_hyperparams`` keeps in the part, by path."""
+        # Optax keeps the values under "hyperparams", and the counters of their schedules under
+        # "hyperparams_states".
         named = {
             path: leaf
             for path, leaf in self._leaves_of(part).items()

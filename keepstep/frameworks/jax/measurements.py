@@ -32,6 +32,7 @@ def gradient_bytes(trees: Mapping[str, Any]) -> int | None:
     ]
     trainable = moments or _find_named_parameters(trees)
     arrays = [leaf for leaf in jax.tree.leaves(trainable) if isinstance(leaf, jax.Array)]
+    # Only floating-point and complex ("inexact") arrays have gradients.
     total_bytes = sum(
         array.nbytes for array in arrays if jax.dtypes.issubdtype(array.dtype, jax.numpy.inexact)
     )
@@ -106,6 +107,7 @@ def prepare_all_reduce(values: np.ndarray[Any, Any]) -> PreparedAllReduce:
     copies = jax.make_array_from_process_local_data(
         NamedSharding(mesh, split), np.tile(values / local_device_count, local_device_count)
     )
+    # Older versions of JAX have ``shard_map`` only in ``jax.experimental``.
     shard_map = (
         getattr(jax, "shard_map", None) or import_module("jax.experimental.shard_map").shard_map
     )

@@ -176,11 +176,16 @@ class TorchAdapter(FrameworkAdapter):
         self._bucket_orders: dict[str, BucketOrder] = {}
         self.timing = TimingHooks(self.device) if launched else None
         if self.timing:
+            # There are no parts yet, but this already measures the waits for data loaders.
             self.timing.watch({})
         self._join_process_group(position, launched)
 
     def _join_process_group(self, position: RankPosition, launched: bool) -> None:
-        """Create the default group unless the script has one, and set ``store`` to its store."""
+        """Create the default group unless the script has one, and set ``store`` to its store.
+
+        TIMEOUTS and FLIGHT_RECORDER are patches of PyTorch. Their ``attempt`` calls a function
+        unless the patch is turned off.
+        """
         # If an agent watches this rank, the job's time limits replace PyTorch's timeouts.
         if "KEEPSTEP_SHM" in os.environ:
             TIMEOUTS.attempt(lift_timeouts, self.device)
@@ -283,6 +288,8 @@ class TorchAdapter(FrameworkAdapter):
         for name, part in parts.items():
             state, placements[name] = self._capture_part(name, part)
             if isinstance(part, torch.nn.Module):
+                # Split the module's state into shared weights and the rest. ``module_nodes``
+                # converts DTensors and other tensor subclasses to the form in which they are saved.
                 shared_keys = self._shared_weight_names.get(name, frozenset())
                 shared[name] = module_nodes(
                     {key: value for key, value in state.items() if key in shared_keys}
@@ -319,6 +326,7 @@ class TorchAdapter(FrameworkAdapter):
 
     def _classify_weights(self, parts: dict[str, Any]) -> None:
         """Find out which weights of the modules are equal on all ranks, for all later captures."""
+        # Leave out flat modules: each rank holds its own shards of their weights.
         ordinary_modules = {
             name: part
             for name, part in parts.items()
@@ -346,11 +354,12 @@ class TorchAdapter(FrameworkAdapter):
                 for name, part in parts.items()
                 if shared_names.get(name) and _broadcasts_buffers(part)
             ]
-        # Snapshots carry these, so that an adapter can be exported without the script.
+        # Snapshots carry these, so that a LoRA adapter can be exported without the script.
         self._lora_descriptions = describe_lora_adapters(parts)
 
     def _is_shared_optimizer(self, part: Any) -> bool:
         """Return whether the part is an optimizer whose state is equal on all ranks."""
+        # A ZeroRedundancyOptimizer keeps a different shard of its state on each rank.
         if not isinstance(part, torch.optim.Optimizer) or is_zero_optimizer(part):
             return False
         if self._is_only_rank:
@@ -465,6 +474,11 @@ class TorchAdapter(FrameworkAdapter):
     def _load_module(
         self, name: str, module: torch.nn.Module, state: dict[str, Any], placement: DevicePlacement
     ) -> None:
+        """Load saved state into a module.
+
+        If the module is a DeepSpeed engine, the entry ENGINE has its master weights, moments and
+        counters. We take that entry out first, because it is not part of the ``state_dict``.
+        """
         if name in self._engines:
             self._engines[name].load(state.pop(ENGINE, None), placement, self.device)
         if name in self._flat_modules:
@@ -483,6 +497,7 @@ class TorchAdapter(FrameworkAdapter):
             return lambda _: ()  # its engine's samples cover it
         if isinstance(part, torch.nn.Module):
             return choose_from_module(part)
+        # ``choose_from_optimizer`` reads both attributes, which a subclass may lack.
         is_ordinary_optimizer = (
             isinstance(part, torch.optim.Optimizer)
             and hasattr(part, "state")
@@ -492,8 +507,10 @@ class TorchAdapter(FrameworkAdapter):
 
     def hides_gradients(self, parts: dict[str, Any]) -> bool:
         """Return whether gradients are accumulating in a place where we cannot save them."""
-        # A script may run several passes before it calls ``engine.step``, and the engine does not
-        # count those. Then a pass still waits for its step, and no optimizer has updated.
+        # A script may accumulate by running several backward passes before it calls
+        # ``engine.step``, and DeepSpeed does not count those passes. We recognize this case by two
+        # signs: no ``engine.step`` has followed the newest pass, and no optimizer has updated the
+        # weights in the last training step.
         engine_is_accumulating = (
             any(engine.awaits_step() for engine in self._engines.values())
             and not self._accumulation.stepped
@@ -653,9 +670,10 @@ def restore_torch_part(
 ) -> Any:
     """Load saved state into an optimizer, a tree or another object. Return the restored part.
 
-    ``places`` says which tensors go back to ``device``. We read into the part's own tensors where
-    we can, except at the paths in ``replaced``. Training had put other tensors there, and something
-    may still use the original ones.
+    A tree is a plain container or an array, without a ``state_dict``. ``places`` says which
+    tensors go back to ``device``. We read into the part's existing tensors where we can, except
+    at the paths in ``replaced``. There, training had swapped the original tensor for a new one.
+    Other code may still use the original, so we must not overwrite it.
     """
     if isinstance(part, torch.optim.Optimizer):
         # The tensors in "state" need no placement, because they follow their parameters.
@@ -668,6 +686,7 @@ def restore_torch_part(
         load_optimizer(part, state, frozenset(replaced))
         return part
     if is_tree(part):
+        # Deques, named tuples and long lists were saved in a packed form, so rebuild them.
         return unpack_sequences(
             restore_placement(state, places or {}, device, part, frozenset(replaced))
         )

@@ -48,7 +48,8 @@ def check_at_first_use() -> None:
 
     def checked() -> Any:
         count_or_false = original()
-        # Only a rank has an assignment. So the hook stays in a launcher, for the ranks it forks.
+        # Only a rank has GPUs assigned to it. In the launcher, the process that forks the ranks,
+        # the hook checks nothing and stays in place, so that the ranks inherit it.
         if read_gpu_assignment() is not None:
             # For another accelerator, the answer about CUDA says nothing.
             if has_cuda or accelerator_type() is None:

@@ -202,10 +202,15 @@ class _LibraryFinder:
     def find_spec(
         self, name: str, path: object = None, target: object = None
     ) -> "ModuleSpec | None":
+        """Return the spec of a library in HOOKS, with a loader that runs its hook after the import.
+
+        Return None for any other module, which leaves it to Python's other finders.
+        """
         if name not in HOOKS or self.is_searching or name in sys.modules:
             return None
         from importlib.util import find_spec
 
+        # ``find_spec`` asks all finders, so this flag keeps us from calling ourselves forever.
         self.is_searching = True
         try:
             spec = find_spec(name)
@@ -231,9 +236,10 @@ class _KeepStepFinder:
 
 
 def _report_crash() -> None:
-    """Tell the agent if KeepStep's own code has ended this interpreter.
+    """Tell the agent if a bug in KeepStep's own code has ended this interpreter. Runs at exit.
 
-    The launcher sees only the exit code of a shell script.
+    If a shell script started this interpreter, the launcher sees only that script's exit code, so
+    it cannot report the exception itself.
     """
     error = getattr(sys, "last_value", None)  # the uncaught exception
     if (

@@ -136,11 +136,17 @@ class TensorFlowAdapter(FrameworkAdapter):
                 shared[name], own[name] = _read_state(part)
             else:
                 own[name] = capture_part(part)
-        # With another number of ranks, all get rank 0's batch norm statistics.
+        # After a resize, all ranks take the per-rank state of the ``lead`` parts from rank 0. An
+        # example is a model's batch norm statistics.
         lead = [name for name, state in shared.items() if state]
         return shared, RankLocalState(own, get_random_state(), lead=lead)
 
     def saved_variables(self, parts: dict[str, Any]) -> list[Any]:
+        """Return the variables that ``capture`` saves, so that they are not reported as unsaved.
+
+        The caller compares by identity. So we list each Keras variable, and also the TensorFlow
+        variable inside it.
+        """
         variables = [
             variable
             for part in parts.values()
@@ -167,8 +173,9 @@ class TensorFlowAdapter(FrameworkAdapter):
             # trains a batch to create all variables, and then calls ``reapply``.
             self.awaits_variables = self.is_unasked and "fit" in rank_local.attached
         # If other fits came before the one that saved this state, the script may still unfreeze
-        # layers or compile again. So we only note a mismatch for now. When the script reaches the
-        # interrupted fit, that calls ``reapply``.
+        # layers or compile again. So we only note a mismatch for now. The interrupted fit calls
+        # ``reapply``, which raises if the mismatch remains. If the callback came unasked, even that
+        # call only notes it, and ``check_restored`` raises it later.
         earlier_fits = rank_local.attached.get("fit", {}).get("past")
         may_defer_errors = earlier_fits and (is_first_apply or self.is_unasked)
         # Read all arrays now, because ``reapply`` may come after the snapshot is gone.
@@ -283,6 +290,11 @@ class TensorFlowAdapter(FrameworkAdapter):
 
     @contextmanager
     def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
+        """Profile the code inside this context, and write the trace to ``folder``.
+
+        If the script starts a profiler of its own, ``stop`` first ends ours, so that they do not
+        collide.
+        """
         module = tf.profiler.experimental
         with (
             module.Profile(str(folder)),
@@ -364,6 +376,7 @@ class TensorFlowAdapter(FrameworkAdapter):
         """Create the optimizer's variables, in the scope of the model's strategy."""
         # The script may have built the model outside our scope.
         strategy = getattr(model, "distribute_strategy", self.strategy)
+        # Without a strategy, the name scope only stands in as a context manager.
         with strategy.scope() if strategy is not None else tf.name_scope(""):
             # The optimizers in tf_keras.optimizers.legacy have ``_create_all_weights`` instead.
             build = getattr(optimizer, "_create_all_weights", None) or optimizer.build
@@ -445,6 +458,8 @@ def _create_devices(count: int | None) -> list[str]:
 
 def _has_variables(part: Any) -> bool:
     """Return whether the part is a variable, a tf.random.Generator, or an object with variables."""
+    # Ask the object itself last: asking a distributed variable for a missing attribute may start a
+    # collective.
     return (
         hasattr(type(part), "variables")
         or isinstance(unwrap_variable(part), tf.Variable | tf.random.Generator)

@@ -64,7 +64,9 @@ class KerasHyperparameters(PartHyperparameters):
     ) -> tuple[dict[str, Any], list[HyperparameterChange]]:
         """Apply the settings that the script has changed. Return the parts, and the changes.
 
-        ``old`` is the result of ``optimizers`` for the script that saved the state.
+        The optimizers change in place, so ``parts`` is returned as it is. ``old`` has the number
+        and the config of each part's optimizer, as the script that saved the state had recorded
+        them.
         """
         changes = []
         for name, record in self._records.items():
@@ -94,6 +96,8 @@ class KerasHyperparameters(PartHyperparameters):
 
 def _find_setting_variables(optimizer: keras.Optimizer) -> dict[str, Any]:
     """Return the settings that the optimizer keeps in variables, by their key in its config."""
+    # A current optimizer keeps its rate in ``_learning_rate``, and a legacy one all its numbers in
+    # ``_hyper``. Unlike a plain number or a schedule, a variable has ``assign``.
     settings = {
         RATE: getattr(optimizer, "_learning_rate", None),
         **getattr(optimizer, "_hyper", {}),

@@ -51,19 +51,24 @@ def pair_with_replicas(
     """
     inner = unwrap_variable(variable)
     if len(saved) != len(replicas):
+        # Each replica of such a variable, such as a metric's total, holds only its own
+        # contribution. TensorFlow adds them up when the variable is read.
         is_partial_sum = inner.synchronization.name == "ON_READ" and inner.aggregation.name == "SUM"
         if is_partial_sum:  # the first replica gets the total, and the others get zeros
             saved = [sum(saved), *(np.zeros_like(saved[0]) for _ in replicas)]
+    # ``zip`` drops surplus values, and ``cycle`` repeats them if there are too few.
     return zip(replicas, cycle(saved))
 
 
 def variables_of(value: Any) -> list[Any] | None:
     """Return the variables of a Keras object or a variable itself, and None for anything else."""
+    # Recognize their classes by module name, so that we need not import either library.
     if not any(
         kind.__module__.partition(".")[0] in ("keras", "tf_keras", "tensorflow")
         for kind in type(value).__mro__
     ):
         return None
+    # A variable has these two methods. Layers, optimizers and metrics list their ``variables``.
     if hasattr(value, "assign") and hasattr(value, "numpy"):
         return [value]
     variables = getattr(value, "variables", None)

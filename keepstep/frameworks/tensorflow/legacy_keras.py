@@ -72,7 +72,11 @@ def optimizer_settings(optimizer: Any) -> list[tf.Variable]:
 
 
 def start_at_epoch(model: tf_keras.Model, epoch: int) -> None:
-    """Make the running ``fit`` start at ``epoch``. It asks once, after ``on_train_begin``."""
+    """Make the running ``fit`` start at ``epoch``.
+
+    ``fit`` asks the model for its first epoch once, after ``on_train_begin``. We replace the method
+    that it calls, and the replacement puts the original back when it runs.
+    """
 
     def get_initial_epoch_and_step(*_: Any) -> tuple[int, int]:
         undo.close()
@@ -91,7 +95,7 @@ def call_after_tracing(model: tf_keras.Model, action: Callable[[], None]) -> Non
     train = model.train_function
 
     def first_step(iterator: Any) -> Any:
-        undo.close()
+        undo.close()  # put the original ``train_function`` back for all later steps
         # This traces the step without running it.
         train.get_concrete_function(iterator)
         action()
@@ -104,7 +108,8 @@ def call_after_tracing(model: tf_keras.Model, action: Callable[[], None]) -> Non
 def correct_batch_logs(model: tf_keras.Model, logs: dict[str, float]) -> dict[str, float]:
     """Return the logs of a batch without a mistake that ``fit`` makes on several workers.
 
-    Each replica returns a metric's result for all of them, and ``fit`` adds these up.
+    Each replica returns a metric's value that already covers all replicas. ``fit`` still sums these
+    values if the reduction is "auto" or "sum", so we divide by the number of replicas.
     """
     strategy = model.distribute_strategy
     is_multi_worker = isinstance(strategy, tf.distribute.MultiWorkerMirroredStrategy)

@@ -20,10 +20,11 @@ _ONLY_WAITS = re.compile(r"\w*(Recv|PartitionedCall|While|If|Case)")  # for othe
 
 
 def gradient_bytes(parts: Collection[Any], optimizer_count: int) -> int | None:
-    """Return the size of the trainable variables.
+    """Return the bytes of one step's gradients, which equal those of the trainable variables.
 
-    Return None if there are more models than optimizers, because one may be a teacher or an
-    average.
+    ``parts`` are the objects that the script has passed to ``run.restore``. Return None if they
+    have no trainable floats. Also return None if there are more models than optimizers, because
+    one may be a teacher or an averaged copy, which gets no gradients.
     """
     variables_by_model = [
         trainable
@@ -35,6 +36,7 @@ def gradient_bytes(parts: Collection[Any], optimizer_count: int) -> int | None:
     ]
     if len(variables_by_model) > max(1, optimizer_count):
         return None
+    # Count a variable only once, even if several parts share it.
     variables = {
         id(variable): variable
         for group in (*variables_by_model, single_variables)

@@ -31,6 +31,7 @@ def join_workers(position: RankPosition) -> tf.distribute.MultiWorkerMirroredStr
 
     Raises StateError if the script has already started TensorFlow.
     """
+    # Raise early if this version of TensorFlow lacks the private names that we use below.
     WORKERS.check(
         Context=context.context(), CollectiveAllReduceExtended=CollectiveAllReduceExtended
     )
@@ -59,6 +60,7 @@ def join_workers(position: RankPosition) -> tf.distribute.MultiWorkerMirroredStr
     peers = strategy.cluster_resolver.cluster_spec().job_tasks("worker")
     # TensorFlow listens on all interfaces. Let it answer only at this rank's address.
     listen_only_at(peers[position.rank])
+    # gRPC pauses for a second after a refused connection, so wait until each peer listens.
     for peer in peers:
         wait_for_peer(peer)
     if len(peers) > 1:

@@ -69,12 +69,14 @@ class ParameterServerAdapter(TensorFlowAdapter):
         # As in ``join``: let a call to a dead peer fail instead of waiting for it.
         os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")
         task = tf.distribute.cluster_resolver.TFConfigClusterResolver()
+        # Fail now if the job has GPUs that TensorFlow cannot see.
         require_gpus("TensorFlow", len(tf.config.list_physical_devices("GPU")))
         gpus = (
             choose_worker_gpus(len(tf.config.list_physical_devices("GPU")), config.position)
             if task.task_type == "worker"
             else []
         )
+        # Workers may share a GPU. Without ``allow_growth``, the first would take all its memory.
         options = tf.compat.v1.GPUOptions(
             visible_device_list=",".join(map(str, gpus)), allow_growth=True
         )
@@ -115,11 +117,13 @@ def _start_server(
     server = tf.distribute.Server(
         cluster, job_name=role, task_index=index, protocol="grpc", config=config
     )
+    # The server has no login and listens on all interfaces. Let it answer only at its own address.
     listen_only_at(cluster.task_address(role, index))
     return server
 
 
 def _free_addresses(count: int) -> list[str]:
+    # Keep all sockets open until the last one is bound, so that each gets a different port.
     with ExitStack() as stack:
         listeners = [
             stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)

@@ -151,6 +151,8 @@ def _prepare_stage(run: keepstep.run.Run, call: FitCall) -> None:
     step_down = StepDownHandler(hyperparameters)
     run._session.stage.memory[_STEP_DOWN] = step_down
     run._session.stage.memory[_FIT_COUNT] = 0
+    # If the model has a snapshot from before it stepped down, ``repeat`` returns False, and the
+    # model resumes from that snapshot after all.
     earlier = step_down.recall()
     if earlier and step_down.repeat(earlier, has_checkpoint=False):
         _abandoned[call.model] = _Abandonment(step_down, earlier.reason, earlier.remedy)
@@ -193,16 +195,18 @@ class _AutomaticKeepStep(KeepStep):
         return False  # the guard has caught an error
 
     def on_train_begin(self, logs: Any = None) -> None:
-        # The restore has just failed and removed this callback, but Keras is still going through
-        # its old list of callbacks.
+        # If the model is abandoned, the restore has just failed and removed this callback. Keras
+        # calls it anyway, from its old list of callbacks. Only set the epoch at which to start.
         if self.model in _abandoned:
             self._move_to_first_epoch()
             return
         super().on_train_begin(logs)
-        self._run._session.reattach_script()  # this fit may continue the stage of the last one
+        # This fit may continue the stage of the last one, whose end has turned off the reports of
+        # steps. Turn them on again.
+        self._run._session.reattach_script()
         self._is_first_batch = True
         # ``_saved`` is the restored state of this fit. If the fit has fewer epochs now, the script
-        # may have subtracted the finished ones, which we skip too.
+        # may have subtracted the finished ones. We skip those too, so it would train too few.
         epochs = self.params["epochs"]
         if self._saved is not None and self._saved.get("epochs", epochs) > epochs:
             text = _OTHER_LENGTH.format(
@@ -221,7 +225,8 @@ class _AutomaticKeepStep(KeepStep):
         """Add the variables that the first batch created to the state. Warn if any start over."""
         session = self._run._session
         assert isinstance(session.framework, TensorFlowAdapter)
-        # Only now, with all variables, can we tell that the saved state is that of another model.
+        # Raise if the saved state belongs to another model. That shows only once all variables
+        # exist.
         session.framework.check_restored()
         session.stage.accept_changes()
         for difference in session.framework.unrestored:

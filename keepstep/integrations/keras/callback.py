@@ -220,8 +220,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
             return not session.stage.restored
         if session.stages.is_automatic and model is not session.stage.parts.get("model"):
             # If the script has not asked for snapshots, each change of the model begins a stage,
-            # even a return to an earlier model. That is safe, because the number of such stages has
-            # a limit.
+            # even a return to an earlier model. Each snapshot holds all these stages, but cannot
+            # grow without bound: MAX_AUTOMATIC_STAGES limits them for each place in the script.
             return True
         # A change between the script's callback and the one that KeepStep adds also begins a stage.
         is_new_model = model not in _models_with_stage
@@ -260,6 +260,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
             return
         if self._earlier_fits:  # the script may have compiled the model again
             stage.accept_changes()
+        # Track the callbacks from before their ``on_train_begin``, to record their final state for
+        # a restart that skips this fit. Only the tracker that starts later warns.
         self._whole_fit_tracker = self._track_callbacks(warn=lambda *_: None)
         saved = stage.attach("fit", self._state)
         if saved is not None:
@@ -394,8 +396,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
                 replay_from = resume_epoch - 1
             self._first_epoch = replay_from
             self._replay_epochs(data, replace(position, epoch=resume_epoch), is_over)
-        # The script shuffles arrays without a seed. Use one that the snapshots save, and another
-        # for each fit.
+        # If the script shuffles arrays without a seed, choose a seed that the snapshots save.
+        # Adding the fit's index gives each fit of the stage its own order.
         if data.needs_seed:
             fits = _fits_of(self._run)
             fits.seed = fits.seed or secrets.randbits(48)
@@ -426,8 +428,13 @@ class KeepStep(legacy_keras.DualKerasCallback):
         return getattr(self._run._session.framework, "awaits_variables", False)
 
     def _restore_after_replay(self, saved: dict[str, Any] | None) -> None:
-        """Load the saved state, because a replay may have trained a step to create variables."""
+        """Load the saved state once a replay has reached the saved position.
+
+        The replay may have trained a real step to create variables, and this undoes that step.
+        ``saved`` is the restored result of ``_state``, or None if this fit is not being resumed.
+        """
         adapter: Any = self._run._session.framework
+        # The model's restore was put off until its variables exist, so do it now.
         if self._awaits_variables():
             adapter.awaits_variables = False
             self._run._session.stage.reapply()
@@ -455,10 +462,12 @@ class KeepStep(legacy_keras.DualKerasCallback):
 
     def _track_callbacks(self, warn: Callable[[EventReason, str, str], None]) -> AttributeTracker:
         """Return a tracker that saves what the other callbacks change from now on."""
+        # These objects are saved elsewhere, so the tracker saves only references to them.
         parts = self._run._session.stage.parts | {
             "fit.model": self.model,
             "fit.optimizer": getattr(self.model, "optimizer", None),
         }
+        # The tracker covers the callbacks, so the watch for unsaved state must not warn about them.
         self._run._session.stage.saves_attributes_of(self._other_callbacks())
         return AttributeTracker(name_by_class(self._other_callbacks()), parts, warn)
 
@@ -491,6 +500,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
         if self._batches is not None:
             self._continue_epoch(saved)
         elif self._input:
+            # Replay at most one whole epoch. ``steps`` is its length, if Keras knows that.
             batches = min(saved["batch"], self.params.get("steps") or math.inf)
             self._start_replay(BatchReplay(partial(self._continue_epoch, saved), batches))
 

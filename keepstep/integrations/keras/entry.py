@@ -70,7 +70,8 @@ def _fit(
     # A fit inside a callback of another fit is part of the outer one's step.
     if bound is None or _is_fitting.get():
         return fit(model, *args, **options)
-    # If an installed package calls ``fit``, its frames help to tell its trainings apart.
+    # A restart recognizes a training by the code that calls ``fit``. Record that caller, also if it
+    # is an installed package and not the script.
     note_trainer_caller(package.__name__)
     _is_fitting.set(True)
     try:
@@ -126,14 +127,18 @@ def _protect(call: FitCall) -> keras.callbacks.History:
 
 
 def _find_process_obstacle(call: FitCall) -> ProtectionReport | None:
-    """Return why KeepStep can add no callback at all."""
+    """Return why KeepStep can add no callback at all, or None if it can add one."""
     config = read_environment()
+    # A rank has a role, such as "chief" or "ps", in training with parameter servers.
+    # ``find_script_run`` returns None unless the script has called ``keepstep.start``.
     if config.role or (config.position.world_size > 1 and find_script_run() is None):
         return _unprotected(
             "This fit runs on several ranks, and the script connects them itself", _ADD_CALLBACK
         )
     if isinstance(call.arguments["callbacks"], call.package.callbacks.CallbackList):
         return _unprotected("This fit has its own CallbackList", "Pass the callbacks as a list")
+    # The last obstacle: another launcher, multiprocessing or another training has started this
+    # process.
     return find_other_launcher(config)
 
 
@@ -160,8 +165,10 @@ def _find_model_obstacle(call: FitCall) -> ProtectionReport | None:
 
 
 def _find_state_obstacle(call: FitCall) -> ProtectionReport | None:
-    """Try to read the model's state now, so that no snapshot can end a training that never asked
-    for one.
+    """Return an obstacle if KeepStep cannot read the model's state, else None.
+
+    The script has not asked for snapshots, so a failing snapshot must not end its training. That
+    is why we try to read the state before the fit begins.
     """
     try:
         from keepstep.integrations.keras.auto_callback import check_state

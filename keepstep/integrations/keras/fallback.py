@@ -136,6 +136,8 @@ class _FitBackups:
         ]
         self._epoch_logs: list[tuple[int, dict[str, Any]]] = []  # of each finished epoch
         self._next_backup_at = 0.0
+        # Hyperparameters tell the trials of a search apart. ``place`` is empty if the user has
+        # named the fit in KEEPSTEP_STAGE, and then that name alone identifies it.
         self._hyperparameters = (
             describe_keras(call.model, call.arguments["batch_size"]).hashes
             if find_caller().key.place
@@ -254,6 +256,7 @@ class _FitBackups:
         ):
             saver.best = best  # otherwise a worse model would replace the best one
         for logger in call.callbacks_of("CSVLogger"):
+            # Otherwise the logger would overwrite the rows of the earlier epochs.
             logger.append = True
         print(
             f"keepstep: Resuming this fit after {len(self._epoch_logs)} epochs, from {backup}",
@@ -262,10 +265,13 @@ class _FitBackups:
         return bool(progress["is_finished"])
 
     def _end_epoch(self, epoch: int, logs: dict[str, Any]) -> None:
+        """Keep a finished epoch's logs, and write a backup if one is due."""
         self._epoch_logs.append((epoch, dict(logs)))
         is_last = self._call.model.stop_training or epoch + 1 == self._call.arguments["epochs"]
         if is_last:  # ``fit`` saves the final backup
             return
+        # Backups are normally spaced out to limit their cost. If the job sets a fixed snapshot
+        # interval in place of "auto", back up after every epoch.
         if time.monotonic() >= self._next_backup_at or read_environment().snapshot_every:
             self._save(is_finished=False)
 

@@ -65,14 +65,18 @@ class FitInput:
         self.is_arrays = any(
             tf.is_tensor(leaf) or hasattr(leaf, "ndim") for leaf in tf.nest.flatten(self._x)
         )
+        # Keras shuffles arrays if ``fit`` says so. A dataset shuffles only if its pipeline does.
         self._shuffle = (
             arguments.get("shuffle") if self.is_arrays else not class_names.isdisjoint(_RANDOM)
         )
+        # Given any operation's seed, TensorFlow returns the global one, or a default if the script
+        # has set none. For arrays, newer versions of Keras have a fixed seed of their own.
         global_seed, _ = tf.compat.v1.get_seed(1)
         is_seeded_by_keras = self.is_arrays and _SEEDS_ARRAYS and not is_legacy
         self._is_seeded = global_seed != _DEFAULT_SEED or is_seeded_by_keras
         self.has_cache = "CacheDataset" in class_names
-        # Whether an epoch depends on how much of the earlier ones was read.
+        # Whether each epoch continues the iterator of the one before, so that its data depends on
+        # how much the earlier epochs have read.
         self.spans_epochs = (
             self._has_steps_per_epoch
             or "RepeatDataset" in class_names
@@ -196,8 +200,9 @@ def _walk_datasets(
 def fetch_in_graph(model: keras.Model) -> None:
     """Make a Keras 3 model use one graph for batches of all sizes.
 
-    From 3.16 on, Keras traces a special graph for the first size that it sees. It rounds
-    differently, and a restart may see another first.
+    From 3.16 on, Keras traces a special graph for the first batch size that it sees, and that graph
+    rounds differently. A restart may begin with another size, and would then compute other results.
+    A model that runs eagerly or makes its own ``train_function`` is left alone.
     """
     train = model.train_function
     is_from_keras = type(model).make_train_function is keras.Model.make_train_function
@@ -213,7 +218,9 @@ class _GraphStep:
     """Wraps Keras's ``train_function``, so that one graph fetches a batch and trains it."""
 
     def __init__(self, train: Callable[[Any], Any]) -> None:
-        def one_step_on_iterator(iterator: Any) -> Any:  # ``timing`` knows this name
+        # Keep this name: the module ``timing`` measures the wait for data only in graphs that are
+        # named like those of Keras.
+        def one_step_on_iterator(iterator: Any) -> Any:
             return train(iter([iterator.get_next()]))
 
         self._train = train
@@ -233,6 +240,7 @@ def read_nodes(
     ``arrays`` are its sources in memory.
     """
     try:
+        # The serialized graph would hold a copy of these arrays.
         if sum(map(_estimate_bytes, arrays)) > MAX_ARRAY_BYTES:
             return []
         variant = tf.data.experimental.to_variant(dataset)

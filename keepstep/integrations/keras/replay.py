@@ -110,8 +110,10 @@ class EpochReplay(ReplayCallback):
         self.has_given_up = False
 
     def start(self, model: keras.Model, callback_list: keras.callbacks.CallbackList) -> None:
+        """Take over the fit, and also its validation, which the replay skips where it can."""
         super().start(model, callback_list)
         self._knows_length = bool(callback_list.params.get("steps") or self._position.epoch_length)
+        # Keras asks for the metrics' results although no step may have built them yet.
         self.undo.enter_context(
             REPLAY.wrap(model, evaluate=self._evaluate, get_metrics_result=_tolerate_unbuilt)
         )
@@ -124,7 +126,8 @@ class EpochReplay(ReplayCallback):
         the batches.
         """
         data = self._data
-        # ``shares_shuffle``: the validation advances a shuffle that the training data uses too.
+        # The deadline applies only if we read to keep the data's order. With ``shares_shuffle``,
+        # that reading happens in ``_evaluate``: validation advances the training data's shuffle.
         order_needs_reading = data.spans_epochs or data.shares_shuffle
         self.has_given_up = order_needs_reading and time.monotonic() > self._deadline
         fills_cache = data.has_cache and epoch == self._position.first_epoch

@@ -50,15 +50,18 @@ class FetchTimer:
         from tensorflow.python.framework.config import is_op_determinism_enabled
         from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 
+        # Op determinism forbids timestamps. If the script enables it later, Keras must first
+        # rebuild the graphs that have them.
         DATA_TIMING.wrap(tf.config.experimental, enable_op_determinism=self._drop_graphs)
         self._is_deterministic = is_op_determinism_enabled
+        # Route each way to fetch a batch through ``_fetch``.
         for kind in (OwnedIterator, DistributedIterator):
             DATA_TIMING.check(Iterator=kind)
             DATA_TIMING.wrap(
                 kind, __next__=self._fetch, get_next=self._fetch, get_next_as_optional=self._fetch
             )
         with tf.device("/cpu:0"):
-            # A strategy would mirror a tf.Variable.
+            # Use the low-level class, because a distribution strategy would mirror a tf.Variable.
             self._wait_variable = ResourceVariable(0.0, dtype=tf.float64, trainable=False)
 
     def _fetch(self, get_next: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
@@ -107,6 +110,8 @@ class FetchTimer:
         self._batch_begun_at = perf_counter()
         self._training_thread = get_ident()
         if self._times_next_fetch:
+            # This model's graph gets timestamps, so it must be rebuilt if the script enables op
+            # determinism.
             self._models.add(model)
 
     def _drop_graphs(self, enable_determinism: Callable[[], None]) -> None:

@@ -84,7 +84,8 @@ class StochasticAveragingState(CallbackState):
             }
         gradients = {}
         added_epoch = self.callback.swa_end + 1
-        # The epoch that is added for batch norm applies the last gradients again.
+        # If the model has batch norm, Lightning raises ``max_epochs`` to add an epoch after the
+        # averaging. That epoch applies the last gradients again, so save them while it runs.
         if self.trainer.current_epoch == added_epoch and added_epoch < self.trainer.max_epochs:
             gradients = {
                 name: param.grad
@@ -134,6 +135,10 @@ class FinetuningState(CallbackState):
             )
 
     def save(self) -> dict[str, Any]:
+        """Return the callback's own state, and the parameter names in each optimizer's groups.
+
+        ``load`` needs the names, because Lightning misses parameters that joined an existing group.
+        """
         names = {param: name for name, param in self.module.named_parameters()}
         groups = [
             [[names[param] for param in group["params"]] for group in optimizer.param_groups]

@@ -55,13 +55,17 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
         self._fallback = None
         # This also removes the patches of an earlier fit, so do it before we may return.
         patches = TrainerPatches(trainer)
+        # KeepStep has added this callback automatically, but the script makes KeepStep's calls
+        # itself.
         if self._is_left_to_script():
             return
-        # These hashes tell this fit from other trials of a search after a restart.
+        # A script may run several fits, as in a hyperparameter search. After a restart, these
+        # hashes identify this one.
         hyperparameters = describe_lightning(module, has_callback=not is_added_callback(self))
         fallback = CheckpointFit(trainer, patches, hyperparameters)
         self._fallback = fallback
-        # The fit had no snapshots before the restart, so the fallback has already taken over again.
+        # If the fit had no snapshots before the restart, the fallback has taken over in its
+        # constructor, and ``refusal`` says why.
         if fallback.refusal:
             return
         try:

@@ -12,6 +12,8 @@ from zipfile import is_zipfile
 
 def is_intact(path: Path, ranks: int) -> bool:
     """Whether this node sees the whole checkpoint: one file, or a folder from DeepSpeed or FSDP."""
+    # torch.save writes a zip file, whose index is at its end. So a file that is cut off fails
+    # ``is_zipfile``.
     if not path.is_dir():
         return is_zipfile(path)
     if not all(map(is_zipfile, path.rglob("*.pt"))):
@@ -23,6 +25,7 @@ def is_intact(path: Path, ranks: int) -> bool:
         # With ZeRO, each rank has such a file. Without it, there are none.
         rank_files = len(list(path.glob("*/*_optim_states.pt")))
         return rank_files == 0 or rank_files >= ranks
+    # An FSDP checkpoint has the shards, and the rest of Lightning's state in meta.pt.
     return (path / "meta.pt").exists() and _has_all_shards(path)
 
 

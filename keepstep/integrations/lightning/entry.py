@@ -44,7 +44,8 @@ def _fit_with_callback(
         isinstance(callback, KeepStep) and not is_added_callback(callback)
         for callback in trainer.callbacks
     )
-    # Outside the main thread, we report that the fit is unprotected and add no callback.
+    # We take snapshots only in the main thread. In another thread, ``step_aside_in_thread`` reports
+    # that the fit is unprotected, and we drop any callback that we have added for an earlier fit.
     if not has_script_callback and step_aside_in_thread():
         trainer.callbacks = [
             callback for callback in trainer.callbacks if not isinstance(callback, KeepStep)
@@ -54,7 +55,8 @@ def _fit_with_callback(
         return fit(trainer, *args, **options)
     # If the module's configure_callbacks returns one too, Lightning replaces ours with it.
     trainer.callbacks = ensure_one_callback(KeepStep, trainer.callbacks)
-    # If an installed package calls ``fit``, its frames help to tell its trainings apart.
+    # A restart recognizes a training by the code that calls ``fit``. Record that caller, also if it
+    # is an installed package and not the script.
     note_trainer_caller(fit.__module__)
     _fitting.append(trainer)
     try:

@@ -83,10 +83,12 @@ class CheckpointFit:
     def _take_over_again(self) -> None:
         """If this fit had no snapshots before the restart, resume from its newest checkpoint.
 
-        There are two cases. If the fit began with snapshots and gave them up, ``earlier`` is the
-        record of that. It then stays without them, unless its last snapshot is all that it has. If
-        the fit never had snapshots, only the journal shows that. Otherwise we leave the fit to the
-        snapshots.
+        There are three cases:
+
+        - The fit began with snapshots and gave them up, and ``earlier`` is the record of that. Take
+          over, unless the fit has a snapshot but no checkpoint that it can load.
+        - The fit never had snapshots, so only the journal has entries for it. Take over.
+        - There is neither a record nor an entry. Leave the fit to the snapshots.
         """
         written = []
         if not has_twin():
@@ -102,7 +104,7 @@ class CheckpointFit:
             return
         if newest:
             self._resumed = newest
-            # We have a checkpoint, whatever ``take_over`` has found.
+            # We have a checkpoint to resume from, so drop any obstacle that ``take_over`` has set.
             self._obstacle = None
             # A later fit at the same line then warns that it may be another trial of a search.
             note_own_resume()
@@ -149,7 +151,10 @@ class CheckpointFit:
         _watch_later_writes(self._trainer.__class__)
 
     def announce(self) -> None:
-        """If the fallback has taken over, lower the job's protection and begin to record."""
+        """If the fallback has taken over, report once how well the fit is still protected.
+
+        From then on, ``_write_checkpoint`` records the fit's checkpoints in the journal.
+        """
         if self._is_announced or self.refusal is None:
             return
         self._is_announced = True
@@ -257,7 +262,10 @@ class CheckpointFit:
 
 @cache
 def _watch_later_writes(trainer_class: type) -> None:
-    """Keep a restart from taking a checkpoint that the script has overwritten after its fit."""
+    """Keep a restart from taking a checkpoint that the script has overwritten after its fit.
+
+    The wrapper stays on the trainer's class, so ``@cache`` installs it only once for each class.
+    """
 
     def save_checkpoint(
         save: Callable[..., Any], trainer: Trainer, filepath: str | Path, *args: Any, **options: Any
@@ -318,6 +326,7 @@ def _add_to_journal(checkpoint: WrittenCheckpoint) -> None:
     try:
         with NodeFiles(Path(os.environ["KEEPSTEP_SHM"])).journal_lock().open("w") as lock:
             fcntl.lockf(lock, fcntl.LOCK_EX)
+            # A URL counts as existing, because ``os.path.exists`` cannot check it.
             kept = [
                 entry
                 for entry in _read_journal()

@@ -76,8 +76,10 @@ class SnapshotFit(TrainerStage):
     """Follows Lightning's loops, and hands them batches in place of their data fetcher.
 
     Its private methods wrap those of the loops, and get the original as their first argument.
-    ``fallback`` takes over if the first snapshot fails. If ``is_left_to_script()`` when training
-    begins, neither does anything. The constructor raises Unsupported and PatchMismatch.
+    ``parts`` are further objects to save, which the script has passed to our callback. ``fallback``
+    takes over if the first snapshot fails. ``is_left_to_script()`` says that the script protects
+    this fit itself. If that holds when training begins, this class and ``fallback`` both stay idle.
+    The constructor raises Unsupported and PatchMismatch.
     """
 
     def __init__(
@@ -96,11 +98,15 @@ class SnapshotFit(TrainerStage):
         self.loop = trainer.fit_loop
         self.epoch_loop = trainer.fit_loop.epoch_loop
         module = trainer.lightning_module
+        # The base class refuses a fit that uses one of these features. It shows ``remedy`` if the
+        # trainer's world size is not the job's.
         unsupported = {name: self._has_callback(name) for name in FINDERS}
         unsupported["training_step(dataloader_iter)"] = (
             "dataloader_iter" in signature(module.training_step).parameters
         )
         remedy = "Pass devices=<processes_per_node>, num_nodes=<nodes> and strategy='ddp'"
+        # ``step_down`` handles the switch to the fallback. Allow no switch if the script has passed
+        # its own parts, because Lightning's checkpoints would lose them.
         step_down = None if parts else fallback.step_down
         super().__init__(trainer.world_size, remedy, unsupported, step_down)
         self._parts = parts
@@ -170,6 +176,7 @@ class SnapshotFit(TrainerStage):
         return any(callback_class(callback, name) for callback in self.trainer.callbacks)
 
     def owners(self) -> list[Any]:
+        """Return the objects whose plain attributes the snapshots save too."""
         trainer = self.trainer
         return [
             owner
@@ -233,6 +240,8 @@ class SnapshotFit(TrainerStage):
         parts = {"model": trainer.model, "datamodule": trainer.datamodule}
         for index, optimizer in enumerate(trainer.optimizers):
             parts[f"optimizer{index}"] = optimizer
+        # StochasticWeightAveraging drops the schedulers if it loads a checkpoint. Each start needs
+        # the same parts, so then use the schedulers that we have noted at setup.
         for index, config in enumerate(trainer.lr_scheduler_configs or self._configured_schedulers):
             parts[f"scheduler{index}"] = config.scheduler
         parts["scaler"] = getattr(trainer.precision_plugin, "scaler", None)
@@ -303,6 +312,7 @@ class SnapshotFit(TrainerStage):
         """Call an epoch's start hooks, and follow what averaging or unfreezing change."""
         if self._resumes_mid_epoch:  # the restore has called them
             return
+        # Without a callback for weight averaging or unfreezing, there is nothing to follow.
         if not self._callback_states:
             call_hooks()
             return
@@ -348,7 +358,9 @@ class SnapshotFit(TrainerStage):
         advance(self)
 
     def __next__(self) -> Any:
+        """Return the next batch, and set ``done`` if it is the epoch's last, as a fetcher does."""
         batch = next(self._batches)
+        # Add 1, because Lightning counts this batch as ready only after it has fetched it.
         self.done = (
             self._fetcher.done
             or self.epoch_loop.batch_progress.current.ready + 1 >= self.loop.max_batches
@@ -356,7 +368,10 @@ class SnapshotFit(TrainerStage):
         return batch
 
     def end_batch(self, outputs: Any) -> None:
-        """Note the batch's loss, and whether the optimizer has updated after it."""
+        """Note the batch's loss, and whether the optimizer has updated after it.
+
+        An update sets ``has_uncounted_update``, so that ``finish_step`` later counts it as a step.
+        """
         if not self._is_saving:
             return
         trainer = self.trainer
@@ -402,7 +417,8 @@ class SnapshotFit(TrainerStage):
             "callbacks": self._save_callbacks(),
             "location": current_folders(),
             "metrics": dict(self.trainer.callback_metrics),
-            # A restart loses the epoch's averages of these. Those of torchmetrics are saved.
+            # The metrics whose running average over the epoch a restart loses, for a warning. These
+            # are only the ones logged as tensors, because torchmetrics objects are saved.
             "averaged": [
                 result.meta.name for result in logged if result.meta.on_epoch and result.is_tensor
             ],

@@ -58,7 +58,10 @@ def rewind_logs(trainer: Trainer, positions: LogPositions) -> None:
 def _create_writer(
     create: Callable[..., None], writer: ExperimentWriter, log_dir: str, *args: Any, **options: Any
 ) -> None:
-    """Wrap the writer's ``__init__``, which deletes its file: back that up after a restart."""
+    """Call the writer's original ``__init__``, ``create``, and start to count the writer's rows.
+
+    ``__init__`` deletes an existing CSV file, so after a restart we back that file up first.
+    """
     if is_restart():
         _back_up(os.path.join(log_dir, writer.NAME_METRICS_FILE))
     create(writer, log_dir, *args, **options)
@@ -109,6 +112,10 @@ def _rewind(writer: ExperimentWriter, source: str, count: int) -> None:
 
 
 def _back_up(url: str) -> None:
+    """Write the rows of the CSV file at ``url`` to its backup, if it has any.
+
+    The rows go to a temporary file first, so a crash cannot leave half a backup.
+    """
     rows = _read_history(url)
     if not rows:
         return

@@ -38,6 +38,8 @@ def _create_run(
 ) -> Any:
     """Wrap ``MlflowClient.create_run``: after a restart, reopen the run that has the same key."""
     tags = dict(tags or {})
+    # The key identifies the run, and is the same after a restart. It is None outside a job, and in
+    # a pool's workers.
     key = next_run_key("mlflow", experiment_id, run_name or tags.get("mlflow.runName"))
     if key and is_restart():
         matches = client.search_runs([experiment_id], f"tags.`{TAG}` = '{key}'", max_results=1)
@@ -76,7 +78,11 @@ def _log_batch(
     *args: Any,
     **options: Any,
 ) -> Any:
-    """Wrap ``MlflowClient.log_batch`` like ``log_param``, and note if it needs a flush."""
+    """Wrap ``MlflowClient.log_batch``, so that a parameter may differ after a restart.
+
+    MLflow refuses to change a parameter, so the earlier value is logged again.
+    """
+    # MLflow queues asynchronous batches, so register the function with which the rank flushes them.
     if options.get("synchronous") is False:
         FLUSHERS["MLflow"] = sys.modules["mlflow"].flush_async_logging
     params = [

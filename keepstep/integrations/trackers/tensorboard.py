@@ -35,16 +35,19 @@ def hook_writer(module: ModuleType) -> None:
 
 
 def _create_writer(create: Callable[..., None], /, *args: Any, **options: Any) -> None:
-    """Wrap ``SummaryWriter.__init__``: give it a lasting default folder, and flush it often."""
+    """Wrap ``SummaryWriter.__init__``: keep its default folder across restarts; flush often."""
     call = inspect.signature(create).bind(*args, **options)
     arguments = call.arguments
     folder = arguments.get("log_dir") or arguments.get("logdir")
     comment = arguments.get("comment") or ""
+    # The key names this writer across restarts. It is None outside a job.
     if not folder and (key := next_run_key("writer", comment)):
         arguments["log_dir"] = os.path.join("runs", key + comment)
+    # A killed rank loses what it has not written, so flush often, unless the folder is a URL.
     if "://" not in str(folder):
         arguments.setdefault("flush_secs", FLUSH_SECONDS)
     create(*call.args, **call.kwargs)
+    # Register the writer, so that it is also flushed before KeepStep kills a paused rank.
     _writers.add(args[0])  # the writer's ``self``
     FLUSHERS["TensorBoard"] = _flush
 
@@ -66,7 +69,7 @@ def _choose_folder(
     *others: Any,
     **options: Any,
 ) -> Any:
-    """Wrap the callback's ``on_train_begin``: replace its default folder with a lasting one."""
+    """Wrap the callback's ``on_train_begin``: use the same default folder after each restart."""
     runs_folder = os.path.join(args.output_dir, "runs")
     if hasattr(callback, "logging_dir"):
         owner = callback
@@ -76,6 +79,7 @@ def _choose_folder(
         is_default = os.path.dirname(args.logging_dir) == runs_folder and args.logging_dir.endswith(
             f"_{socket.gethostname()}"
         )
+    # The key names this trainer across restarts. It is None outside a job.
     if is_default and (key := next_run_key("trainer", args.output_dir)):
         owner.logging_dir = os.path.join(runs_folder, key)
     return begin(callback, args, *others, **options)
@@ -89,7 +93,7 @@ def hook_lightning(module: ModuleType) -> None:
 def _choose_version(choose: Callable[[TensorBoardLogger], int], logger: TensorBoardLogger) -> int:
     """Wrap the logger's choice of a version: after a restart, return the same number.
 
-    A hidden file beside the versions holds it.
+    Rank 0 stores the number in a hidden file beside the folders of the versions.
     """
     from fsspec.core import url_to_fs  # it comes with Lightning
 

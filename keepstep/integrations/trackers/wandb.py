@@ -28,12 +28,16 @@ _resumed_configs: WeakSet[Any] = WeakSet()  # the configs of resumed runs
 
 
 def hook_wandb(wandb: ModuleType) -> None:
-    """Wrap ``wandb.init``, and shorten W&B's intervals unless the user has set them."""
+    """Wrap ``wandb.init``, and shorten W&B's flush intervals unless the user has set them.
+
+    A killed rank loses the values that W&B has not flushed yet.
+    """
     WANDB_RUN.wrap(wandb, init=_continue_run)
-    if not WANDB_RUN.is_on:
+    if not WANDB_RUN.is_on:  # the patch has failed, or the user has turned it off
         return
     for name, seconds in INTERVALS.items():
-        suffix = name.removeprefix("x").upper()  # the user's variable may lack the "X"
+        # These settings begin with "x_", which the user's environment variable may leave out.
+        suffix = name.removeprefix("x").upper()
         if not any(variable.endswith(suffix) for variable in os.environ):
             os.environ[f"WANDB_{name.upper()}"] = str(seconds)
 
@@ -130,7 +134,10 @@ def _update_config(
 
 
 def _assign_by_update(original: Callable[..., None]) -> Callable[..., None]:
-    """Decorate a setter of ``Config``, so that a resumed config goes through our ``update``."""
+    """Decorate a setter of W&B's ``Config``, so that a resumed run may change its old values.
+
+    W&B's setters refuse a value that differs. Our wrapper of ``Config.update`` allows it.
+    """
 
     def assign(config: Any, key: str, value: Any) -> None:
         if config in _resumed_configs:

@@ -132,6 +132,8 @@ class AttributeTracker:
         self.attribute_owners = dict(owners)
         self._warn = warn
         self._known_objects = KnownObjects({**parts, **owners})
+        # The allowlist limits what a restore may build. The packages that define the owners count
+        # as the script's own code, except for the frameworks and KeepStep.
         owner_packages = {package_of(type(owner)) for owner in owners.values()}
         self._allowlist = RestoreAllowlist(
             owner_packages - TRAINERS - KERAS - {"torch", "keepstep"}
@@ -174,7 +176,10 @@ class AttributeTracker:
         for owner_name, owner in owners.items():
             for name, holder, managed in _list_holders(owner_name, owner):
                 skipped = _skipped_attributes(holder) | managed
+                # An owner is at nesting depth 0. A module's weights are saved elsewhere.
                 watch = FieldsWatch(holder, watcher, 0, weights=False, skipped=skipped)
+                # A restore must not change the strings from which Keras or Lightning builds the
+                # paths that it writes or deletes.
                 watch.locked = _keras_paths(holder) | _trainer_constants(holder)
                 watches[name] = watch
         return watches
@@ -182,8 +187,9 @@ class AttributeTracker:
     def _name_dict_keys(self) -> None:
         """Name the objects that dicts may use as keys, so that a restart finds them again.
 
-        Prefer the path of an attribute to a place in a dict: a restart may skip the work that has
-        filled the dict.
+        A key that is hashed by identity cannot be replaced by a restored copy, so it is saved by
+        name. An object's first name wins. Attribute paths come before positions in a dict, because
+        a restarted script may skip the work that filled the dict.
         """
         attributes = [
             attribute
@@ -239,7 +245,8 @@ class AttributeTracker:
         unsaved: dict[str, Any] = {}
         changes = self._save_fields(watch, name, saver, unsaved)
         if name in self._owners_with_state_dict:
-            # Trust its ``state_dict`` with what is large, and with what we cannot save.
+            # Assume that the owner's own ``state_dict`` covers its large attributes, and those that
+            # we cannot save. So do not save the large ones twice, and do not warn about the others.
             changes = {
                 key: node
                 for key, node in changes.items()
@@ -369,8 +376,8 @@ class AttributeTracker:
         for name, watch in self._watches.items():
             changes = dict(state.get(name, {}))
             own_state = changes.pop(STATE_DICT_KEY, None)
-            # A checkpoint from outside the project must not unpickle code. ``run.restore`` has the
-            # same guard, but with Keras, this method runs after it.
+            # A checkpoint that was imported from outside the project must not unpickle code.
+            # ``run.restore`` has the same guard, but with Keras, it has returned by now.
             with restrict_pickle(SOURCES.is_imported):
                 if own_state is not None and name in self._owners_saved_here:
                     watch.value.load_state_dict(own_state)
@@ -387,14 +394,16 @@ class AttributeTracker:
         ``relocation`` is true if the job's folders have changed since the snapshot, as in a retry.
         """
         for path, changed in changed_by_path.items():
-            if not path.endswith(SUFFIXES):  # it could replace the job's code
+            # Copy only model files, or a forged checkpoint could overwrite the job's code.
+            if not path.endswith(SUFFIXES):
                 raise StateError(
                     f"restore: the checkpoint names {path!r} as a model file, "
                     "so KeepStep did not write it. Use another one"
                 )
             is_there = copy_named_file(path, relocation.relocate_path(path), replace=changed)
             # After a plain restart, a missing file needs no warning if training chose its name.
-            # Steps after the snapshot may have deleted it for a newer one, and those are repeated.
+            # A step after the snapshot may have replaced it with a newer file, and the job repeats
+            # that step.
             may_be_replaced = changed and not relocation
             if not is_there and not may_be_replaced:
                 self._warn(EventReason.STATE_NOT_SAVED, path, describe_loss(path))
@@ -417,6 +426,8 @@ class AttributeTracker:
         # warns about it, unless the script has set it again by then.
         withheld = _find_flags_to_withhold(changes, fields)
         self._withheld_flags += [(parent, path, flag, lost) for flag, lost in withheld.items()]
+        # Note the flags that we restore, so that the next snapshot does not take them for newly
+        # set.
         self._true_flags[path] = _find_flags(changes) - withheld.keys()
         for key in parent.watches | changes:
             watch = parent.watches.get(key)
@@ -484,10 +495,11 @@ def _find_flags(changes: dict[Any, ValueNode]) -> set[Any]:
 def _find_flags_to_withhold(
     changes: dict[Any, ValueNode], fields: dict[Any, Any]
 ) -> dict[Any, Any]:
-    """Return the flags that could claim that a file or a tracker is set up when it is not.
+    """Return {flag: lost attribute} for the flags that a restore must not set to True.
 
-    Each maps to the lost attribute, which the object's present ``fields`` lack. That attribute's
-    node lists under "guards" the flags that became True together with it.
+    A lost attribute could not be saved, such as an open file. If the object's present ``fields``
+    lack it, a restored flag like ``is_open`` would wrongly claim that it is set up. The lost
+    attribute's node lists under "guards" the flags that became True together with it.
     """
     flags = _find_flags(changes)
     withheld: dict[Any, Any] = {}
@@ -501,8 +513,8 @@ def _find_flags_to_withhold(
 def _list_holders(name: str, owner: Any) -> Iterator[tuple[str, Any, frozenset[str]]]:
     """Yield (name, object, managed attributes) for the owner, or for each module of a model.
 
-    A library for sharding has put the managed attributes there. An object of a trainer's library
-    or of KeepStep yields nothing.
+    Managed attributes are those that FSDP or DeepSpeed keeps in a module. They are not the script's
+    state, and neither is an object of a trainer's library or of KeepStep, which yields nothing.
     """
     if is_module(owner):
         # Import it late, because it imports torch.
@@ -559,6 +571,7 @@ def _constant_files(owner: FieldsWatch) -> Iterator[str]:
     """
     values = list(owner.fields().values())
     for base in type(owner.value).__mro__:
+        # Search the string constants of the user's methods, but not of those from libraries.
         if package_of(base) not in (*TRAINERS, *KERAS, "torch"):
             for method in filter(inspect.isfunction, vars(base).values()):
                 values += method.__code__.co_consts

@@ -23,9 +23,11 @@ def is_added_callback(callback: Any) -> bool:
 
 
 def step_aside_in_thread() -> bool:
-    """Return whether this is not the main thread. If so, report that the training is unprotected.
+    """Return whether the caller must add no callback, because this is not the main thread.
 
-    We take no snapshots there, because after a restart another thread could get the state.
+    We take no snapshots in other threads, because after a restart a different thread could get the
+    saved state. So report that the training is unprotected, unless the script's own
+    ``run.restore`` protects it.
     """
     from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
     from keepstep.rank.step_down import step_aside
@@ -70,14 +72,16 @@ def is_left_to_script(is_keras: bool = False) -> bool:
     is_from_our_callback = "data_position" in stage.parts and "trainer" in stage.parts
     if is_from_our_callback:  # the stage is that of an earlier training
         return False
-    # The script has called run.restore. If its stage has no steps yet, it is meant for this
-    # trainer. With steps, it may be a finished loop instead. After a restart it has steps in both
-    # cases. So in the first case, we attach a note that comes back with the snapshot.
+    # The script has called run.restore, either for this trainer or for an earlier loop of its own.
+    # A stage without steps is meant for this trainer. But after a restart, the stage has steps in
+    # both cases. So we mark the trainer's stage with a note that comes back with the snapshot.
+    # ``attach`` returns the restored note, if there is one.
     if _HOLDS_TRAINER in stage.attached:
         return True
     held_trainer_before_restart = stage.attach(_HOLDS_TRAINER, lambda: True)
     if held_trainer_before_restart or not stage.steps:
         return True
+    # The stage belongs to an earlier loop, so take the note back.
     del stage.attached[_HOLDS_TRAINER]
     return False
 

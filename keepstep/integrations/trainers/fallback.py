@@ -1,7 +1,7 @@
-"""How a training of transformers, Lightning or Keras gives up its snapshots.
+"""How a training of transformers, Lightning or Keras *steps down*: it gives up its snapshots.
 
-Importing it loads no framework. Its last snapshot stays. A restart resumes from that, until the
-trainer has written a checkpoint of its own.
+Its last snapshot stays. A restart resumes from that, until the trainer has written a checkpoint of
+its own. A *stage* is one of a job's trainings. Importing this module loads no framework.
 
 A file records the step-down for later starts. Otherwise a restart could give the training another
 training's state, or a snapshot that is older than its own checkpoint.
@@ -60,24 +60,32 @@ class StepDownHandler:
 
     def __init__(self, hyperparameters: HyperparameterHashes | None = None) -> None:
         self.hyperparameters = hyperparameters or HyperparameterHashes()
+        # Hyperparameters tell the trials of a search apart. They go into the key only if a saved
+        # state with other values would be refused.
         must_match = self.hyperparameters.must_match(read_environment().position.world_size)
         self.key = next_training_key(self.hyperparameters.hashes if must_match else "")
         warn_if_place_resumed()
         self.has_abandoned = False
+        # This training records its step-down in a file named after its key. Outside of a job, both
+        # the folder and the file are None.
         folder = find_records_folder()
         self._record_file = (
             folder and folder / blake2b(self.key.encode(), digest_size=8).hexdigest()
         )
+        # These two numbers differ after each restart, so they show whether a record is from before
+        # one.
         self._this_start = [
             os.environ.get(f"KEEPSTEP_{name}") for name in ("ATTEMPT", "GENERATION")
         ]
 
     @contextmanager
     def guard(self, session: RankSession, fall_back: Callable[[str, str], None]) -> Iterator[None]:
-        """Surround a restore or a step.
+        """Surround a restore or a step, and step down if it finds that the state cannot be saved.
 
-        If that cannot save the state, end the stage, and call ``fall_back`` with reason and remedy.
+        To step down, end the stage, and call ``fall_back`` with reason and remedy. If training must
+        not go on, for example because it would lose its saved state, raise the error instead.
         """
+        # With this flag, the rank also follows if another rank steps down.
         session.snapshots.steps_down_on_error = True
         try:
             yield
@@ -92,6 +100,7 @@ class StepDownHandler:
         If the training already has a snapshot, that one stays. The record then names its stage, so
         that a restart can resume from it or pass over it.
         """
+        # Our own errors explain themselves in their first line. For others, show the type too.
         cause = (
             str(error).partition("\n")[0]
             if isinstance(error, StateError | PatchMismatch)
@@ -114,7 +123,9 @@ class StepDownHandler:
         return reason, remedy
 
     def _record(self, abandonment: StepDownRecord) -> None:
+        """Write the record for later starts, together with the numbers of this start."""
         if self._record_file:
+            # Several ranks may write the same record, so each has its own temporary file.
             draft = self._record_file.with_suffix(f".{os.environ.get('KEEPSTEP_RANK', 0)}")
             with suppress(OSError):  # a restart then tries snapshots again
                 draft.parent.mkdir(exist_ok=True)
@@ -134,15 +145,16 @@ class StepDownHandler:
         return None
 
     def repeat(self, earlier: StepDownRecord, has_checkpoint: bool) -> bool:
-        """Repeat an ``earlier`` step-down, unless the last snapshot is all that the training has.
+        """After a restart, return whether the training steps down again, as it did ``earlier``.
 
-        Return whether it stays without snapshots. If so, no later stage gets its saved state.
-        ``has_checkpoint`` says that the trainer can resume from a checkpoint of its own.
+        ``has_checkpoint`` says that the trainer can resume from a checkpoint of its own. If it
+        cannot, but the training has left a snapshot, return False so that it resumes from that.
         """
         if earlier.saved_stage:
             if not has_checkpoint:
                 return False
-            # Resume from the trainer's checkpoint, which is newer than the last snapshot.
+            # Resume from the trainer's checkpoint, which is newer than the last snapshot. Skip the
+            # saved stage, so that no later training gets its state.
             open_stages().skip(StageKey(*earlier.saved_stage))
         self.has_abandoned = True
         return True
@@ -158,9 +170,10 @@ def note_own_resume() -> None:
 
 
 def warn_if_place_resumed() -> None:
-    """Warn if an earlier training has resumed at this place in the script.
+    """Warn if an earlier training has resumed by itself at this same call site in the script.
 
-    That may have been another trial of a search. Call it when a training begins.
+    The script then trains several times here, as a hyperparameter search does. So the state that
+    was loaded may belong to another trial. Call this when a training begins.
     """
     if not _resumed_places:
         return
@@ -168,6 +181,8 @@ def warn_if_place_resumed() -> None:
     config = read_environment()
     place = caller.key.place
     if place and place in _resumed_places and config.shm:
+        # The agent turns the note into an event. Its key begins with the call site, so that each
+        # site warns once. BY_ORDER is the text of the warning.
         leave_note(
             config.shm,
             config.position.rank,
@@ -178,6 +193,7 @@ def warn_if_place_resumed() -> None:
 
 
 def _suggest_remedy(error: Exception) -> str:
+    """Return advice for the user, to follow "KeepStep cannot save the trainer's state"."""
     if isinstance(error, TooManyTrainings):
         return "Use a sweep, or call keepstep.start() and add KeepStep's callback"
     if isinstance(error, NoRoomForSnapshots):

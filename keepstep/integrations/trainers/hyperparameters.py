@@ -64,6 +64,7 @@ def add_lightning_setup(
 
 
 def describe_keras(model: keras.Model, batch_size: int | None) -> HyperparameterHashes:
+    # Snapshots are "automatic" if the script has not asked for them with ``keepstep.start``.
     return HyperparameterHashes(is_automatic=find_script_run() is None).add(
         layers=lambda: list(_describe_keras_layers(model)),
         shapes=lambda: (
@@ -85,6 +86,7 @@ def _describe_keras_optimizer(optimizer: keras.Optimizer) -> object:
 
 def _describe_module(model: torch.nn.Module, has_callback: bool) -> HyperparameterHashes:
     """Hash the layers and shapes of a model, and note whether the user has asked for snapshots."""
+    # The user can ask with our callback, with ``keepstep.start``, or with the job's `framework`.
     is_asked = (
         has_callback
         or find_script_run() is not None

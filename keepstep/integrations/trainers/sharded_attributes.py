@@ -37,10 +37,10 @@ SHARDS = "shards()"  # key beside the modules
 
 
 def watch_sharded(model: torch.nn.Module, watcher: WatchFactory, depth: int) -> ValueWatch:
-    """Return the watch for a sharded model.
+    """Return the watch that detects changes to a sharded model, and saves them.
 
-    An engine that trains cannot be saved in this way, because its optimizer has the real
-    weights.
+    A plain ``ValueWatch`` saves nothing. An ``OpaqueWatch`` marks the model as impossible to save.
+    That applies to a DeepSpeed engine that trains, because its optimizer has the real weights.
     """
     if watcher.known.reference(unwrap_module(model)):  # it is saved under another name
         return ValueWatch(model)
@@ -48,7 +48,7 @@ def watch_sharded(model: torch.nn.Module, watcher: WatchFactory, depth: int) -> 
         if is_deepspeed_engine(model) and model.basic_optimizer is not None:
             return OpaqueWatch(model)
         return _ShardedModelWatch(model, watcher, depth)
-    except StateError:
+    except StateError:  # we cannot save its shards, such as quantized ones
         return OpaqueWatch(model)
 
 
@@ -56,9 +56,12 @@ class _ShardedModelWatch(FieldsWatch):
     """Watches a sharded model. Its fields are its shards, and all of its modules by name."""
 
     def __init__(self, value: torch.nn.Module, watcher: WatchFactory, depth: int) -> None:
+        # Skip ``FieldsWatch.__init__``, which would watch the fields of the sharding wrapper.
         ValueWatch.__init__(self, value)
         self.watches = {SHARDS: _ShardsWatch(unwrap_module(value))}
         modules = list(iter_user_modules("module", unwrap_module(value)))
+        # Each module gets its watch below. Mark all as watched first, so that a parent's watch does
+        # not descend into its children. ``managed`` names the fields of FSDP or DeepSpeed.
         watcher.watched.update(id(module) for _, module, _ in modules)
         self.watches |= {
             key: FieldsWatch(module, watcher, depth, weights=False, skipped=managed)
@@ -77,7 +80,11 @@ class _ShardsWatch(ValueWatch):
 
     def __init__(self, value: torch.nn.Module) -> None:
         super().__init__(value)
+        # Reading the shards frees gathered weights. Make all ranks free them at each step, or only
+        # some ranks would start the collective that gathers them again.
         reshard_at_each_step(value)
+        # FSDP 1 and DeepSpeed's ZeRO keep the shards outside the parameters, where ``FlatModule``
+        # finds them.
         self._flat = FlatModule(value) if any(map(is_flattened, value.parameters())) else None
         self._initial_samples = [sample.clone() for sample in self._samples()]
         if isinstance(value, FullyShardedDataParallel):
@@ -95,6 +102,7 @@ class _ShardsWatch(ValueWatch):
     def _pieces(self) -> dict[str, torch.Tensor]:
         """Return this rank's shard of each weight and buffer, by name. They share their memory."""
         state = self._flat.contents() if self._flat else module_state(self.value)
+        # A FlatShard and a DTensor each wrap this rank's shard. Other values are not sharded.
         shards = {
             key: value.local if type(value) is FlatShard else getattr(value, "_local_tensor", value)
             for key, value in state.items()
@@ -125,6 +133,8 @@ class _ShardsWatch(ValueWatch):
         return self._pieces()
 
     def load(self, saved: Any, loader: ValueLoader, path: str) -> None:
+        # Free any gathered weights, or the next forward pass would use them instead of the restored
+        # shards.
         if self._flat:
             self._flat.drop_gathered()
         for key, piece in self._pieces().items():

@@ -21,14 +21,16 @@ _training_counts: Counter[str] = Counter()  # by their place in the script
 def next_training_key(hyperparameters: str) -> str:
     """Return a name for this job's training that is about to begin.
 
-    It is the same after a restart, even if the script skips others.
+    The name is the same after a restart, even if the script then skips other trainings. It ends
+    with a count, which tells apart trainings that agree in everything else.
     """
+    # The key has hashes of the command, the calling line (``place``), and the values of the loops
+    # around it. ``place`` is empty if the user has named the training in KEEPSTEP_STAGE. That name
+    # then identifies it, whatever the hyperparameters are.
     key = find_caller().key
-    place = (
-        f"{key.job}/{key.command}/{key.place}/{key.loops}/{hyperparameters if key.place else ''}"
-    )
-    _training_counts[place] += 1
-    return f"{place}/{_training_counts[place]}"
+    name = f"{key.job}/{key.command}/{key.place}/{key.loops}/{hyperparameters if key.place else ''}"
+    _training_counts[name] += 1
+    return f"{name}/{_training_counts[name]}"
 
 
 def is_in_job() -> bool:

@@ -96,6 +96,7 @@ def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) 
             f"KeepStep cannot resume {used_features[0]} from a snapshot",
             f"Train without {used_features[0]}",
         )
+    # Several trainings may run on a rank at the same time, but only one can have its snapshots.
     if not claim_for_trainer(read_environment()):
         raise Unsupported(RIVAL.reason, RIVAL.remedy)
 
@@ -134,15 +135,20 @@ class TrainerStage:
         unsupported: Mapping[str, Any],
         step_down: StepDownHandler | None,
     ) -> None:
-        """Join the job. Raises Unsupported before it has changed anything: see ``check_support``.
+        """Join the job, and end the previous stage.
 
-        ``step_down`` is None if the script has named parts, because the fallback would lose them.
+        Raises Unsupported, before changing anything, if the trainer's ``world_size`` is not the
+        job's (``remedy`` says how to fix that), or if it uses one of the ``unsupported`` features.
+
+        ``step_down`` handles falling back. It is None if the script has passed its own parts to the
+        callback, because the trainer's checkpoints would lose them.
         """
         self._step_down = step_down
         check_support(world_size, remedy, unsupported)
         run = current_or_start("pytorch")
         self.run = run
-        # The script has called run.restore and made no step since, so it means this training.
+        # Refuse a run.restore that the script has meant for this training: no step has followed it,
+        # and it lacks the part "trainer", which the callback's own restore always has.
         if (
             run._session.stage.restored
             and not run.steps
@@ -173,7 +179,10 @@ class TrainerStage:
         raise NotImplementedError
 
     def _guard(self) -> AbstractContextManager[None]:
-        """Return a context that falls back if we cannot save the state, if that is allowed."""
+        """Return a context that falls back if the state cannot be saved inside it.
+
+        Without a ``_step_down`` handler, falling back is not allowed, so such errors propagate.
+        """
         return (
             self._step_down.guard(self.run._session, self.fall_back)
             if self._step_down
@@ -285,7 +294,10 @@ class TrainerStage:
         return result
 
     def _is_metric(self, name: str, value: Any) -> bool:
-        """Whether ``run.step`` can take this score. It would take the name of a part for state."""
+        """Whether ``run.step`` can take this score as a metric.
+
+        A score must not have the name of a part, or ``run.step`` could treat it as state.
+        """
         is_number = isinstance(value, Real) or (torch.is_tensor(value) and value.numel() == 1)
         return (
             is_number

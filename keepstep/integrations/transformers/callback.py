@@ -105,9 +105,11 @@ def prepare_snapshots(
     """
     patches = TrainerPatches(trainer)
     try:
+        # The script makes KeepStep's calls itself, and has not given the trainer our callback.
         if _find_script_callback(trainer) is None and is_left_to_script():
             raise Unsupported(*_WITHOUT_RESTORE)
         _check_trainer(trainer)
+        # This raises too if the training has given up snapshots before the restart.
         fallback.refuse_if_abandoned()
     except Unsupported as error:
         fallback.obstacle = error.reason, error.remedy
@@ -130,6 +132,7 @@ def prepare_snapshots(
         return control
 
     call.enter_context(LOOP.wrap(trainer.callback_handler, on_train_begin=begin_training))
+    # The hyperparameters tell this training's saved state from those of the script's other ones.
     if not has_saved_state(fallback.step_down.hyperparameters):
         return fallback.choose_checkpoint(checkpoint)
     # We have a saved state. It replaces a checkpoint in the output folder, which this job may have
@@ -141,7 +144,7 @@ def prepare_snapshots(
     )
     if is_in_output_dir and replaces_checkpoint(output_dir, fallback.step_down.hyperparameters):
         return None
-    # Our saved position may lie before the step of that checkpoint.
+    # Hide that checkpoint's step from the loop, because our saved position may lie before it.
     loop.start_at_zero()
     return checkpoint
 
@@ -157,7 +160,8 @@ def _find_script_callback(trainer: Trainer) -> PartsCallback | None:
 def _check_trainer(trainer: Trainer, /, **owners: Any) -> None:
     """Raise Unsupported if we should take no snapshots of this trainer.
 
-    ``owners``: further objects for ``LOOP.check``.
+    The ``check`` calls make sure that the libraries have the internals that we patch. ``owners``:
+    further objects to check for them.
     """
     try:
         check_torch()
@@ -178,6 +182,7 @@ def _check_trainer(trainer: Trainer, /, **owners: Any) -> None:
     for name in ("auto_find_batch_size", "ignore_data_skip", "enable_jit_checkpoint"):
         unsupported[name] = getattr(args, name, False)
     wants_deepspeed = args.deepspeed or trainer.is_deepspeed_enabled
+    # The advice for a trainer that has not joined all of the job's ranks, or has lost DeepSpeed.
     remedy = (
         _DEEPSPEED_ON_CPUS
         if wants_deepspeed
@@ -211,9 +216,12 @@ class _TransformersStage(TrainerStage):
         self._until_train_returns = call
         callback = _find_script_callback(trainer)
         self._parts = callback.parts if callback else {}
+        # To step down is to give up snapshots for the fallback. Don't allow that if the script's
+        # callback names further objects to save (``parts``), because the fallback would lose them.
         step_down = None if self._parts else fallback.step_down
         # ``_check_trainer`` has already refused what we cannot resume.
         super().__init__(trainer.args.world_size, remedy="", unsupported={}, step_down=step_down)
+        # The hyperparameters let this training find its own saved state.
         expect_training(fallback.step_down.hyperparameters)
         self._resumed = False
         self._lost_best: str | None = None  # the best checkpoint, if it was missing at the restart
@@ -223,10 +231,14 @@ class _TransformersStage(TrainerStage):
         self._history_length = 0  # the number of entries in it
         self._loss_sum = torch.zeros(())  # the loop's sum since its last log entry
         self._has_pending_loss = False  # that sum is restored, and the loop does not have it yet
+        # A resumed training must not repeat ``eval_on_start``, so override it until the first
+        # epoch.
         self._validates_first = trainer.args.eval_on_start and not self.run._session.stage.steps
         self._until_first_epoch = call.enter_context(
             LOOP.replace(trainer.args, eval_on_start=self._validates_first)
         )
+        # The wrappers in ``patches`` may outlive ``train``, to announce later evaluations. Those in
+        # ``call`` end with it.
         patches.wrap(
             LOOP,
             trainer,
@@ -244,6 +256,7 @@ class _TransformersStage(TrainerStage):
         )
 
     def owners(self) -> list[Any]:
+        """Return the objects whose changing attributes the snapshots save too."""
         return [
             unwrap_module(self.trainer.model),
             self.trainer,
@@ -281,8 +294,8 @@ class _TransformersStage(TrainerStage):
         trainer = self.trainer
         # The loop reads our batches, so nothing prevents snapshots now.
         self._fallback.obstacle = None
-        # The Trainer's own checkpoint may begin in the middle of an epoch. A restore overwrites
-        # this.
+        # ``data.taken`` counts the batches read in this epoch. It starts above 0 if the Trainer has
+        # loaded its own checkpoint from the middle of an epoch. A restore overwrites it.
         self.data.taken = self._loop.position.batches
         self._until_train_returns.enter_context(isolate_worker_seeds())
         self.restore(self._save_progress, self._load_progress, **self._find_parts(), **self._parts)
@@ -362,11 +375,13 @@ class _TransformersStage(TrainerStage):
         """Move to the next epoch, count the last update, and end the training if it is over."""
         trainer = self.trainer
         loop = self._loop
+        # Reset the epoch's count of batches. While the loop catches up, the count is the restored
+        # one, which belongs to a later epoch.
         if not loop.is_catching_up:
             self.data.taken = 0
         loop.next_epoch()
         self.finish_step()
-        # The loop has no listener if that step has fallen back.
+        # ``finish_step`` may have switched to the fallback, which leaves the loop no listener.
         if loop.listener and (
             trainer.control.should_training_stop
             or loop.position.epoch >= trainer.state.num_train_epochs
@@ -378,13 +393,17 @@ class _TransformersStage(TrainerStage):
         self.run._session.save_last_step()  # before the trainer loads its best model
         self._check_best()
         self.trainer.control.should_training_stop = True
+        # The Trainer makes no more steps, so announce the rest of ``train`` as saving.
         self._until_train_returns.enter_context(self.run.phase("save"))
-        if self._shares_folder:  # the trainer would delete the checkpoints of the later training
+        # A later training of the script wrote to this folder before the restart. Lift the limit, or
+        # the trainer would delete that training's checkpoints.
+        if self._shares_folder:
             self._until_train_returns.enter_context(
                 LOOP.replace(self.trainer.args, save_total_limit=None)
             )
 
     def _stateful_callbacks(self) -> dict[str, Any]:
+        """Return the callbacks that export a state, by a name that is the same after a restart."""
         stateful = [
             callback
             for callback in self.trainer.callback_handler.callbacks
@@ -396,6 +415,7 @@ class _TransformersStage(TrainerStage):
         """Return the state of the Trainer's loop and callbacks, for a snapshot."""
         trainer = self.trainer
         state = self.trainer.state
+        # The log history only grows, so encode only the entries that are new since the last call.
         new_entries = state.log_history[self._history_length :]
         self._history_text += "".join(
             f"{json.dumps(entry, default=str)}\n" for entry in new_entries
@@ -407,8 +427,9 @@ class _TransformersStage(TrainerStage):
         return {
             "epoch": self._loop.position.epoch,
             "batches": self._loop.position.batches,
+            # The batches of this epoch that precede the Trainer's checkpoint that we began from.
             "inherited": self._loop.position.inherited,
-            "began_at": self._loop.began_at,
+            "began_at": self._loop.began_at,  # ``state.epoch`` at the start of this epoch
             "midway": self.data.taken > 0,
             "stopped": has_stopped_early,
             "state": {name: getattr(state, name) for name in _STATE_FIELDS},
@@ -514,9 +535,10 @@ class _TransformersStage(TrainerStage):
                 )
 
     def _check_best(self) -> None:
-        """Raise StateError if the trainer is about to load a best model that is gone.
+        """Warn if the best checkpoint was missing at the restart, and has not been written again.
 
-        It would only log a line and keep the last one.
+        Raise StateError if the trainer is about to load it, because the trainer would only log a
+        line and keep the last model. Otherwise forget its path.
         """
         state = self.trainer.state
         lost = self._lost_best
@@ -547,9 +569,10 @@ def _best_copy_path(output_dir: str, best: str, score: float) -> str:
 
 
 def _set_aside_best(output_dir: str) -> None:
-    """Copy the best checkpoint of the training that last used this folder.
+    """Copy the best checkpoint of the previous training that used this folder to a hidden name.
 
-    After a restart, that training loads it again. But the new training may overwrite it.
+    After a restart, the script runs the previous training again, which loads its best checkpoint.
+    By then, the training that begins now may have overwritten the original.
     """
     newest = max(
         Path(output_dir).glob("checkpoint-*/trainer_state.json"), key=os.path.getmtime, default=None
@@ -573,7 +596,8 @@ def _is_best_intact(state: TrainerState) -> bool:
         on_disk = json.loads(Path(state.best_model_checkpoint, "trainer_state.json").read_text())
     except (OSError, ValueError):
         return False
-    # Another training that has overwritten it has the same step, but another score.
+    # It counts as overwritten only if it has our best step but another score, which means that
+    # another training wrote it.
     return bool(
         on_disk["global_step"] != state.best_global_step
         or on_disk["best_metric"] == state.best_metric

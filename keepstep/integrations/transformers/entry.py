@@ -100,10 +100,15 @@ def _is_new_training() -> bool:
 def _protect(
     trainer: Trainer, checkpoint: str | bool | None, call: ExitStack, has_script_callback: bool
 ) -> str | bool | None:
-    """Prepare snapshots and their fallback. Return the checkpoint that the Trainer should load."""
+    """Prepare snapshots and their fallback. Return the checkpoint that the Trainer should load.
+
+    ``checkpoint`` is the script's ``resume_from_checkpoint``. ``call`` undoes our hooks when
+    ``train`` returns.
+    """
     fallback = TrainerCheckpointFallback(
         trainer, call, describe_transformers(trainer, has_script_callback)
     )
+    # Watch the Trainer's events, to switch to the fallback if a step begins without snapshots.
     call.enter_context(
         ENTRY.wrap(trainer.callback_handler, call_event=partial(_fall_back_at_step, fallback))
     )
@@ -128,12 +133,13 @@ def _fall_back_at_step(
 ) -> Any:
     """Wrap the callbacks' ``call_event``: step down if a step begins without snapshots.
 
-    Only now can we tell what a subclass or a callback does.
+    We wait for a step, because only then can we tell what a subclass of the Trainer or a callback
+    does. For example, it may call ``run.restore`` itself.
     """
     control = notify(event, *args, **options)
     if fallback.obstacle and event in _EVENTS_OF_STEPS:
-        # The script's own run.restore protects the training. Without an obstacle, ``take_over``
-        # does nothing.
+        # If the script has called run.restore, the training has snapshots after all. So clear the
+        # obstacle, which makes ``take_over`` do nothing, now and at later steps.
         if has_script_restored():
             fallback.obstacle = None
         fallback.take_over()

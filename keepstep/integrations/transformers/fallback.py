@@ -50,7 +50,8 @@ class TrainerCheckpointFallback:
     def __init__(
         self, trainer: Trainer, call: ExitStack, hyperparameters: HyperparameterHashes
     ) -> None:
-        # Why there are no snapshots, and the remedy. None once there are, or once the job knows.
+        # Why there are no snapshots, and the remedy. This default holds if the Trainer's loop never
+        # reads our batches. It becomes None once snapshots begin, or once we have reported it.
         self.obstacle: tuple[str, str] | None = (
             (
                 f"{type(trainer).__name__} has its own training loop, "
@@ -65,6 +66,8 @@ class TrainerCheckpointFallback:
         self._until_train_returns = call
         self._folder = Path(trainer.args.output_dir)
         self._is_search = getattr(trainer, "hp_search_backend", None) is not None
+        # To "step down" is to give up snapshots. The handler's ``key`` names this training across
+        # restarts.
         self.step_down = StepDownHandler(hyperparameters)
         self._mark = _MARK + _digest(self.step_down.key)
         self._earlier_folders = _EarlierFolders(self._mark, self._folder)
@@ -108,13 +111,15 @@ class TrainerCheckpointFallback:
         """
         if not is_restart():
             return
-        # Only some ranks may find the record.
+        # A training that gives up snapshots leaves a record in a file. Ranks on other nodes may not
+        # see that file, so ask all ranks.
         records = _gather(self.step_down.recall(), self._trainer.args.world_size)
         earlier = next(filter(None, records), None)
         if not earlier:
             return
         has_checkpoint = self._find_newest() is not None
-        # It stays without snapshots, unless its last snapshot is all that it can resume from.
+        # The training gives up snapshots again, unless it has left a snapshot and has no checkpoint
+        # of its own. Then that snapshot is all that it can resume from.
         if self.step_down.repeat(earlier, has_checkpoint):
             raise Unsupported(earlier.reason, earlier.remedy)
 
@@ -142,13 +147,18 @@ class TrainerCheckpointFallback:
         return whole_here[newest]
 
     def take_over(self) -> None:
-        """Report the ``obstacle``, and mark the checkpoints from now on."""
+        """Switch to the Trainer's own checkpoints, and report why there are no snapshots.
+
+        ``obstacle`` holds that reason, and is None if there is nothing to do. From now on, each new
+        checkpoint gets this training's mark.
+        """
         if self.obstacle is None:
             return
         report = self._build_report(*self.obstacle)
         # Report it only once, although each step calls this.
         self.obstacle = None
         self.step_down.announce(report)
+        # A hyperparameter search never resumes from checkpoints, so it needs no marks.
         if self._trainer.args.should_save and not self._is_search:
             self._earlier_folders.record()
             self._until_train_returns.enter_context(
@@ -160,7 +170,8 @@ class TrainerCheckpointFallback:
 
     def _build_report(self, reason: str, remedy: str) -> ProtectionReport:
         """Return the protection that is left without snapshots."""
-        if self._is_search:  # a restart would draw other values
+        # After a restart, a hyperparameter search would try other values, so it cannot resume.
+        if self._is_search:
             return ProtectionReport(
                 ProtectionLevel.NONE, reason, "Use one job for each trial, as in a sweep"
             )
@@ -216,7 +227,9 @@ class _EarlierFolders:
         self._this_start = [
             os.environ.get(f"KEEPSTEP_{name}") for name in ("ATTEMPT", "GENERATION")
         ]
-        # Treat the path as one word, because a date and a time may be two folders.
+        # Name the record file after the path with its times and ids masked (``stable_words``), so
+        # that each start finds the same file. Treat the path as one word, because a date and a time
+        # may be two folders.
         path_as_word = self._folder.replace("/", "_").replace("=", "_")
         name = _digest((mark, stable_words([path_as_word])))
         self._file = Path(
@@ -224,10 +237,14 @@ class _EarlierFolders:
         )
         with suppress(OSError, ValueError):
             writer, paths = json.loads(self._file.read_text())
-            if writer != self._this_start:  # else the job runs the same command twice
+            # If this very start has written the record, the job runs the same command twice. The
+            # second run must not resume from the folders of the first.
+            if writer != self._this_start:
                 self.paths = [path for path in paths if path != self._folder]
 
     def record(self) -> None:
+        """Store the present ``output_dir`` with the earlier ones, for the next restart."""
+        # Several ranks may write the record at once, so each has its own temporary file.
         draft = self._file.with_suffix(f".{os.environ.get('KEEPSTEP_RANK', 0)}")
         try:
             text = json.dumps([self._this_start, [*self.paths, self._folder]])
@@ -292,7 +309,7 @@ def _accept_numbered_cpus() -> None:
 
 def is_complete_checkpoint(folder: Path, rank: int, ranks: int) -> bool:
     """Whether the first rank and this one have finished a checkpoint, and no file is cut off."""
-    # Each rank writes it after its other files.
+    # Each rank writes its random state after its other files, so that file shows it has finished.
     random_state = folder / (f"rng_state_{rank}.pth" if ranks > 1 else "rng_state.pth")
     archives = [
         random_state,
@@ -301,6 +318,8 @@ def is_complete_checkpoint(folder: Path, rank: int, ranks: int) -> bool:
         *folder.glob("pytorch_model*.bin"),
     ]
     try:
+        # The first rank writes the state file. ``torch.save`` writes zip archives, whose index is
+        # at their end, so ``is_zipfile`` fails for one that is cut off.
         json.loads((folder / _STATE_FILE).read_text())
         return all(map(is_zipfile, archives)) and all(
             map(_has_all_tensors, folder.glob("*.safetensors"))

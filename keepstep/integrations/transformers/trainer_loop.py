@@ -96,6 +96,8 @@ class TrainerLoop:
             on_step_end=self._end_step,
         )
         self._wrap(library, skip_first_batches=self._skip_batches)
+        # Learn whether the library's own loop runs, because we cannot resume a subclass's copy of
+        # it. Only later versions have a method for one epoch.
         innermost = (
             EPOCH_METHOD if hasattr(library.Trainer, EPOCH_METHOD) else "_inner_training_loop"
         )
@@ -107,9 +109,10 @@ class TrainerLoop:
         self._until_train_returns.enter_context(LOOP.wrap(owner, **wrappers))
 
     def start_at_zero(self) -> None:
-        """Hide the step of the checkpoint that the Trainer is about to load.
+        """Make the loop start at step 0, although the Trainer is about to load its own checkpoint.
 
-        The saved position may lie before it.
+        KeepStep's saved position may lie before that checkpoint, and the loop can only catch up
+        forward. ``note_start`` puts the hidden steps back into the Trainer's state.
         """
 
         def load(original: Callable[..., TrainerState], *args: Any, **options: Any) -> TrainerState:
@@ -127,6 +130,8 @@ class TrainerLoop:
 
         Call it before the hooks for the start of training.
         """
+        # ``start_at_zero`` may have hidden the steps of the Trainer's checkpoint. Remove its patch.
+        # The loop starts without those steps, but the real position includes them.
         self._until_fetch.close()
         state = self._trainer.state
         self._loop_position = self._position_after(state.global_step)
@@ -236,7 +241,11 @@ class TrainerLoop:
     def _skip_batches(
         self, skip: Callable[..., Any], dataloader: DataLoader[Any], num_batches: int = 0
     ) -> Any:
-        """Wrap ``skip_first_batches``: keep the training loader, and only note the number."""
+        """Wrap ``skip_first_batches``: return the training loader as it is, and note the number.
+
+        A new loader would bypass our iterator. That iterator skips the batches itself, unless the
+        listener supplies them.
+        """
         is_our_loader = (
             self.listener
             and self._is_library_code
@@ -317,9 +326,10 @@ class TrainerLoop:
         return window
 
     def _check_iterator(self, iterator: Any) -> None:
-        """At the first window, begin if the loop reads our iterator, or else release the loop.
+        """Check that the loop reads our iterator, without which we cannot control its position.
 
-        Later, warn if it reads another one.
+        At the first window, let the listener restore the state if it does. If not, drop the
+        listener, so that the loop runs unchanged. At later windows, only warn.
         """
         if self.listener is None:
             return
@@ -365,9 +375,14 @@ class TrainerLoop:
         control: TrainerControl,
         **options: Any,
     ) -> TrainerControl:
-        """Wrap ``on_step_begin``: hide the extra call that ``_force_update_if_last`` causes."""
-        self._until_batch.close()
-        if not self.has_begun:  # this loop gets its batches elsewhere
+        """Wrap ``on_step_begin``: hide from callbacks the extra call that a forced update causes.
+
+        To force an update after the last batch of a resumed epoch, we have set
+        ``gradient_accumulation_steps`` to 1. The loop then takes that batch for a new step.
+        """
+        self._until_batch.close()  # puts the real ``gradient_accumulation_steps`` back
+        # If a step comes before we have begun, the loop gets its batches elsewhere. Leave it alone.
+        if not self.has_begun:
             self.release()
         # A real step begins with a window. Only our forced update causes a call inside of one.
         is_inside_window = self.position.batches % self._window_length != 0
@@ -382,6 +397,7 @@ class TrainerLoop:
         control = notify(*args, **options)
         if self.listener:
             self.position.batches += 1
+            # The loop would miss the update after the last batch of a resumed epoch.
             self._force_update_if_last()
         return control
 

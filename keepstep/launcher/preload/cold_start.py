@@ -50,8 +50,8 @@ def cold_start_reason(
     ``loaded``: the launcher's ``sys.modules``.
     """
     unbuffered = getattr(sys.stdout, "write_through", False)
-    # A fork cannot apply Python's options. Only -u does not count, if our output is unbuffered
-    # anyway.
+    # A fork cannot apply Python's options. The exception is -u, for which ``strip`` leaves nothing:
+    # if the launcher's output is already unbuffered, a fork inherits that.
     flags = [flag for flag in program.flags if flag.strip("-u") or not unbuffered]
     if flags:
         return f"the command passes {' '.join(flags)} to Python"
@@ -109,11 +109,12 @@ def _find_variable_set_too_late(
     If that library is already ``loaded``, a fork would ignore the variable. Return a clause about
     it for the user, or None.
     """
-    imported: set[str] = set()
+    imported: set[str] = set()  # the libraries that the program has surely imported so far
+    # The scan yields the program's imports and its changes of the environment, in their order.
     for kind, name, value, file, line in ImportScan(folders).read_program(program):
         if kind in IMPORTS:
-            # A late import is inside a function, so it may run after the code that follows it. An
-            # import of a framework also loads libraries such as NumPy.
+            # A late import does not count: it is inside a function, so it may run after the code
+            # that follows it. An import of a framework also loads libraries such as NumPy.
             if kind != "late import":
                 imported |= {name, *_ALSO_IMPORTED_BY.get(name, ())}
             continue

@@ -39,6 +39,8 @@ class ImportWatch:
     def __init__(
         self, reads: Mapping[str, Collection[str]], missed: Callable[[str, str], None]
     ) -> None:
+        # Await the preloaded frameworks, but not NumPy. The first awaited import ends the watch for
+        # all frameworks, and a program may import NumPy, then set a variable, then import torch.
         frameworks = {
             name for names in READ_AT_IMPORT.values() for name in names if name in sys.modules
         } - {"numpy"}
@@ -101,6 +103,8 @@ class ImportWatch:
         read_by_libraries: set[str] = set()
         if libraries:
             read_by_libraries.update(*self._reads_by_awaited_library.values())
+        # Frameworks are checked only until the program calls ``keepstep.start`` or joins a process
+        # group.
         checks_frameworks = self._awaited_frameworks and not has_joined()
         prefixes = self._framework_prefixes if checks_frameworks else ()
         self._awaited_frameworks = set()  # a library imports its framework too

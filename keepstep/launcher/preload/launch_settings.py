@@ -51,7 +51,8 @@ def apply_launch(config: LauncherConfig) -> str | None:
     # The other tools need only the checks above.
     if launch.tool != ACCELERATE:
         return None
-    # accelerate starts the GPUs, so ask it in a fork, unless a device has started anyway.
+    # accelerate initializes the GPU driver, and ranks that fork from this process could then not
+    # use the GPUs. So ask it in a temporary fork, unless a device is initialized here anyway.
     if find_started_device():
         variables_or_problem = _ask_accelerate(launch, config)
     else:
@@ -178,7 +179,8 @@ def _check_devices(args: Any, gpus: int) -> None:
             "KeepStep cannot apply num_cpu_threads_per_process; "
             f"set `env: {{OMP_NUM_THREADS: {threads}}}` instead"
         )
-    # The remaining checks are for a job without GPUs, which KeepStep makes accelerate run on CPUs.
+    # In a job without GPUs, KeepStep sets ACCELERATE_USE_CPU=true, which turns FSDP and DeepSpeed
+    # off. The remaining checks catch that, unless the user has asked for CPUs or it is "false".
     if gpus or args.cpu or os.environ.get("ACCELERATE_USE_CPU", "").lower() == "false":
         return
     if args.use_fsdp:

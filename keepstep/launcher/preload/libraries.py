@@ -99,7 +99,8 @@ def find_libraries(
     """Return the dotted names to preload, in the program's order.
 
     The list ends where the program does something that could change a later import. ``loaded``:
-    names of the launcher's modules. ``implied``: modules that the program's libraries import later.
+    the modules that the launcher has imported, which tell us the framework. ``implied``: modules
+    that training imports even if the program does not.
     """
     preloadable = {
         name
@@ -127,9 +128,12 @@ def find_libraries(
                 imports = late_imports if kind == "late import" else top_level_imports
                 imports.append(module)
             continue
+        # Setting a variable changes nothing if it has that value already, or if it exists and the
+        # program uses ``setdefault``, which is the kind "default".
         keeps_value = name in environment and (kind == "default" or environment[name] == value)
         if name not in HARMLESS_VARIABLES and not keeps_value:
-            # This may change all later imports, and those inside functions.
+            # The action may affect all later imports. That includes those inside functions, even if
+            # they come earlier in the source, so keep only the top-level imports up to here.
             return list(dict.fromkeys(top_level_imports))
     names = top_level_imports + late_imports
     if names:  # otherwise we have not read the code that trains
@@ -196,10 +200,15 @@ def preload_libraries(
 
 
 def _find_deferred_imports() -> Iterator[str]:
-    """Yield what the loaded libraries need when they are used. Each import may add to that."""
+    """Yield the modules that the loaded libraries would import only on their first use.
+
+    The caller imports while it iterates, so a module that we yield can add further ones.
+    """
     for library, names in USED_LATER.items():
         if library in sys.modules:
             yield from names
+    # This import probes compilers for over a second, which `deepspeed.initialize` would do on CPUs.
+    # On GPUs, the probe is not needed and would query the device.
     if "deepspeed" in sys.modules and os.environ.get("DS_ACCELERATOR") == "cpu":
         yield DEEPSPEED_PROBE
 

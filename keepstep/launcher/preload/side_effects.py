@@ -38,10 +38,11 @@ def argv_variables(argv: list[str]) -> dict[str, str]:
 def call_in_fork(function: Callable[[], T], crashed: str) -> T | str:
     """Call ``function`` in a fork and return its result, which must fit JSON.
 
-    Return ``crashed`` if there is none.
+    Return ``crashed`` if the function raises, the fork dies, or it takes over ``FORK_LIMIT_S``.
     """
     # Use a file: with a pipe, we would have to wait for any process that the fork leaves running.
     with _open_memory_file() as file:
+        # The fork would inherit our buffered output, and could print it a second time.
         sys.stdout.flush()
         pid = os.fork()
         if pid == 0:
@@ -84,6 +85,7 @@ def record_environment_reads() -> Iterator[dict[str, set[str]]]:
     def recording_getitem(environ: object, name: str | bytes) -> object:
         frame = sys._getframe(1)
         # Copying all variables does not count as a read, because a copy is mostly for a subprocess.
+        # ``os.environ.items()`` and ``values()`` look up each variable from their ``__iter__``.
         is_copying = (
             frame.f_code.co_name == "__iter__" or (frame.f_code, frame.f_lasti) in copy_sites
         )

@@ -32,10 +32,10 @@ def find_started_device(vendors: Iterable[GpuVendor] = VENDORS) -> str | None:
         for vendor in vendors
     ):
         return "the GPU driver"
-    # Then ask each loaded framework. These checks use private names, so each runs through the
-    # ``patch`` that declares them.
+    # Then ask each loaded framework. These checks use its private names, which ``patch`` declares.
+    # ``patch.attempt`` runs the check, and returns None if that patch is off or fails.
     for name, (what, patch, has_started) in _FRAMEWORKS.items():
-        # A job's runtime may have any version of its framework.
+        # The job may use any version of the framework, so a name may be missing.
         with contextlib.suppress(AttributeError):
             if name in sys.modules and patch.attempt(has_started, sys.modules[name]):
                 return what
@@ -71,6 +71,8 @@ def _torch_has_started(torch: Any) -> bool:
     We ask the modules of the devices, such as ``torch.cuda``, because ``torch.accelerator`` starts
     the driver in older versions.
     """
+    # Recognize a device's module by its ``_is_in_bad_fork``. That function returns True in a fork
+    # of a process that had initialized the device.
     device_modules = [
         value
         for value in list(vars(torch).values())

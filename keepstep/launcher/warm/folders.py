@@ -41,7 +41,8 @@ class RememberedPaths:
         for folder in [folder for folder in sys.path_importer_cache if is_below(str(folder), cwd)]:
             del sys.path_importer_cache[folder]
         importlib.invalidate_caches()
-        # The search below sees no frozen objects, and should see no garbage.
+        # ``find_path_holders`` asks the garbage collector for the objects that hold such paths. The
+        # collector hides objects after ``gc.freeze``, and would list garbage, so deal with both.
         gc.unfreeze()
         gc.collect()
         holders = list(find_path_holders(cwd, tmp))
@@ -144,8 +145,10 @@ def describe_current_folder() -> set[str]:
 def describe_relative_paths(env: Mapping[str, str]) -> dict[str, str]:
     """Describe what each variable would lead to as a relative path from the current folder.
 
-    The same value may lead to something else in another job's folder. For a target outside the
-    folder, the description is its path. For one inside, it has the sizes and hashes of its files.
+    The same value may lead to something else in another job's folder, so we compare these
+    descriptions between jobs. For a target outside the folder, the description is its path. For one
+    inside, it has the sizes and hashes of its files. A variable that leads to no file there, such
+    as one that is not a path at all, gets no entry.
     """
     descriptions = {}
     for name, value in env.items():

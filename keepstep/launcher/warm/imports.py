@@ -121,6 +121,7 @@ class WarmImports:
         self._import_began_ns = time.time_ns()
         self._environment = dict(os.environ)
         self._proc_environment_address = _locate_proc_environment()
+        # Record the installed packages, so that ``is_outdated`` notices when they change.
         self._installed_path = [folder for folder in sys.path if not is_below(folder, os.getcwd())]
         self._packages = list_packages(self._installed_path)
         self._file_stamps: dict[str, _FileStamp | None] = {}
@@ -129,7 +130,7 @@ class WarmImports:
             if problem is not None:
                 raise ImportError(problem)
         self.read_variables = set(read)
-        # Note them now, because a library may import another framework later.
+        # Record the loaded frameworks now, because a job's library may import another one later.
         self._loaded_frameworks = PRELOADABLE_BY_FRAMEWORK.keys() & sys.modules.keys()
         self.first_job: ImportInputs | None = None
         self.ready: Ready | None = None
@@ -137,8 +138,8 @@ class WarmImports:
     def add_libraries(self, env: Mapping[str, str], config: LauncherConfig, careful: bool) -> None:
         """Import the libraries of a job, which becomes ``first_job``.
 
-        This process must already have the job's folder and its variables, ``env``. Raises
-        ForkRefusedError and UnsafeImportError.
+        This process must already have the job's folder and its variables, ``env``. ``careful``: try
+        each library in a fork first. Raises ForkRefusedError and UnsafeImportError.
         """
         self._environment = dict(env)
         self._import_began_ns = time.time_ns()
@@ -151,8 +152,9 @@ class WarmImports:
         ]
         with _recording_exports() as self._library_exports:
             self.ready = load_libraries(config, careful)
-        # ``ready.cold`` says why ranks need a new interpreter. ``accept_job`` compares it with
-        # ``find_cold_reason``, so no job could use these imports if the two differ already.
+        # ``ready.cold`` says why ranks need a new interpreter instead of a fork, or is None.
+        # ``accept_job`` refuses a job for which ``find_cold_reason`` gives another answer. If that
+        # happens even for the first job, these imports are useless.
         if self.ready.cold != find_cold_reason(config):
             raise ForkRefusedError(self.ready.cold)
         # Remember the folders that the imports have created, such as a relative TRITON_CACHE_DIR.
@@ -168,6 +170,7 @@ class WarmImports:
             raise ForkRefusedError(problem)
         program = parse_job_program(config)
         libraries = find_job_libraries(config, self._loaded_frameworks)
+        # Only the imports of the job's libraries could read its arguments.
         arguments = argv_variables(program.argv if program and libraries else [])
         folder = describe_current_folder()
         relative_paths = describe_relative_paths(os.environ)
@@ -265,7 +268,8 @@ class WarmImports:
         depends_on_job_code = any(
             not reason.endswith(NOT_INHERITED) for reason in self.ready.left_to_ranks.values()
         )
-        # If this job names the first job's folder, the paths in it must not move.
+        # ``enter`` has redirected remembered paths from the first job's folder to this job's. That
+        # is wrong if this job's variables or command name the first job's folder.
         names_first_folder = any(
             self._paths.cwd in text for text in (*env.values(), *config.command)
         )
@@ -413,14 +417,14 @@ def _quoted_names_in_script(config: LauncherConfig) -> set[str]:
 
 @contextlib.contextmanager
 def _recording_exports() -> Iterator[dict[str, str | None]]:
-    """Yield a dict that gets the variables that the block changes.
+    """Yield a dict that, after the block, has the environment variables that the block changed.
 
-    None: it has removed that one.
+    A variable that the block removed has the value None.
     """
     exports: dict[str, str | None] = {}
     before = dict(os.environ)
-    # Its value is a path that ``RememberedPaths`` looks for, so a library's copy of the environment
-    # shows up there.
+    # This temporary variable reveals a library that copies the environment. ``RememberedPaths``
+    # later searches for the path TMPDIR, and so finds the variable in any such copy.
     os.environ[_TRACER] = os.environ["TMPDIR"]
     yield exports
     os.environ.pop(_TRACER, None)
@@ -479,7 +483,8 @@ def _list_native_libraries() -> set[str]:
 def _thread_setters(libraries: set[str]) -> list[tuple[str, Callable[[int], None]]]:
     """Return (name, C function) for each function in ``libraries`` that sizes a thread pool.
 
-    Leave out those whose library has a variable of its own set, which it prefers.
+    Skip a function if its library's own variable for the number of threads is set, because the
+    library prefers that variable.
     """
     # Use the address as the key, because a library also shows the functions of its dependencies.
     by_address = {}

@@ -56,12 +56,13 @@ SHORT_MEMORY_PERCENT = 90
 def find_refusal_reason(
     job: Mapping[str, str], warm: Mapping[str, str], read: Collection[str] = ()
 ) -> str | None:
-    """Return why a job cannot use a warm launcher that has imported without a job; None if it can.
+    """Return why a job cannot be forked from a warm launcher, or None if it can.
 
-    Never shows a value.
+    This is for a warm launcher that has imported only a framework, and no job's libraries. The
+    reason names variables, but does not show their values.
 
-    ``job``, ``warm``: the environments of the two launchers. ``read``: variables that the warm
-    launcher saw its imports read.
+    ``job`` and ``warm`` are the environments of the job's launcher and of the warm one. ``read``
+    has the variables that the warm launcher saw its imports read.
     """
     if job.get(OPTIONAL_PATCHES_VARIABLE) == "0":
         return (
@@ -100,12 +101,14 @@ def find_differing_variables(
     """Return the variables that keep a job from using what was imported for the ``first`` job.
 
     ``job`` and ``first`` are their environments. ``read`` are the variables that we saw the imports
-    read, but we do not see what native code or a subprocess reads. So only KeepStep's own variables
-    and the values of the script's variables, ``of_script``, may differ. GPUs and threads must be
-    equal too, because libraries remember them.
+    read, but we do not see what native code or a subprocess reads. So only two kinds may differ:
+    KeepStep's own variables, and those in ``of_script``, which the script names in its source or
+    gets as arguments. GPUs and threads must be equal too, because libraries remember them.
     """
+    # TMPDIR may differ, because a fork moves the remembered paths to its own job's folder.
     different = {name for name, _ in job.items() ^ first.items()} - {"TMPDIR"}
     may_differ = {name for name in different if name.startswith("KEEPSTEP_")}
+    # A script's variable may have another value, but both jobs must set it.
     may_differ |= job.keys() & first.keys() & set(of_script)
     natively_read_prefixes = (*READ_EARLY, *READ_BY_LIBRARIES, OPTIONAL_PATCHES_VARIABLE)
     return sorted(
@@ -173,8 +176,9 @@ def choose_launchers_to_end(
 ) -> list[WarmLauncherState]:
     """Return the warm launchers that must end.
 
-    Those that were used last stay, as far as they fit the budget. The Unix user that takes the most
-    memory gives way first, so no project can push out the others.
+    All end if the machine is short of memory. Otherwise a launcher ends if its framework is not in
+    ``allowed``, if its import is stuck, or if it does not fit the memory budget. The Unix user that
+    takes the most memory gives way first, so no project can push out the others.
     """
     if memory_percent >= SHORT_MEMORY_PERCENT:
         return list(running)
@@ -187,8 +191,8 @@ def choose_launchers_to_end(
     # A higher value stays first: the user with the least memory, then a launcher that is still
     # importing, then the one that was used last.
     def priority(launcher: WarmLauncherState) -> tuple[int, bool, float]:
-        is_awaited_by_job = launcher.importing_s > 0
-        return -bytes_by_user[launcher.uid], is_awaited_by_job, launcher.used_at
+        is_importing = launcher.importing_s > 0
+        return -bytes_by_user[launcher.uid], is_importing, launcher.used_at
 
     for launcher in sorted(running, key=priority, reverse=True):
         if (

@@ -168,14 +168,17 @@ def _serve_jobs(home: Path, imports: WarmImports, lock_fd: int, home_in_use_fd: 
     if not (request.home and _has_libraries(config)):
         return _fork_launcher(agent, imports, request, home_in_use_fd)
     # Become the warm launcher of the job's libraries, in a new home. The agent is told to send its
-    # request there. We import with the job's variables, but without those that would make this
-    # process end with the job.
+    # request there.
     os.close(home_in_use_fd)
     home = Path(request.home)
     make_home(home)
     lock_fd, home_in_use_fd = _daemonize_with_lock(home, agent)
     _redirect_output(home / LOG)
+    # Import with the job's variables, but without the ones by which a cleanup finds the job's
+    # processes, because this process must outlive the job.
     env = import_environment(request.env, str(home / "tmp"))
+    # Switch to the job's variables and folder. Then size the thread pools for the job, and draw new
+    # random keys, which jobs must not share.
     imports.enter(env, config.cwd)
     imports.renew()
     _add_libraries(home, imports, env, config)
@@ -196,13 +199,14 @@ def _add_libraries(
     try:
         imports.add_libraries(env, config, careful=(home / CAREFUL).exists())
     except UnsafeImportError:
-        # Forks could not inherit one of the imports. This file makes the next start try each
-        # library in a fork first.
+        # This process has imported a library that its forks must not inherit. The file CAREFUL
+        # makes the next warm launcher in this home try each library in a fork first.
         (home / CAREFUL).touch()
         os._exit(0)  # that undoes the import and frees the device
     except ForkRefusedError as reason:
         _give_up_if(str(reason), home)
-    # The keys are all preloaded names. Those without a dot are the libraries.
+    # The imports above have added each preloaded name as a key of VARIABLES_READ_BY_IMPORT. List
+    # only the libraries themselves, whose names have no dot.
     write_atomically(
         home / LIBRARIES,
         " ".join(name for name in VARIABLES_READ_BY_IMPORT if "." not in name).encode(),
@@ -278,11 +282,11 @@ def _fork_per_connection(home: Path, imports: WarmImports) -> tuple[socket.socke
     """Listen on the socket in ``home``, and fork for each agent that connects.
 
     Each fork returns with its connection, and whether the imports are outdated. The parent exits
-    when they are, or when its files are gone.
+    once the imports are outdated, or its socket or lock file is gone.
 
-    A job's own code must run again for each launcher, so imports that hold some serve only once.
-    Then this process returns in the fork's place: if it exited, a container would end the fork as
-    an orphan.
+    If the imports have loaded or opened a file in a job's folder, they can serve only one launcher,
+    because a job's own code must run again for each one. Then this process returns itself instead
+    of forking. If it forked and exited, a container would end the fork as an orphan.
     """
     # Let the kernel reap the forks, because we never wait for them.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)

@@ -35,8 +35,9 @@ def write_error(path: Path, report: ErrorReport) -> None:
 def report_error(error: BaseException, facts: str, environment: Mapping[str, str]) -> None:
     """Report the exception that ended a rank to its agent.
 
-    ``facts`` is JSON with the rank's ``shm``, ``rank`` and ``cwd``. Its lists ``secret`` and
-    ``doubtful`` name the variables in ``environment`` whose values are masked.
+    ``facts`` is JSON with the rank's ``shm`` (its folder in shared memory), ``rank`` and ``cwd``.
+    Its lists ``secret`` and ``doubtful`` name the variables in ``environment`` whose values are
+    masked. A doubtful value may not be a secret, so it is masked only if it is long.
     """
     context = json.loads(facts)
     mask = SecretMask(
@@ -130,12 +131,16 @@ def describe_crash(error: BaseException) -> ErrorReport:
         message,
         text,
         _locate_error(error, None),
+        # ``is_internal`` reports a bug in KeepStep. These two errors may come from the machine.
         is_internal=not isinstance(error, OSError | MemoryError),
     )
 
 
 def report_crash(error: BaseException) -> None:
-    """Leave a crash of any process of this rank for the agent. It counts only if the rank fails."""
+    """Write a crash of KeepStep's own code to the rank's error file, from any of its processes.
+
+    This does not mark the rank as failed. The agent uses the report only if the rank fails.
+    """
     with contextlib.suppress(KeyError, OSError):  # outside of a job, or its files are gone
         write_error(
             NodeFiles(Path(os.environ["KEEPSTEP_SHM"])).error(int(os.environ["KEEPSTEP_RANK"])),

@@ -75,7 +75,8 @@ def fingerprint_state(
 ) -> StateFingerprints:
     """Return the fingerprints of named state trees and of metrics.
 
-    Of a text that contains one of ``folders``, only the file name counts.
+    ``folders`` differ between the runs that are compared. So of a text that contains one of them,
+    only the file name counts.
     """
     builders: dict[FingerprintKey, _FingerprintBuilder] = {}
 
@@ -88,7 +89,9 @@ def fingerprint_state(
         keys_before_tree = len(builders)
         for path, leaf in _iter_leaves(tree, name, folders):
             key = FingerprintKey(path, _fingerprint_kind(leaf))
-            if name == "random":  # all values below "random/NAME" share one fingerprint
+            # This tree has the states of the random generators. Each gets one fingerprint, without
+            # a sketch, because the distance between two such states means nothing.
+            if name == "random":
                 key = FingerprintKey("/".join(path.split("/")[:2]), FingerprintKind.DISCRETE)
             elif key not in builders and len(builders) - keys_before_tree >= MAX_PATHS:
                 # The tree has too many paths, so all further ones share a fingerprint.
@@ -102,7 +105,8 @@ def fingerprint_state(
 def _iter_leaves(node: Any, path: str, folders: Sequence[str]) -> Iterator[tuple[str, Any]]:
     """Yield the scalars and arrays of a tree with their paths, sorted by key.
 
-    In the paths, list indices and the numbers in keys become "*".
+    In the paths, list indices and the numbers in keys become "*", so that similar values share a
+    fingerprint. Paths in ``folders`` differ between runs, so they are cut to their file names.
     """
     node = node.unpack() if type(node) is PackedArrays else node
     if isinstance(node, Mapping):
@@ -138,6 +142,7 @@ def _parse_json_lines(text: str) -> list[Any]:
 
 
 def _fingerprint_kind(leaf: Any) -> FingerprintKind:
+    """Return ARRAY for several floats, NUMBER for a single one, and DISCRETE for anything else."""
     if not is_array(leaf, type(leaf)):
         return FingerprintKind.NUMBER if isinstance(leaf, float) else FingerprintKind.DISCRETE
     if "float" not in str(leaf.dtype) and "complex" not in str(leaf.dtype):
@@ -182,13 +187,16 @@ class _FingerprintBuilder:
             is_complex = chunk.dtype.kind == "c"
             real_values = chunk.real + chunk.imag if is_complex else chunk
             values = np.nan_to_num(real_values.astype(np.float64), nan=LARGEST)
-        # Continue in the tables where the previous values have ended.
+        # Two fixed tables give each position its sign and its bucket. Continue at the position
+        # after the values that were added before.
         start = self._sketched_count % CHUNK
         signs, buckets = (table[start : start + len(values)] for table in _signs_and_buckets())
         self._sketch += np.bincount(buckets, values.clip(-LARGEST, LARGEST) * signs, BUCKETS)
         self._sketched_count += len(values)
 
     def result(self) -> ValueFingerprint:
+        """Return the hash, the sketch, and the value as text if all values were the same scalar."""
+        # The buckets fill in order, so a few values leave the later ones empty.
         used_buckets = self._sketch[: self._sketched_count]
         # Ten digits keep the log lines short.
         sketch = array.array("d", [float(f"{number:.10g}") for number in used_buckets])

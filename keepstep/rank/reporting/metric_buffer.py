@@ -71,9 +71,10 @@ class MetricBuffer:
         self._continues = continues and self._path.exists()
 
     def append(self, step: int, at: float, values: Mapping[str, float]) -> None:
-        """Record the metrics of a step that ended at Unix time ``at``.
+        """Record the metrics of a step that ended at Unix time ``at``. Ignore a repeated step.
 
-        Pass the first step even if it has none.
+        Pass the generation's first step even if it has no metrics. The header notes that step, so
+        the agent knows from where on this generation replaces the stored history.
         """
         if step <= self._last_step or not self._make_room(step, len(values)):
             return
@@ -112,7 +113,8 @@ class MetricBuffer:
 
         With reserved memory, a full /dev/shm raises OSError here instead of causing SIGBUS later.
         """
-        if self._descriptor is None:  # it stays open, because a cleaner may remove the file
+        # Keep the file open, because a program that cleans up /dev/shm may remove its name.
+        if self._descriptor is None:
             flags = os.O_RDWR | os.O_CREAT
             if not self._continues:
                 flags |= os.O_TRUNC
@@ -139,7 +141,8 @@ class MetricBuffer:
         """Give a new metric its number. Warn and return False if its name does not fit."""
         number = len(self._number_by_name)
         text = name.encode("utf-8", "replace")
-        # A shortened name could hold half a secret, which we could not mask.
+        # Refuse a long name instead of shortening it. The cut could leave half a secret, which we
+        # could not mask.
         if number == MAX_NAMES or len(text) > MAX_NAME_BYTES:
             self._warn_about("names")
             return False

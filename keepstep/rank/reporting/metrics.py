@@ -48,7 +48,8 @@ class MetricPublisher:
         self._history = history
         self._device_queue = queue
         self._pending: deque[tuple[int, float, MetricValues]] = deque()  # step, Unix time, values
-        self._lock = threading.RLock()  # any thread may enter a phase
+        # Any thread may announce a phase, such as an evaluation, which also publishes metrics.
+        self._lock = threading.RLock()
         # Metric -> first non-finite step of this generation.
         self._first_nonfinite: dict[str, int] = {}
         # Steps of the first reports of the current non-finite series.
@@ -134,6 +135,7 @@ class MetricPublisher:
         """Add a step's values to the history, track NaN and infinity, and update the page."""
         if self._history:
             self._history.append(step, at, metrics)
+        # A step without metrics leaves the page and the series of non-finite reports as they are.
         if not metrics:
             return
         nonfinite_names = [name for name, value in metrics.items() if not math.isfinite(value)]
@@ -150,7 +152,10 @@ class MetricPublisher:
 
 
 def _iter_pending_values(metrics: MetricValues) -> Iterator[LateValue]:
-    """Yield the values that have not arrived, newest first."""
+    """Yield the values that have not arrived from the device, newest first.
+
+    A caller that waits for the newest one usually finds that the others have arrived too.
+    """
     return (
         value
         for value in reversed([*metrics.values()])

@@ -102,7 +102,10 @@ class RankReporter:
             STOPWATCH.add(COMMUNICATION, 0.0)
 
     def restored(self, elastic: bool) -> None:
-        """Show the agent that this rank no longer needs the state that it resumed from."""
+        """Show the agent that this rank has restored its state, so the agent may free that state.
+
+        ``elastic``: the current stage can continue with another number of ranks.
+        """
         # Only the first stage that gets here reports the restored step.
         if self.status_page and not self._reported_restore:
             self.status_page.restored(self._config.restore.step if self._config.restore else 0)

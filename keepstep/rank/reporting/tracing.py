@@ -42,6 +42,8 @@ class StepTracer:
             if self._traced_steps >= STEPS:
                 self.stop()
         elif self._status_page.trace_request:
+            # Book the profiler's start as time between steps, so that it does not count as step
+            # time.
             STOPWATCH.timed(BETWEEN_STEPS, self._start_or_stop_profiler)()
 
     def state_changed(self, shared: Any, own: Any) -> None:
@@ -74,6 +76,8 @@ class StepTracer:
             self._status_page.phase(RankPhase.STEP)
 
     def _start_profiler(self) -> None:
+        # The framework calls ``_end_trace`` if the script starts a profiler of its own, because two
+        # at once crash the process. It returns None if it has no profiler.
         profiler = self._framework.trace(self._folder, self._end_trace)
         if profiler is None:
             self._report_result(NO_PROFILER)

@@ -57,10 +57,13 @@ class TrialFactsLogger:
             self._hooks.close()
 
     def state_changed(self, shared: Any, own: Any) -> None:
-        """Measure the size of a snapshot's trees, whose layout has changed.
+        """Measure the state's size in bytes, after a snapshot's layout has changed.
 
-        The largest size counts, because optimizers create their state late.
+        ``shared`` is the state that all ranks have in common, and ``own`` is this rank's. The
+        largest size so far counts, because optimizers create their state late.
         """
+        # Lay out each tree as if one rank (0 of 1) wrote all of it. The generator runs only inside
+        # ``_measure``, which catches its errors.
         sizes = (
             plan_section(tree, "state", 0, 1, FrozenArrayDetector())[0].layout.size
             for tree in (shared, own)
@@ -136,9 +139,11 @@ class TrialFactsLogger:
     def _batch_size(self, source: Any) -> int | None:
         """Return the samples of all ranks in one batch of ``source``, or None if unknown."""
         if isinstance(source, Batches):
-            # If it knows only one of several ranks, the others may or may not have its samples.
+            # KeepStep's ``Batches`` has the size of the global batch. But if it was made for one
+            # rank in a job with several, we cannot tell whether the others read the same samples.
             knows_all_ranks = source.world_size > 1 or self._world_size == 1
             return int(source.batch_size) if knows_all_ranks else None
+        # Otherwise the source is a DataLoader's batch sampler, so torch is loaded.
         from keepstep.frameworks.pytorch.monitoring.sizes import global_batch_size
 
         if not sys.modules["torch"].distributed.is_initialized():

@@ -57,7 +57,11 @@ class TrialTracer(StepTracer):
         self._facts = (
             TrialFactsLogger(framework, position.world_size, parts) if position.rank == 0 else None
         )
+        # Only a trial that measures speed needs the profile. We take none if the trial logs
+        # fingerprints of its state, if it pauses at given steps, or if its ranks have roles, as
+        # with parameter servers.
         measures_speed = not (trial.fingerprints or trial.pauses or config.role)
+        # Profiled steps are left out of the step times, so enough other steps must remain.
         is_long_enough = trial.last_step - job_steps >= SHORTEST_TRIAL
         self._wants_profile = measures_speed and is_long_enough
         self._finished_steps = 0
@@ -98,6 +102,7 @@ class TrialTracer(StepTracer):
 
     def _advance_profile(self) -> None:
         """Start the profiler after step 1, mark each step to profile, and stop after the last."""
+        # Without collectives that only a profile shows, there is nothing to measure.
         if self._finished_steps == 1 and not self._framework.communicates():
             self._wants_profile = False
         elif self._finished_steps == 1 and self._framework.may_profile:
@@ -105,6 +110,8 @@ class TrialTracer(StepTracer):
                 prefix="keepstep-", ignore_cleanup_errors=True
             )
             self._profiler_thread = get_ident()
+            # The profiler may start so slowly that it would look like a hung step, so show the
+            # phase "eval" meanwhile.
             with self._eval_phase():
                 self._trial_profiler.enter_context(
                     self._framework.trace_operations(Path(self._trace_folder.name), self._end_trace)
@@ -121,11 +128,13 @@ class TrialTracer(StepTracer):
         trace = self._trace_folder
         self._trace_folder = None
         assert trace is not None
+        # Stopping may take so long that it would look like a hung step, so show the phase "eval".
         with self._eval_phase(), trace as folder:
             self._trial_profiler.close()
             # Close the marker after the profiler, so that an unfinished step does not count.
             self._step_marker.close()
             profiled_steps = self._finished_steps - FIRST_PROFILED_STEP + 1
+            # A profile that had to end early may cover too few steps.
             if profiled_steps >= FEWEST_PROFILED:
                 (file,) = Path(folder).rglob("*.xplane.pb")
                 self._communication_share = exposed_share(self._framework.events(file))

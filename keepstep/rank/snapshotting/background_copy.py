@@ -210,7 +210,8 @@ class BackgroundCopier:
         """Make a change of the tensors wait for the running copy, and note its streams."""
         if self._hooks is None or os.getpid() != self._owner_pid:
             return
-        # The next background copy must wait for the streams that change the tensors now.
+        # The next background copy must wait for the streams that change the tensors now. After a
+        # problem, there is no such copy anymore.
         if not self.problem:
             self._updating_streams.update(self._current_streams())
         async_copy = self.async_copy
@@ -225,7 +226,10 @@ class BackgroundCopier:
             async_copy.join()
 
     def before_capture(self) -> None:
-        """Wait until the copy thread no longer uses the device, and finish any probation check."""
+        """Prepare for the capture of a CUDA graph, during which no other thread may use the device.
+
+        Wait for the copy thread, and finish any probation check, which reads the tensors too.
+        """
         if os.getpid() == self._owner_pid:
             async_copy = self.async_copy
             if async_copy:

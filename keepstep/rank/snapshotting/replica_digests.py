@@ -71,7 +71,10 @@ class ReplicaDigester:
                 self._separation_order_file.touch()  # for later stages
 
     def step_finished(self) -> None:
-        """Publish a digest at the early steps, and keep weights that show later edits."""
+        """Publish a digest at the early steps of a stage, and copy a few weights at every step.
+
+        The copy later shows whether the script has edited the weights since this step.
+        """
         if self._has_replica:
             if self._stage.steps in EARLY_STEPS:
                 self._capture_and_publish()
@@ -126,7 +129,11 @@ class ReplicaDigester:
         return time.perf_counter() - started_at
 
     def check_last_step(self) -> None:
-        """Publish a digest for the last step's ordinary snapshot, if the state is unchanged."""
+        """Publish a digest for the snapshot of the last finished step, if it has none yet.
+
+        The digest is taken from the live state. So skip it if that may no longer equal the
+        snapshot: the next step has begun, or the script has edited the weights.
+        """
         is_published = self._last_digest and self._last_digest.step == self._stage.job_steps
         if self._has_replica and not is_published:
             with contextlib.suppress(*_UNREADABLE):
@@ -176,6 +183,7 @@ class ReplicaDigester:
         is_early_or_separate = steps <= EARLY_STEPS[-1] or self.separate_from is not None
         if is_early_or_separate and self._framework.ranks_may_drift(self._stage.parts):
             return DigestOccasion.LOCAL_STEPS
+        # Replicas that differ from the first steps on point to the script, not to a faulty node.
         return DigestOccasion.FIRST_STEPS if steps <= EARLY_STEPS[0] else DigestOccasion.TRAINING
 
     def _is_edited(self) -> bool:

@@ -219,7 +219,7 @@ class StageSnapshotter:
         """
         if self.writer is None:
             return
-        # A cleaner of shared memory has removed slot files. This call creates them again.
+        # If a cleaner of shared memory has removed slot files, ``wait_for_copy`` recreates them.
         if self.writer.has_removed_slots:
             self.wait_for_copy()
         stage = self._stage
@@ -275,6 +275,8 @@ class StageSnapshotter:
         if due and (self._framework.ranks_may_drift(stage.parts) or stage.feeds.may_clear_up()):
             due = False
         if pin or is_stop_step or due:
+            # With rounds, pin the last snapshot too. A pinned one may take the safe step's slot if
+            # no other slot is free.
             self._take_in_loop(pin or (is_stop_step and verdict is not None), is_last=is_stop_step)
 
     def _take_in_loop(self, pin: bool, is_last: bool) -> None:
@@ -285,9 +287,11 @@ class StageSnapshotter:
         try:
             self._take_snapshot(pin, is_regular=True, is_last=is_last)
         except NoRoomForSnapshots as error:
-            # Training goes on without snapshots in three cases. The job asks for no checkpoints. Or
-            # each rank saves its whole replica, which was our own choice and must not end the job.
-            # Or the script has not asked for snapshots, and has none so far.
+            # Training goes on without snapshots in three cases:
+            # - The job asks for no checkpoints.
+            # - Each rank saves its whole replica instead of a portion. That needs more memory, but
+            #   was KeepStep's choice, so it must not end the job.
+            # - The script has not asked for snapshots, and has none so far.
             saves_whole_replica = self._replica_digester.separate_from is not None
             is_dispensable = self.is_optional and not self.newest_step
             if self._config.unprotected or saves_whole_replica or is_dispensable:
@@ -382,6 +386,7 @@ class StageSnapshotter:
             f"{str(error).splitlines()[0]} Until the next restart, "
             "the job continues without snapshots and checkpoints"
         )
+        # Each key warns only once. For a lack of memory, the key is the number of slots that fit.
         self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "0", text)
 
     def wait_for_copy(self) -> None:

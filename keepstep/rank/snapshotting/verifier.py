@@ -121,7 +121,9 @@ class ResumeVerifier:
         self._snapshot_sample: _BaseSample | None = None
         self._pending_sketches: deque[_PendingSketch] = deque()
         self._lock = threading.RLock()  # the thread of a background copy stores sketches too
+        # For each slot, the step of the snapshot whose sketch it holds; 0 if the slot is empty.
         self._base_step_by_slot = [0] * RANK_SLOTS
+        # The step of the newest snapshot that was taken for a checkpoint.
         self._pinned_step = 0
         self._step_seconds = 0.0
         self.sample_seconds = 0.0
@@ -202,8 +204,9 @@ class ResumeVerifier:
         base = self._snapshot_sample
         self._current_sample = None
         self._step_seconds = seconds
-        # All ranks sample the step right after a snapshot, or after the restored one. Only then may
-        # the sample call a ``state_dict``, which may be a collective.
+        # All ranks sample the step right after a snapshot, or after the restored one (the job's
+        # step 1 follows neither). Only while all ranks sample together ("in lockstep") may a sample
+        # call a ``state_dict``, which may be a collective.
         follows_restore = step > 1 and not self._has_stepped
         follows_snapshot = (step == base.step + 1) if base else follows_restore
         self._is_in_lockstep = follows_snapshot or self._place.world_size == 1
@@ -227,8 +230,8 @@ class ResumeVerifier:
 
         ``held_steps`` are the steps of the rank's other snapshots, whose sketches must stay.
         """
-        # Without verification, a sample only checks for NaN. The first snapshot and those for
-        # checkpoints (``is_pinned``) need that.
+        # Without verification, a sample only checks for NaN. That check is needed at snapshots for
+        # checkpoints (``is_pinned``), and at the first snapshot, when there is no sample yet.
         if self._is_active or is_pinned or self._current_sample is None:
             self.sample_weights()
         if not self._is_active:
@@ -246,13 +249,15 @@ class ResumeVerifier:
     def sample_weights(self) -> None:
         """Sample the current state, which also shows whether the weights are NaN.
 
-        Without verification, only the first snapshot and those for checkpoints need that.
+        Without verification, only the first snapshot and those for checkpoints need that. Ranks
+        with roles and the ranks of a study's trial take no samples.
         """
         if self._config.role is not None or self._config.trial is not None:
             return
         if not (self._is_active and self._is_in_lockstep):
-            # An earlier sample of this step may lack the parts that need a ``state_dict``, so
-            # discard it. All ranks get here at the same step, so the new one may include them.
+            # Discard the cached sample. Without verification, it may be of an earlier step. With
+            # verification, it was taken outside lockstep, so it lacks the parts that need a
+            # ``state_dict``. All ranks get here at the same step, so the new one may include them.
             self._current_sample = None
             self._is_in_lockstep = self._is_active
         self._take_sample({})
@@ -315,17 +320,22 @@ class ResumeVerifier:
             write_sketch(self._config.shm, self._place.rank, slot, sketch)
 
     def _take_sample(self, metrics: Mapping[str, Any]) -> LateSample:
-        """Return the sample of the current step, and take it unless that has happened."""
+        """Return the sample of the current step, and take it unless that has happened.
+
+        Besides values of the state, it holds some of the step's ``metrics`` as hints.
+        """
         if self._current_sample is None:
             started_at = time.perf_counter()
             try:
                 self._current_sample = LateSample([*self._select_leaves(), *_select_hints(metrics)])
             except Exception as error:
-                # A part's own code may raise anything, and the next snapshot reports what matters.
+                # A part's own code may raise anything, so go on with an empty sample. If the state
+                # cannot be saved either, the next snapshot reports that.
                 self._current_sample = LateSample(())
                 self._sampling_problem = (
                     f"KeepStep cannot sample the state ({type(error).__name__})"
                 )
+                # The state's structure may have changed, so choose the sampled values again.
                 self.forget_selections()
             self._samples_to_check_for_nan.append((self._stage.job_steps, self._current_sample))
             self.sample_seconds = time.perf_counter() - started_at
@@ -353,7 +363,10 @@ class ResumeVerifier:
     # -- comparing
 
     def _adopt_earlier_sketches(self) -> None:
-        """Take over the sketches of earlier generations, except for steps that this one repeats."""
+        """Note which slots hold sketches from before the restart, and delete the outdated ones.
+
+        It runs after the stage's first step in this process.
+        """
         shm = self._config.shm
         rank = self._place.rank
         assert shm is not None
@@ -361,7 +374,8 @@ class ResumeVerifier:
             sketch = read_sketch(shm, rank, slot)
             if sketch is None:
                 continue
-            # A sketch of this stage may hold a newer verdict than the restored snapshot does.
+            # A sketch beyond the steps of the other stages belongs to this stage. It may hold a
+            # verdict that the restored snapshot lacks.
             if sketch.header.base_step > (self._stage.steps_of_other_stages or 0):
                 self._last_verification = self._last_verification or sketch.header.last_verification
             # Keep the sketches up to the restored snapshot. Later ones describe steps that this

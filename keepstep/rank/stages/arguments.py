@@ -16,7 +16,11 @@ def read_arguments() -> list[str]:
 
 
 def remove_added_arguments(words: list[str]) -> list[str]:
-    """Return ``words`` without the last occurrence of the arguments from ``restart.resume``."""
+    """Return a command line without the arguments that KeepStep has added for a restart.
+
+    They come from the job's ``restart.resume``, and would make the command differ from that of the
+    first start. Only their last occurrence is removed, because KeepStep appends them.
+    """
     added = json.loads(os.environ.get(RESUME_VARIABLE, "[]"))
     for start in reversed(range(len(words))):
         end = start + len(added)

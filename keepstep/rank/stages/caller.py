@@ -58,8 +58,8 @@ class StageCaller:
     def update_key(self, saved: StageKey) -> StageKey:
         """Return a saved key with today's hashes in place of those of an earlier release."""
         if self.key_in_0_2 and saved.place == self.key_in_0_2.place:
-            # If release 0.2 has saved this place, its loop values must match too, unless we cannot
-            # read ours.
+            # The saved key has this place as release 0.2 hashed it. Convert the key only if it is
+            # from the same iteration of the loops, or if we cannot read our loop values to check.
             has_no_values = self.hides_loops and not self.key.loops
             if has_no_values or saved.loops == self.key_in_0_2.loops:
                 saved = replace(saved, place=self.key.place, loops=self.key.loops)
@@ -162,9 +162,10 @@ def _describe_place(
 
 
 def _variables_without_hooks(variables: list[str]) -> list[list[str]]:
-    """Return what the variables could be if our hooks were not on PYTHONPATH.
+    """Return the forms that the NAME=value ``variables`` could have had under release 0.2.
 
-    Release 0.2 did not put them there for `plain` and `tensorflow`.
+    Today, KeepStep adds the folder of its startup hooks to PYTHONPATH. Release 0.2 did not do that
+    for the frameworks `plain` and `tensorflow`.
     """
     folder = os.environ.get(FOLDER_VARIABLE)
     if not folder:
@@ -213,7 +214,8 @@ def _stable_text(value: Any, depth: int) -> str | None:
 def _describe_shell() -> tuple[str, list[str]]:
     """Return (a hash of the job's command, the variables that it has given to this process).
 
-    Both are empty if this is that command.
+    This is for a command, such as a shell script, that has started this process. Both are empty if
+    this process is the job's command itself, or if /proc cannot be read.
     """
     with contextlib.suppress(OSError):
         # The job's command leads this process's session.

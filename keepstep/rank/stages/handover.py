@@ -92,7 +92,8 @@ class StageHandover:
     def _exchange_steps(self, store: Any, key: str) -> tuple[int, int]:
         """Return the steps of (the newest snapshot, the fallback).
 
-        Without rounds, these are this rank's own. After rounds, publish ours, and return the newest
+        Usually these are this rank's own. But ``agreed`` is set if ranks may have skipped different
+        snapshots. Then publish this rank's two steps in ``store``, and return for each the highest
         that any rank has published so far.
         """
         if self.agreed is None:

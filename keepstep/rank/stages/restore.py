@@ -31,9 +31,10 @@ FIXED_SHARDS = f"{_WAITS} fully_shard"
 
 
 def find_indivisible_part(parts: Mapping[str, Any]) -> str | None:
-    """Describe the first part that is or holds a position among one rank's samples.
+    """Return why a part cannot be restored with another number of ranks, or None if all can.
 
-    Return None if there is none.
+    A PyTorch loader, sampler or dataset with a ``state_dict`` saves its position among one rank's
+    samples, which we cannot divide among other ranks. We check each part and its attributes.
     """
     torch_data = sys.modules.get("torch.utils.data")
     if torch_data is None:
@@ -129,12 +130,12 @@ def resize_stages(state: RestoredState, rank: int, world_size: int) -> tuple[lis
     Raises StateError.
     """
     assert state.ranks is not None
-    # Reading all old ranks would be slow. Any difference between old ranks also shows among the few
-    # of this sample.
+    # Reading all old ranks would be slow. The sample is chosen from their checksums, so that any
+    # value that differs between old ranks also differs within the sample.
     sample = OldRankSample(state.ranks.summaries(), rank, world_size)
     tree_by_old_rank: dict[int, Any] = {}
-    # Read the chosen old ranks in growing batches, so that a state that differs on all ranks is
-    # refused early.
+    # Read the first 3, 9, 21, ... ranks of the sample, so that ``_adapt_stage`` can refuse a state
+    # that differs on all ranks before we have read them all. Only the last round's result is used.
     while len(tree_by_old_rank) < len(sample.ranks):
         tree_by_old_rank = state.ranks.trees(sample.ranks[: 3 + 2 * len(tree_by_old_rank)])
         unpacked = [

@@ -111,7 +111,8 @@ class TooManyTrainings(StateError):
 def read_pending_keys(config: RankConfig) -> list[StageKey]:
     """Return the keys of the restored stages that no process has begun yet.
 
-    It needs no claim. Raises StateError.
+    Any process of the rank may call this, not only the one that has claimed the rank's snapshots.
+    Raises StateError.
     """
     if config.restore is None or config.shm is None:
         return []
@@ -169,8 +170,10 @@ class StageSequence:
     ) -> StageSequence:
         """Continue where this rank's previous process has left off, if there was one.
 
-        ``started_at`` tells this start of the rank from others.
-        Raises StateError if an earlier stage broke off, and SystemExit if it was stopped."""
+        ``started_at`` is when the rank was started. A handover with another time is left over from
+        another start, so we ignore it. Raises StateError if an earlier stage broke off, and
+        SystemExit if it was stopped.
+        """
         shm = config.shm
         position = config.position
         handover = read_handover(shm, position.rank, position.generation) if shm else None
@@ -221,9 +224,9 @@ class StageSequence:
         return self._stages[self._current_index].steps if self._stages else self.expected_steps()
 
     def expected_steps(self) -> int:
-        """Return the steps that the next stage has finished before the restart.
+        """Return how many steps the stage that begins next had made before the restart.
 
-        It waits for no other rank.
+        Unlike ``begin``, this does not wait for other ranks.
         """
         handover = self._handover
         restore = self._config.restore
@@ -245,14 +248,14 @@ class StageSequence:
         return steps
 
     def read_unfinished(self) -> list[SavedStage]:
-        """Return the restored stages that are still to come, or none if the last one has finished.
+        """Return the restored stages that come after all stages that have begun since the restart.
 
-        Raises StateError.
+        Return none if the saving stage has finished. Raises StateError.
         """
         stages, saving_index = self._peek_restored_stages()
         if self._has_finished(stages[saving_index].key):
             return []
-        last_begun = max(self._handover.used, default=UNSAVED)
+        last_begun = max(self._handover.used, default=UNSAVED)  # UNSAVED is -1
         return stages[last_begun + 1 :]
 
     def skip(self, key: StageKey) -> None:
@@ -345,8 +348,9 @@ class StageSequence:
             self._warn(EventReason.STATE_CHANGED, AFTER_FAILURE, text)
         if saved is None and self.is_automatic:
             self._check_new_trial()
-        # Load the other stages, which each snapshot must hold. After a resize they are large, so a
-        # replayed stage, which will hardly take a snapshot, leaves that to ``first_step``.
+        # Load the other stages, because each snapshot must hold them. They are large if the number
+        # of ranks has changed. In that case a replayed stage, which rarely takes a snapshot, puts
+        # off the loading until its first step.
         if self._has_saved_newest_state or not self._is_resized:
             self._stages = [stage.loaded() for stage in self._stages]
         self._write_handover(StageOutcome.OPEN)
@@ -380,10 +384,14 @@ class StageSequence:
     def _check_new_trial(self) -> None:
         """Warn if the current stage starts from scratch, although a saved state may belong to it.
 
-        There are two cases, both for a sibling with the same command. If the sibling has already
-        begun with a restored state, only the order gave it that state, which may have been this
-        stage's. If it has not begun, and only its hyperparameters differ, it may be this very
-        training. Raises TooManyTrainings.
+        We look at each sibling that has the same command, and warn in two cases:
+
+        - The sibling has begun with a restored state. It got that state only because it came
+          first, so the state may really be the current stage's.
+        - The sibling has not begun, and only its hyperparameters differ. So it may be the current
+          training with changed values.
+
+        Raises TooManyTrainings.
         """
         key = self.caller.key
         siblings = self._find_siblings(key)
@@ -440,7 +448,10 @@ class StageSequence:
             self._warn_for_place(BY_ORDER)
 
     def _warn_for_place(self, template: str, names: Sequence[str] = ()) -> None:
-        """Warn once for the caller's place. ``names`` are the settings that differ."""
+        """Warn that the stage may have the wrong state. ``names`` are the settings that differ.
+
+        The user gets each ``template`` only once for each place in the script.
+        """
         self._warn(
             EventReason.STATE_CHANGED,
             self.caller.key.place + template,
@@ -448,7 +459,11 @@ class StageSequence:
         )
 
     def first_step(self) -> None:
-        """Note that the current stage, or a script without state, has trained in this process."""
+        """Note that the current stage has made its first step in this process.
+
+        Its state is now the newest, so the stage no longer counts as replayed, and we drop the
+        restored state. A script without ``run.restore`` calls this too, and has no stages.
+        """
         if self.is_replayed and self._is_resized:  # ``begin`` has not loaded the other stages
             self._stages = [stage.loaded() for stage in self._stages]
         self._restored_state = None
@@ -473,9 +488,10 @@ class StageSequence:
     ) -> None:
         """End the current stage, and record in the handover which snapshot holds its state.
 
-        ``regular`` and ``last`` are the job's steps of its snapshots: the last one that its loop
-        took, and the one with its final state. 0: there is none. ``stopped``: the job is being
-        stopped. ``agreed``: see ``StageHandover``.
+        ``regular`` is the job's step of the last snapshot that the training loop took, and ``last``
+        that of the snapshot with the stage's final state. 0 means that there is none. ``stopped``:
+        the job is being stopped. ``agreed``: if ranks may skip different snapshots, a step that all
+        of them have had. It then takes the place of ``fallback``.
         """
         handover = self._handover
         shm = self._config.shm
@@ -512,8 +528,9 @@ class StageSequence:
     def abandon(self, job_steps: int, snapshot: int, agreed: int | None) -> None:
         """End the current stage, although its training goes on without snapshots.
 
-        ``snapshot`` is the job's step of its newest snapshot, or 0. ``agreed``: see
-        ``StageHandover``.
+        ``snapshot`` is the job's step of its newest snapshot, or 0. ``agreed``: if ranks may skip
+        different snapshots, a step that all of them have had. It then takes the place of
+        ``fallback``.
         """
         handover = self._handover
         if not self._stages:
@@ -587,6 +604,7 @@ class StageSequence:
             return [], None
         self._restored_state = None
         handover.step = max(handover.step, state.step)
+        # ``state.ranks`` is set only if another number of ranks has saved the state.
         self._is_resized = bool(state.ranks)
         stages, saving_index = unpack_rank_stages(self._config, state, elastic)
         position = self._config.position
@@ -599,8 +617,8 @@ class StageSequence:
         ):
             text = DROPS_REPLICAS.format(step=state.step, count=position.world_size)
             self._warn(EventReason.STATE_CHANGED, DROPS_REPLICAS, text)
-        # A state from ``start_from`` may name files, such as its best model. Record from which
-        # folders of the other job they may be copied.
+        # With ``start_from`` in its spec, a job starts from another job's state. That state may
+        # name files, such as its best model. Record from which folders they may be copied.
         if not handover.snapshot and restore is not None and restore.source_folders is not None:
             for stage in stages:
                 # An empty list marks a state that came from outside the project. It may name no
@@ -634,6 +652,7 @@ class StageSequence:
         shm = self._config.shm
         position = self._config.position
         assert shm is not None
+        # We read the shares of the node's other ranks too, so wait until they have come this far.
         self._handover.wait_for_node(shm, position)
         return read_state(self._config, RestoreConfig(step, Source.MEMORY, staged=None))
 

@@ -91,16 +91,17 @@ class TrainingStage:
         self._warn = reporter.warn
         self._warn_unsaved = partial(self._warn, EventReason.STATE_NOT_SAVED)
         self.job_steps = job_steps
-        # Those of other stages; None until this one begins.
+        # How many of ``job_steps`` belong to other stages; None until this stage begins.
         self.steps_of_other_stages: int | None = None
         self.stepped = False  # the stage has made a step in this process
         self.last_step_ended_at: float | None = None  # seconds of ``perf_counter``
-        # The script has read ``run.steps`` before ``run.restore``. Our own code reads
-        # ``TrainingStage.steps`` there.
+        # Whether the script has read ``run.steps`` before ``run.restore``. Our own code reads
+        # ``TrainingStage.steps`` instead, which does not set this flag.
         self.script_read_steps_early = False
         self.elastic = False
         self.memory: dict[str, Any] = {}  # for trainers; not saved
-        self.unsampled_parts: Collection[str] = ()  # too slow to read for a sketch
+        # The parts that are too slow to sample for the verification of a resume.
+        self.unsampled_parts: Collection[str] = ()
         # Each function returns extra state that is saved under its name. See ``attach``.
         self.attached: dict[str, Callable[[], Any]] = {}
         self._restored_attached: dict[str, Any] = {}  # dropped at the first step
@@ -180,16 +181,19 @@ class TrainingStage:
         parts = self._adapt_to_script(parts)
         parts = originals.put_back(parts, saved.rank_local if saved else None)
         parts = self._refill_containers(script_parts, parts)
-        # The hyperparameters in the stage's key are saved as attached state, because release 0.2
-        # cannot read longer keys.
+        # A stage's key matches it with its saved state, and includes hashes of hyperparameters.
+        # Save these hashes as attached state, because release 0.2 cannot read a key that has them.
         hashes = self._stages.caller.key.hyperparameters
         if hashes:
             self.attach(HYPERPARAMETERS, lambda: hashes)
         if saved is not None:
+            # In a search for hyperparameters, other settings may mean that we have loaded the state
+            # of another trial.
             self._stages.warn_if_doubtful(
                 saved, self.settings.changed_names or self.settings.redrawn_names
             )
         self._parts = parts
+        # The job can resume with another number of ranks only if all its stages allow that.
         self.elastic = elastic and self._stages.others_are_elastic
         self._structure = self._framework.structure(parts)
         self.window = WindowWatch(self._framework, parts, self._warn_unsaved)
@@ -210,8 +214,8 @@ class TrainingStage:
     def _adapt_to_script(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Give the restored parts the settings that the user has changed, and return the parts.
 
-        If the state was saved with other folders, as before a retry, also copy the best model from
-        there.
+        In a retry, the state was saved by a job with other folders. Then also copy the files with
+        "best" in their name from there, because many scripts keep only their best score as state.
         """
         saved_folders = self.attach("location", partial(dict, current_folders()))
         relocation = FolderRelocation(saved_folders or current_folders())
@@ -268,9 +272,11 @@ class TrainingStage:
     # -- steps
 
     def take_parts(self, values: dict[str, Any]) -> dict[str, Any]:
-        """Remove the new values of parts from ``values``, the arguments of ``run.step``.
+        """Move the new values of parts out of ``values``, the arguments of ``run.step``.
 
-        Only metrics stay there. Return the removed ones once the framework has computed the step.
+        A script passes a part to ``run.step`` if the step has replaced it, as with JAX's arrays.
+        Only metrics stay in ``values``. Wait until the framework has computed the step, and then
+        return the new parts.
         """
         new_parts = {
             name: values.pop(name)
@@ -280,7 +286,7 @@ class TrainingStage:
         warning = self._framework.wait_for_step(self.parts | new_parts, new_parts)
         if warning:
             reason, text = warning
-            self._warn(reason, text, text)
+            self._warn(reason, text, text)  # the text is also the key that suppresses repeats
         return new_parts
 
     def first_step(self) -> None:
@@ -309,8 +315,9 @@ class TrainingStage:
             loops = find_step_loops(find_calls(), self.parts.values(), self._stages.caller.loops)
         except RecursionError:  # a huge expression
             loops = []
-        # ``Batches.forever`` does not end a loop with each epoch. If only one loop surrounds the
-        # step, no work comes between its epochs, and their ends need not delay a snapshot.
+        # At the end of an epoch, a snapshot waits, so that a restart cannot skip the work between
+        # two epochs. An endless source (``Batches.forever``) in a single loop has no such work, so
+        # only in that case are the ends of its epochs ignored.
         self.epoch_ends.includes_endless = len(loops) != 1
         # A restart skips the ``work`` that follows the saved step in a loop. The innermost loop
         # comes first. If snapshots can wait past the end of an epoch, the work in the outer loops
@@ -382,6 +389,10 @@ class TrainingStage:
         return shared, rank_local
 
     def warn_if_structure_changed(self) -> None:
+        """Warn if a part has gained, lost or resized items, such as tensors, since the last check.
+
+        A part needs the same names and shapes to load its saved state after a restart.
+        """
         structure = self._framework.structure(self._parts or {})
         differences = "; ".join(describe_differences(self._structure, structure))
         if differences:

@@ -41,7 +41,9 @@ class WeightsWatch:
     def copy_values(self) -> list[Any]:
         """Return a list with a copy of the first values of one trainable weight, or an empty list.
 
-        The copy shows changes that torch's counters miss. It does not wait for the device.
+        The copy shows changes that torch's counters miss, such as writes through ``.data``. Taking
+        it does not wait for the device. The list is empty if no weight can be read directly: that
+        takes a plain, contiguous parameter whose memory has not been freed.
         """
         for tensor in reversed(self._sampled_parameters):
             is_plain = type(tensor) is sys.modules["torch"].nn.Parameter
@@ -51,7 +53,10 @@ class WeightsWatch:
         return []
 
     def _sample_parameters(self) -> list[torch.Tensor]:
-        """Return the first and last parameters of each model, if they have a version counter."""
+        """Return the first and last few parameters of each model, if they have a version counter.
+
+        The counters are read at every step, so we watch only a few.
+        """
         ends = []
         for module in self._modules:
             parameters = list(module.parameters())

@@ -31,6 +31,10 @@ class WindowWatch:
         self.steps = 0
 
     def step_finished(self) -> None:
+        """Count this step if a window is open, and warn if the window never seems to close.
+
+        Also warn about changes to the weights that a snapshot would miss.
+        """
         is_open = self._parts and self._framework.hides_gradients(self._parts)
         self.steps = self.steps + 1 if is_open else 0
         if self.steps == LONGEST_WINDOW:

@@ -85,6 +85,8 @@ class AsyncCopy:
         self._commit = commit
         self._thread = thread
         self._guard: MutationGuard | None = steady
+        # Clone the arrays that are not steady now, before the next step changes them. The draft
+        # drops its live arrays, so that it keeps none of them alive.
         self._arrays = steady.with_clones(draft.arrays)
         draft.arrays = []
         self.download = SideStreamCopy(draft.devices) if draft.devices else None
@@ -121,7 +123,9 @@ class AsyncCopy:
         """Return once the caller may change the tensors, on its current stream."""
         begun = time.perf_counter()
         self._update_released.wait()
+        # Compare the versions now, because the caller's own changes will raise them.
         self._check_versions_once()
+        # The download may still be reading the tensors, so make the caller's stream wait for it.
         if self.download and not self._download_arrived_at:
             self.download.hold_current_stream()
         self.stall_s += time.perf_counter() - begun
@@ -189,6 +193,7 @@ class AsyncCopy:
             # The training thread reports it, and would otherwise wait for ever.
             self.error = error.with_traceback(None)
         finally:
+            # Let go of the tensors, and let the update go on even if the copy has failed.
             self._arrays = []
             self._guard = None
             self._update_released.set()
@@ -217,6 +222,8 @@ class AsyncCopy:
         draft.open()
         if download:
             arrays = download.queue(draft.pair_with_copiers(arrays), draft.slot.is_locked)
+            # Take the second reading on the device, and bring both readings to the host at the end
+            # of the download.
             guard.reading, reading_after = download.fetch(guard.reading, guard.probe.read(aliases))
             self._update_released.set()
             if not download.poll(self._abandoned):
@@ -227,8 +234,8 @@ class AsyncCopy:
             draft.fill(arrays)
             reading_after = guard.probe.read(aliases, unmoved=split.is_unmoved(aliases))
             self._update_released.set()
-        # torch raises a version only when the change is done. So give a running change time to
-        # finish, unless the training thread has already compared the versions.
+        # torch raises a version only when the change is done. So wait as long as a write to the
+        # largest tensor could take, or until the training thread has compared the versions.
         self._versions_checked.wait(split.largest_bytes / SLOWEST_WRITE)
         self._check_versions_once()
         targets = draft.targets()

@@ -49,6 +49,8 @@ class SteadySplit:
     def __init__(
         self, arrays: Sequence[Any], specs: Sequence[LeafSpec], optimizer_tensors: OptimizerTensors
     ) -> None:
+        # An array is steady if it lies at the address of one of the optimizer's tensors, which we
+        # call "owned", and if we can watch it for changes.
         owned_index_by_address = {
             address: i for i, address in enumerate(optimizer_tensors.addresses)
         }
@@ -78,9 +80,11 @@ class SteadySplit:
         self._made_for = specs, optimizer_tensors.addresses, optimizer_tensors.aliased
         self.largest_bytes = max(sizes, default=0)
         cloned_bytes = sum(spec.size for spec in specs) - sum(sizes)
+        # Clones take time and device memory, so limit them to a share of the steady bytes.
         allowed_bytes = min(max(sum(sizes) * CLONED_SHARE, MIN_CLONED_BYTES), MAX_CLONED_BYTES)
         self.is_mostly_steady = bool(sizes) and cloned_bytes <= allowed_bytes
-        # A write through an alias leaves the version alone, so the probe sums those tensors.
+        # A write through an alias leaves the version alone, and sampled values could miss it. So
+        # the probe sums all values of a tensor that has an alias.
         aliased = [
             i for i, address in enumerate(self.addresses) if address in optimizer_tensors.aliased
         ]
@@ -89,7 +93,10 @@ class SteadySplit:
     def fits(
         self, arrays: Sequence[Any], specs: Sequence[LeafSpec], optimizer_tensors: OptimizerTensors
     ) -> bool:
-        """Whether this split can serve another snapshot: the same arrays, in the same memory."""
+        """Whether this split can serve another snapshot: the same arrays, in the same memory.
+
+        A split that would clone too many bytes (not ``is_mostly_steady``) is never reused.
+        """
         if (
             not self.is_mostly_steady
             or (specs, optimizer_tensors.addresses, optimizer_tensors.aliased) != self._made_for
@@ -129,7 +136,8 @@ class MutationGuard:
     ) -> None:
         self.split = split
         self.tensors = [arrays[i] for i in split.indices]
-        # A DTensor counts its changes apart from its shard's.
+        # A tensor's owner is the parameter or optimizer state that contains it, such as the DTensor
+        # around a shard. The owner has a version of its own, so we watch both versions.
         self._owners = [optimizer_tensors.owners[place] for place in split.indices_in_owned]
         self._versions = self._read_versions()
         self.probe = split.probe.with_all_summed(self.tensors) if whole else split.probe
@@ -179,6 +187,10 @@ class MutationGuard:
             return thread.submit(self._find_change_on_streams, streams).result()
 
     def _find_change_on_streams(self, streams: Sequence[torch.Stream]) -> str | None:
+        """Return the path of a tensor whose version, address or reading has changed, or None.
+
+        This runs in a new thread, so it first makes ``streams`` that thread's current streams.
+        """
         torch = sys.modules["torch"]
         for stream in streams:
             # Without this, a new thread would initialize GPU 0.

@@ -69,10 +69,10 @@ class TensorProbe:
         return self._read(tensors, gathers)
 
     def read_copies(self, copies: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Like ``read``, for the contiguous copies in a slot.
+        """Return a reading of the tensors' contiguous copies in a slot, a buffer for one snapshot.
 
-        It plans gathers for each slot, because an operation for each tensor would take the GIL
-        from training as many times.
+        Gathers depend on addresses, so we plan and cache them for each slot. Without them, each
+        tensor would need an operation of its own, and each operation takes the GIL from training.
         """
         addresses = tuple(tensor.data_ptr() for tensor in copies)
         if addresses not in self._gathers_of_copies:

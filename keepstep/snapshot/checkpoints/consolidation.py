@@ -72,6 +72,7 @@ class ShardJoiner:
             if first.rank_local.has_own_replica:
                 replicas = {rank: stage.shared[name] for rank, stage in enumerate(by_rank)}
             else:
+                # All ranks have the same copy, so use one, as if the wanted rank had saved it.
                 replicas = {self.rank or 0: first.shared[name]}
             halves.append(self._join((), replicas))
         if local_states:
@@ -155,6 +156,8 @@ def _only_piece(array: StoredArray) -> StoredPiece:
 def _describe_form(node: Any) -> Any:
     """Return what must be equal before two nodes can be joined."""
     if isinstance(node, dict):
+        # Dicts may have different keys, but must be the same kind of special node. SHARDED holds
+        # the shape of the whole array, and SUBCLASS the name of a tensor's class.
         return type(node), node.get(SHARDED), node.get(SUBCLASS), ARRAY in node, SCATTERED in node
     if isinstance(node, StoredArray):
         return node.spec.dtype, node.spec.shape
@@ -162,9 +165,10 @@ def _describe_form(node: Any) -> Any:
 
 
 def _parse_shape(lengths: Sequence[Any]) -> tuple[int, ...]:
-    """Raise StateError unless all are lengths.
+    """Return a saved shape as a tuple. Raises StateError unless all lengths are ints of 0 or more.
 
-    A product with a string or a list would fill the memory.
+    We multiply the lengths later. In a forged checkpoint, one could be a string or a list, which
+    Python would repeat until the memory is full.
     """
     if not all(type(length) is int and length >= 0 for length in lengths):
         raise StateError(

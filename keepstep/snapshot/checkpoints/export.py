@@ -38,7 +38,9 @@ _TORCH_TYPES = {code: name for name, code in SAFETENSORS_TYPES.items()}
 def resolve_export_path(path: Path, part: str, format: str) -> Path:
     """Return the file or folder that an export to ``path`` creates.
 
-    Raises StateError if it cannot work.
+    safetensors writes one file. If ``path`` is a folder, that file is named after ``part``, the
+    object to export, such as "model". The other formats write a folder. Raises StateError if the
+    export cannot work.
     """
     if format not in WRITERS:
         raise StateError(f"format: must be {' or '.join(WRITERS)}, not {format!r}")
@@ -58,13 +60,19 @@ def resolve_export_path(path: Path, part: str, format: str) -> Path:
 
 @contextmanager
 def make_scratch_folder(target: Path) -> Iterator[Path]:
-    """Yield a hidden, temporary folder on the file system of ``target``."""
+    """Yield a hidden, temporary folder beside ``target``, from which a result can be renamed to it.
+
+    Where the system allows it, the yielded path goes through an open file descriptor, so that
+    another user cannot redirect our writes by swapping the folder.
+    """
     folder = target.with_name(f".{target.name}.{uuid.uuid4().hex[:8]}.part")
     folder.mkdir(mode=0o700, parents=True)
     with _hold_new_folder(folder) if HAS_DIR_FD else nullcontext(folder) as safe_path:
         try:
             yield safe_path
         finally:
+            # ``safe_path`` may be a link in /proc, which ``rmtree`` would refuse without the "/.".
+            # This only empties the folder, so we then remove it by its name.
             shutil.rmtree(f"{safe_path}/.", ignore_errors=True)
             with suppress(OSError):
                 folder.rmdir()
@@ -121,6 +129,7 @@ def export_tree(tree: Any, read: ArrayReader, target: Path, format: str) -> None
 
 def iter_named_values(tree: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[str, Any]]:
     """Yield (dotted name, value) for each array, and for each largest branch without arrays."""
+    # Split the root even if it has no arrays, because the root itself has no name.
     if isinstance(tree, dict | list | tuple) and (not path or _has_arrays(tree)):
         for key, value in tree.items() if isinstance(tree, dict) else enumerate(tree):
             yield from iter_named_values(value, (*path, key))
@@ -142,6 +151,7 @@ def as_tensor(data: memoryview, dtype: str, shape: tuple[int, ...]) -> torch.Ten
     import torch
 
     torch_dtype = getattr(torch, dtype)
+    # ``frombuffer`` refuses an empty buffer.
     return (
         torch.frombuffer(data, dtype=torch_dtype).view(shape)
         if len(data)
@@ -249,6 +259,7 @@ def _write_dcp(tree: Any, read: ArrayReader, path: Path) -> None:
 
 
 def _write_peft(adapter: LoraAdapter, read: ArrayReader, path: Path) -> None:
+    """Write a LoRA adapter as a folder that PEFT can load, and warn of the values left out."""
     path.mkdir()
     _write_safetensors(adapter.weights, read, path / "adapter_model.safetensors")
     (path / "adapter_config.json").write_text(json.dumps(adapter.config, indent=2))

@@ -106,7 +106,8 @@ class StoredFiles:
         self._extents = cache(self._contents.extents)
         for entry in self.manifest.files:
             if is_frozen(entry.name) and entry.name not in self._locations:
-                # In a job's storage, the checkpoints share these files in a folder beside theirs.
+                # A frozen file has arrays that never change. In a job's storage, the checkpoints
+                # share such files in a folder beside theirs.
                 beside = path.resolve().parent / FROZEN / entry.name
                 if not beside.is_file():
                     raise missing_frozen_error(entry.name)
@@ -174,6 +175,10 @@ class StoredFiles:
         return digest.hexdigest()
 
     def _load_tree(self, rank: int, section_kind: SectionKind) -> Any:
+        """Return one section of a rank's saved state, with a ``StoredArray`` for each array.
+
+        No array is read yet. Each consists of one piece: the whole array as this rank saved it.
+        """
         arrays = [
             StoredArray(spec, [(whole_box(spec.shape), StoredPiece(rank, section_kind, spec))])
             for spec in self._contents.specs(rank, section_kind)

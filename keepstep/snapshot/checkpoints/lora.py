@@ -27,12 +27,15 @@ class LoraAdapter:
 def adapter_weight_name(name: str, adapter: str) -> str | None:
     """Return the name that a weight has in the adapter's file, or None if it is not the adapter's.
 
-    In a model, such a name includes that of the adapter. The file leaves it out.
+    In a model, the weight's name includes the adapter's name. The file leaves that part out.
     """
     escaped = re.escape(adapter)
     for pattern, replacement in (
+        # x.lora_magnitude_vector.ADAPTER.weight -> x.lora_magnitude_vector
         (rf"(\.lora_magnitude_vector)\.{escaped}\.weight$", r"\1"),
+        # x.lora_A.ADAPTER.weight -> x.lora_A.weight
         (rf"(\.lora_\w+|\.trainable_tokens_delta)\.{escaped}(?=\.|$)", r"\1"),
+        # x.modules_to_save.ADAPTER.weight -> x.weight
         (rf"\.modules_to_save\.{escaped}(?=\.)", ""),
     ):
         renamed = re.sub(pattern, replacement, name)
@@ -56,11 +59,13 @@ def extract_lora_adapter(state: dict[str, Any], note: str | None) -> LoraAdapter
     description = json.loads(note)
     # Batch norm updates its statistics even in a frozen model.
     changing_suffixes: tuple[str, ...] = (".running_mean", ".running_var")
+    # With this option of LoRA, biases of the base model are trained too.
     if description["config"]["bias"] != "none":
         changing_suffixes += (".bias",)
     weights = {}
     left_out = []
     for key, value in state.items():
+        # Each name in a PeftModel begins with BASE, so this weight lies outside the PeftModel.
         if BASE not in key:
             left_out.append(key)
             continue

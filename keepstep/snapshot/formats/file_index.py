@@ -64,7 +64,8 @@ def plan_file(
     into the index: see CheckpointFileIndex.
     """
     layout = plan_layout(specs)
-    # The header will grow by the entry for the index, which moves all arrays back.
+    # The safetensors header gets one more entry, for the index. So each array starts _ENTRY_BYTES
+    # later than the layout says.
     arrays = {
         spec.path: (start + _ENTRY_BYTES, spec.size)
         for spec, start in zip(specs, layout.offsets, strict=True)
@@ -78,10 +79,13 @@ def plan_file(
             f"the description of the state has {len(description)} bytes, "
             f"the limit is {LARGEST_MANIFEST}. Save lists as arrays"
         )
-    text = zlib.compress(description, level=1)
-    index_bytes = checksums_size(layout.size + _ENTRY_BYTES) + len(text)
+    compressed_description = zlib.compress(description, level=1)
+    # The index consists of the block checksums of all bytes before it, and the description.
+    index_bytes = checksums_size(layout.size + _ENTRY_BYTES) + len(compressed_description)
     specs_in_file_order = sorted(specs, key=lambda spec: arrays[spec.path])
-    return FilePlan(_add_index_entry(layout, index_bytes), specs_in_file_order, text)
+    return FilePlan(
+        _add_index_entry(layout, index_bytes), specs_in_file_order, compressed_description
+    )
 
 
 def _add_index_entry(layout: SafetensorsLayout, index_bytes: int) -> bytes:

@@ -104,6 +104,7 @@ def partition_by_size(sizes: Mapping[str, int], parts: int) -> dict[str, int]:
     for path in sorted(sizes, key=lambda name: (-sizes[name], name)):
         load, part = heapq.heappop(loads)
         part_by_path[path] = part
+        # Count an empty array as one byte, so that empty arrays are spread over the parts too.
         heapq.heappush(loads, (load + max(1, sizes[path]), part))
     return part_by_path
 

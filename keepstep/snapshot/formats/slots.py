@@ -228,7 +228,11 @@ class SlotSection:
 
     @cached_property
     def places(self) -> dict[str, tuple[int, int]]:
-        """The (start, size) in bytes of each array in the image, by path, tied ones included."""
+        """The (start, size) in bytes of each array in the image, by path.
+
+        A tied array is the same tensor as an earlier one. It is not stored again, so it gets the
+        place of that original.
+        """
         extents = read_extents(lambda at, size: self.image[at : at + size], len(self.image))
         stored = {path: (start, end - start) for path, (start, end) in extents.items()}
         return stored | {
@@ -296,6 +300,10 @@ def read_header(path: Path) -> SlotHeader | None:
 
 
 def parse_header(data: bytes) -> SlotHeader | None:
+    """Return the header at the start of ``data``; None if it is too short or of another format.
+
+    A header with a wrong checksum is returned too, with ``valid`` set to False.
+    """
     if len(data) < _HEADER.size:
         return None
     magic, version, state, pinned, *fields = _HEADER.unpack_from(data)
@@ -363,6 +371,7 @@ def invalidate_snapshot(shm: Path, rank: int, step: int) -> bool:
     ]
     for path in paths:
         _write_word(path, AT_STATE, INVALID)
+        # The rank never overwrites a pinned slot, so unpin this one.
         _write_word(path, AT_PINNED, 0)
     return bool(paths)
 
@@ -382,7 +391,10 @@ def unpin_snapshots(shm: Path, ranks: Sequence[int], step: int) -> None:
 
 
 def pinned_steps(shm: Path, ranks: Sequence[int]) -> dict[int, int | None]:
-    """Return the oldest pinned step of each rank, or None. It takes a few microseconds per rank."""
+    """Return the oldest pinned step of each rank, or None. It takes a few microseconds per rank.
+
+    A pinned snapshot is one that its rank must not overwrite.
+    """
     steps: dict[int, int | None] = dict.fromkeys(ranks)
     for rank, _, _, header in iter_headers(shm, ranks):
         if header.complete and header.pinned:

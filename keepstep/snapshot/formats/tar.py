@@ -65,6 +65,8 @@ def _read_entries(file: IO[bytes]) -> Iterator[tarfile.TarInfo]:
     """Yield the entries of an untrusted tar, with bounded memory. Raises tarfile.ReadError."""
     file_size = file.seek(0, os.SEEK_END)
     file.seek(0)
+    # tarfile would load a header of any size, so this reader gives it only ``allowance`` bytes. We
+    # renew that allowance for each entry.
     reader = _HeaderReader(file)
     with tarfile.open(fileobj=cast(IO[bytes], reader), mode="r:") as tar:
         for count, entry in enumerate(iter(tar.next, None), 1):

@@ -40,6 +40,8 @@ class MappedFile:
         self._header = header
         self._fd = os.open(path, os.O_RDONLY)
         self.close = weakref.finalize(self, os.close, self._fd)
+        # A fork, such as a loader's worker, closes these files so that it does not keep their
+        # memory.
         _open_files.add(self)
 
     def mapped(self) -> mmap.mmap:

@@ -59,6 +59,8 @@ class OldRankTrees(LazyList):
         self._local_slots = here
         self._remote_copies = elsewhere
         self._progress = progress
+        # An open file stays readable even if it is removed or renamed. With None, it looks up the
+        # places of its arrays only at the first read.
         self._files = {
             rank: MappedFile(path, None, header) for rank, (path, header) in here.items()
         }
@@ -85,6 +87,7 @@ class OldRankTrees(LazyList):
                 summary, _ = summarize_rank(old_rank, tree)
                 summaries.append(summary)
             return summaries
+        # SUMMARY is a special array range, which asks for a rank's summary instead of an array.
         requests = [(old_rank, *SUMMARY) for old_rank in range(self._count)]
         answers = self._remote_copies.ask(requests)
         return [OldRankSummary(*json.loads(bytes(answer))) for answer in answers]
@@ -213,6 +216,9 @@ def _open_section(
     """Return one part of a slot, and the open file from which its arrays are read later."""
     with map_slot(path, header) as data:
         section = view_slot(header, data).section(section_kind)
-    image, _ = header.sections(section_kind)
-    places = {name: (image.start + start, size) for name, (start, size) in section.places.items()}
+    arrays_in_file, _ = header.sections(section_kind)
+    # The section gives each array's start within this part. MappedFile needs it within the file.
+    places = {
+        name: (arrays_in_file.start + start, size) for name, (start, size) in section.places.items()
+    }
     return section, MappedFile(path, places, header)

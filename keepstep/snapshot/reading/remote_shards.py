@@ -34,11 +34,13 @@ SHARED_FILE = "shared"  # in a staged checkpoint
 
 
 def list_copies(shm: Path, folder: str, world_size: int | None) -> dict[Path, SlotHeader]:
-    """Return the finished files in a folder of copies or a staged checkpoint, or in links to it.
+    """Return the headers of the finished files in ``folder`` of this node's shared memory, by path.
 
-    With ``world_size``, return only those that so many ranks saved. Raises OSError.
+    The folder holds copies of ranks' snapshots, or a checkpoint that was staged there from storage.
+    With ``world_size``, return only the files that a job with so many ranks saved. Raises OSError.
     """
-    # The agent keeps links to a staged checkpoint if a later stage of the job needs it.
+    # If a later training in the same job still needs a staged checkpoint, the agent keeps links to
+    # its files in a second folder. So look there too.
     links_folder = NodeFiles(shm).held(folder)
     # A file in the folder itself wins over a link of the same name.
     paths = {
@@ -85,9 +87,10 @@ def describe_section(section: SlotSection) -> bytes:
 
 
 def parse_description(description: bytes, holder: Any) -> Any:
-    """Return the tree for a result of ``describe_section``.
+    """Return the state tree that the JSON from ``describe_section`` describes.
 
-    ``holder`` may be None if no array will be read. Raises StateError.
+    The tree's arrays are not read yet. They will get their bytes from ``holder``, which may be None
+    if no array will be read. Raises StateError.
     """
     skeleton, rows, digests = json.loads(description)
     return unflatten_tree(

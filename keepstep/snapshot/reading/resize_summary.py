@@ -39,21 +39,24 @@ class OldRankSummary(NamedTuple):
 def summarize_rank(rank: int, tree: dict[str, Any]) -> tuple[OldRankSummary, dict[SavedArray, int]]:
     """Return (the summary of an old rank's own tree, the index of each piece in its ``boxes``).
 
-    Arrays count by their digests.
+    The summary has a checksum of the tree's form, a checksum of each free value, and the boxes. Two
+    arrays count as equal if their digests are.
     """
     outline = _OutlineBuilder(rank)
     form = []
     free_checksums = []
     stages = list_local_states(tree)
     for generator_names, rank_local in stages:
-        # Random generators may differ between ranks, and so may the ``lead`` parts, which all ranks
-        # take from rank 0. So only their names belong to the form.
+        # A part is an object that the script has passed to ``run.restore``. Two kinds are free:
+        # random generators, and the ``lead`` parts, whose buffers all ranks take from rank 0. The
+        # form has the names of free parts, but not their values.
         free_parts = {
             name: part
             for name, part in rank_local.parts.items()
             if name in generator_names or name in rank_local.lead
         }
-        # A resize fails if a rank has any of these fields, so the sample must include such a rank.
+        # A resize fails if a rank has any of these fields. We put them into the form, so that the
+        # sample, which has a rank of each form, includes such a rank.
         refused_keys = [
             key for key in rank_local.tree() if ON_RESIZE.get(key, "refuse") == "refuse"
         ]
@@ -100,6 +103,8 @@ class _OutlineBuilder:
         self, layout: tuple[Any, ...], offset: Sequence[int] | None, array: SavedArray
     ) -> Any:
         """Number the box of a shard's piece, and return the piece with that number for its box."""
+        # A piece without an offset is not a box of the whole array, so it gets no number. Pieces
+        # that are sharded alike share one number.
         if offset is not None:
             self.pieces[array] = self.boxes.setdefault(
                 (layout, tuple(offset), array.shape), len(self.boxes)
@@ -120,6 +125,8 @@ class OldRankSample:
 
     def __init__(self, summaries: Sequence[OldRankSummary], rank: int, world_size: int) -> None:
         self._summaries = summaries
+        # This rank, scaled to the old world size. If several old ranks have the same box, we read
+        # it from the one nearest to this number.
         self._nearest_old_rank = rank * len(summaries) // world_size
         base_rank = rank % len(summaries)  # the first that this rank reads
         base_form = summaries[base_rank].form
@@ -128,11 +135,14 @@ class OldRankSample:
             ranks_by_form.setdefault(summary.form, []).append(old_rank)
 
         chosen = [base_rank]
-        if summaries[0].has_lead:  # its buffers count for all ranks
+        # All ranks take the buffers of ``lead`` parts from old rank 0, so they must read it.
+        if summaries[0].has_lead:
             chosen.append(0)
         # One rank of each form stands for all of that form.
         self._ranks_by_representative: dict[int, list[int]] = {}
         for form, members in ranks_by_form.items():
+            # ``base_rank`` is read anyway, so it stands for its own form. For the other forms, each
+            # new rank starts at another member, which spreads the reads.
             start = members.index(base_rank) if form == base_form else rank % len(members)
             representative, *others = members[start:] + members[:start]
             self._ranks_by_representative[representative] = members
@@ -179,7 +189,11 @@ class OldRankSample:
 def _distribute_pieces(
     node: Any, locations: dict[SavedArray, ShardLocations], holder: Callable[[int], ArraySource]
 ) -> None:
-    """Replace the pieces of each sharded node below ``node`` with those of all old ranks."""
+    """Replace the pieces of each sharded node below ``node`` with those of all old ranks.
+
+    ``locations`` maps a sampled rank's piece to the boxes of that piece in all ranks of the same
+    form. ``holder`` returns where an old rank's arrays can be read.
+    """
     if is_sharded_node(node):
         sources = [(array, locations[array]) for _, array in node["pieces"] if array in locations]
         if sources:

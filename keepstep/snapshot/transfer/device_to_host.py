@@ -48,10 +48,11 @@ def has_pinned_tensor(arrays: Sequence[Any]) -> bool:
 
 
 def copy_to_host(parts: SectionCopies, devices: set[torch.device], is_locked: bool) -> list[Any]:
-    """Copy the tensors on ``devices`` into their slot, and wait.
+    """Copy the tensors on ``devices`` into their slot, the snapshot's shared memory, and wait.
 
-    Return the arrays of all parts, with its view of the slot in place of each copied tensor.
-    ``is_locked`` says that the slot is page-locked.
+    ``parts`` has a pair of (arrays, copier) for each section of the slot. Return all those arrays
+    in one list, in which each copied tensor is replaced by its view of the slot. ``is_locked`` says
+    that the slot is page-locked.
     """
     torch = sys.modules["torch"]
     for device in devices:
@@ -65,7 +66,11 @@ def copy_to_host(parts: SectionCopies, devices: set[torch.device], is_locked: bo
 
 
 def _queue_copies(parts: SectionCopies, devices: set[torch.device], is_locked: bool) -> list[Any]:
-    """Queue the copies of ``copy_to_host`` on the current streams, and return its result."""
+    """Queue the copy of each tensor on ``devices`` into its slot, on the current streams.
+
+    Return the arrays of all parts in one list, in which each copied tensor is replaced by its view
+    of the slot. The copies are asynchronous only if the slot ``is_locked``.
+    """
     result: list[Any] = []
     for arrays, copier in parts:
         part_start = len(result)
@@ -105,9 +110,10 @@ class SideStreamCopy:
             _side_stream(device).wait_event(ready)
 
     def queue(self, parts: SectionCopies, is_locked: bool) -> list[Any]:
-        """Like ``copy_to_host``, without the wait.
+        """Queue the copies of the tensors into their slot, and return the arrays without waiting.
 
-        It copies tensors on the host at once, so that no live tensor is returned.
+        The result must hold no live tensor, which training could still change. So each copied
+        tensor is replaced by its view of the slot, and tensors on the CPU are copied too, at once.
         """
         arrays = _queue_copies(parts, {*self._start_events, self._torch.device("cpu")}, is_locked)
         # What is still on a device is frozen, and in the slot already. Replace it with a meta
@@ -118,9 +124,9 @@ class SideStreamCopy:
         ]
 
     def fetch(self, *lists: Sequence[torch.Tensor]) -> list[list[torch.Tensor]]:
-        """End the download with these small tensors.
+        """Queue copies of these small tensors to the host, and mark the end of the download.
 
-        Return them on the host, where they are valid once it has arrived.
+        Return the copies. Their values are valid only once the download has finished.
         """
         fetched = [[tensor.to("cpu", non_blocking=True) for tensor in tensors] for tensors in lists]
         self._fetched_tensors = lists  # otherwise another stream could reuse their memory

@@ -51,9 +51,10 @@ def fingerprint_tensors(tensors: Mapping[int, torch.Tensor]) -> dict[int, Hashab
 
 
 def _view_as_words(tensor: torch.Tensor) -> torch.Tensor | None:
-    """Return the tensor's memory as a vector of integers.
+    """Return the tensor's memory as a vector of 32-bit words, or of bytes if it is not aligned.
 
-    Return None if it has gaps, or does not hold the values as they are.
+    Return None if the memory has gaps, or if it differs from the tensor's values because PyTorch
+    applies a negation or conjugation only lazily.
     """
     torch = sys.modules["torch"]
     # Put the axes in the order of memory, so that a layout such as channels_last is contiguous.

@@ -48,7 +48,8 @@ class FrozenArrayDetector:
         self._last_observed[path] = content, fingerprint
         if last_content == content:
             self.paths.add(path)
-        # If the array has moved in the image, its checksums differ without any change.
+        # Different checksums prove a change only if the array has kept its byte range (``place``)
+        # in the snapshot. Checksums of different ranges cannot be compared.
         elif last_content is not None and last_content.place == content.place:
             self.paths.discard(path)
             self.changing.add(path)

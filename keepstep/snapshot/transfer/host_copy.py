@@ -168,12 +168,14 @@ class ArrayCopier:
     def copy(self, arrays: Sequence[Any]) -> bytes:
         """Copy the arrays. Return the checksums of the image's blocks.
 
-        It skips the frozen tensors that ``find_missing`` has found in the image, and copies them
-        after all if the image's bytes turn out to be damaged. The caller may pass a meta tensor for
-        a skipped one. Such damage then raises OSError.
+        The frozen tensors that ``find_missing`` has found in the image are skipped. If their bytes
+        in the image turn out to be damaged, we copy them after all. A caller whose live tensor may
+        have changed by now passes a meta tensor in its place. That has no data for a repair, so
+        damage then raises OSError.
         """
         torch = sys.modules.get("torch")
-        # Take what ``find_missing`` has left for us. It is valid for only one copy.
+        # Take the results of ``find_missing``, which are valid for only one copy. Its fingerprints
+        # are those of tensors on accelerators, so an array on the host is never skipped.
         skipped = {i for i in self._already_in_image if not arrays[i].is_cpu}
         fingerprints = self._fingerprints
         self._already_in_image = set()
@@ -271,6 +273,11 @@ class ArrayCopier:
 
 
 def _copy_small(group: _SmallArrays, arrays: Sequence[Any]) -> None:
+    """Copy the group's members from ``arrays`` into their views of the image.
+
+    The group has (indices in ``arrays``, target views) for each library. One call copies all torch
+    tensors.
+    """
     indices, views = group.torch
     if indices:
         sys.modules["torch"]._foreach_copy_(views, [arrays[i] for i in indices])
@@ -288,6 +295,7 @@ def _assign(view: Any, array: Any) -> None:
 def plain_address(array: Any) -> int | None:
     """Return the address of the array's bytes, or None unless they are contiguous on the host."""
     if hasattr(array, "data_ptr"):  # a torch tensor
+        # torch conjugates and negates lazily, so the bytes of such a tensor are not its values.
         is_plain = (
             array.is_cpu and array.is_contiguous() and not array.is_conj() and not array.is_neg()
         )

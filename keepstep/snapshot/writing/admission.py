@@ -57,8 +57,9 @@ def count_fitting_slots(shm: Path, size: int, local_ranks: int) -> int:
 def check_parity_capacity(shm: Path, sizes: Mapping[int, int], parity: int) -> None:
     """Raise StateError unless ``parity`` more bytes leave memory for two slots per rank.
 
-    ``sizes``: the bytes of a slot, by rank. Without a second slot, any failure would go back to a
-    checkpoint. Without parity, only the loss of a node does.
+    A slot holds one snapshot, and ``sizes`` has its bytes by rank. The second slot matters more
+    than parity: without it, any failure would send the job back to a checkpoint. Without parity,
+    only the loss of a node would.
     """
     files = NodeFiles(shm)
     missing_slot_bytes = 0
@@ -99,6 +100,8 @@ def no_capacity_error(
 
     ``error``: why writing it failed.
     """
+    # Show real amounts of memory: add the safety margin to the need, and undo its deduction by
+    # ``_capacity_bytes``.
     needed_mib = size * max(1, local_ranks) * MARGIN / 2**20
     try:
         availability = f"{_capacity_bytes(shm, evict=True) * MARGIN / 2**20:,.0f} MiB are available"

@@ -33,6 +33,8 @@ class SnapshotDraft:
         self.header = header
         self.arrays = arrays
         self._plan = plan
+        # A slot has two parts: the state that ranks share, and this rank's own. These are the
+        # serialized descriptions of both.
         self._texts = texts
         self.specs = plan.shared.specs + plan.own.specs
         self.devices = devices_of(arrays)

@@ -49,13 +49,16 @@ class SnapshotInterval:
         self._steps_since_backlog += 1
 
     def observe_backlog(self, seconds: float) -> None:
-        """Spread the time that a device still needed over the steps since the last call.
+        """Add a wait for the device to the times of the steps since the last call, in equal parts.
 
-        The host only saw how long it took to queue them.
+        A device runs behind the host, so the measured step times only show how long it took to
+        queue the work. ``seconds`` is how long the device then needed to finish it.
         """
-        queued = max(1, self._steps_since_backlog)  # one step may have two waits
-        self.backlog_s = seconds / queued
-        for i in range(1, min(queued, len(self._step_times)) + 1):
+        queued_steps = max(
+            1, self._steps_since_backlog
+        )  # the count is 0 at a second wait in one step
+        self.backlog_s = seconds / queued_steps
+        for i in range(1, min(queued_steps, len(self._step_times)) + 1):
             self._step_times[-i] += self.backlog_s
         self._steps_since_backlog = 0
 

@@ -36,7 +36,7 @@ class NeighborSender:
         self._address = address
         self._socket: socket.socket | None = None
         self._unsent = memoryview(b"")
-        self._connect_at = 0.0
+        self._connect_at = 0.0  # the earliest monotonic time for the next try to connect
         self._backlog: deque[bytes] = deque(maxlen=BACKLOG)  # not empty while a thread connects
         self._lock = threading.Lock()
 

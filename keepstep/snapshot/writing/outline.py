@@ -121,7 +121,8 @@ def _build_mapping_reader(cls: Any, items: Sequence[tuple[Any, Any]]) -> _LeafRe
     """
     keys = [key for key, _ in items]
     key_types = list(map(type, keys))
-    has_int_keys = int in key_types  # True equals 1, but is not allowed as a key
+    # True is not allowed as a key, but would compare equal to 1. So also compare the types of keys.
+    has_int_keys = int in key_types
     read_values = _combine_readers([_build_reader(node) for _, node in items])
     last_packed_form: list[Any] = []  # that of the last ``PackedArrays`` that fitted, if any
 

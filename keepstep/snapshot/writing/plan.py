@@ -74,12 +74,14 @@ class SlotPlan:
     def describe(
         self, shared_scalars: Sequence[Any], own_scalars: Sequence[Any]
     ) -> tuple[bytes, bytes]:
-        """Return the descriptions of both parts.
+        """Return the descriptions of the shared part and of the rank's own part.
 
-        The own one ends with the list of frozen arrays, which only the copy can find. So for now it
-        lists all that may be frozen, and ``settle`` shortens the list later. It includes those of
-        the shared part: ranks learn them at different steps, and a shared part must be equal on all
-        nodes.
+        The own description ends with the list of frozen arrays. Which arrays are frozen shows only
+        while their bytes are copied into the slot. So for now the list has all that may be frozen,
+        and ``settle`` shortens it later.
+
+        The list also has the frozen arrays of the shared part. The shared description cannot hold
+        them: it must be equal on all nodes, but ranks find those arrays at different steps.
         """
         maybe_frozen = [
             path
@@ -92,9 +94,11 @@ class SlotPlan:
         return shared_text, own_text + _encode_frozen_suffix(maybe_frozen)
 
     def settle(self, own_text: bytes) -> bytes:
-        """Return the own description with the arrays that the copy has really found frozen.
+        """Return the own description with its final list of frozen arrays.
 
-        Spaces pad it to its old length, because the header already has that.
+        ``own_text`` comes from ``describe``, and lists all arrays that may be frozen. Copying them
+        into the slot has since shown which really are. Spaces pad the shorter text, because the
+        slot's header already records the old length.
         """
         frozen_paths = [
             path
@@ -158,6 +162,7 @@ def _memory_key(array: Any) -> Hashable:
     """Return a key that two live arrays share only if they are the same view of the same memory."""
     if hasattr(array, "data_ptr"):
         return (
+            # All tensors without memory of their own have the pointer 0, so use their identity.
             array.data_ptr() or id(array),
             array.device,
             array.dtype,
@@ -166,6 +171,7 @@ def _memory_key(array: Any) -> Hashable:
             array.is_neg(),
             array.is_conj(),
         )
+    # A NumPy array.
     return array.__array_interface__["data"][0], array.dtype, array.shape, array.strides
 
 

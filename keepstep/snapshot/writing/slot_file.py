@@ -85,6 +85,7 @@ class SlotFile:
 
     def refresh(self) -> None:
         """Update the header, because an agent may have changed it."""
+        # If the slot is mapped, reread only its state and its pin, straight from memory.
         if self.memory is not None:
             state, pinned = _WORDS.unpack_from(self.memory, AT_STATE)
             if (state, pinned) != (self.header.state, self.header.pinned):
@@ -176,9 +177,10 @@ class SlotFile:
         _put_header(self.memory, self.header)
 
     def fill(self, arrays: Sequence[Sequence[Any]], texts: tuple[bytes, bytes]) -> int:
-        """Copy and hash both parts. Each argument has the shared part first, then the own one.
+        """Copy and hash both parts, and return the number of bytes that had to be written.
 
-        Return the number of bytes that had to be written.
+        ``arrays`` and ``texts`` (the descriptions) each have the shared part first, then the own
+        one. In the slot, each description follows the checksums of its part's arrays.
         """
         header = self.header
         plan = self._plan
@@ -187,7 +189,8 @@ class SlotFile:
             copier.copy(part) for copier, part in zip(self.copiers, arrays, strict=True)
         )
         shared_text, own_text = texts
-        # The own description lists the frozen arrays, which the copy has only now found.
+        # The own description lists the "frozen" arrays: large ones that do not change between
+        # snapshots. Only the copy has shown which those are, so ``settle`` now corrects that list.
         own_text = plan.settle(own_text)
         _, shared_place = header.shared_sections()
         _, own_place = header.own_sections()

@@ -50,11 +50,13 @@ def wants_snapshot(headers: Sequence[SlotHeader], verdict: RoundVerdict, step: i
 def choose_slot(
     headers: Sequence[SlotHeader], verdict: RoundVerdict, limit: int, urgent: bool
 ) -> int | None:
-    """Return the index of the slot for a snapshot, or None.
+    """Return the index of the slot to write the next snapshot into, or None if there is none.
 
-    A slot that does not exist has the header NOTHING. At most ``limit`` slots may exist.
+    Prefer a free slot, and then a new one, as long as fewer than ``limit`` exist. A slot that does
+    not exist yet has the header NOTHING.
 
-    ``urgent``: as a last resort, give up the safe step if all ranks have a newer one.
+    ``urgent``: as a last resort, keep the agreed step instead of the safe step, which frees the
+    safe step's slot if all ranks have a newer one.
     """
     candidates = list_free_slots(headers, verdict)
     missing = [i for i, header in enumerate(headers) if header is NOTHING]

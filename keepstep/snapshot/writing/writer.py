@@ -178,12 +178,13 @@ class SnapshotWriter:
         return verdict.agreed if verdict.agreed in self.list_steps() else 0
 
     def accepts_snapshot(self, step: int, pin: bool, is_last: bool = False) -> bool:
-        """Whether a snapshot of ``step`` is of use and has a slot. ``pin``: it is for a checkpoint.
+        """Return whether to take a snapshot of ``step`` now.
 
-        Without rounds, any free slot will do. With rounds, an ordinary snapshot is skipped unless
-        it is of use and a slot is free now. A last snapshot, or one for a checkpoint, must not be
-        skipped lightly. So it may wait until a round has compared the ranks' steps, which frees a
-        slot.
+        ``pin``: it is for a checkpoint. ``is_last``: it is the rank's last one.
+
+        Without rounds, any free slot will do. With rounds, we skip an ordinary snapshot unless a
+        round or a restart could use it, and a slot is free now. A last snapshot, or one for a
+        checkpoint, is worth a wait: a slot becomes free once a round has compared the ranks' steps.
         """
         verdict = self.read_round_verdict()
         if verdict is None or self.slot_limit < 2:  # rounds need two slots
@@ -257,6 +258,7 @@ class SnapshotWriter:
             own_arrays=own_size,
             shared_text=shared_text_size,
             own_text=own_text_size,
+            # Both checksums are set when the slot is filled.
             shared_xxh3=0,
             own_xxh3=0,
         )
@@ -268,6 +270,7 @@ class SnapshotWriter:
     def copy(self, draft: SnapshotDraft) -> WriteResult:
         """Copy a draft now, and commit it. Raises OSError if shared memory is full."""
         draft.open()
+        # Tensors on accelerators go straight into the slot first. ``fill`` then does the rest.
         if draft.devices:
             draft.fill(
                 copy_to_host(
@@ -277,6 +280,8 @@ class SnapshotWriter:
         else:
             draft.fill(draft.arrays)
         self.commit(draft)
+        # ``cold``: memory had to be reserved or page-locked, so this copy's duration is not
+        # typical.
         return WriteResult(draft.header.pinned, draft.cold)
 
     def commit(self, draft: SnapshotDraft) -> None:
@@ -311,6 +316,7 @@ class SnapshotWriter:
     def _list_free_slots(self) -> list[SlotFile]:
         """Return the existing slots that may be overwritten, best first."""
         newest = self._refresh_and_find_newest()
+        # Rounds need two slots, so with fewer we ignore their verdict.
         verdict = self.read_round_verdict() if self.slot_limit > 1 else None
         if verdict is not None:
             return [self._slots[i] for i in slot_rule.list_free_slots(self._headers(), verdict)]
@@ -325,6 +331,7 @@ class SnapshotWriter:
             and slot is not newest
             and not (slot.header.complete and slot.header.pinned)
         ]
+        # Best is a slot without a complete snapshot, and then the one with the oldest.
         return sorted(free, key=lambda slot: (slot.header.complete, slot.header.sequence))
 
     def manage_third_slot(self, pin_is_near: bool) -> None:
@@ -388,11 +395,17 @@ class SnapshotWriter:
         complete = [slot.header for slot in self._slots if slot.header.complete]
         if complete and self._choose_slot(pin=True) is None:
             unpinned = [header.step for header in complete if not header.pinned]
+            # With rounds, an older unpinned snapshot may be the safe step, which all ranks have in
+            # common.
             step = max(unpinned) if unpinned else min(header.step for header in complete)
             invalidate_snapshot(self._shm, self._position.rank, step)
 
     def await_unpin(self, step: int, limit_s: float = UNPIN_WAIT_S) -> None:
-        """Wait while ``step`` is the only pinned one."""
+        """Wait up to ``limit_s`` seconds for the agent to unpin the snapshot of ``step``.
+
+        A rank pins one step at a time, so that pin is in the way of the next checkpoint. Stop
+        waiting if another step is pinned, or if the rank has no complete snapshot.
+        """
         deadline = time.monotonic() + limit_s
         while self._refresh_and_find_newest() and time.monotonic() < deadline:
             pinned = [header for header in self._headers() if header.complete and header.pinned]

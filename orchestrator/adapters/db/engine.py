@@ -263,6 +263,7 @@ def _open_postgresql(url: URL) -> Engine:
         max_overflow=8,
         pool_timeout=WAIT_S,
     )
+    # Connect with our own connection class, which gives up on a frozen server.
     event.listen(engine, "do_connect", _connect_postgresql)
     return engine
 

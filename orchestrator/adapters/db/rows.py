@@ -87,6 +87,7 @@ def decode_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
 
 @lru_cache(maxsize=1000)
 def _warn_once(job_id: str, column: str) -> None:
+    """Log that a job's column is unreadable. The cache drops repeats of the same warning."""
     _log.warning(
         "the job has reported invalid %s, so KeepStep leaves them out",
         column,
@@ -106,6 +107,7 @@ def require_readable(cls: type, table: Table, records: Iterable[Any]) -> list[di
 
 
 def _parse_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
+    """Validate ``columns`` as a ``cls``. Raises UnreadableRecordError with the job's id."""
     try:
         loaded: T = _ADAPTERS[cls].validate_python(decode_columns(table, columns))
     except ValueError as error:

@@ -38,9 +38,10 @@ def guarded_update(connection: Connection, job: Job, names: Sequence[str]) -> Jo
 
 
 def guarded_values(job: Job, names: Sequence[str]) -> dict[str, Any]:
-    """Return the parameters of ``build_guarded_update``.
+    """Return the parameters of an UPDATE of a job's columns ``names`` and its version.
 
-    ``job`` and ``read`` select the row by its id and by the version that was read.
+    The statement comes from ``build_guarded_update``. Its parameters "job" and "read" select the
+    row by its id and by the version that was read, so a job that has changed since is left alone.
     """
     return encode_row(JOBS, job, names) | {
         "version": job.version + 1,
@@ -51,7 +52,11 @@ def guarded_values(job: Job, names: Sequence[str]) -> dict[str, Any]:
 
 @cache
 def build_guarded_update(names: tuple[str, ...]) -> Any:
-    """Return the statement behind ``guarded_update``, which can update many jobs at once."""
+    """Return an UPDATE of a job's version and its columns ``names``, with optimistic locking.
+
+    It matches the row only if its version is still the one that was read (the parameter "read").
+    All values are parameters, so the statement can update many jobs at once.
+    """
     changes = {name: bindparam(name, type_=JOBS.c[name].type) for name in (*names, "version")}
     return (
         update(JOBS)
@@ -67,7 +72,11 @@ def insert_job(
     sealed: str | None,
     references: Iterable[DataReference],
 ) -> None:
-    """Insert a new job with its references, ``sealed`` secrets, labels and first event."""
+    """Insert a new job with its labels, its first event and its encrypted (``sealed``) secrets.
+
+    ``references`` are the checkpoints, outputs, uploads and bundles that the job needs.
+    """
+    # The flag tells this job from those that an older version has stored without references.
     connection.execute(insert(JOBS), encode_row(JOBS, job) | {"references_recorded": True})
     insert_references(connection, job.id, references)
     if sealed is not None:
@@ -92,15 +101,18 @@ def insert_references(
 def insert_events(connection: Connection, job: Job, events: Sequence[JobEvent]) -> None:
     """Add the events that are not stored yet, and drop the oldest ones about checkpoints.
 
-    A group may report an event twice, so its source and its number there identify it. The caller
-    updates the job's row first. That lock gives the events their ids in commit order.
+    A job's workers may report an event twice, so its source and its sequence number identify it.
+    The caller must have updated the job's row. That row lock gives the events their ids in commit
+    order.
     """
     insert_new(
         connection,
         EVENTS,
+        # The feed of events filters by ``member_of``, to leave out members of sweeps and studies.
         [encode_row(EVENTS, event) | {"member_of": job.member_of} for event in events],
         ("job_id", "source", "source_seq"),
     )
+    # Only this event keeps repeating in a healthy job, so only it needs a limit.
     if any(event.reason == EventReason.CHECKPOINT_COMMITTED for event in events):
         commits = select(EVENTS.c.id).filter_by(
             job_id=job.id, reason=str(EventReason.CHECKPOINT_COMMITTED)

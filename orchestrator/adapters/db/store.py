@@ -206,7 +206,8 @@ class SqlStore(JobQueries):
             if limits is not None:
                 enforce_user_limits(connection, job, limits)
             insert_job(connection, job, event, sealed, references)
-            # A new set with started members is the retry of a sweep that keeps its results.
+            # If a new set already counts started members, it is the retry of a sweep. Copy that
+            # sweep's members, so that their results are kept.
             if job.set_state is not None and job.set_state.started:
                 take_over_members(connection, job)
         return job, True
@@ -220,8 +221,8 @@ class SqlStore(JobQueries):
         with write_transaction(self._engine) as connection:
             lock_jobs(connection, [job_id])
             set_id = find_active_experiment(connection, job_id)
-            # Check this before the dependents. An active set passes its need on to each new member,
-            # so the advice to wait for one dependent would not help.
+            # Check for a set that needs the job before looking for dependent jobs. Each new member
+            # of an active set inherits that need, so waiting for today's dependents would not help.
             if set_id:
                 raise RefusedError(
                     "member_in_use",
@@ -275,7 +276,8 @@ class SqlStore(JobQueries):
         ``with_spec``: save its spec too. ``sealed``: new encrypted secrets. Raises
         VersionConflictError if ``job.version`` is outdated.
         """
-        # ``turn`` is the job's state in the scheduler. A resume or a change clears its pause there.
+        # Also save ``turn``, the job's state in the scheduler. It holds the delay before a retry
+        # after lost attempts, and resuming or changing the job ends that delay.
         column_names = [*_INTENT_COLUMNS, "turn"]
         if with_spec:
             column_names.append("spec")

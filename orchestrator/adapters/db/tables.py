@@ -367,7 +367,10 @@ NODES = Table(
 
 
 def _gpu_samples(name: str, owner: str) -> Table:
-    """Return a table of GPU samples. ``owner`` is the key column of their node or job."""
+    """Return a table of GPU samples. ``owner`` is the key column of their node or job.
+
+    Each node or job has a fixed number of slots, so a new sample overwrites an old one.
+    """
     return Table(
         name,
         METADATA,

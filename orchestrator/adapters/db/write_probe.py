@@ -48,7 +48,10 @@ class WriteProbe:
         return self._writable
 
     def _probe(self) -> bool:
-        """Insert a large row and delete it again. Return whether the database accepted that."""
+        """Insert a large row and delete it again. Return whether the database accepted that.
+
+        A small row could still fit into the existing pages of a full database.
+        """
         key = f"write_probe_{token_hex(8)}"  # several servers may probe at once
         try:
             with write_transaction(self._engine) as connection:

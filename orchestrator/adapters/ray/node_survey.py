@@ -65,7 +65,8 @@ def survey_nodes(
 class NodeSurvey:
     """Runs the checks of `keepstep doctor` on all nodes. Needs ``session.connect``.
 
-    Each node tests its ports with the head and with one neighbor, so its work stays the same.
+    Each node tests its ports only with the head and with one neighbor, so a worker's part of the
+    test does not grow with the cluster.
     """
 
     def __init__(self, nodes: Sequence[Node], storage: str) -> None:
@@ -167,10 +168,12 @@ class NodeSurvey:
 
 
 def _survey(address: str, variables: Mapping[str, str], storage: str) -> list[tuple[str, Finding]]:
+    """Connect to Ray, and check the head and every ready node that has CPUs for jobs."""
     connect(address, variables)
     # Imports Ray, which needs the settings of ``connect``.
     from orchestrator.adapters.ray.driver.nodes import RayNodes
 
+    # ``here=True`` skips the test of whether the head has an older KeepStep than the server.
     nodes = [
         node for node in RayNodes(SteadyClock(), here=True).nodes() if node.state is NodeState.READY
     ]

@@ -75,7 +75,8 @@ def ray_environment(token: str | None, loopback: bool = True) -> dict[str, str]:
         "RAY_health_check_period_ms": "500",
         "RAY_health_check_timeout_ms": "10000",
         "RAY_health_check_failure_threshold": "3",
-        # This is how a raylet notices a new head, and makes way for a new node.
+        # With this check, a raylet notices that a new head does not know it. It then exits, so
+        # that a new node can start in its place.
         "RAY_raylet_liveness_self_check_interval_ms": "2000",
         # By default, Ray gives up after 5 to 60 s. It then restarts slow workers, which makes a
         # busy machine busier.
@@ -89,7 +90,8 @@ def ray_environment(token: str | None, loopback: bool = True) -> dict[str, str]:
     }
     if token is None:
         return settings
-    # With 0, Ray uses 127.0.0.1 instead of the address of a network card.
+    # Despite its name, the last variable also works on Linux. With "0", Ray uses 127.0.0.1 instead
+    # of the address of a network card.
     return settings | {
         "RAY_AUTH_MODE": "token",
         "RAY_AUTH_TOKEN": token,

@@ -52,9 +52,11 @@ def prepare_process(
 
 
 def check_certificates_for_unix_user() -> None:
-    """Raise Unavailable if Ray uses an operator's certificates.
+    """Raise Unavailable if Ray uses an operator's certificates instead of KeepStep's.
 
-    A coordinator that cannot read them could not even report its refusal.
+    Call this before starting a job that must run as its project's Unix user. As that user, the
+    job's coordinator may be unable to read the operator's certificates. It could then not even
+    report the problem, so the server checks first.
     """
     if ray_tls.is_enabled() and not ray_tls.uses_derived_authority():
         raise Unavailable(
@@ -69,6 +71,10 @@ def lacks_tls(head: str) -> bool:
 
 
 def _read_strong_token() -> str:
+    """Return Ray's token. Raises Unavailable if it is missing, unreadable or too short.
+
+    The certificates derive from the token, so anyone who sees one can test guesses offline.
+    """
     remedy = (
         f"Set RAY_AUTH_MODE=token and the same {TOKEN} on all machines. "
         "`openssl rand -hex 32` makes one"

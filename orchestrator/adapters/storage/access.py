@@ -36,9 +36,10 @@ PASSAGES = {"jobs": 0o1005, "bundles": 0o1001, "uploads": 0o1001}
 
 
 def restrict_storage(url: str) -> None:
-    """Close KeepStep's folders in storage to users that share no group with it.
+    """Close KeepStep's folders in storage to users that share no group with KeepStep's own user.
 
-    Raises SettingsError if all users can write there.
+    Passages stay as they are, because they are open on purpose. Remote storage is left alone.
+    Raises SettingsError if all users can write to the storage.
     """
     home = local_path(url)
     if home is None:
@@ -61,9 +62,9 @@ def _is_passage(folder: Path) -> bool:
 
 
 def open_passages(url: str) -> None:
-    """Let the Unix users of projects reach what is meant for them.
+    """Let the Unix users of projects pass through local storage to their jobs, bundles and uploads.
 
-    Raises OSError, with the remedy if a folder above is closed.
+    Raises OSError. If a parent of the storage is closed to those users, the error has the remedy.
     """
     home = local_path(url)
     if home is None:
@@ -75,6 +76,7 @@ def open_passages(url: str) -> None:
     obstacle = _find_obstacle(home, "the storage", MOVE_STORAGE)
     if obstacle:
         raise PermissionError(obstacle)
+    # Each passage gets the mode of a closed folder, plus the bits that let other users through.
     for name, mode in PASSAGES.items():
         ensure_mode(home / name, restricted_mode(home / name) | mode)
     ensure_mode(home, home.stat().st_mode | stat.S_IXOTH)
@@ -107,7 +109,10 @@ def inspect_isolation(url: str) -> IsolationSupport:
 
 
 def share_by_name(url: str) -> None:
-    """Let all who know its name read a bundle or an upload. Raises OSError."""
+    """Make a bundle or an upload in local storage readable for all users. Raises OSError.
+
+    Other users cannot list the passage that holds it, so only those who know its name can find it.
+    """
     top = local_path(url)
     if top is not None and top.exists():
         for path in (top, *top.rglob("*")):

@@ -60,6 +60,7 @@ class StoredCheckpoints:
         # Unavailable. So this returns None for a missing checkpoint, and raises StateError for what
         # the user must fix.
         def read_step() -> int | None:
+            # For a remote URL, an unknown scheme or a missing driver is the user's to fix.
             if local_path(url) is None and (problem := find_url_problem(url)):
                 raise StateError(problem)
             try:

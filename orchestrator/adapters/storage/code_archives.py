@@ -159,6 +159,7 @@ def _copy_entry(tar: tarfile.TarFile, member: tarfile.TarInfo, bundle: zipfile.Z
     name = member.name.removeprefix("./")
     if member.isdir() and name == ".":
         return
+    # The check takes a name as zipfile has cleaned it, and its raw form. Here they are the same.
     zip_check.check_name(name, name)
     if member.isdir():
         folder = zipfile.ZipInfo(f"{name}/", EPOCH)

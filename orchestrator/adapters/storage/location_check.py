@@ -32,9 +32,11 @@ def require_home(store: SqlStore, url: str) -> None:
 
 
 def require_files(store: SqlStore, url: str) -> None:
-    """Like ``require_home``, but also require the marker if the URL is the same.
+    """Check that ``url`` holds the jobs' files, and record it as their storage.
 
-    An unmounted share would look as if all jobs were deleted.
+    Raises SettingsError if ``url`` is the recorded storage but has no marker: an unmounted share
+    would look as if all jobs were deleted. Also raises it if active jobs have their files in other
+    storage than ``url``.
     """
     mark = store.installation()
     if store.storage() == url and not _still_has_marker(url, mark):
@@ -48,6 +50,8 @@ def require_files(store: SqlStore, url: str) -> None:
 def require_marker(store: SqlStore, url: str) -> None:
     """Raise OSError if ``url`` has lost its marker, as a bare mount point has."""
     mark = store.installation()
+    # Expect a marker only if the database has recorded this storage, which it does once the marker
+    # exists.
     if store.storage() == url and not _has_marker(url, mark):
         raise OSError(
             f"{url} is probably not mounted. Mount it. "

@@ -239,7 +239,8 @@ def _locate_position(log_files: Sequence[LogFile], after: LogPosition) -> tuple[
                 return index, after.offset  # at the end, the usual case when a log is followed
             head_bytes = min(HEAD_BYTES, after.offset)
             head = log_file.slice(0, head_bytes)
-            # A head that is too short means that the part was rotated after it was listed.
+            # If we got too few bytes, rotation has renamed the part since it was listed. We cannot
+            # compare the checksum then, so the inode alone decides.
             if len(head) < head_bytes or _build_position(log_file, after.offset, head) == after:
                 return index, after.offset
     return None

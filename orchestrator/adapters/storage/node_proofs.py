@@ -83,7 +83,9 @@ class NodeProofs:
         self._is_built_in = is_built_in
         self._wake = wake
         self._states: dict[str, _ProofState] = {}
-        # For a bucket, this stays False until a node passes, because jobs may bring the only login.
+        # Failed proofs count only if nodes are expected to have access. Nodes may lack a login for
+        # a bucket on purpose, because jobs can bring their own. So there this is False until a node
+        # passes.
         self._nodes_have_access = is_built_in or local_path(url) is not None
 
     def proofs(
@@ -180,12 +182,14 @@ class NodeProofs:
 def challenge_node(url: str, ask: Callable[[str], str | None]) -> str | None:
     """Return why a node failed to prove that it shares the storage, or None if it passed.
 
-    Unlike ``challenge_peer``, this blames the node only if the storage works for the server. Raises
-    StorageUnusable, and what ``ask`` raises.
+    ``ask`` sends a nonce to the node, and returns the node's problem or None. The node is blamed
+    only if the storage works for the server. Otherwise this raises StorageUnusable. It also raises
+    what ``ask`` raises.
     """
     why = challenge_peer(url, ask)
     if why is not None:
-        if why.startswith("DISK_FULL"):  # the node has seen our file
+        # With a full disk, the node has found our file and only failed to write its reply.
+        if why.startswith("DISK_FULL"):
             raise StorageUnusable("it is full")
         # Raise instead if the server cannot write there now: the storage is a bare mount point, or
         # an outage began during the challenge.

@@ -141,4 +141,5 @@ def _upload_tree(root: LocalFolder, top: str, target: LocalFolder | RemoteFolder
             raise OSError(f"{path!r} in {root.url} is a mount point, unreadable or too deep")
         if stat.S_ISREG(info.st_mode):
             folder, name = locate_file(target, path)
+            # The read fails if the file changes meanwhile. We need no callback for each chunk.
             folder.write(name, read_unchanged(root, path, info, lambda: None))

@@ -107,7 +107,8 @@ class UploadStore:
             updated_at=time.time(),
         )
         _write(folder, SUMMARY, json.dumps(asdict(upload)).encode())
-        # The stored summary is about all parts. This sender's answer counts only their own.
+        # The stored summary counts every stored part. In the answer to a ``sender``, a part is
+        # still missing until there is a receipt that this user has sent it.
         if sender is not None:
             sent = stored & {file.name for file in self._receipts(upload_id, sender).files()}
             missing = [part for part in dict.fromkeys(manifest.parts) if part not in sent]
@@ -169,9 +170,7 @@ class UploadStore:
     def remove_incomplete(self, moment: float, needed: Collection[str] = ()) -> list[str]:
         """Remove incomplete uploads that no client has continued since ``moment`` (Unix seconds).
 
-        Return their ids.
-
-        ``needed``: the URLs of uploads that must stay.
+        Return their ids. ``needed``: the URLs of uploads that jobs still refer to, which stay.
         """
         abandoned = [
             upload.id for upload in self.all() if not upload.complete and upload.updated_at < moment

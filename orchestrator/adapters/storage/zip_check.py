@@ -206,6 +206,7 @@ def check_name(name: str, raw: str) -> None:
         raise BadBundleError(f"{raw!r} has a backslash or NUL in its name; {PLAIN_PATHS}")
     if name.startswith("/") or DRIVE.match(name) or any(part in ("", ".", "..") for part in parts):
         raise BadBundleError(f"{name!r} is not a path inside the folder; {PLAIN_PATHS}")
+    # "surrogatepass" lets us measure a name that is not valid Unicode. The last check refuses it.
     if len(name.encode("utf-8", "surrogatepass")) > MAX_NAME:
         raise BadBundleError(
             f"a name of {len(name)} characters is too long; the limit is {MAX_NAME} bytes"

@@ -51,8 +51,9 @@ def isolation_gaps(
     An installation that only admins use has none.
     """
     shared = shared_projects(projects, users)
-    # An exposed project has no Unix user of its own. The jobs of an isolated one are to run as such
-    # a user, so each of the installation's obstacles makes them fail.
+    # An exposed project names no Unix user, and KeepStep cannot switch to one. All other projects
+    # are isolated: their jobs must run as their own Unix user. ``support.obstacles`` lists what
+    # prevents that on this installation, and each obstacle makes those jobs fail.
     exposed = [
         project for project in shared if not support.switches_users and project.unix_user is None
     ]

@@ -22,7 +22,10 @@ class UserLimits:
     storage_gb: float = 10_000
 
     def explain_full_queue(self, user: str, waiting: int, added: int) -> str | None:
-        """Return why a user with ``waiting`` jobs cannot add more; None if they can."""
+        """Return why a user with ``waiting`` jobs cannot queue ``added`` more; None if they can.
+
+        ``added`` is above 1 only for a set of jobs, such as a sweep, that queues several at a time.
+        """
         if waiting + added <= self.waiting_jobs:
             return None
         remedy = (

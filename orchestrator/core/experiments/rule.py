@@ -98,6 +98,7 @@ def _derive_status(
     summary = summarize_members(job, decision.state)
     if ending is not None:
         if not decision.cancels_members:  # all members have ended
+            # Only the outcome of a cancellation has no message of its own.
             return ending.state, ending.reason, ending.message or f"cancelled; {summary}"
         if ending.state is _S.CANCELLED:
             return _S.CANCELLING, Reason.CANCEL_REQUESTED, f"cancel requested; {summary}"
@@ -112,7 +113,8 @@ def _derive_status(
             text = f"suspended, because {hold.why}; {summary}; {hold.remedy}"
             return _S.SUSPENDED, hold.reason, text
         return _S.SUSPENDED, Reason.SUSPENDED, f"suspended; {summary}"
-    # If no member runs, quote why the first one waits, unless its reason is only routine.
+    # If no member runs, quote why the first unfinished one waits. Skip routine reasons: it was just
+    # submitted or resumed, or it has paused at a rung, where members are compared.
     waiting = None if has_running else _find_open_member(experiment)
     why_waiting = ""
     if waiting and waiting.reason not in (Reason.SUBMITTED, Reason.AT_RUNG, Reason.RESUMED):

@@ -46,11 +46,13 @@ def list_rung_steps(job: Job) -> list[int | None]:
     halving = job.spec.sweep.halving
     if halving is None:
         return [None]
+    # A sweep that starts from a checkpoint counts the distance to its rungs from that step.
     start_step = job.origin.step if job.origin else 0
     members = job.spec.sweep.size
     steps_to_rung = halving.min_steps
     rung_steps: list[int | None] = []
-    # Each rung leaves 1 in ``factor`` members, and lies ``factor`` times as far from the start.
+    # Each rung leaves 1 in ``factor`` members, and lies ``factor`` times as far from the start as
+    # the rung before. The script ends at ``success.steps``, which a spec with halving must set.
     while members > 1 and start_step + steps_to_rung < (job.spec.success.steps or 0):
         rung_steps.append(start_step + steps_to_rung)
         members = math.ceil(members / halving.factor)
@@ -84,7 +86,8 @@ def advance_sweep(
 ) -> None:
     """Add a sweep's next moves: save new results, then start members or judge the rung.
 
-    A sweep whose first members all fail starts no more, and ends.
+    A sweep whose first members all fail starts no more, and ends. ``may_start`` is False while the
+    sweep must start no jobs, for example because it is being suspended.
     """
     sweep = job.spec.sweep
     assert sweep is not None
@@ -104,6 +107,8 @@ def advance_sweep(
             decision.state = replace(decision.state, ending=ending)
     elif may_start and (unstarted or experiment.due):
         still_active = len(experiment.active) - len(decision.members)  # less those just settled
+        # One pass of the reconciler starts at most MOST_STARTS members. Later passes start the
+        # rest.
         free_places = min(MOST_STARTS, sweep.max_parallel - still_active)
         _start_members(job, experiment.due, free_places, decision)
     elif experiment.all_members and not unstarted:
@@ -133,7 +138,8 @@ def _settle_member(
         )
     else:
         return
-    # Its run time is its age less its waits. The sweep's total grows by the part that is new.
+    # A job's run time is its age less its waits. ``member.run_s`` is the part that the sweep's
+    # total has counted at earlier rungs, so only the rest is added below.
     run_s = member.run_s
     if job is not None:
         stopped_at = job.ended_at or job.suspended_at or now
@@ -163,6 +169,7 @@ def _start_members(
             old_job.member_of != job.id and old_job.state is not JobState.SUCCEEDED
         ):
             spec = member_spec(job.spec, member.number)
+            # The new job starts from the old job's checkpoint, and counts its run time from zero.
             start = MemberStart(replace(active, run_s=0.0), spec, stop_at, follows=old_job)
             decision.starts.append(start)
         else:
@@ -266,12 +273,16 @@ def _decide_outcome(
 
 
 def _describe_member(sweep: Sweep, member: ExperimentMember) -> str:
+    """Return a member's name, parameters and score, as the subject of a sentence in a message.
+
+    The text ends with a comma, after which the caller adds the verb.
+    """
     assert sweep.metric is not None
-    given = " ".join(
+    parameters = " ".join(
         f"{name}={value}" for name, value in member_values(sweep, member.number).items()
     )[:500]
     return (
-        f"{member.name} ({member.job_id}), with {given} and {sweep.metric.name} "
+        f"{member.name} ({member.job_id}), with {parameters} and {sweep.metric.name} "
         f"{format_cell(member.score)},"
     )
 

@@ -108,6 +108,7 @@ def _write_notes(job: Job, shown_count: int, steps_run: float) -> list[str]:
         notes.append(
             f"The totals of steps and cost leave out {job.parent}, which this sweep retries."
         )
+    # The last entry is None, for the end of the script, and is left out.
     rung_steps = [f"{step:,}" for step in list_rung_steps(job) if step]
     if sweep.halving and rung_steps:
         start_step = job.origin.step if job.origin else 0
@@ -130,6 +131,8 @@ def _build_member_entry(
     assert sweep.spec.sweep is not None
     member, job = observed
     state = "deleted" if job is None else job.state.value
+    # ``stop_at`` is the step of a member's rung. A member with a score there was not promoted if
+    # the sweep has moved on to a later rung without it.
     is_left_behind = sweep.set_state is not None and member.rung < sweep.set_state.rung
     if job is not None and job.stop_at is not None and member.score is not None and is_left_behind:
         state = "not promoted"

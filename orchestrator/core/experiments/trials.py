@@ -146,6 +146,7 @@ class TrialResult:
         job = self.job
         ran_without_steps = job.spec.trial and job.started_at and not job.best_step
         if ran_without_steps and job.state is not JobState.FAILED:
+            # The study cancels a trial that reports no step for that long.
             when = " within timeouts.start_s" if job.state is JobState.CANCELLED else ""
             remedy = "Call `run.restore` and `run.step`, or add KeepStep's callback."
             return f"{job.name} reported no step{when}. {remedy}"
@@ -153,7 +154,8 @@ class TrialResult:
             job.spec.trial is not None
             and (job.best_step or 0) >= self.first_step + job.spec.trial.steps
         )
-        # A shell script may fail after the last step, because the trial's end skips code.
+        # A trial exits right after its last step, and skips the rest of the training script. A
+        # shell script around it may then fail, but the measurement is complete.
         if job.state is JobState.SUCCEEDED or (job.state is JobState.FAILED and has_all_steps):
             return None
         if job.reason == Reason.RUN_TIMEOUT:
@@ -218,9 +220,9 @@ class StudyContext:
     def run(self, name: str, **trial: Any) -> TrialResult:
         """Return the result of the trial ``name``, or ask for that trial to be run.
 
-        Until it has ended, this raises TrialNeededError. The study's rule then starts it, and later
-        evaluates the study again from its beginning. ``trial``: changes to that section of its
-        spec.
+        Until the trial has ended, this raises TrialNeededError. The server then starts the trial,
+        and later evaluates the study again from its beginning. ``trial``: changes to the section
+        ``trial`` of the planned spec.
         """
         if name in self.ended:
             return self.ended[name]
@@ -238,10 +240,12 @@ def study_name(spec: JobSpec, study: Study) -> str:
 def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
     """Return ``spec`` as a short run under the name NAME-KIND-``name``.
 
-    ``trial``: more fields of that section. Raises InvalidSpecError. The trial keeps its number of
-    ranks, survives NaN, need not finish the job's work, and stays out of the job's storage.
+    ``trial``: more fields for the spec's section ``trial``. Raises InvalidSpecError. The trial
+    keeps its number of ranks, survives NaN, need not finish the job's work, and stays out of the
+    job's storage.
     """
-    # A trial that logs fingerprints of its state takes a snapshot after every step.
+    # A trial that logs fingerprints of its state tests whether the job resumes exactly. It takes a
+    # snapshot after every step, so that it can resume wherever the study interrupts it.
     snapshot_every_steps = 1 if trial.get("fingerprints") else spec.checkpoint.snapshot_every_steps
     checkpoint = CheckpointSection(every_steps=None, snapshot_every_steps=snapshot_every_steps)
     cleared_fields: dict[str, Any] = {
@@ -276,11 +280,13 @@ def measure_timing(trial: TrialResult) -> TrialTiming:
     job = trial.job
     # Each rank reports the sums of its step times. Use only ranks that have timed enough steps.
     times = [rank.times for rank in trial.ranks if rank.times and rank.times.steps >= FEWEST_TIMED]
+    # A trial that was cut short at its time limit or at the study's target still shows its speed,
+    # but not how long the script takes to end.
     was_stopped = job.reason == Reason.RUN_TIMEOUT or job.is_at_target
     if trial.failure and not (was_stopped and times):
         raise UnusableTrialError(trial.failure)
     # Prefer the ranks that measure their communication. In TensorFlow, only rank 0 does.
-    times = [one for one in times if one.communication is not None] or times
+    times = [rank_times for rank_times in times if rank_times.communication is not None] or times
     steps = [step for step in map(mean_step, times) if step]
     if not steps:
         raise UnusableTrialError(
@@ -293,13 +299,16 @@ def measure_timing(trial: TrialResult) -> TrialTiming:
         communication=median(step.communication for step in steps),
         checkpoint=median(step.checkpoint for step in steps),
     )
-    measures_communication = all(one.communication is not None for one in times)
-    measures_data_wait = all(one.data_wait is not None for one in times)
+    measures_communication = all(rank_times.communication is not None for rank_times in times)
+    measures_data_wait = all(rank_times.data_wait is not None for rank_times in times)
     # The ledger has the time for starting and ending, summed over all attempts of the trial.
     seconds = trial.totals.seconds
     attempts = max(1, job.attempt)
     return TrialTiming(
-        step_s=median((one.seconds - one.compile) / one.steps for one in times),
+        # Unlike ``parts.seconds``, this includes the time between steps, such as evaluation.
+        step_s=median(
+            (rank_times.seconds - rank_times.compile) / rank_times.steps for rank_times in times
+        ),
         start_s=(seconds.get(Bucket.STARTUP, 0.0) + seconds.get(Bucket.FIRST_STEP, 0.0)) / attempts,
         end_s=0.0 if was_stopped else seconds.get(Bucket.ENDING, 0.0) / attempts,
         parts=parts,

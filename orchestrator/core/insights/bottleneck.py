@@ -90,6 +90,7 @@ def mean_step(times: StepTimes | None) -> MeanStep | None:
     """Return the mean step, or None if no step was measured."""
     if times is None or times.steps <= 0:
         return None
+    # Evaluation, which is ``between_steps``, and compiling are not part of a step.
     seconds = times.seconds - times.between_steps - times.compile
     if seconds <= 0:
         return None

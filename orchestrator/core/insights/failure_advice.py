@@ -15,12 +15,14 @@ USER_CLASSES = (FailureClass.USER, FailureClass.OUT_OF_MEMORY)
 def advise_after_failure(job: Job) -> str | None:
     """Return advice that ends with the command to run, or None.
 
-    A member gets none, because you retry its whole sweep or study.
+    A member of a sweep or study gets none, because the user retries the whole sweep or study.
     """
     if job.state is not JobState.FAILED or job.member_of:
         return None
     retry = f"keepstep retry {job.id}"
-    if job.reason == Reason.NON_FINITE and retry in job.message:  # that command also names the step
+    # After a NaN or an infinity, the job's message may already have a retry command. That one is
+    # better than ours, because it also names the step to go back to.
+    if job.reason == Reason.NON_FINITE and retry in job.message:
         return None
     if job.reason == Reason.RUN_TIMEOUT:
         return f"To give the job all of `timeouts.run_hours` again, run `{retry}`"
@@ -32,6 +34,7 @@ def advise_after_failure(job: Job) -> str | None:
     if not _is_user_error(job):
         return None
     fix = "Fix the error. If it is in the job spec, add `--set FIELD=VALUE`."
+    # A bundle is the uploaded code. If the job has one, the retry must upload the fixed code.
     if job.spec.bundle is None:
         return f"{fix} Then run `{retry}`"
     return f"{fix} Then run this in the folder of your code: `{retry} --working-dir .`"

@@ -61,6 +61,8 @@ def assign_jobs(usage: Mapping[str, Usage], cluster: ClusterView) -> dict[str, U
             if rank.local_rank != 0:  # the first rank of a node names all the job's GPUs there
                 continue
             node_id = rank.node_id
+            # Skip a node that the attempt no longer holds, that has no sample, or that is not in
+            # the cluster.
             if node_id in held_ids and node_id in usage and node_id in nodes:
                 gpus = _select_gpus(
                     usage[node_id].gpus, nodes[node_id], attempt.gpus_per_node, rank.node_gpus
@@ -124,6 +126,7 @@ def find_idle_gpus(since: Mapping[HeldGpu, float], now: float) -> dict[str, Idle
 
 
 def warn_of_idle_gpus(attempt: Attempt, idle: IdleGpus, now: float) -> JobEvent:
+    """Return the event that tells the user which of the job's GPUs are ``idle``."""
     names = [
         f"GPU {number} of {place.label}"
         for place in attempt.nodes

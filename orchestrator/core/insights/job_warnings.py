@@ -108,11 +108,14 @@ def select_incident_warnings(incident: Incident, warnings: Iterable[JobEvent]) -
 
 def _concerns_incident(warning: JobEvent, incident: Incident) -> bool:
     """Return whether a warning puts the resume after this incident in doubt."""
-    # One resume may close the incidents of several generations, so match this one by its text.
+    # RESUME_DIFFERS is matched by its text instead of its generation, because one resume may close
+    # the incidents of several generations.
     if warning.reason == EventReason.RESUME_DIFFERS:
         return incident.verification is Verification.DIFFERS and warning.message.startswith(
             incident.verification_detail
         )
+    # Each reason puts in doubt all resumes, none, or only the one that follows the warning's
+    # generation.
     scope = WARNINGS[warning.reason]
     return scope is WarningScope.EVERY_RESUME or (
         scope is WarningScope.ONE_RESUME and warning.generation == incident.generation

@@ -56,6 +56,8 @@ def explain_missing_files(report: GroupReport, job: Job) -> GroupReport:
 
 def _explain_incident(incident: Incident, job: Job) -> str | None:
     """Return the remedy if the incident's error names an ignored file or a missing module."""
+    # Search the error output from its last line back. Try only MAX_PATHS paths, because the
+    # reconciler repeats this in every pass.
     lines = reversed(_MISSING_FILE_LINE.findall(incident.excerpt))
     paths = (path for line in lines for path in _guess_paths(line, job.id))
     first_match = next(_match_rules(islice(paths, MAX_PATHS), job.spec.left_out), None)
@@ -67,9 +69,9 @@ def _explain_incident(incident: Incident, job: Job) -> str | None:
     if incident.cause == FailureCause.CANNOT_PREPARE:
         return None
     if incident.kind is FailureClass.USER and (module := _MISSING_MODULE.search(incident.evidence)):
-        more = "" if job.spec.runtime else ", with `inherit: true` to keep the node's packages"
+        inherit = "" if job.spec.runtime else ", with `inherit: true` to keep the node's packages"
         return (
-            f"if {module[1]} is not your own code, add its package to `runtime.packages`{more}; "
+            f"if {module[1]} is not your own code, add its package to `runtime.packages`{inherit}; "
             "for `keepstep run`, use --with"
         )
     return None

@@ -129,11 +129,12 @@ def explain_missing_copy(job: Job, site: CopySite) -> str:
 
 
 def describe_cost(job: Job) -> str | None:
-    """Return what a failure costs at the job's level of protection, without the last period."""
+    """Say what a failure costs at the job's level of protection. The text has no final period."""
     report = job.protection.report
     if report is None:
         return None
     places = "the working directory or KEEPSTEP_CHECKPOINT_DIR"
+    # KeepStep can also keep the files of other folders, but not for a job in a container.
     if job.spec.runtime is None or job.spec.runtime.image is None:
         places += ", or put their folder's absolute path in `env`"
     return (
@@ -157,8 +158,8 @@ def _describe_lost_steps(job: Job, report: ProtectionReport) -> str:
 
 def _estimate_loss_from_start(job: Job) -> WorkAtRisk | None:
     """Return what a job without any saved state would repeat: all its steps. None if unknown."""
-    # A script may run several trainings. If its newest one runs without KeepStep, any reported
-    # steps belong to an earlier one.
+    # A script may run several trainings. If its newest one runs without KeepStep ("has stepped
+    # down"), any steps that the job has reported (``best_step``) belong to an earlier training.
     is_of_earlier_stage = job.protection.has_stepped_down and job.best_step is not None
     if not is_training(job) or not job.step or is_of_earlier_stage:
         return None

@@ -121,7 +121,7 @@ def book_time(
         update = replace(update, events=(*update.events, _warn_of_wrong_times(job, attempt, now)))
     is_routine = not update.events and attempt.state is before.state and has_same_hardware
     if is_routine and not at_once and abs(_posting_lag_s(attempt, meter)) < MAX_UNPOSTED_S:
-        # Only the meter.
+        # Save only the meter, and leave the periods for a later booking.
         return replace(update, attempt=replace(attempt, meter=meter), changed=True)
     shares = old_meter.open[-1].shares
     if not has_same_hardware:
@@ -188,6 +188,7 @@ def book_late_timesheet(
 
 def waits_until(job: Job, attempt: Attempt | None, now: float) -> WaitTimes:
     """Return the job's waits, including the current one. ``attempt``: its newest."""
+    # Waiting for other jobs to end (``chain.awaits``) does not count as time in the queue.
     if job.state is JobState.PENDING and not job.chain.awaits:
         return replace(
             job.waits, queued_s=job.waits.queued_s + max(0.0, now - waiting_since(job, attempt))
@@ -244,7 +245,8 @@ def classify_extra_nodes(indexes: set[int], report: NodeReport) -> dict[int, Buc
         return buckets
     changing = billed - spares - report.lineup  # they warm up, or hand over their state
     sick = set(report.sick)
-    # One arriving node counts as a recovery for each faulty one. Other changes are moves.
+    # Count as a recovery: a sick node, and one arriving node for each training node that is sick or
+    # gone. A draining node is leaving, so it replaces none. Other changes are planned moves.
     faulty = report.lineup & (sick | report.gone)
     replacements = sorted(changing - report.draining)[: len(faulty)]
     for index in changing:
@@ -317,7 +319,8 @@ def _advance_meter(
     report = view.report
     if report is None or report.timesheet is None:
         return meter
-    if report.version < attempt.report_version and report.outcome is None:  # it is outdated
+    # Ignore an outdated report. One with an outcome always counts, because outcomes are final.
+    if report.version < attempt.report_version and report.outcome is None:
         return meter
     adopted = _adopt(meter, report.timesheet, attempt.created_at)
     longest_possible_s = max(now - attempt.created_at, observed_s) + CLOCK_SKEW_S
@@ -357,7 +360,8 @@ def _adopt(meter: AttemptMeter, timesheet: Timesheet, created_at: float) -> Atte
         by_server_clock_s = meter.read_at - timesheet.age_s - created_at
         readings = (by_node_clock_s, by_server_clock_s)
         start_s = min((reading for reading in readings if reading >= 0), default=0.0)
-        # Bill no more of that start than the server has watched, or else ``UNWATCHED_START_S``.
+        # Bill that start only as far as the server has watched it. The first ``UNWATCHED_START_S``
+        # count even if no server has watched.
         watched_s = max(0.0, meter.unreported_s - timesheet.age_s)
         billed_s = min(start_s, max(watched_s, UNWATCHED_START_S))
         meter = replace(meter, lead_in=add_buckets({_first_bucket(timesheet): billed_s}))
@@ -371,8 +375,8 @@ def _adopt(meter: AttemptMeter, timesheet: Timesheet, created_at: float) -> Atte
         meter = replace(
             meter,
             lead_in=add_buckets(meter.lead_in, old_timesheet.settled, old_pending, gap),
-            # ``meter.steps`` says up to which count of the timesheet the steps are posted. The new
-            # timesheet counts from 0, so a negative value carries over the old steps that are not.
+            # ``meter.steps`` is how many of the sheet's steps are posted. The new sheet counts from
+            # 0, so start below 0 by the old sheet's unposted steps. The next posting adds them.
             steps=min(0, meter.steps - old_timesheet.steps),
         )
     return replace(meter, sheet=timesheet, unreported_s=0.0)
@@ -383,10 +387,8 @@ def _first_bucket(timesheet: Timesheet) -> Bucket:
 
     An attempt that follows a lost one has no start-up, only recovery.
     """
-    used_buckets = {
-        *add_buckets(timesheet.settled),
-        timesheet.pending,
-    }  # adding drops the empty ones
+    # ``add_buckets`` drops the buckets that have no seconds.
+    used_buckets = {*add_buckets(timesheet.settled), timesheet.pending}
     if Bucket.RECOVERY in used_buckets and Bucket.STARTUP not in used_buckets:
         return Bucket.RECOVERY
     return Bucket.STARTUP
@@ -397,18 +399,21 @@ def _guess_unsettled_time(
 ) -> tuple[tuple[Bucket, float], ...]:
     """Return (bucket, seconds) for the time that the coordinator has not settled.
 
-    First comes what it left pending, then what it never reported. If a failure ended the attempt,
-    both count as recovery, unless the job's work was not measured anyway.
+    First comes the timesheet's pending time, then the time that it never reported. If a failure
+    ended the attempt, both count as recovery, unless the script reports no steps (``UNMEASURED``).
     """
     timesheet = meter.sheet or Timesheet()
     has_failed = attempt.outcome is Outcome.LOST and attempt.reason not in ON_PURPOSE
     if has_failed and timesheet.pending is not Bucket.UNMEASURED:
         return ((Bucket.RECOVERY, timesheet.pending_s + meter.unreported_s),)
+    # An attempt that has never sent a timesheet was still starting. After a timesheet, we cannot
+    # tell what the time was used for.
     unreported_bucket = Bucket.UNMEASURED if meter.sheet else Bucket.STARTUP
     return (timesheet.pending, timesheet.pending_s), (unreported_bucket, meter.unreported_s)
 
 
 def _only_adds_idle_gpus(old: tuple[HardwareShare, ...], new: tuple[HardwareShare, ...]) -> bool:
+    """Return whether ``new`` is the same hardware as ``old``, but with more idle GPUs."""
     if sum(share.idle_gpus for share in new) <= sum(share.idle_gpus for share in old):
         return False
     old_hardware = [replace(share, idle_gpus=0) for share in old]

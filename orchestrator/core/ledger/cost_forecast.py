@@ -42,6 +42,8 @@ class CostAllowance:
         seconds = max(0.0, self.limit.amount - self.spending.spent) / self.spending.hourly * HOUR
         if self.limit.month is not None:
             reached_at = now + min(seconds, 32 * 24 * HOUR)  # 32 days always reach another month
+            # ``in_month`` returns a fresh limit for another month. The limit then resets before the
+            # spending reaches it.
             if self.limit.in_month(reached_at) != self.limit:
                 return math.inf
         return seconds

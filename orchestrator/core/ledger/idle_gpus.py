@@ -76,16 +76,19 @@ class IdleGpuReport:
 
 
 def count_gpus(nodes: Iterable[Node], attempts: Iterable[Attempt]) -> dict[LabelPairs, GpuCapacity]:
-    """Count the GPUs of all reachable nodes by their labels.
+    """Count the total, idle and cordoned GPUs of all reachable nodes, by the nodes' labels.
 
-    A job holds what its ledger books, including spare nodes.
+    A GPU is idle unless a job holds it. A job holds the GPUs that it pays for, including those of
+    its spare nodes.
     """
     held_gpus = Counter[str]()
     for attempt in attempts:
         if attempt.state is not AttemptState.ENDED:
+            # The indexes of the nodes that are lost or have left the attempt.
             gone = attempt.meter.gone if attempt.meter else ()
             for node_id in {place.node_id for place in attempt.nodes if place.index not in gone}:
                 held_gpus[node_id] += attempt.gpus_per_node
+    # Callers multiply the counts by seconds, so this 1 adds up to the time that we have watched.
     by_labels: dict[LabelPairs, GpuCapacity] = {(): GpuCapacity(watched=1)}
     for node in nodes:
         if node.gpus and node.state is NodeState.READY:
@@ -120,7 +123,11 @@ def add_capacity_time(
 
 
 def sum_idle_time(priced: Iterable[tuple[GpuCapacity, HourlyRate]]) -> IdleGpuTime:
-    """Sum up GPU seconds into hours and the cost of the idle ones. Each rate is that of one GPU."""
+    """Return the idle, cordoned and total GPU hours, and what the idle ones cost.
+
+    Each item has the GPU seconds of one kind of node, and the hourly rate of one of its GPUs. The
+    cost is None if no GPU has a price. A missing price is named only if such GPUs were idle.
+    """
     total = GpuCapacity()
     costs = []
     missing_prices = frozenset[str]()

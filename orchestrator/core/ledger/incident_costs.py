@@ -109,17 +109,20 @@ class _OutageTimeline:
         node.
         """
         end = period.start + sum(period.buckets.values())
-        # The first incident that is not a restart in place gets all of it.
+        # A restart in place uses no replacement. So the first other incident, in this period or up
+        # to WARM_UP_S after it, gets all of the time.
         for index in self._find_between(period.start, end + WARM_UP_S):
             if self.incidents[index].action is not FollowUp.RESTART:
                 return {index: 1.0}
-        return dict.fromkeys(self._find_between(period.start, end), 1.0)  # the lost node came back
+        # The replacement was not needed, because the lost node came back. The period's incidents,
+        # if any, share the time equally.
+        return dict.fromkeys(self._find_between(period.start, end), 1.0)
 
     def weigh_lost_time(self, period: LedgerEntry) -> dict[int, float]:
         """Return each incident's weight in the period's lost time.
 
-        A period keeps only sums, so the outages in it share them by their length. Without one, the
-        nearest outage gets all.
+        A period records how much time was lost, but not when. So each outage is weighted by its
+        overlap with the period. If none overlaps, the nearest outage gets all.
         """
         start = period.start
         end = start + sum(period.buckets.values())
@@ -129,8 +132,9 @@ class _OutageTimeline:
             for index in overlapping
         }
         last_index = len(self.incidents) - 1
-        # The steps that a job lost for good were written off in the periods that made them. That
-        # time lies in no outage, and belongs to the last incident.
+        # If the job has not recovered from its last incident, its unsaved steps are lost for good.
+        # The ledger has booked them as repeated steps in the periods in which they were trained.
+        # That time lies before the outage, so add it to the last incident here.
         if _has_unsaved_steps(self.incidents[last_index]):
             lost_s = sum(period.buckets.get(bucket, 0.0) for bucket in FAILURES)
             unexplained_s = max(0.0, lost_s - sum(seconds.values()))

@@ -74,10 +74,13 @@ class HourlyRate:
 
 
 def compute_rate(prices: Sequence[Price], shares: Sequence[HardwareShare], at: float) -> HourlyRate:
-    """Return the rate at ``at`` (Unix seconds).
+    """Return what ``shares`` cost per hour at the time ``at`` (Unix seconds).
 
-    The row with the most conditions wins, then the newest, then the last. Cores that come with GPUs
-    need no price, because GPU prices usually include them.
+    A share is the GPUs and cores that a job holds on nodes with the same labels. Each of ``prices``
+    is a row of the price table, and applies to nodes that have all labels in its ``conditions``.
+    Of those rows, the one with the most conditions wins, then the newest, then the last listed.
+
+    Cores that come with GPUs need no price, because GPU prices usually include them.
     """
     valid = sorted(
         (p for p in prices if p.valid_from.timestamp() <= at),

@@ -20,10 +20,12 @@ FORGOTTEN = "the database was restored from a backup that is older than the end 
 def catch_up_job(
     job: Job, attempt: Attempt | None, number: int, generation: int, now: float
 ) -> JobUpdate | None:
-    """Return the next step toward the attempt ``number`` and ``generation`` that storage knows.
+    """Return the next update that brings a job from a backup closer to what its folder shows.
 
-    One step ends the attempt that the backup shows as live. The next adds the newer attempt, as a
-    lost one. None: the job is not behind. This costs no restart budget.
+    ``number`` and ``generation`` are those of the newest attempt that storage knows. Catching up
+    takes up to two calls. The first ends ``attempt`` if the backup shows it as live. The second
+    adds the attempt ``number`` as a lost one, and queues the job unless it is suspended or being
+    cancelled. Returns None if the job is not behind. This costs no restart budget.
     """
     if number <= job.attempt:
         return None

@@ -62,6 +62,7 @@ def decide_chained_job(job: Job, parents: Mapping[str, AwaitedJob], now: float) 
         text = "the jobs in `after` have ended; waiting for the scheduler"
         # The job has waited for its parents since its submit, except while it was suspended.
         waits = replace(job.waits, awaited_s=max(0.0, now - job.created_at - job.waits.suspended_s))
+        # ``resumed_at`` makes its wait for nodes count from now.
         released = replace(
             job, chain=chain, reason=Reason.SUBMITTED, message=text, resumed_at=now, waits=waits
         )

@@ -39,7 +39,8 @@ class JobDecision:
         hold: JobHold | None = None,
         must_leave: bool = False,
     ) -> None:
-        # A new time to look again is no change that needs saving, so comparisons leave it out.
+        # ``look_again_at`` is when the reconciler must decide again even if nothing changes. A new
+        # value alone needs no saving, so leave it out of the job that we compare with at the end.
         self._old_job = _replace_if_changed(job, look_again_at=None)
         self._old_attempt = attempt
         self.job = job
@@ -48,7 +49,7 @@ class JobDecision:
         self.must_leave = must_leave  # another job gets its nodes, even if it cannot save
         self._attempt = attempt
         self.reported_texts: list[str] = []
-        # An ended attempt's message came from its group, unless the server has ended it.
+        # An ended attempt's message came from the job's own processes, unless the server ended it.
         if attempt and attempt.outcome and attempt.reason not in _ENDED_BY_SERVER:
             self.reported_texts.append(attempt.message)
         self._deadlines: list[float] = []
@@ -134,7 +135,10 @@ class JobDecision:
         pruned: tuple[str, ...] = (),
         checks: tuple[CheckpointCheck, ...] = (),
     ) -> None:
-        """Save records that a group reported, together with the decision."""
+        """Add records that the job's processes have reported, to be saved with the decision.
+
+        ``pruned`` has the URLs of the checkpoints that were removed.
+        """
         self._events += events
         self._incidents += incidents
         self._checkpoints += checkpoints
@@ -152,10 +156,11 @@ class JobDecision:
         )
         old = self._old_attempt
         new = self._attempt
-        # A new time to look again needs no saving by itself, so compare the jobs without it.
+        # ``look_again_at`` is when the reconciler must decide again: at the earliest deadline. A
+        # new value alone needs no saving, so compare the jobs without it.
         new_job = _replace_if_changed(self.job, look_again_at=None)
         changed = has_records or (new_job, new) != (self._old_job, old)
-        # The store need not write ranks again that are still the very same tuple.
+        # The ranks' column is large, so the store skips it if it is still the very same tuple.
         same_ranks = bool(
             old and new and old.ranks and old.ranks is new.ranks and old.number == new.number
         )

@@ -92,6 +92,7 @@ def build_group_spec(job: Job, attempt: Attempt, layout: StorageLayout) -> Group
         storage_url=storage_url(job.id, spec, layout),
         # A job that has run before has claimed its folder in storage.
         owns_folder=job.started_at is not None or job.checkpoint_step is not None,
+        # Whether the job has chosen its own storage.
         names_storage=spec.checkpoint.storage is not None,
         checkpoint=_convert_section(CheckpointPolicy, spec.checkpoint),
         restart=replace(_convert_section(RestartPolicy, spec.restart), resume=resume),

@@ -82,6 +82,7 @@ def _describe_loss(decision: JobDecision) -> str:
     remark = ""
     if decision.job.best_step is not None and decision.job.attempt:
         remark = unsaved_remark(decision.job, decision.attempt)
+    # ``kept_site`` is set while nodes keep the snapshots of a lost attempt for the next one.
     if decision.job.turn.kept_site is None:
         return remark
     return (
@@ -172,6 +173,8 @@ def suspend_job(decision: JobDecision, text: str) -> None:
         # The message of a suspended attempt says what went wrong, such as a failed save.
         problem = attempt.message if attempt.reason == Reason.SUSPEND_REQUESTED else ""
         text = "; ".join(filter(None, (text, problem, describe_resume_point(decision.job))))
+    # The wait after a preemption counts as suspended time. Add it up before ``suspended_at`` is
+    # overwritten.
     _close_suspension(decision)
     decision.set_job_state(
         JobState.SUSPENDED,
@@ -185,6 +188,8 @@ def suspend_job(decision: JobDecision, text: str) -> None:
 def keep_held(decision: JobDecision, hold: JobHold) -> None:
     """Suspend the job, or keep it suspended, and say what would resume it."""
     if decision.job.state is not JobState.SUSPENDED:
+        # The wait after a preemption counts as suspended time. Add it up before ``suspended_at`` is
+        # overwritten.
         _close_suspension(decision)
         decision.update_job(suspended_at=decision.now, turn=replace(decision.job.turn, claim=None))
     # An attempt that has stopped at its rung has a message only if its save had a problem.
@@ -206,6 +211,7 @@ def requeue_job(decision: JobDecision) -> None:
     its age in the queue. ``suspended_at`` stops the clock of its run limit.
     """
     if decision.attempt.reason == Reason.TOO_FEW_NODES:
+        # Tell the scheduler never to start this job on fewer than all of its nodes.
         decision.update_job(turn=replace(decision.job.turn, elastic=False))
         text = f"{decision.attempt.message}. It starts again when all nodes are free"
     else:
@@ -275,7 +281,11 @@ def run_timeout_text(job: Job) -> str:
 
 
 def is_waiting_for_nodes(job: Job) -> bool:
-    """Return whether the job waits for nodes."""
+    """Return whether the job waits for nodes, and for nothing else.
+
+    A pending job may instead wait for other jobs to end (``chain.awaits``), or pause after it has
+    lost several attempts (``turn.retry_at``).
+    """
     return (
         job.state is JobState.PENDING
         and job.desired is DesiredJobState.RUN

@@ -76,6 +76,7 @@ def update_snapshot_site(update: JobUpdate, nodes: Sequence[Node] | None, now: f
 def _plan_snapshot_removals(job: Job, attempt: Attempt, site: SnapshotSite) -> list[RemoveGroup]:
     """Return the actions that free the snapshots of ``site``, which the job no longer needs."""
     last_ended = attempt.number if attempt.state is AttemptState.ENDED else attempt.number - 1
+    # The site's own attempt has not ended, so it is too early to remove its group.
     if site.attempt > last_ended:
         return []
     # Snapshots can be left with the site's own attempt, and with the last one that has ended. The
@@ -87,6 +88,7 @@ def keep_needed_snapshots(removal: RemoveGroup, job: Job | None) -> RemoveGroup:
     """Make a removal leave the snapshots that the job may still need."""
     if job is None or job.turn.kept_site is None:
         return removal
+    # Attempts pass snapshots on, so any attempt from the site's to the current one may hold them.
     return replace(
         removal, keep_snapshots=job.turn.kept_site.attempt <= removal.attempt <= job.attempt
     )
@@ -111,7 +113,8 @@ def _next_site(job: Job, attempt: Attempt, now: float) -> SnapshotSite | None:
     if attempt.reason == Reason.NO_ROOM_FOR_CHECKPOINT:
         return None
     if site.is_kept or _is_lost_unsaved(job, attempt):
-        # Setting ``waits_since`` marks the site as kept.
+        # Setting ``waits_since`` marks the site as kept. ``ready_nodes`` is the most ready nodes
+        # that the cluster has had during a wait, so its count starts over.
         return replace(site, waits_since=site.waits_since or now, ready_nodes=0)
     return None
 
@@ -152,6 +155,7 @@ def _update_waiting_site(
     some is ready, so that they take memory from other jobs.
     """
     ready = [node.name for node in nodes if node.state is NodeState.READY]
+    # ``ready_nodes`` is the most that the cluster has had during this wait.
     if len(ready) > site.ready_nodes:
         return replace(site, waits_since=now, ready_nodes=len(ready))
     is_in_the_way = not set(site.nodes).isdisjoint(ready)

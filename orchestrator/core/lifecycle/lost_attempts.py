@@ -166,6 +166,8 @@ def await_retry(decision: JobDecision) -> None:
 def count_budget_use(job: Job, now: float) -> dict[FailureClass, tuple[int, int]]:
     """Return (used, limit) of each restart budget."""
     restart = job.spec.restart
+    # Progress refills a budget, so we need the job's step. ``counted_step`` is the number of
+    # optimizer updates, for a script that reports no steps.
     step = job.pace.counted_step or job.best_step
     recent = [failure for failure in job.failures if failure.at > now - restart.window_s]
     # Several classes of failures can share one budget. The payer is the class that owns it.
@@ -237,13 +239,15 @@ def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None)
     # The snapshots also stay if the save failed without a lost node.
     if report and report.unsaved and decision.attempt.reason in ON_PURPOSE:
         _keep_snapshots(decision)
-    lost_indexes: frozenset[int] = frozenset()  # of nodes that trained
+    # Only lost nodes that trained count. ``lineup`` has the indexes of the training nodes.
+    lost_indexes: frozenset[int] = frozenset()
     if report and report.nodes:
         lost_indexes = report.nodes.gone & (report.nodes.lineup or frozenset())
     has_lost_nodes = report is None or bool(lost_indexes)
     if not has_lost_nodes or not unsaved_steps(decision.job, decision.attempt):
         return
-    # An attempt that ended for too few nodes has a state that the job cannot restore at full size.
+    # Keep the snapshots, unless the attempt ended for too few nodes: the job could not restore
+    # those snapshots at its full size.
     if report is None or report.reason != Reason.TOO_FEW_NODES:
         _keep_snapshots(decision)
     if decision.job.open_incidents:  # that incident will count the lost steps

@@ -65,7 +65,8 @@ def watch_saving(
     # Warn when the first tier becomes overdue, and once more if the checkpoints follow later.
     newly_lacks_checkpoints = backlog.lacks_checkpoints and not old.lacks_checkpoints
     if (overdue_lags and old.overdue_since is None) or newly_lacks_checkpoints:
-        # The causes are the job's own words, so the event that quotes one is marked as such.
+        # A cause is an error text that came from the job. Listing it here marks the event that
+        # quotes it as containing the job's words, and not only the server's.
         decision.reported_texts += [lag.cause for lag in overdue_lags.values()]
         decision.add_event(
             EventReason.SAVING_OVERDUE, _describe_overdue(decision.job, overdue_lags)
@@ -94,8 +95,10 @@ def _saved_steps(job: Job, report: GroupReport) -> dict[SaveTier, int]:
         return saved  # it has ended with all steps in storage, so memory no longer matters
     # One rank per node reports the steps that a restart would find there. The oldest counts.
     nodes = [rank.safe for rank in report.ranks if rank.safe]
+    # ``pace.behind`` is None unless all nodes have reported those steps. Without such news about
+    # the memory, keep watching the same tiers.
     if not nodes or job.pace.behind is None or not is_running:
-        return dict.fromkeys(job.backlog.lags, 0) | saved  # there is no news about the memory
+        return dict.fromkeys(job.backlog.lags, 0) | saved
     saved[SaveTier.SNAPSHOTS] = min(
         (node.in_memory for node in nodes if node.in_memory is not None), default=0
     )
@@ -160,7 +163,8 @@ def _add_new_steps(backlog: SaveBacklog, job: Job, report: GroupReport, now: flo
 def _without_lost_steps(lag: SaveLag, step: int | None) -> SaveLag:
     """Shorten a lag to the steps between its saved step and the current ``step``.
 
-    After a restart or a rollback, the next save is further away again.
+    A restart or a rollback sets the job back. The steps that it has lost are no longer waiting to
+    be saved, so they and their share of the seconds must not make a save look overdue.
     """
     if not step:
         return lag
@@ -173,7 +177,9 @@ def _without_lost_steps(lag: SaveLag, step: int | None) -> SaveLag:
 def _lacks_snapshot(job: Job, lag: SaveLag) -> bool:
     """Return whether a tier in memory has missed its snapshots for too long."""
     every = job.spec.checkpoint.snapshot_every_steps
-    if every == "auto":  # that interval lets snapshots stall training for ``SHARE`` of the time
+    # The automatic interval lets snapshots stall training for the fraction ``SHARE`` of the time,
+    # so it lasts ``stall_s / SHARE`` seconds.
+    if every == "auto":
         is_due = lag.seconds * SHARE > OVERDUE_INTERVALS * lag.stall_s
     else:
         is_due = lag.steps > OVERDUE_INTERVALS * every

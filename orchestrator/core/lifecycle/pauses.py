@@ -64,8 +64,8 @@ def _update_pause(update: JobUpdate, now: float) -> JobPause:
     # A job that is being suspended need not train, but its wait for the storage counts as a pause.
     should_progress = job.desired is DesiredJobState.RUN or job.reason == Reason.STORAGE_UNAVAILABLE
     if should_progress and not job.state.final and job.reason != Reason.TAKEN_DOWN:
-        # A pause of the script counts only if it has steps, or nothing would show that it has
-        # ended.
+        # A running job can pause only if it reports steps, because only a new step would show that
+        # the pause has ended.
         counts_steps = job.state is JobState.RUNNING and job.step is not None
         is_at_same_step = counts_steps and job.step == pause.step
         if pause.since is not None and (_is_in_trouble(job) or is_at_same_step):
@@ -73,6 +73,7 @@ def _update_pause(update: JobUpdate, now: float) -> JobPause:
         reports_pause = any(event.reason == EventReason.LONG_PAUSE for event in update.events)
         if _is_in_trouble(job) or (counts_steps and reports_pause):
             return JobPause(now, job.step, pause.reported_at)
+    # The job does not pause now. End any pause, but keep the time of the last report.
     return pause if pause.since is None else JobPause(reported_at=pause.reported_at)
 
 

@@ -40,11 +40,15 @@ def cannot_save(job: Job, now: float) -> bool:
 
 
 def has_overstayed(job: Job, now: float) -> bool:
-    """Return whether the job has to make room although it cannot save."""
+    """Return whether the job has been unable to save for so long that it must make room anyway.
+
+    Without this limit, a job could keep its nodes by faking an outage of its storage.
+    """
     if job.turn.unable_to_save is None or not cannot_save(job, now):
         return False
     first_unable_at, last_unable_at = job.turn.unable_to_save
-    # A wait for the storage still lasts. A refusal counts only up to its last report.
+    # If the job is waiting for its storage, it is unable to save right now. If it has refused to
+    # leave, we know that it was unable only up to the last report of that refusal.
     until = now if job.reason == Reason.STORAGE_UNAVAILABLE else last_unable_at
     return until - first_unable_at > EXCUSED_S
 
@@ -52,7 +56,8 @@ def has_overstayed(job: Job, now: float) -> bool:
 def _track_inability(job: Job, report: GroupReport, now: float) -> tuple[float, float] | None:
     """Return when the job was first and last unable to save, with this report taken in.
 
-    A checkpoint in between does not end that, because a job could let only the final one fail.
+    A successful checkpoint in between does not reset these times. Otherwise a job could keep its
+    nodes by writing its regular checkpoints, and letting only the one before it leaves fail.
     """
     recorded = job.turn.unable_to_save
     was_waiting_for_storage = job.reason == Reason.STORAGE_UNAVAILABLE
@@ -61,7 +66,8 @@ def _track_inability(job: Job, report: GroupReport, now: float) -> tuple[float, 
         return recorded
     if recorded:
         first_at, last_at = recorded
-        if was_waiting_for_storage or now - last_at < BREAK_S:  # the same trouble goes on
+        # It is still the same trouble, unless the job has been free of it for ``BREAK_S``.
+        if was_waiting_for_storage or now - last_at < BREAK_S:
             return first_at, now
     return now, now
 
@@ -82,6 +88,8 @@ def update_scheduling_status(
     # Reports repeat a refusal, so start a new pause only after the last one is over.
     if report.nodes is not None and report.nodes.refusal and asks_again_at(scheduling) < now:
         scheduling = replace(scheduling, stays_until=now + REFUSED_S)
+    # Look only at ranks that train. One that serves, such as a parameter server, neither restores
+    # nor makes steps.
     ranks = [
         rank for rank in attempt.ranks if not rank.serves and rank.generation == report.generation
     ]

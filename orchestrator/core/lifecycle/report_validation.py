@@ -154,6 +154,8 @@ class _ReportValidator:
         self._attempt = attempt
         self._now = now
         self._folder = _normalize_url(folder)
+        # The attempt's nodes by index. Released nodes count too, because incidents may still name
+        # them.
         self._places = {place.index: place for place in (*attempt.intake.released, *attempt.nodes)}
         self._roles = {None, *(job.spec.roles.by_rank if job.spec.roles else ())}
         self._problems: list[str] = []
@@ -189,8 +191,8 @@ class _ReportValidator:
             ),
             "checks": _skip_saved(report.checks, "at", self._attempt.checks_seen),
         }
-        # While it is unknown whether the job can resume, keep its saved events too. That is decided
-        # from all its warnings, also those that release 0.1 has saved.
+        # Skip the saved events only once ``can_resume`` is decided. The server decides it from the
+        # warnings among these events, and must also see the warnings that release 0.1 has saved.
         if self._job.turn.can_resume is not None:
             news["events"] = _skip_saved(report.events, "seq", self._attempt.events_seen)
         return vars(report) | news
@@ -206,7 +208,8 @@ class _ReportValidator:
             and len(report.nodes.lineup or ()) != 1
         ):
             # ``copy_bytes`` asks for memory on another machine, for a copy of the snapshot. Only a
-            # job that trains on one node may ask, and ``copy_holders`` limits the size for those.
+            # job that trains on one node may ask, and ``lineup`` has the nodes that train. The size
+            # of an allowed request is limited later, in ``copy_holders``.
             report = replace(report, nodes=replace(report.nodes, copy_bytes=0))
         restore = report.first_restore
         if restore and (
@@ -259,6 +262,7 @@ class _ReportValidator:
             lambda event: event.reason in EVENT_REASONS,
             "an event has a reason that only the server may give",
         )
+        # The events up to the number ``events_seen`` are saved already, so only later ones are new.
         return tuple(
             event
             if event.seq <= self._attempt.events_seen
@@ -279,13 +283,16 @@ class _ReportValidator:
     def _fits_spec(self, nodes: NodeReport, phase: GroupPhase) -> bool:
         """Return whether the reported numbers of nodes are possible for this job.
 
-        Even a lost node is held until another one replaces it, or the job shrinks. Training needs
-        nodes that are not lost.
+        A group always holds at least the job's minimum of the attempt's nodes, because it keeps
+        even a lost node until another one replaces it, or the job shrinks. A running group must
+        reach that minimum without the nodes that are ``gone``: lost, or no longer in the job.
         """
         resources = self._job.spec.resources
         held = nodes.held - nodes.gone if phase is GroupPhase.RUNNING else nodes.held
         holds_enough = len(held & self._places.keys()) >= (resources.min_nodes or resources.nodes)
         max_nodes = resources.nodes + resources.spare_nodes
+        # ``missing`` counts the nodes that the group lacks for its full size. ``wanted`` adds
+        # spares.
         return holds_enough and 0 <= nodes.missing <= nodes.wanted <= max_nodes
 
     def _is_own_rank(self, rank: RankReport) -> bool:

@@ -65,12 +65,14 @@ def record_report_problem(decision: JobDecision, problem: str) -> None:
 
 
 def refuse_outdated(report: GroupReport, job: Job, attempt: Attempt) -> GroupReport:
-    """Count the attempt as lost if a new coordinator has begun with an outdated state.
+    """Return the report, without its history if a new coordinator began with an outdated state.
 
-    A coordinator that takes over begins with the state that the agents have kept. That state is
-    outdated if it is from before the newest generation that has trained. A copy that merely lags is
-    not, because agents get the state with each launch. The report then loses its history, which
-    must not overwrite what the server knows. Any outcome that it has stays.
+    A coordinator that takes over begins with the state that the agents have kept. Agents get that
+    state with each launch, so it may lag a little. It is outdated only if it is from before the
+    newest generation that has trained. Its history must then not overwrite what the server knows.
+
+    Such a report counts the attempt as lost, unless it has an outcome already. A report of success
+    or failure is returned unchanged.
     """
     # The site names the newest attempt and generation that have trained with snapshots.
     trained_site = job.turn.site
@@ -163,6 +165,8 @@ def _record_progress(decision: JobDecision, report: GroupReport) -> None:
         started_at=job.started_at or report.started_at or _find_first_rank_start(report),
     )
     ranks = decision.attempt.ranks
+    # The timesheet has the attempt's running totals of steps and seconds. They update the job's
+    # pace, which is its measured speed.
     if report.timesheet is not None:
         decision.update_job(
             pace=decision.job.pace.after(report.attempt, len(ranks), report.timesheet)
@@ -177,7 +181,8 @@ def _record_progress(decision: JobDecision, report: GroupReport) -> None:
 def _current_step(job: Job, report: GroupReport) -> int | None:
     """Return the step to show for a job: the last finished one, or else the one it resumed from.
 
-    If the report has neither, the old step stays, unless KeepStep counts the steps and is at 0.
+    If the report has neither, the job keeps its old step. But if KeepStep counts the script's
+    steps, and that count is at 0, return None, so that the old step is no longer shown.
     """
     if report.step is not None:
         return report.step
@@ -203,7 +208,11 @@ def _follow_rollback(decision: JobDecision, report: GroupReport) -> None:
 
 
 def _release_nodes(decision: JobDecision, nodes: NodeReport) -> None:
-    """Take the nodes from the attempt that its coordinator has heard of, but no longer holds."""
+    """Move the nodes that the coordinator has released from the attempt to ``intake.released``.
+
+    The coordinator reports the nodes that it holds. It has not yet heard of the nodes from
+    ``next_index`` on, so their absence does not mean that it has released them.
+    """
     released = [
         place
         for place in decision.attempt.nodes
@@ -220,9 +229,10 @@ def _release_nodes(decision: JobDecision, nodes: NodeReport) -> None:
 
 
 def _find_first_rank_start(report: GroupReport) -> float | None:
-    """Return when the first rank of an ended group started, in case it was never seen training.
+    """Return when the first rank of an ended attempt started.
 
-    None if it is still running.
+    This serves as the start of a job that was never seen training. None if the attempt is still
+    running or was lost, or if no rank has started.
     """
     if report.outcome in (None, Outcome.LOST):
         return None
@@ -333,15 +343,17 @@ def merge_failures(
 def merge_open_incidents(
     old: tuple[Incident, ...], new: tuple[Incident, ...]
 ) -> tuple[Incident, ...]:
-    """Merge incidents, where ``new`` replaces ``old``, and return the newest open ones.
+    """Merge incidents, where ``new`` replaces ``old``, and return those that are still open.
 
-    Every pass reads these with the job's row.
+    Keep at most KEPT_INCIDENTS, because they are stored in the job's database row, which the server
+    reads in every pass over its jobs.
     """
     by_key = {incident.key: incident for incident in (*old, *new)}
     still_open = tuple(incident for incident in by_key.values() if incident.recovered_at is None)
     if len(still_open) <= KEPT_INCIDENTS:
         return still_open
-    # The first of an outage always stays, because it has the lost steps and the length.
+    # The open incidents together form one outage. Besides the newest ones, keep the first, because
+    # it holds the lost steps and the length of the whole outage.
     first, *later = still_open
     return (first, *later[-(KEPT_INCIDENTS - 1) :])
 
@@ -356,11 +368,14 @@ def _count_lost_steps(decision: JobDecision, report: GroupReport) -> None:
     earlier = tuple(
         incident for incident in decision.job.open_incidents if incident.attempt < report.attempt
     )
+    # If KeepStep counts the script's steps itself, the lost steps are worked out later, when the
+    # incidents close.
     if restore is None or not earlier or report.counted_step is not None:
         return
     updated = earlier
     # ``restore.last`` is the last step in the job's stored metrics. It proves that the script
-    # reports steps, even if none has reached the server.
+    # reports steps, even if none has reached the server. So an incident without a last step gets
+    # the lower bound 0, from which its lost steps can be counted.
     if restore.last:
         updated = tuple(_with_last_step(incident) for incident in earlier)
     # Both calls return only the incidents that they change. The first sets the lost steps. The

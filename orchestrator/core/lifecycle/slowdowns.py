@@ -40,8 +40,9 @@ def sample_speed(
 ) -> SpeedSamples:
     """Return ``speed`` with a new sample if one is due, and report a slowdown.
 
-    A script that reports no steps gets no samples. KeepStep only counts its optimizer's updates,
-    and cannot see when it begins another training with another speed.
+    A script that reports no steps gets no samples. Its ranks are ``counted``: KeepStep counts their
+    optimizer updates as steps, and cannot see when the script begins another training, which may
+    have another speed.
     """
     total = decision.job.pace.total
     elapsed_s = total.stepping_s - speed.trained_s
@@ -67,15 +68,17 @@ def sample_speed(
 def _find_slow_node(
     bottleneck: BottleneckVerdict, ranks: Sequence[RankReport], step_s: float
 ) -> str | None:
-    """Return the id of the node that the job keeps waiting for.
+    """Return the id of the node that the job keeps waiting for, or None.
 
-    The verdict uses the means of several minutes. If the current median step, ``step_s``, is
+    ``bottleneck`` may name a slow rank, and the ``share`` of each step that this rank costs. It
+    rests on the mean step time of several minutes. If the current median step, ``step_s``, is
     clearly faster than that mean, the delay was rare or is over, and no node is returned.
     """
     slow_rank = next((rank for rank in ranks if rank.rank == bottleneck.rank), None)
     if slow_rank is None or (bottleneck.share or 0.0) < SLOW_SHARE:
         return None
     mean = mean_step(slow_rank.recent_times)
+    # Subtract the time for checkpoints, because saves raise the mean but not the median.
     if mean and step_s >= (1 - NOISE_SHARE) * (mean.seconds - mean.checkpoint):
         return slow_rank.node_id
     return None
@@ -108,7 +111,9 @@ def _report_slowdown(
     usual_s = speed.usual_s
     if len(times) < ENOUGH_SAMPLES:
         return speed
-    if usual_s is None or max(times) < usual_s:  # all samples are faster than usual
+    # The usual time falls only if all samples are faster, and only to the slowest of them. So a few
+    # fast samples cannot lower it.
+    if usual_s is None or max(times) < usual_s:
         return replace(speed, usual_s=max(times))
     # A slowdown needs every sample to have lost at least ``SLOW_SHARE`` of the usual speed.
     has_fast_sample = (1 - SLOW_SHARE) * min(times) < usual_s

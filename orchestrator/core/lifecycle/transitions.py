@@ -146,13 +146,16 @@ def decide_job(
     if job.state.final and attempt.state is not AttemptState.REMOVING:
         decision.set_attempt_state(AttemptState.REMOVING)
     if decision.attempt.state is AttemptState.REMOVING:
+        # A start that failed because a node lacks the storage must not cost restart budget.
         refund_failed_start(decision, without_storage)
         _handle_removal(decision, view, removed, problem)
         return decision.build_update()
-    if view.invalid is not None:
+    if view.invalid is not None:  # why the group's report could not be used
         record_report_problem(decision, view.invalid)
     report = _find_new_report(view, attempt)
     if report is not None:
+        # Count the attempt as lost if a new coordinator has begun with an outdated state. Then add
+        # remedies to the incidents that a missing file has caused.
         report = explain_missing_files(refuse_outdated(report, job, attempt), job)
     # A new coordinator sends only stale reports until it finds its agents, so it counts as silent.
     is_report_stale = view.presence is GroupPresence.PRESENT and report is None
@@ -216,7 +219,11 @@ def record_takedown(job: Job, attempt: Attempt | None, now: float) -> JobUpdate 
 
 
 def has_no_ranks_left(attempt: Attempt) -> bool:
-    """Return whether the attempt is over, and each node has reported the end of its ranks."""
+    """Return whether all ranks of the attempt have certainly ended.
+
+    Any of these proves it: the attempt has ENDED, it has succeeded, or each node has confirmed that
+    no rank is left.
+    """
     return (
         attempt.state is AttemptState.ENDED
         or attempt.outcome is Outcome.SUCCEEDED
@@ -353,8 +360,10 @@ def _handle_cancel(decision: JobDecision, group: ObservedGroup) -> bool:
 def _is_suspending(decision: JobDecision) -> bool:
     """Return whether the attempt is to be suspended or taken down, or already is.
 
-    Cancel and the run limit come first.
+    Return False if the job is cancelled or has reached its run limit, because these take priority.
     """
+    # ``ON_PURPOSE`` has the reasons of planned ends, such as a suspend, a takedown or a preemption.
+    # Once such an end has begun, it goes on even if the user wants the job to run.
     has_begun = decision.attempt.reason in ON_PURPOSE or decision.must_leave
     return (
         decision.job.desired is not DesiredJobState.CANCEL
@@ -382,6 +391,8 @@ def _has_overrun_hold(decision: JobDecision) -> bool:
         or decision.attempt.reason == Reason.RUN_TIMEOUT
     ):
         return False
+    # A job that trains gets a fixed time to pause, plus the time for a few steps and for two
+    # checkpoints. ``save_s`` is how long its newest checkpoint took.
     due_at = held_since
     if decision.job.state is not JobState.STARTING:  # a starting job has no steps to save
         two_saves_s = 2 * min(scheduling.save_s, FINAL_SAVE_S)
@@ -403,6 +414,7 @@ def _choose_suspend_reason(decision: JobDecision) -> Reason:
         return Reason.SUSPEND_REQUESTED
     if decision.attempt.reason in (Reason.TAKEN_DOWN, Reason.PREEMPTED):
         return Reason(decision.attempt.reason)
+    # SUSPEND_REQUESTED also covers a hold, and a job that was resumed while it was being suspended.
     return Reason.PREEMPTED if decision.must_leave else Reason.SUSPEND_REQUESTED
 
 
@@ -418,6 +430,7 @@ def _explain_suspension(decision: JobDecision, reason: Reason) -> str:
         return decision.hold.why
     if decision.job.desired is DesiredJobState.SUSPEND:
         return "suspend requested"
+    # The suspend has begun, but the user wants the job to run again.
     return "resume requested, which takes effect once it is suspended"
 
 
@@ -428,7 +441,9 @@ def _handle_suspend(decision: JobDecision, group: ObservedGroup) -> bool:
     reason = _choose_suspend_reason(decision)
     why = _explain_suspension(decision, reason)
     decision.update_attempt(reason=str(reason))
-    if reason is Reason.PREEMPTED:  # the job gets that reason once it is back in the queue
+    # From here on, ``reason`` is the job's. The job shows PREEMPTED only once it is back in the
+    # queue, and until then it shows a suspend.
+    if reason is Reason.PREEMPTED:
         reason = Reason.SUSPEND_REQUESTED
     if group.report is not None and group.report.waits_for_storage:
         decision.set_job_state(
@@ -436,7 +451,7 @@ def _handle_suspend(decision: JobDecision, group: ObservedGroup) -> bool:
         )
     elif decision.job.reason != Reason.STORAGE_UNAVAILABLE:
         # Once the job has waited for its storage, that reason stays until the group has ended,
-        # because it is what lifts the deadline in ``_may_wait_for_storage``.
+        # because ``_end_group`` waits without a deadline only for a job with that reason.
         decision.set_job_state(
             decision.job.state,
             reason,
@@ -481,7 +496,8 @@ def _add_unreachable_note(text: str, group: ObservedGroup) -> str:
 def _handle_run_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
     """Make the group save and end at ``timeouts.run_hours``. Return whether that time has come."""
     deadline = run_deadline(decision.job)
-    # A job whose ranks have all succeeded may store its results, unless it is being ended already.
+    # A job whose ranks have all succeeded may store its results even after the deadline. It may not
+    # if it waits for storage, which can take forever, or if this limit is already ending it.
     is_finishing = (
         decision.attempt.have_all_ranks_succeeded
         and decision.job.reason != Reason.STORAGE_UNAVAILABLE
@@ -567,7 +583,10 @@ def _handle_start_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
 
 
 def _create_group(decision: JobDecision, group: ObservedGroup) -> bool:
-    """Create a planned attempt's group until it answers. Return whether this rule applies."""
+    """Create a planned attempt's group. Return whether this rule applies.
+
+    The request is repeated in each pass until the group sends its first report.
+    """
     may_be_missing = group.presence in (GroupPresence.ABSENT, GroupPresence.SILENT)
     if decision.attempt.state is not AttemptState.PLANNED or not may_be_missing:
         return False
@@ -603,6 +622,8 @@ def _follow_report(decision: JobDecision, group: ObservedGroup) -> bool:
     if report is None:
         return False
     phase_state = STATE_OF_PHASE[report.phase]  # None while the group ends
+    # ``revision`` counts the changes of the job's spec and secrets. A coordinator of version 0.2
+    # reports none, and accepts no changes.
     has_old_spec = report.revision is not None and report.revision < decision.job.turn.revision
     if phase_state is not None and has_old_spec:
         spec = build_group_spec(decision.job, decision.attempt, group.layout)
@@ -647,7 +668,8 @@ def _end_group(
     """Ask the group to end, in each pass until its outcome is known or the time is up.
 
     ``grace_s``: between SIGTERM and SIGKILL. ``save``: store the newest state first.
-    ``will_resume``: the job is being suspended.
+    ``will_resume``: the job is being suspended, so the group may wait for its storage, and also
+    saves what verifies the later resume.
     """
     if decision.attempt.state is not AttemptState.ENDING:
         decision.set_attempt_state(AttemptState.ENDING)
@@ -681,7 +703,8 @@ def _time_to_end_s(decision: JobDecision, grace_s: float, save: bool) -> float:
     has_answered = decision.attempt.report_version > 0
     if not has_answered:  # so it has nothing to save
         return grace_s + END_MARGIN_S if _is_suspending(decision) else NEVER_ANSWERED_S
-    # A silent group gets no time to save on a cancel, which is how users give such a group up.
+    # Users cancel a job to give up on a group that no longer responds. So outside a suspend,
+    # ``save`` earns extra time only while the group responds.
     responds = _has_responded(decision, within_s=END_MARGIN_S)
     # If all ranks have finished, the last checkpoint is being written.
     if _is_suspending(decision) or decision.attempt.have_all_ranks_succeeded or (save and responds):
@@ -691,8 +714,9 @@ def _time_to_end_s(decision: JobDecision, grace_s: float, save: bool) -> float:
 
 def _begin_removal(decision: JobDecision, outcome: Outcome | None = None, **facts: Any) -> None:
     """Mark the attempt as REMOVING, and remove its group. ``facts``: more of its fields."""
-    # The attempt has this reason already if the server has preempted a job that could not save. No
-    # report explains that, so begin the message with it, unless the attempt ends otherwise.
+    # If the attempt's reason is PREEMPTED already, the server has taken the nodes from a job that
+    # was unable to save for too long. The group's report does not say so. So begin the message with
+    # that explanation (OVERSTAYED), unless ``facts`` give another reason.
     was_preempted = decision.attempt.reason == Reason.PREEMPTED
     if was_preempted and facts.get("reason", Reason.PREEMPTED) == Reason.PREEMPTED:
         facts["message"] = "; ".join(filter(None, (OVERSTAYED, facts.get("message"))))

@@ -158,8 +158,8 @@ def _add_crashes(
 ) -> NodeHistory:
     """Add the new crashes among ``incidents`` to the history, and drop the old ones.
 
-    An incident counts once it is closed, because its blame may change until then. Those that one
-    recovery closes count once.
+    An incident counts only after the job has recovered from it, because its blame may change until
+    then. Several incidents that end with the same recovery count as one crash.
     """
     closed = (
         incident
@@ -199,6 +199,8 @@ def _move_for_crashes(
         return None
     crashes_by_node = Counter(crash.node_id for crash in history.crashes)
     (node_id, count), *others = crashes_by_node.most_common()
+    # "By far" means MIN_CRASHES times as many as any other node. If no other node has any, the
+    # default of 1 still requires MIN_CRASHES.
     runner_up_count = max((other_count for _, other_count in others), default=1)
     if count < MIN_CRASHES * runner_up_count:
         return None
@@ -235,6 +237,7 @@ def _move_for_speed(
     # just have more work.
     if any(result.is_for_speed for result in _recent_failed_moves(decision, history)):
         return None
+    # Unlike crashes, slowness is no reason to move a job that would lose steps.
     if not _moves_without_loss(decision.job):
         return None
     rank = _find_rank(places, speed.slow_node_id)
@@ -245,6 +248,7 @@ def _move_for_speed(
         f"waiting for a slow rank on node {places[rank].label} has cost "
         f"{format_duration(speed.lost_s)}",
     )
+    # The move will be judged by comparing the new step times with ``slow_step_s``.
     return TrialMove(
         places[rank],
         rank,
@@ -315,10 +319,10 @@ def _await_move(
 
 
 def _report_wait(decision: JobDecision, move: TrialMove) -> TrialMove:
-    """Warn once if the job cannot leave a slow node.
+    """Warn once if the job has long waited for a free node to replace its slow one.
 
-    ``slowdowns`` does not cover this: if the node was slow from the start, there is no earlier
-    speed to compare with.
+    The usual warning about a slowdown does not cover this: if the node was slow from the start,
+    there is no earlier speed to compare with.
     """
     if (
         not move.is_for_speed
@@ -364,7 +368,7 @@ def _judge_move(
     new_node = move.successor
     speed = history.speed
     assert new_node is not None
-    # If the job is back on the old node, being well says nothing against that node.
+    # If the job uses the old node again, the move no longer tests that node, so drop it.
     if _find_rank(places, old_node.node_id) is not None:
         return replace(history, move=None)
     if move.slow_step_s is None:  # it moved because of crashes

@@ -21,6 +21,8 @@ def _calls_restore(job: Job, attempt: Attempt) -> bool:
 
     Any other script may have saved its state itself, so KeepStep cannot tell what it loses.
     """
+    # Three things prove the call: snapshots, a checkpoint that KeepStep has stored, or a rank that
+    # reports its restored step.
     has_snapshots = (
         job.protection.report is not None
         and job.protection.report.level is ProtectionLevel.SNAPSHOTS
@@ -39,6 +41,8 @@ def with_lost_work(update: JobUpdate) -> JobUpdate:
     if attempt is None or not _calls_restore(job, attempt):
         return update
     incidents = update.incidents
+    # The job never recovered from its open incidents. Charge the newest one with the steps between
+    # the last checkpoint (``stored_step``) and the last step before that incident.
     if job.open_incidents:
         last = job.open_incidents[-1]
         if last.last_step is not None:

@@ -27,6 +27,8 @@ def record_incidents(
     decision: JobDecision, report: GroupReport, changed: Iterable[Incident]
 ) -> None:
     """Save the ``changed`` incidents, and those whose verdict has arrived after they closed."""
+    # The coordinator adds the verdict to its own incidents, so prefer the report's version of a
+    # waiting incident to our stored copy.
     reported = {incident.key: incident for incident in report.incidents}
     previously_waiting = [
         reported.get(incident.key, incident)
@@ -51,7 +53,8 @@ def give_up_verdicts(decision: JobDecision) -> None:
 def pause_if_differs(decision: JobDecision, report: GroupReport) -> None:
     """Suspend the job if a repeated step had another result, and its spec asks for a pause then.
 
-    It works like a user's request to suspend, and happens at most once per attempt.
+    It works like a user's request to suspend, and happens at most once per attempt. It does not
+    apply to a study's trial, or to a job that is already being stopped or has ended.
     """
     job = decision.job
     if (
@@ -100,6 +103,8 @@ def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
         return mark_unverified(
             incident, "The new attempt has repeated no step that KeepStep could compare"
         )
+    # If the report has a ``first_restore``, the incident's lost steps were already worked out from
+    # it.
     return _apply_resume(incident, report.resumes[0], is_counted=report.first_restore is not None)
 
 

@@ -58,6 +58,7 @@ class CurrentSpending:
 
 def evaluate_limit(limit: CostLimit, spending: CurrentSpending) -> CostLimit:
     """Return the limit with the flags that this spending sets. A flag that is set stays set."""
+    # Jobs cost money until they have paused, so count that amount (``stopping``) in advance.
     spent_when_paused = spending.spent + spending.stopping
     return replace(
         limit,

@@ -111,9 +111,12 @@ class SaveBacklog:
 class Job:
     """A job, or a set of jobs.
 
+    A set is a sweep or a study, and its jobs are its members.
+
     After creation, the service writes ``desired``, ``grace_s``, ``forced``, ``suspended_by``,
-    ``deleting_at`` and ``spec.preemptible``, a member's set ``stop_at``, and the reconciler the
-    status. ``version`` detects conflicts, except for ``cost_limit``, which guards itself.
+    ``deleting_at`` and ``spec.preemptible``. A set writes the ``stop_at`` of its members. The
+    reconciler writes the status. ``version`` detects conflicts, except for ``cost_limit``, which
+    guards itself.
 
     Times are Unix seconds. ``attempt`` is the number of the newest attempt, 0 before the first.
     """
@@ -195,7 +198,8 @@ class Job:
     def is_at_target(self) -> bool:
         """Whether it is a trial that its study stops because it has reached the target.
 
-        Members with rungs have a ``stop_at`` too, but they also have ``success.steps``.
+        ``stop_at`` alone does not show that. A member also has one if it must pause at a rung, a
+        step at which the members are compared. But such a member also has ``success.steps``.
         """
         return (
             self.spec.trial is not None
@@ -223,7 +227,9 @@ class Job:
 
     @property
     def has_copy(self) -> bool:
-        """Whether its copy holder has a whole step."""
+        """Whether its copy holder, another node that backs up its snapshots, has a whole step."""
+        # ``on_peers`` is None if no snapshot would survive the loss of a node. Until the site is
+        # acknowledged, that value still describes the previous holder.
         site = self.copy_site
         lag = self.pace.behind
         return (

@@ -32,9 +32,9 @@ def find_hold(
 ) -> JobHold | None:
     """Return why a job or an experiment must stay suspended, or None if it may run.
 
-    The first cause counts: a sweep's member waits at its rung to be compared, its experiment is
-    suspended, or the job, its experiment or its project has reached a cost limit. ``sets``: the
-    experiments that have not ended, by id.
+    The first cause counts: a sweep's member waits at the step where members are compared (its
+    rung), its experiment is suspended, or the job, its experiment or its project has reached a
+    cost limit. ``sets``: the experiments that have not ended, by id.
     """
     experiment = sets.get(job.member_of)
     if is_paused_at_rung(job):
@@ -96,6 +96,7 @@ def make_rung_hold(job: Job) -> JobHold:
 def is_paused_at_rung(job: Job) -> bool:
     """Return whether a member of a sweep has stopped at its rung.
 
+    A rung is the step, ``stop_at``, at which the sweep compares its members. The SQL condition
     ``_RESTS_AT_RUNG`` in ``open_jobs`` has the same rule.
     """
     return (

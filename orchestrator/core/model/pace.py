@@ -139,9 +139,12 @@ class JobPace:
         # ``self.counted`` has what was taken from this sheet before, so only the difference is new.
         is_same_sheet = (attempt, timesheet.opened_at) == (self.attempt, self.opened_at)
         added = counted.plus(self.counted, weight=-1.0) if is_same_sheet else counted
-        if added.steps < 0 or added.stepping_s < 0:  # a new coordinator has not caught up yet
+        # A restarted coordinator may report lower totals than we have counted. Wait until it has
+        # caught up.
+        if added.steps < 0 or added.stepping_s < 0:
             return self
-        ranks = ranks if added.steps else self.ranks  # reports are incomplete during a recovery
+        # During a recovery, some ranks do not report. So trust their number only with new steps.
+        ranks = ranks if added.steps else self.ranks
         # Old steps lose weight with time. After a resize, they say almost nothing about the speed.
         decay = (
             0.5 ** (added.stepping_s / HALF_LIFE_S) if ranks == self.ranks else WEIGHT_AFTER_RESIZE

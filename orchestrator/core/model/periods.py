@@ -74,9 +74,11 @@ class LedgerPeriod:
 
 @dataclass(frozen=True)
 class AttemptMeter:
-    """What is booked for an attempt.
+    """The server's running total of an attempt's time.
 
-    Its time consists of ``lead_in``, ``sheet`` and ``unreported_s``, in that order.
+    That time has three parts, in this order. ``lead_in`` is the time before the timesheet began.
+    ``sheet`` is the timesheet that the job's coordinator reports, with settled seconds and then
+    pending ones, whose bucket is a guess. ``unreported_s`` is the time watched since that report.
     """
 
     read_at: float  # on the server's clock
@@ -150,7 +152,8 @@ def stretch_periods(
 
     A new period begins at each full hour. ``new_steps`` are spread over the added time.
     """
-    # Drop the periods that begin after the end, but keep their steps.
+    # Drop the periods that begin after the end, but keep their steps. The first period stays in any
+    # case, so that there is one to hold those steps.
     result = [period for period in periods if period.start <= end + TINY_S] or [periods[0]]
     dropped = periods[len(result) :]
     steps_left = new_steps + sum(period.steps for period in dropped)
@@ -220,8 +223,9 @@ def split_work(
 ) -> list[LedgerPeriod]:
     """End a period early, and return it with the next one, which holds the hardware ``shares``.
 
-    The next one takes over up to ``seconds`` of the time spent on work, with their share of the
-    steps.
+    This dates a change of hardware back: we notice that a GPU is idle only after it has had no work
+    for ``seconds``. So the next period takes over up to ``seconds`` of the time spent on steps or
+    on unmeasured work, with that time's share of the steps.
     """
     work = {
         bucket: amount
@@ -244,9 +248,10 @@ def split_work(
 
 
 def write_off_steps(period: LedgerPeriod, steps: float) -> LedgerPeriod:
-    """Book the period's last ``steps`` as lost, with their share of its time.
+    """Book the period's last ``steps`` as lost, because the job has failed.
 
-    More steps than it has take all of that time.
+    Their share of the time spent on steps moves to the bucket REPEATED_STEPS. If ``steps`` is at
+    least the period's own count, all of that time moves.
     """
     share = 1.0 if steps >= period.steps else steps / period.steps
     lost = scale_buckets({bucket: period.buckets.get(bucket, 0.0) for bucket in STEPPING}, share)

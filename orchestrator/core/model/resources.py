@@ -43,6 +43,7 @@ def describe_capacity(have: Capacity, need: Capacity) -> str:
     Memory other than the needed amount is rounded down, so too little never looks like enough."""
     memory = have[MEMORY]
     if memory != need[MEMORY]:
+        # Round down to one decimal. ROUNDING keeps a float such as 6.1999999 from becoming 6.1.
         memory = math.floor(10 * (memory + ROUNDING)) / 10
     gpus = f", {format_quantity(have[GPUS], 'GPU')}" if need[GPUS] else ""
     return f"{format_quantity(have[CPUS], 'CPU')}{gpus} and {memory:g} GiB of memory"

@@ -81,7 +81,10 @@ class SchedulerConfig:
             return 0
         if waited_s >= self.max_wait_s:  # overdue
             return 0
+        # ``LEVELS_S`` are the run times at which the level rises. Level 0 is left for overdue jobs.
         level = 1 + bisect_right(LEVELS_S, run_s)
+        # Cap the level after half the longest wait, so that most jobs start before they are
+        # overdue.
         if waited_s >= self.max_wait_s / 2:
             return min(level, LATE_LEVEL)
         return level

@@ -120,6 +120,7 @@ def explain_node(record: NodeRecord, busy: bool, alarms: ClusterAlarms, now: flo
     if record.lacks_storage:
         return _explain_missing_storage(record)
     check = record.pending_check
+    # A routine check is not worth mentioning.
     checking = "A check is running" if check and not check.routine else ""
     if not problems:
         why = None
@@ -204,6 +205,8 @@ def _explain_lost_node(record: NodeRecord, problems: list[Condition]) -> NodeAdv
         if record.cordon
         else "It takes jobs again when it rejoins"
     )
+    # A lost node stays in the list while it has a cordon, or for a day while it has conditions.
+    # This command removes it.
     forget_command = format_node_command(
         "uncordon --force" if record.cordon else "clear", record.name
     )

@@ -66,6 +66,7 @@ def apply_cordons(
         if record is None:
             nodes.append(node)
             continue
+        # New jobs wait for a pending check, a new node's first check, and its first storage test.
         if (
             is_blocking_jobs(record, now)
             or (monitored and awaits_first_check(record, now))
@@ -78,6 +79,7 @@ def apply_cordons(
             node = replace(node, wish=record.wish, deadline=record.deadline)
         if record.lacks_storage:
             without_storage.add(node.id)
+            # Keep new jobs off the node, but do not weaken a drain to a cordon.
             if node.wish is Wish.SCHEDULABLE:
                 node = replace(node, wish=Wish.CORDONED)
         nodes.append(node)
@@ -96,9 +98,9 @@ def apply_cordons(
 
 
 def _close_for_shutdowns(nodes: tuple[Node, ...]) -> tuple[Node, ...]:
-    """Drain the nodes that shut down, and all if the head does.
+    """Mark the nodes that shut down as draining, and all nodes if the cluster's head shuts down.
 
-    They get no deadline, because coordinators keep that one themselves.
+    We set no drain deadline, because each job's coordinator tracks the shutdown's deadline itself.
     """
     head_stops = any(
         node.head and node.shuts_down and node.state is NodeState.READY for node in nodes
@@ -112,9 +114,10 @@ def _close_for_shutdowns(nodes: tuple[Node, ...]) -> tuple[Node, ...]:
 def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job]) -> set[str]:
     """Return the names of the flapping or automatically cordoned nodes that some job needs.
 
-    A job needs them if it would otherwise lack nodes, or have none to fall back on, and if it can
-    run with them.
+    A job needs those that suit it if two things hold. The healthy nodes do not cover its full size
+    plus one to fall back on. And with the doubtful nodes, it has at least its minimum size.
     """
+    # Leave out the machines that a person has cordoned, or that the cloud takes away (``notice``).
     usable = [
         record
         for record in records
@@ -202,8 +205,8 @@ def name_closed_nodes(
     for request in requests:
         answer = answers.get(request.id)
         if isinstance(answer, WaitExplanation):
-            # Requests with equal needs share one ``shape`` object and one answer, so ids can be
-            # keys.
+            # Requests with the same project and needs share one ``shape`` object, and mostly one
+            # answer object. So we build the new answer only once for each pair of objects.
             key = (id(answer), id(request.shape))
             if key not in shared_answers:
                 preface = describe_closed(request.requirements) + describe_barred(request.project)

@@ -84,6 +84,8 @@ def request_due_check(
     # ``needs_repair``: its monitor still reports a fault, which no check can overrule.
     if not record.is_worker or record.pending_check or record.pending_clear or record.needs_repair:
         return
+    # In the checks below, ``network`` adds an all-reduce with other nodes, and ``jobs_wait`` makes
+    # new jobs wait for the result.
     has_gpus = record.seen.gpus > 0
     last_check = record.last_check
     if record.automatic is not None:
@@ -125,6 +127,8 @@ def _is_routine_check_due(record: NodeRecord, busy: bool, now: float) -> bool:
     last_check = record.last_check
     if last_check is None or last_check.node_id != record.seen.id:
         return True
+    # A check that did not pass is repeated after a backoff. After a pass the backoff is 0, and the
+    # result stays valid for FRESH_S.
     interval_s = _retry_pause_s(record) or FRESH_S
     return now - last_check.at >= interval_s
 
@@ -319,7 +323,10 @@ def _summarize_check(check: FinishedCheck) -> str:
 
 
 def _take_back(change: NodeChange) -> None:
-    """After a passed check under load, drop strikes and losses, and lift KeepStep's cordon."""
+    """After a passed check under load, clear the node's past failures and lift KeepStep's cordon.
+
+    ``losses``: the times at which Ray recently lost the node. A person's cordon stays in place.
+    """
     record = change.record
     change.set(strikes=(), losses=())
     if record.automatic is not None:

@@ -72,7 +72,11 @@ def _find_beside_head(records: Mapping[str, NodeRecord]) -> list[str]:
 
 
 def update_names(names: tuple[str, ...], nodes: Sequence[Node]) -> tuple[str, ...]:
-    """Replace local-1 with the name that it has got since the cluster opened."""
+    """Return stored node ``names``, with local-1 (``BUILT_IN``) replaced by its current name.
+
+    That node gets another name when the built-in cluster opens. If one of the current ``nodes`` is
+    still called local-1, or none can be its successor, the names stay as they are.
+    """
     if BUILT_IN not in names or any(node.name == BUILT_IN for node in nodes):
         return names
     head_addresses = {node.address for node in nodes if node.head} - {LOOPBACK}
@@ -91,6 +95,7 @@ def inherit_record(name: str, former: Sequence[NodeRecord]) -> NodeRecord:
     return replace(
         former[0],
         name=name,
+        # Version 0 marks a record that is not in the database yet.
         version=0,
         seen=replace(former[0].seen, name=name),
         manual=next((record.manual for record in former if record.manual), None),

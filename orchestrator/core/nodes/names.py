@@ -31,13 +31,18 @@ def name_of_host(host: str) -> str | None:
 
 
 def name_of_raylet(raw: Mapping[str, Any]) -> str:
-    """Return the name for an entry of ``ray.nodes()``."""
+    """Return the node's name for an entry of ``ray.nodes()``.
+
+    ``HEAD`` is reserved for a Ray head that runs no jobs. Any other node gets the name that it was
+    started with, or else its host name.
+    """
     given = str(raw["NodeName"])
     address = str(raw["NodeManagerAddress"])
     # Ray gives its head this resource. A head without cores runs no jobs.
     if "node:__internal_head__" in raw["Resources"] and not raw["Resources"].get("CPU"):
         return HEAD
-    if given in ("", address):  # the default of `ray start` and of release 0.2
+    # No name was chosen: this is the default of `ray start`, and of KeepStep 0.2.
+    if given in ("", address):
         return name_of_host(raw["NodeManagerHostname"]) or address
     return _avoid_head(given)
 

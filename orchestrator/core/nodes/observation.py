@@ -111,9 +111,12 @@ def _apply_ray_listing(change: NodeChange, listed: Sequence[Node], same_cluster:
         return
     # No earlier worker is left, so the whole machine has joined, restarted or left.
     _set_workers(change, list(living.values()))
-    change.set(notice=None)  # that machine is gone, and the next one of its name is welcome
+    # A cloud's notice was for the machine that is gone. It must not drain the next one of its name.
+    change.set(notice=None)
     if is_known and not living and not old_workers:  # it is still lost
         return
+    # Drop the conditions about an earlier absence. If the machine has left, it gets a new one
+    # below.
     conditions = tuple(one for one in old.found if one.type not in ABSENCE_CONDITIONS)
     change.set(seen_since=change.now, found=conditions)
     # A head that runs no jobs gets neither events nor losses.
@@ -288,10 +291,11 @@ def apply_health_report(change: NodeChange, report: HealthReport) -> None:
 def _apply_cloud_notice(change: NodeChange, report: HealthReport) -> None:
     """Drain a machine that the cloud takes away.
 
-    It has no fault, so the circuit breaker neither counts nor stops this.
+    The machine has no fault, so this drain is exempt from the circuit breaker, which stops
+    automatic cordons when there are too many.
 
-    The drain ends if the monitor no longer reports the notice, but only ``WITHDRAWN_S`` after its
-    deadline. Until then, a new monitor may just not have seen it yet.
+    The drain ends if the monitor no longer reports the notice, but only ``WITHDRAWN_S`` after the
+    notice's deadline. Until then, a new monitor may just not have seen the notice yet.
     """
     saved_notice = change.record.notice
     if report.notice is not None and saved_notice is None and change.record.reachable:

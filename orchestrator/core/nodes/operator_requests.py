@@ -62,6 +62,7 @@ def uncordon_node(change: NodeChange, reason: str, force: bool) -> None:
             f"node {record.name} goes away: {record.cordon.reason}. "
             "It takes jobs again if it comes back",
         )
+    # KeepStep's cordon must stay. Lift only the person's, and refuse if there is none.
     if proven_faults and not force and record.automatic is not None:
         if record.manual is None:
             remedy = (
@@ -143,7 +144,8 @@ def request_clear(change: NodeChange, reason: str, condition: str | None) -> Non
         _clear_suspicion(change)
     change.set(
         found=tuple(c for c in change.record.found if condition not in (None, c.type)),
-        # Also forget the failed checks and the returns, which would delay its next check.
+        # Also forget the failed checks, and the times at which KeepStep recently took the node back
+        # (``returns``). Both would delay the node's next check.
         checks_since_pass=0,
         returns=(),
     )

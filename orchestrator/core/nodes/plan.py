@@ -100,11 +100,14 @@ def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
     for incident_id, incident in world.incidents:
         blamed_name = name_by_id.get(incident.blamed_node or "")
         incidents_by_name.setdefault(blamed_name, []).append((incident_id, incident))
-    # If a job has run well since it left a node on trial, that node gets a strike.
+    # A job that is slow or keeps failing may move off a node as an experiment. If the job has run
+    # well since, that node gets a strike.
     for job, result in _list_helpful_moves(world.jobs):
         blamed_name = name_by_id.get(result.node_id)
         if blamed_name:
             suspects.add_move_strike(changes[blamed_name], job, result, blamed_name in busy_names)
+    # Apply the rest of the news to each node: its health report, finished clears and checks, the
+    # proofs that it reaches the shared storage, and the incidents that blame it.
     new_strikes = {}
     for name, change in changes.items():
         if name in world.reports:
@@ -132,7 +135,7 @@ def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
 
 
 def _list_helpful_moves(jobs: Sequence[Job]) -> list[tuple[Job, MoveResult]]:
-    """Return the trial moves after which a job was well, each with that job, oldest first."""
+    """Return the moves that have cured a slow or failing job, each with that job, oldest first."""
     moves = [
         (job, result)
         for job in jobs
@@ -146,7 +149,8 @@ def _find_records_to_forget(
     changes: Mapping[str, NodeChange], nodes: Sequence[Node], now: float
 ) -> list[NodeRecord]:
     """Return the unchanged records of lost nodes that are no longer worth listing."""
-    # A record stays while Ray lists its name, unless that is only a running server.
+    # A record stays while Ray lists a node of its name. A running server (``is_server``) does not
+    # count, because it is no worker and runs no jobs.
     listed_names = {
         node.name for node in nodes if not (node.is_server and node.state is NodeState.READY)
     }
@@ -165,6 +169,7 @@ def _cordon_all(
     Return whether the breaker is tripped. ``needed``: the names of the nodes that some job cannot
     do without.
     """
+    # Skip nodes without CPUs for jobs, such as a head that runs none.
     workers = [change for change in changes if change.record.seen.cpus > 0]
     # Strikes do not count if the same program has failed in the same way on another node.
     excused = suspects.find_excused_strikes(change.record for change in workers)
@@ -176,7 +181,8 @@ def _cordon_all(
         other_open_count = open_count - 1 if change.record.takes_jobs else open_count
         is_needed = change.record.name in needed
         cordon = change.record.automatic
-        # This may add the faults Suspect and Flapping, but only if enough other nodes take jobs.
+        # Judge the node's strikes and losses. That may add the faults Suspect and Flapping, but
+        # only if enough other nodes take jobs.
         suspects.judge_node(change, excused, other_open_count, is_needed)
         if is_needed and cordon is not None and cordon.is_precaution and not change.record.faults:
             _lift_precaution(change)

@@ -59,7 +59,8 @@ class ServerCondition(StrEnum):
         if action is HealthAction.RECORD:
             severity = Severity.INFO
         elif action in WISH_OF or self is ServerCondition.UNREACHABLE:
-            severity = Severity.CRITICAL  # the node is out of service
+            # The action is a cordon or a drain, or the node is lost. So it is out of service.
+            severity = Severity.CRITICAL
         else:
             severity = Severity.WARNING
         return Condition(

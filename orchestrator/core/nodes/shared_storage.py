@@ -44,6 +44,7 @@ def proof_trigger(record: NodeRecord | None, report: HealthReport | None) -> Has
     last_check = record.last_check if record else None
     return (
         report.storage_mount if report else "",
+        # This is the id of the newest incident that gave the node a strike.
         record.incidents_seen if record else 0,
         last_check.at if last_check else None,
     )
@@ -58,16 +59,20 @@ def awaits_proof(record: NodeRecord, node_id: str, proofs: Mapping[str, StorageP
 
 
 def apply_proofs(change: NodeChange, proofs: Mapping[str, StorageProof]) -> None:
-    """Begin or end the node's conditions about storage.
+    """Begin or end the machine's conditions STORAGE_NOT_SHARED and STORAGE_UNVERIFIED.
 
-    Its worst worker decides. ``proofs``: by id, of the workers that need one.
+    The worst proof among its workers decides. ``proofs`` is by worker id, and has only the workers
+    that need one. A proof's ``status`` is None while the worker's first proof runs.
     """
     worker_proofs = {
         worker.id: proofs[worker.id] for worker in change.record.workers if worker.id in proofs
     }
-    # With no proof and no condition of the server, there is nothing to begin or to end.
+    # ``found`` has the conditions that the server has set. Without any, and without a proof, there
+    # is nothing to begin or to end.
     if not (worker_proofs or change.record.found):
         return
+    # A worker stays in this list while a new server repeats its proof, so that jobs need not wait
+    # for it again.
     change.set(
         storage_tried=tuple(
             node_id

@@ -63,9 +63,10 @@ BARRED_S = HOUR
 
 
 def gives_strike(incident: Incident) -> bool:
-    """Return whether an incident counts against its blamed node, because that may be at fault.
+    """Return whether an incident counts against the node that it blames.
 
-    Drills, errors of the job, and kills by a person or another program do not count.
+    It counts if a faulty node could have caused it. Drills, errors of the job, and kills by a
+    person or another program do not count.
     """
     # A shell exits with 128 + n after signal n.
     signal = incident.signal or max(0, (incident.exit_code or 0) - 128)
@@ -87,7 +88,8 @@ def add_strikes(
 ) -> list[NodeStrike]:
     """Count the ``incidents`` that blame this node, each with its id, and drop old strikes.
 
-    Return the new strikes.
+    Return the new strikes. ``bundles`` has the hash of each job's code and ``submitters`` its
+    project and user, both by job id.
     """
     new_strikes = []
     now = change.now
@@ -126,9 +128,10 @@ def add_strikes(
 
 
 def add_move_strike(change: NodeChange, job: Job, result: MoveResult, is_busy: bool) -> None:
-    """Give this node a strike because ``job`` has run well since it left.
+    """Give this node a strike because ``job`` was slow or failing here, but runs well elsewhere.
 
-    Slowness does not count if the node ``is_busy``, because its other jobs may have been the cause.
+    ``result`` is the outcome of moving the job away. Slowness does not count if the node
+    ``is_busy``, because its other jobs may have been the cause.
     """
     if result.at <= change.record.moves_seen:  # it was counted in an earlier pass
         return
@@ -209,8 +212,8 @@ def count_witnesses(strikes: Iterable[NodeStrike]) -> int:
 def barred_projects(record: NodeRecord, now: float) -> set[str]:
     """Return the projects whose jobs recently could not start on this suspect node.
 
-    They should wait for other nodes, because one that fails every launch is always the first to be
-    free.
+    Their jobs should wait for other nodes. A node that fails every launch is always the first to be
+    free again, so they would keep landing on it.
     """
     if record.suspicion is None:
         return set()
@@ -231,10 +234,13 @@ def judge_node(
     nodes take jobs. ``is_needed``: a job cannot do without it, so flapping only warns.
     """
     record = change.record
+    # ``found`` has the conditions that the server has set earlier, which may have to end now.
     if not (record.strikes or record.losses or record.found):
         return
+    # KeepStep has already cordoned the node. Pretend that enough other nodes remain, so that a
+    # shrinking cluster does not lift the cordon.
     if record.automatic is not None:
-        others = KEEP_NODES  # it is cordoned already, so that stays however few nodes are left
+        others = KEEP_NODES
     strikes = _once_per_outage(strike for strike in record.strikes if strike not in excused)
     change.set_condition(ServerCondition.SUSPECT, _detect_suspect(strikes, others, change.now))
     # With 0 other nodes, the condition only warns.
@@ -266,7 +272,7 @@ def _detect_suspect(strikes: Sequence[NodeStrike], others: int, now: float) -> C
         strikes = failed_launches
         min_others = KEEP_NODES_AFTER_LAUNCHES
         reason = "FailedLaunches"
-        what = "could not start"
+        failure_verb = "could not start"
         just_failed = [
             strike
             for strike in failed_launches
@@ -277,16 +283,16 @@ def _detect_suspect(strikes: Sequence[NodeStrike], others: int, now: float) -> C
     elif score_strikes(strikes, now) >= SUSPECT_SCORE:
         min_others = KEEP_NODES
         reason = "FailedJobs"
-        what = "failed"
+        failure_verb = "failed"
     elif decisive:
         return _warn_after_one_strike(decisive[-1], now)
     else:
         return None
     cause_by_job = {strike.job_id: strike.cause for strike in strikes}
     message = (
-        f"{len(cause_by_job)} different jobs {what} on it."
+        f"{len(cause_by_job)} different jobs {failure_verb} on it."
         if len(cause_by_job) > 1
-        else f"A job {what} on it in {len(failed_attempts)} attempts."
+        else f"A job {failure_verb} on it in {len(failed_attempts)} attempts."
     )
     evidence = ", ".join(f"{job} ({cause})" for job, cause in list(cause_by_job.items())[-5:])
     remedy = f"Find the cause with `keepstep incidents {strikes[-1].job_id}` and repair it."

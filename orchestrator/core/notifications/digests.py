@@ -93,7 +93,8 @@ def _is_due(batch: Sequence[Notification], sent_at: float | None, now: float) ->
 def _merge(batch: Sequence[Notification]) -> NotificationDigest:
     """Combine a batch into one message: the first one's text, and the names of the other subjects.
 
-    The message has the newest id, because a retry that has grown must not look like a duplicate.
+    The message takes the id of the last notification. If a retry has more notifications than the
+    first try, it thus gets a new id, and does not look like a duplicate.
     """
     first = batch[0]
     # Each pair of event and node or job counts once.
@@ -107,5 +108,6 @@ def _merge(batch: Sequence[Notification]) -> NotificationDigest:
         ellipsis = ", ..." if len(names) > MAX_NAMED else ""
         text += f"\n{event} also for {len(names)} more: {', '.join(names[:MAX_NAMED])}{ellipsis}"
     merged = replace(first, id=batch[-1].id, text=text, others=tuple(name for _, name in others))
+    # After the delivery, the target counts as having heard of this topic and these episodes.
     keys = [TOPICS.get(first.event), *(one.episode for one in batch)]
     return NotificationDigest(merged, parts=tuple(batch), keys=tuple(key for key in keys if key))

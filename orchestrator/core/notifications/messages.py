@@ -154,11 +154,13 @@ class _JobNews(NamedTuple):
 
 
 def _list_warnings(update: JobUpdate) -> Iterator[_JobNews]:
-    """Yield the step's newest warning of each kind in ``ADVICE``, quoted and with that advice."""
+    """Yield the update's newest warning of each kind in ``ADVICE``, quoted and with that advice."""
     job = update.job
+    # KeepStep itself suspends a job whose resume gave other results than the original run.
     verb = "is being suspended. It reports" if job.is_paused_by_verification else "reports"
     newest_by_reason = {event.reason: event for event in update.events}
-    # A sweep that ends takes over the warnings of its best member, but is not overdue itself.
+    # Report overdue saving only if this job's own saving is overdue. A sweep that ends takes over
+    # the warnings of its best member, and may get such an event that way.
     if job.backlog.overdue_since is None:
         newest_by_reason.pop(NoticeEvent.SAVING_OVERDUE, None)
     for kind, advice in ADVICE.items():
@@ -182,7 +184,7 @@ def _list_long_pauses(update: JobUpdate) -> Iterator[_JobNews]:
 
 
 def _list_end(update: JobUpdate) -> Iterator[_JobNews]:
-    """Yield the job's failure or success, if this step has the event for it."""
+    """Yield the job's failure or success, but only in the update that has the event for it."""
     job = update.job
     state_events = [event for event in update.events if event.reason == job.reason]
     if not state_events:
@@ -193,6 +195,8 @@ def _list_end(update: JobUpdate) -> Iterator[_JobNews]:
         text = f"{subject} failed with the reason {job.reason}. See `keepstep get {job.id}`."
         yield _JobNews(at, NoticeEvent.JOB_FAILED, text)
     elif job.state is JobState.SUCCEEDED:
+        # A study runs trials to answer a question. Studies and sweeps have a ``set_state``, and
+        # their results are in a report.
         result = "has its answer" if job.spec.study else "succeeded"
         command = "report" if job.set_state else "get"
         text = f"{subject} {result}. See `keepstep {command} {job.id}`."
@@ -200,24 +204,26 @@ def _list_end(update: JobUpdate) -> Iterator[_JobNews]:
 
 
 def _episode_key(update: JobUpdate, event: NoticeEvent) -> str | None:
-    """Return a key that is equal for notifications that repeat each other; None: it is always news.
+    """Return a key that is equal for notifications that repeat each other.
 
-    A pause while checkpoints are overdue belongs to the same outage, and gets the same key. The key
-    of any other warning has ``paused_attempt``. So the warning is news again when KeepStep has
-    suspended the job for a differing resume, and the job waits for its user.
+    None means that the notification never counts as a repeat.
     """
     job = update.job
     lacks_checkpoints = job.backlog.lacks_checkpoints
+    # A pause while checkpoints are overdue belongs to the same outage, so it gets the same key.
     if event is NoticeEvent.SAVING_OVERDUE or (
         event is NoticeEvent.LONG_PAUSE and lacks_checkpoints
     ):
         return f"{job.id} overdue {job.backlog.overdue_since} {lacks_checkpoints}"
+    # Apart from those, only the warnings, which ``ADVICE`` lists, count as repeats.
     if event not in ADVICE:
         return None
     is_restarting = any(each.reason == EventReason.FAILURE for each in update.events)
     # A warning that leads to a rollback has its own key, so the owner still hears if that fails.
     if is_restarting and event in (NoticeEvent.DIVERGED, NoticeEvent.REPLICAS_DIFFER):
         return f"{job.id} {event} rollback"
+    # ``paused_attempt`` changes when KeepStep suspends the job because a resume gave other results.
+    # The job then waits for its user, so the same warning is news again.
     return f"{job.id} {event} {job.paused_attempt}"
 
 
@@ -228,10 +234,11 @@ def audit_preemptions(update: JobUpdate) -> list[AuditRecord]:
     """
     entries = []
     for event in update.events:
-        # An event with a ``source_seq`` was reported by the group. Only the server's own ones
-        # count.
+        # Audit only the events that the server has created. Those that the job's coordinator has
+        # reported have a ``source_seq``.
         if event.reason in (EventReason.PREEMPTING, Reason.PREEMPTED) and event.source_seq is None:
-            # A message from another source than the server quotes the job, so replace it.
+            # The source CONTROL means that the server alone wrote the message. Any other message
+            # may contain text from the job, so replace it.
             detail = (
                 event.message
                 if event.source == CONTROL

@@ -128,7 +128,12 @@ class DeliveryResult:
     is_final: bool = False
 
     def added_to(self, health: DeliveryHealth, keys: tuple[str, ...] = ()) -> DeliveryHealth:
-        """Return the target's health after this try. ``keys``: the sent topic and episodes."""
+        """Return the target's health after this try.
+
+        ``keys`` name what the message was about: its topic, and its episodes (series of
+        notifications that repeat each other). ``heard`` keeps when the target last got each key, so
+        that repeats can be left out.
+        """
         if not self.error:
             return replace(
                 health,

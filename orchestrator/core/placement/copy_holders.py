@@ -124,6 +124,7 @@ def assign_holders(
 
     ``placed``: by job, the ids of the nodes that it gets in this pass.
     """
+    # Ray did not answer, so we know nothing about the nodes.
     if cluster.nodes is None:
         return {}
     copies = [
@@ -134,7 +135,7 @@ def assign_holders(
     if not copies:
         return {}
     nodes = {node.id: node for node in cluster.nodes}
-    spare_gb = _compute_unreserved_gb(updates, cluster, placed)
+    unreserved_gb = _compute_unreserved_gb(updates, cluster, placed)
     # Withdraw copies from nodes that have a fault or need their memory.
     copies_by_holder = defaultdict(list)
     for copy in copies:
@@ -144,17 +145,18 @@ def assign_holders(
         elif copy.site.holder:
             copies_by_holder[copy.site.holder.node_id].append(copy)
     for node_id in copies_by_holder.keys() & nodes.keys():
-        spare_gb[node_id] = _withdraw_excess_copies(
-            copies_by_holder[node_id], spare_gb[node_id], placed
+        unreserved_gb[node_id] = _withdraw_excess_copies(
+            copies_by_holder[node_id], unreserved_gb[node_id], placed
         )
     # Find a holder for each copy that is wanted but has none.
     seeking = [
         copy for copy in copies if not copy.site.holder and copy.site.memory_gb and copy.is_training
     ]
     if seeking:
-        candidates = _HolderCandidates(cluster, copies, spare_gb)
+        candidates = _HolderCandidates(cluster, copies, unreserved_gb)
         for copy in _choose_searching_copies(seeking, now):
             candidates.appoint(copy)
+    # ``job.turn.copy`` is the site that is saved with the job so far.
     return {
         copy.job.id: _add_copy_to_update(updates[copy.job.id], copy, now)
         for copy in copies
@@ -163,9 +165,10 @@ def assign_holders(
 
 
 def _find_copy(job: Job, attempt: Attempt, cluster: ClusterView) -> _CopyAssignment | None:
-    """Return the copy that a job has or wants, with the news of its report.
+    """Return the copy that a job has or wants, updated from its coordinator's report.
 
-    A size of 0 means that it no longer wants one.
+    Return None if it neither has nor wants one. If the job no longer wants its copy, the site's
+    ``memory_gb`` is 0.
     """
     report = node_report(job, attempt, cluster)
     site = job.copy_site
@@ -182,7 +185,8 @@ def _find_copy(job: Job, attempt: Attempt, cluster: ClusterView) -> _CopyAssignm
         return copy if site else None
     if copy.site.withdrawn and job.has_copy:  # the new holder has a step, so forget the old ones
         copy.site = replace(copy.site, withdrawn=())
-    # The size is rounded up to 0.1 GiB, so that it seldom changes.
+    # The holder needs memory for the copy and for its own process. The sum is rounded up to
+    # 0.1 GiB, so that it seldom changes.
     memory_gb = math.ceil(10 * (report.copy_bytes / 2**30 + AGENT_GB)) / 10
     # The coordinator acknowledges a holder by repeating it in its report.
     is_acknowledged = copy.site.holder is not None and report.copy_holder == copy.site.holder
@@ -226,6 +230,7 @@ def _compute_unreserved_gb(
     for job_id in placed.keys() & updates.keys():
         for node_id in placed[job_id]:
             reserved[node_id] += updates[job_id].job.spec.resources.memory_gb
+    # ``free_memory_gb`` is Ray's figure. It covers other users, but not yet our newest placements.
     return {
         node.id: max(0.0, min(node.memory_gb - reserved[node.id], node.free_memory_gb))
         for node in cluster.nodes or ()
@@ -263,8 +268,8 @@ def _withdraw_excess_copies(
 ) -> float:
     """Withdraw those of one node's copies that no longer fit into its ``spare_gb``.
 
-    Return the GiB that are left. Large copies go first, and last good states last. A job without
-    a report keeps its copy in any case.
+    Return the GiB that are left. Large copies are withdrawn first, and last good states last. A
+    silent job, which has no report, keeps its copy in any case.
     """
     left_gb = spare_gb - sum(copy.site.memory_gb for copy in copies)
     if left_gb >= 0:
@@ -314,6 +319,7 @@ class _HolderCandidates:
     def __init__(
         self, cluster: ClusterView, copies: Sequence[_CopyAssignment], spare_gb: Mapping[str, float]
     ) -> None:
+        # Leave out nodes whose KeepStep is too old, and those that go away at a drain's deadline.
         usable = {
             node.id: node
             for node in cluster.nodes or ()
@@ -321,7 +327,8 @@ class _HolderCandidates:
         }
         self._cluster = cluster
         self._addresses = {node.id: node.address for node in cluster.nodes or ()}
-        # Ray's view of the free capacity is enough for a preference.
+        # The pool's free capacity serves only to prefer a holder that could run the job. Ray's
+        # figures are enough for that, so we subtract no attempts.
         self._pool = NodePool(list_node_capacities(usable.values(), attempts=(), groups={}))
         nodes = [usable[node.id] for node in self._pool.nodes]
         counts = Counter(copy.site.holder.node_id for copy in copies if copy.site.holder)
@@ -333,6 +340,7 @@ class _HolderCandidates:
             # The node's monitor cannot measure a copy that has not arrived yet.
             if copy.site.holder and copy.site.holder.node_id in unused_gb and not copy.job.has_copy:
                 unused_gb[copy.site.holder.node_id] -= copy.site.memory_gb
+        # Like a new job, a copy gets no node whose health check is still running.
         self._not_in_check = ~self._pool.mask(cluster.nodes_in_check)
         self._machines = np.array([node.name for node in nodes], str)
         self._racks = np.array([node.labels.get("rack", "") for node in nodes], str)
@@ -354,6 +362,8 @@ class _HolderCandidates:
         # Like any node that joins an attempt, a holder gets the next unused index.
         next_index = copy.job.spec.resources.nodes + copy.attempt.nodes_added
         (holder,) = self._pool.places([self._pool.nodes[column].id], next_index)
+        # Nodes with different names may still be one machine, as in a local cluster. We record
+        # that, to warn users that the copy would not survive the loss of that machine.
         training_address = self._addresses.get(copy.active_nodes[0].node_id)
         shares_machine = self._addresses[holder.node_id] == training_address
         copy.site = replace(copy.site, holder=holder, obstacle=None, shares_machine=shares_machine)
@@ -423,7 +433,8 @@ def _add_copy_to_update(update: JobUpdate, copy: _CopyAssignment, now: float) ->
 def _describe_change(copy: _CopyAssignment) -> str | None:
     """Return the event message for a change of the copy, or None if the change is routine.
 
-    The first holder is routine, and so is the lack of one on a single machine.
+    Two changes get a message: the copy has left its holder, or it gets one after a time without.
+    A first search is routine even if it finds no holder, as in a cluster of one machine.
     """
     holder = copy.site.holder
     before = copy.job.copy_site

@@ -113,6 +113,8 @@ def _group_competing_jobs(queue: list[Job], pool: NodePool) -> list[tuple[set[st
 
     A job for A100s never waits for one for H100s.
     """
+    # Jobs with equal requirements and an equal number of nodes can use the same nodes. The number
+    # matters because a job may need all its nodes to be alike, as in their GPU type.
     jobs_by_need: dict[tuple[NodeRequirements, int], list[Job]] = {}
     for job in queue:
         jobs_by_need.setdefault(

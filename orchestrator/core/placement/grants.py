@@ -85,6 +85,7 @@ def grant_nodes(
             _build_base_grant(attempt, report, nodes, cluster.fault_by_node),
             # The job may want to try another node in place of one that is slow or keeps failing.
             unwanted=find_unwanted_node(job, attempt, now),
+            # The node on which a single-node job keeps a copy of its snapshot.
             copy_holder=job.copy_site.holder if job.copy_site else None,
         )
         if job_id in evictions:
@@ -177,12 +178,15 @@ def _is_undisturbed(
 
     ``closing``: the ids of the nodes that are cordoned, draining, faulty or about to go away.
     """
-    # An earlier request may have to be withdrawn.
+    # The coordinator still follows an earlier request to leave nodes, which may have to be
+    # withdrawn. Or the job is trying a move off a suspect node.
     has_open_request = (
         report.draining or report.sick or report.vacate or report.unwanted is not None
     )
     if has_open_request or job.turn.node_history.move:
         return False
+    # A job on one node keeps a copy of its snapshot on another, the holder. The coordinator must
+    # learn of a new holder.
     site = job.copy_site
     if report.copy_holder != (site.holder if site else None):
         return False
@@ -276,6 +280,8 @@ def _vacate_before_deadline(
     step_s = max((rank.step_seconds or 0.0 for rank in attempt.ranks), default=0.0)
     lead_time_s = DEADLINE_MARGIN_S + 2 * job.turn.save_s + 3 * step_s
     resources = job.spec.resources
+    # The nodes that the job still lacks, not counting those that are on their way to its
+    # coordinator.
     ungranted_nodes = report.missing - len(unacknowledged_nodes(attempt, report))
     min_nodes = resources.min_nodes or resources.nodes
     can_shrink = job.turn.elastic and resources.nodes - ungranted_nodes >= min_nodes

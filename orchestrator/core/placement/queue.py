@@ -79,7 +79,8 @@ def decide_queue(
         if job.id in cluster.secret_problems
     }
     requests = dict(resting.requests)
-    # An outdated cluster takes no new jobs. Running ones still get nodes, which have their version.
+    # A cluster whose KeepStep is too old for this server takes no new jobs. Running jobs still get
+    # more nodes, because those jobs run the same old version as the nodes.
     if any(node.outdated for node in cluster.nodes or ()):
         answers |= dict.fromkeys(
             (*requests, *(job.id for job in queue)),
@@ -149,7 +150,8 @@ def _run_scheduler(
     ]
     if not pending and not growing:
         return QueueDecision({}, jobs=jobs)
-    # A node in a check counts as full, not as missing, so that a large job keeps its reservation.
+    # A node in a health check counts as full, not as missing, so that a large job keeps its
+    # reservation.
     usable = (
         replace(node, free_cpus=0) if node.id in cluster.nodes_in_check else node
         for node in nodes.values()
@@ -160,7 +162,8 @@ def _run_scheduler(
     requests = affinity.prefer_snapshot_nodes(pending.values())
     if cluster.barred_nodes_by_project:
         requests = [_bar_suspect_nodes(request, cluster, pool) for request in requests]
-    # A steady job trains without news, so what an earlier pass built for it may still hold.
+    # A steady job is one that trains and has reported no news. Reuse the scheduler's view of it
+    # from an earlier pass. That is None if the view changes with time.
     cached_jobs = {job_id: one.running_job for job_id, one in resting.steady.items()}
     running_jobs = [
         cached_jobs.get(job.id) or build_running_job(job, attempt, cluster, nodes, now)
@@ -214,9 +217,10 @@ def _bar_suspect_nodes(
 
 
 def with_newest_reports(cluster: ClusterView) -> ClusterView:
-    """Return the world as if the groups' newest reports were saved.
+    """Return the cluster as if each attempt had already saved its group's newest report.
 
-    Otherwise the scheduler would not ask a job with an unsaved report to make room.
+    The scheduler uses a report only if the attempt has recorded its version. So without this, a
+    job whose report is not saved yet could not be asked to make room for another.
     """
     attempts = dict(cluster.attempts)
     for attempt in cluster.attempts.values():

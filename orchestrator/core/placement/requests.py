@@ -49,13 +49,15 @@ def build_waiting_request(
 def standing_changes_at(
     job: Job, attempt: Attempt | None, config: SchedulerConfig, now: float
 ) -> float:
-    """Return until when waiting changes neither a job's level nor whether it is overdue.
+    """Return the time until which further waiting does not change a job's standing in the queue.
 
-    That is a second early, because of rounding. It is infinite once the job is overdue.
+    Its standing is its queue level (lower levels go first), and whether it is overdue, which it is
+    after waiting ``max_wait_s`` in all. The result is a second early, to allow for rounding. It is
+    infinite once the job is overdue.
     """
     began_at = waiting_since(job, attempt) - job.waits.queued_s  # as if all its waits were one
-    # The level changes at half the longest wait, and the job is overdue at its end. Within a second
-    # of either, return a time that has passed, so that the job is looked at again.
+    # The level may drop after half of ``max_wait_s``. Within a second of that moment or of becoming
+    # overdue, the result lies in the past, so the scheduler looks at the job again.
     for change_at in (began_at + config.max_wait_s / 2, began_at + config.max_wait_s):
         if now < change_at + 1.0:
             return change_at - 1.0
@@ -96,7 +98,8 @@ def find_suspect_nodes(job: Job, attempt: Attempt | None) -> frozenset[str]:
 def node_report(job: Job, attempt: Attempt | None, cluster: ClusterView) -> NodeReport | None:
     """Return what an active attempt's coordinator reports about its nodes.
 
-    None unless it has answered with the same version of its report that the attempt has recorded.
+    Return None if the coordinator has not answered, or if the version of its report differs from
+    the one that the attempt has recorded.
     """
     view = cluster.groups.get((job.id, job.attempt))
     if (
@@ -131,6 +134,8 @@ def build_running_request(
     report = node_report(job, attempt, cluster)
     if report is None or not report.wanted:
         return None
+    # The report does not count the nodes that the job has been given, but that its coordinator has
+    # not acknowledged yet.
     already_granted = len(unacknowledged_nodes(attempt, report))
     missing = report.missing - already_granted
     wanted = report.wanted - already_granted  # includes spares
@@ -185,6 +190,7 @@ def _count_replacements(job: Job, attempt: Attempt, report: NodeReport, missing:
     """
     if not report.gone and not report.draining:
         return 0
+    # No rank has reported yet, so nothing shows that the job ran below its full size.
     if not attempt.ranks:
         return missing
     current_size = len({rank.node_index for rank in attempt.ranks})
@@ -195,8 +201,9 @@ def _count_replacements(job: Job, attempt: Attempt, report: NodeReport, missing:
 def _prefer_copy_holder(job: Job, cluster: ClusterView, nodes: NodesById) -> frozenset[str]:
     """Return a set with the id of the job's copy holder if that is a good replacement; else empty.
 
-    On that node, the state need not cross the network. That is worth neither a cold start nor a
-    shortage of memory.
+    The copy holder is the node that keeps a copy of the job's snapshots, so the job can restore
+    there without a transfer over the network. Still, we don't prefer it if it lacks memory, or if
+    only other nodes are "warm", which means ready to take over.
     """
     site = job.copy_site
     if site is None or site.holder is None or site.holder.node_id not in nodes:
@@ -237,11 +244,11 @@ def build_running_job(
         and scheduling.trains_since is not None
         and not attempt.have_all_ranks_succeeded
     )
-    refused = cannot_save(job, now)
+    is_unable_to_save = cannot_save(job, now)
     switch_s = scheduling.save_s + scheduling.restore_s
     # It can change its nodes without losing a step if all training ranks have called
     # ``run.restore``.
-    moves = bool(attempt.ranks) and all(
+    can_move = bool(attempt.ranks) and all(
         rank.restored_at for rank in attempt.ranks if not rank.serves
     )
     running_job = RunningJob(
@@ -254,21 +261,23 @@ def build_running_job(
         barred_nodes=report.shunned if report else frozenset(),
         labels=_list_node_labels(attempt, nodes),
         leaving=attempt.state in (AttemptState.ENDING, AttemptState.REMOVING) and not is_stuck,
-        # A job that stays cannot be asked to make room at the moment.
-        cannot_yield=report is None or refused or not (trains and can_vacate(job, cluster)),
-        failed_to_yield=refused,
+        # It can make room for another job only while it reports, trains and is able to save.
+        cannot_yield=report is None
+        or is_unable_to_save
+        or not (trains and can_vacate(job, cluster)),
+        failed_to_yield=is_unable_to_save,
         # It cannot be preempted during its minimum run, which grows with its time to save and
         # restore.
         protected_until=(scheduling.trains_since or now)
         + cluster.scheduler_config.min_run_for(switch_s),
         switch_s=switch_s,
-        can_move=moves,
+        can_move=can_move,
         min_nodes=job.spec.resources.min_nodes if scheduling.elastic else None,
         ends_at=expected_end(job, now) or math.inf,
     )
     if has_overstayed(job, now):
         # It has been unable to save for too long, so nothing protects it anymore. But it may lose
-        # steps, which makes it the dearest victim.
+        # steps, so a longer ``switch_s`` makes it a more costly job to preempt.
         return replace(
             running_job,
             cannot_yield=False,
@@ -288,7 +297,8 @@ def _build_workload_fields(
 
     ``waited_s``: its total time in the queue.
     """
-    # Its run time is its age less all waits. The members of an experiment share one clock.
+    # The queue level rises with the job's run time, which is its age less all waits. A member of a
+    # sweep or study gets at least the run time of that whole set, or each would count as a new job.
     run_s = max(
         now - job.created_at - waited_s - job.waits.suspended_s - job.waits.awaited_s,
         config.sets_run_s.get(job.member_of, 0.0),

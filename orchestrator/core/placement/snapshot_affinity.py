@@ -57,8 +57,11 @@ class SnapshotAffinity:
         )
 
     def await_nodes(self, queue: Iterable[Job]) -> dict[str, WaitExplanation]:
-        """Return the answers for the jobs that would lose steps if they started now."""
-        answers = {}
+        """Find the queued jobs that should wait for the nodes with their snapshots to rejoin.
+
+        They would lose steps if they started now. Return the explanation of each wait, by job id.
+        """
+        explanations = {}
         for job in queue:
             if job.id not in self._kept_sites:
                 continue
@@ -69,20 +72,23 @@ class SnapshotAffinity:
                 for name, count in Counter(site.nodes).items()
                 if len(set(self._ready_ids_by_name[name]) - self._cluster.nodes_in_check) < count
             ]
+            # Wait longer for a node that is back but in its health check. After a restart, all
+            # nodes of a cluster queue for their checks.
             limit_s = CHECKS_S if self._is_in_check(site) else self._choose_wait_s(job, site)
             if missing_names and self._is_awaited(site, limit_s):
                 text = (
                     f"waiting up to {limit_s:.0f} s for these nodes, "
                     f"because they have its newest snapshots: {format_names(missing_names, NAMED)}"
                 )
-                answers[job.id] = WaitExplanation(Reason.WAITING_FOR_NODES, text)
-        return answers
+                explanations[job.id] = WaitExplanation(Reason.WAITING_FOR_NODES, text)
+        return explanations
 
     def hold_capacity(self, pool: NodePool, asking: Collection[str]) -> None:
-        """Keep the capacity on rejoined nodes for jobs that are not ``asking`` for it yet.
+        """Reserve rejoined nodes for the jobs whose snapshots they keep.
 
-        Otherwise other jobs in the queue would take it. There are two such cases: a job waits for
-        the rest of its nodes, or its lost attempt is not removed yet.
+        Otherwise other jobs in the queue would take them. ``asking``: ids of the jobs that the
+        scheduler tries to place in this pass, which need no reservation. A job does not ask yet
+        while it waits for the rest of its nodes, or while its lost attempt is not removed.
         """
         for job in self._cluster.jobs:
             if job.desired is not DesiredJobState.RUN or job.id in asking:
@@ -91,6 +97,7 @@ class SnapshotAffinity:
             attempt = self._cluster.attempts.get(job.id)
             if site is None or attempt is None:
                 continue
+            # The job may be waiting for the rest of its nodes. Hold those that are back.
             if job.state is JobState.PENDING:
                 limit_s = CHECKS_S if self._is_in_check(site) else REJOIN_S
                 if self._is_awaited(site, limit_s):
@@ -98,6 +105,7 @@ class SnapshotAffinity:
                         node_requirements(job.spec.resources), self._find_ready_ids(site.nodes)
                     )
                     continue
+            # Otherwise, the attempt's processes (its group) may be gone or being removed.
             view = self._cluster.groups.get((job.id, job.attempt))
             has_lost_group = (
                 attempt.state is AttemptState.ACTIVE

@@ -77,12 +77,15 @@ class RestingJobs:
     def __init__(self) -> None:
         self.jobs: dict[str, Job] = {}
         self.requests: dict[str, PlacementRequest] = {}
+        # The scheduler's last explanation of why each queued job waits.
         self.answers: dict[str, tuple[object, ...]] = {}
         self.steady: dict[str, SteadyJob] = {}
         self._nodes: dict[str, Node] = {}
         self._attempts: dict[str, Attempt] = {}
+        # When waiting will next change each job's place in the queue, and the earliest such time.
         self._deadlines: dict[str, float] = {}
         self._first_deadline = math.inf
+        # The jobs that others wait for with ``after``.
         self._parents: dict[str, AwaitedJob] = {}
         self._shared_inputs: object = None
         self._last_wake_at = -math.inf
@@ -165,6 +168,8 @@ class RestingJobs:
         self, job: Job, attempt: Attempt, update: JobUpdate, cluster: ClusterView, now: float
     ) -> None:
         """Remember the update of a job that simply trains, so that later plans can reuse it."""
+        # A job does not simply train if it has a hold (a reason to stop, such as a cost limit), or
+        # if it currently cannot save its state.
         if (
             not is_training(job)
             or attempt.state is not AttemptState.ACTIVE
@@ -239,12 +244,16 @@ def _report_inputs(view: GroupView | None) -> object:
 
 
 def _has_timer(job: Job) -> bool:
-    """Return whether a rule for this job reads the clock or the nodes."""
+    """Return whether a rule for this job reads the clock or the nodes.
+
+    Such a job cannot be skipped, because its decision may change while the job stays the same.
+    """
     timers = (
         job.look_again_at,
         run_deadline(job),
         job.pause.since,
         job.turn.retry_at,
+        # These two are not times: capacity that the job claims, and nodes that keep its snapshots.
         job.turn.claim,
         job.turn.kept_site,
     )
@@ -257,7 +266,8 @@ def _shared_inputs(cluster: ClusterView, now: float) -> object:
     It changes rarely.
     """
     config = cluster.scheduler_config
-    # The members of an experiment share a run time, but only its level in the queue matters.
+    # The jobs of an experiment (a "set") share one run time. The queue reads only its level, which
+    # is the number of thresholds in LEVELS_S that the run time has reached.
     levels = {
         set_id: level
         for set_id, run_s in config.sets_run_s.items()

@@ -78,7 +78,8 @@ class WarmUpState:
         """Return the state after a failure: cold, and due again after a growing pause."""
         backoff_s = min(RETRY_S * 2 ** min(self.setbacks, 10), REFRESH_S)
         wasted_s = now - self.started_at if self.is_running else 0.0
-        # Warm-ups are not billed, so one that has failed after a long time also pauses for long.
+        # No project pays for the time of a warm-up. To limit the share of a node's time that
+        # failing ones can waste, the pause also grows with how long this one ran.
         pause_s = max(backoff_s, PAUSE_FACTOR * wasted_s)
         return WarmUpState(due_at=now + pause_s, is_warm=False, setbacks=self.setbacks + 1)
 
@@ -125,8 +126,10 @@ def warm_up_key(job: Job) -> WarmUpKey:
 def find_jobs(cluster: ClusterView, frameworks: Collection[str], now: float) -> list[Job]:
     """Return the jobs that gain from warm nodes, the most important first.
 
-    That includes those that wait for a relaunch.
+    That includes those that wait for a relaunch. A job gains if its framework is among the
+    ``frameworks`` that nodes keep imported, or if it has a runtime to build.
     """
+    # Skip the jobs that have only just begun to train, so that short jobs cause no warm-up.
     started = (
         job
         for job in cluster.jobs

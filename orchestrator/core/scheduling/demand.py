@@ -25,6 +25,7 @@ def compute_demand(schedule: SchedulingResult, running_jobs: Iterable[RunningJob
     More nodes do not help a job at its project's limit or quota, so such a job does not count.
     """
     wanted: Counter[NodeRequirements] = Counter()
+    # Cap the demand, because a very long queue would only slow the autoscaler down.
     nodes_left = MOST_WANTED
     accounts = schedule.accounts.accounts
     # By project: the GPUs that its limit, and its quota, still allow.
@@ -54,6 +55,7 @@ def compute_demand(schedule: SchedulingResult, running_jobs: Iterable[RunningJob
             below_limit[request.project] = limit_left - gpus_per_node * nodes
             if not request.preemptible:
                 in_quota[request.project] = quota_left - gpus_per_node * nodes
+    # Without a waiting job that more nodes would help, ask for nothing.
     if not wanted:
         return ()
     for running_job in running_jobs:

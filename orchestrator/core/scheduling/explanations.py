@@ -123,11 +123,12 @@ class _WaitExplainer:
             return WaitExplanation(
                 Reason.WAITING_FOR_ROOM,
                 f"{text}; {position}",
-                # Only a claim with victims is saved with the job.
+                # The saved claim is the record of a preemption, so save it only if it has victims.
                 claim=claim if claim.evictions else None,
             )
         obstacle = self._schedule.obstacles[request.id]
         answer = self.answer(request, position, obstacle)
+        # Borrowing gets a job past its project's quota, but not past the project's limit.
         if answer.reason is Reason.WAITING_FOR_QUOTA and obstacle is not SchedulingObstacle.LIMIT:
             return WaitExplanation(
                 answer.reason, f"{answer.message}; {_advise_borrowing(self._jobs[request.id])}"
@@ -136,12 +137,15 @@ class _WaitExplainer:
 
 
 def _advise_borrowing(job: Job) -> str:
+    """Return the advice on how to let a job borrow GPUs, and what it risks by that."""
     offer = (
         "a borrower stops when the owner needs the GPUs, and starts over if its script cannot "
         "resume. To borrow anyway"
     )
+    # A planned job is not submitted yet, so `keepstep set` cannot change it.
     if job.id == PLANNED_JOB_ID:
         return f"{offer}, add `--set preemptible=true`"
+    # For a member of a sweep or a study, the command names that whole set.
     return f"{offer}, run `keepstep set {job.member_of or job.id} --preemptible`"
 
 
@@ -172,7 +176,9 @@ def _describe_position(first_ids: Sequence[str], ahead: int) -> str:
 def describe_victims(claim: CapacityClaim, jobs: Mapping[str, Job]) -> str:
     """Name the victims of a claim."""
     later = ""
-    if not claim.binds:  # a victim is still in its minimum run
+    # A claim does not bind yet while a victim is in its minimum run, the time for which a job is
+    # safe from preemption.
+    if not claim.binds:
         later = (
             " after the minimum run, which ends "
             f"{datetime.fromtimestamp(claim.due_at, UTC):%b %-d at %H:%M:%S} UTC"

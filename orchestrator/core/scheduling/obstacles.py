@@ -37,6 +37,7 @@ def _explain_too_few(pool: NodePool, requirements: NodeRequirements, count: int)
     if requirements.gpus and pool.nodes and not pool.gpus_by_type:
         return "the nodes that take jobs have no GPUs"
     selector = requirements.selector
+    # Matching nodes have the right labels. Large ones also have enough resources when idle.
     large_count = pool.count_large_enough(requirements)
     matching_count = pool.count_matching(selector)
     label_values = _describe_label_values(pool, selector)
@@ -52,6 +53,7 @@ def _explain_too_few(pool: NodePool, requirements: NodeRequirements, count: int)
         return f"{_format_node_count(large_count, 'is', 'are')} ready"
     if large_count == matching_count:  # only the labels rule nodes out
         return f"{_format_node_count(matching_count, 'matches', 'match')}{label_values}"
+    # Some matching nodes are too small. If all are, say what the largest one has.
     largest = ""
     if not large_count:
         capacity = describe_capacity(
@@ -100,7 +102,7 @@ def _describe_label_values(pool: NodePool, selector: NodeSelector) -> str:
                 f"; no node has the label {name}; "
                 f"labels: {_format_items(sorted(pool.label_names - {RAY_GPU_TYPE})) or 'none'}"
             )
-        elif selector.gpu_types:
+        elif selector.gpu_types:  # a missing GPU type matters only if the job asks for one
             text += (
                 "; no node reports a GPU type; "
                 f"an operator can set it with the node label {GPU_TYPE}"

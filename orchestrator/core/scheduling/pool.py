@@ -133,20 +133,24 @@ class NodePool:
         fitting = self.nodes_with_capacity(requirements) if among is None else among
         # Each sort key has one value per node, and lower is better.
         sort_keys: list[NodeMask | IndexArray] = [~self.mask(preferred)] if preferred else []
-        cold_keys = [~self.mask(warm)] if warm else []
+        warm_first_keys = [~self.mask(warm)] if warm else []
         # Some machine has several nodes. Add a key that spreads the job over machines, in the order
         # that the other criteria give.
         if self._has_siblings:
-            other_criteria = self._stack_above_free([self.mask(avoided), *sort_keys, *cold_keys])
+            other_criteria = self._stack_above_free(
+                [self.mask(avoided), *sort_keys, *warm_first_keys]
+            )
             sort_keys.append(self._count_siblings(fitting, other_criteria, machines))
-        sort_keys += cold_keys
-        by = self._stack_above_free(sort_keys) if sort_keys else None
+        sort_keys += warm_first_keys
+        ranking_table = self._stack_above_free(sort_keys) if sort_keys else None
+        # Room for spares outranks the sort keys when a domain is chosen. It must not draw the job
+        # away from its preferred nodes, which have its snapshots.
         wanted_spares = 0 if preferred else spares
         # A job that may mix GPU types first tries to get a single type.
         for selector in requirements.selector.choices():
             if self.count_in_largest_domain(fitting, selector) >= count:
                 columns = self._choose_columns(
-                    fitting, selector, count, self.mask(avoided), wanted_spares, by
+                    fitting, selector, count, self.mask(avoided), wanted_spares, ranking_table
                 )
                 ids = self._get_ids(columns)
                 self._add_capacity(
@@ -193,7 +197,9 @@ class NodePool:
         eligible = self._mask_large_enough(requirements) & ~self.mask(barred)
         if self.count_in_largest_domain(eligible, requirements.selector) < count:
             return []
+        # For each resource (row) and node (column): how much more would have to be free.
         lacking = np.maximum(np.array(self.vector(requirements))[:, None] - self._free, 0.0)
+        # Only eligible nodes are ranked, so ``avoided=~eligible`` avoids none of them.
         columns = self._choose_columns(
             eligible, requirements.selector, count, avoided=~eligible, spares=0, by=lacking
         )
@@ -362,6 +368,7 @@ class NodePool:
         ]
         if changes:
             columns, amounts = zip(*changes, strict=True)
+            # Unlike ``+=``, ``add.at`` adds each amount even if a node occurs several times.
             np.add.at(table.T, list(columns), sign * np.array(amounts))
             self._largest_free.clear()
 

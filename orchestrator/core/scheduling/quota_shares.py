@@ -120,7 +120,11 @@ class QuotaAccount:
         return self._get_usage().left(jobs_ahead)
 
     def borrows(self, running_job: RunningJob) -> bool:
-        """Return whether the quota does not cover a job. It covers none without GPUs."""
+        """Return whether a job runs, at least in part, outside the project's quota.
+
+        That is true of all jobs of a project without a quota. It is also true of a preemptible job
+        without GPUs, because a quota guarantees only GPUs.
+        """
         return (
             not self.project.quota
             or (running_job.preemptible and not running_job.gpus)
@@ -181,7 +185,7 @@ class QuotaAccount:
     def _cover_job(self, left: GpuCounts, running_job: RunningJob) -> tuple[int, GpuCounts]:
         """Return how many training nodes of a job the quotas cover, and what is left of them.
 
-        Idle spares never displace a job.
+        The job's spare nodes take no quota here, so that an idle spare never displaces another job.
         """
         if not running_job.gpus:
             return 0, left
@@ -224,7 +228,8 @@ def _assign_single_quota(running_jobs: Sequence[RunningJob], left: float) -> _Qu
     covered_count = max(0, first_negative - 1)
     del left_after[covered_count + 1 :]
     later_jobs = running_jobs[covered_count:]
-    # These borrow all their GPUs, except those that still fit into the remainder.
+    # ``borrowed`` maps each job that borrows to the number of its nodes that the quota covers.
+    # Start with 0 for all later jobs. The loop then gives the remainder to those that still fit.
     borrowed = dict.fromkeys(filter(attrgetter("lendable"), later_jobs), 0)
     left = left_after[-1]
     for running_job in later_jobs:
@@ -235,7 +240,7 @@ def _assign_single_quota(running_jobs: Sequence[RunningJob], left: float) -> _Qu
             left -= running_job.lendable
         elif running_job.surplus_nodes:
             covered_nodes = int(left // running_job.requirements.gpus)
-            # It can shrink to them.
+            # Cover a part of the job only if it can shrink to that many nodes.
             if covered_nodes >= len(running_job.training_nodes) - running_job.surplus_nodes:
                 borrowed[running_job] = covered_nodes
                 left -= running_job.requirements.gpus * covered_nodes
@@ -309,9 +314,9 @@ class QuotaAccounts:
     def find_held_back(self, queue: Sequence[PlacementRequest]) -> dict[str, bool]:
         """Return the requests of one project that must wait for a larger one ahead of them.
 
-        Requests that cannot be preempted would use up the quota or the limit for good, so the
-        larger one would never get its turn. The result maps their ids to True if the larger one
-        waits for the limit, and to False if it waits for the quota.
+        Only requests that cannot be preempted are held back. They would use up the quota or the
+        limit for good, so the larger one would never get its turn. The result maps their ids to
+        True if the larger one waits for the limit, and to False if it waits for the quota.
         """
         account = self.account_of(queue[0].project)
         limit = account.project.limit
@@ -330,8 +335,8 @@ class QuotaAccounts:
         awaited_types = set[str]()  # an earlier request waits for the quota of these GPU types
         must_wait = dict[str, bool]()
         for request in queue:
-            # Skip requests without GPUs, for replacements or spares, and those with a claim on
-            # capacity.
+            # These neither wait nor hold others back: requests without GPUs, for replacement or
+            # spare nodes, and those with a claim, for which capacity is already set aside.
             if (
                 not request.requirements.gpus
                 or request.is_replacement
@@ -354,6 +359,7 @@ class QuotaAccounts:
                         for kind in gpu_types
                         if total_gpus <= min(max_by_type[kind], self.capacity[kind], max_total)
                     }
+            # It exceeds the limit now, but could fit later. So the requests behind it must wait.
             if limit is not None and new_gpus > limit_left and total_gpus <= limit:
                 is_limit_awaited = True
         return must_wait

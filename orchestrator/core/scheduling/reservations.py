@@ -37,7 +37,7 @@ class BackfillReservation:
         self._ending = sorted(ending, key=lambda running_job: running_job.ends_at)
 
     def admits(self, other: CappedRequest, now: float) -> bool:
-        """Return whether a job that is behind may start in the reserved capacity."""
+        """Return whether ``other``, which is later in the queue, may use the reserved capacity."""
         same_project = other.request.project == self.capped.request.project
         # The waiting job can preempt it later, unless another project's quota protects it.
         makes_way = (
@@ -52,7 +52,10 @@ class BackfillReservation:
 
     @cached_property
     def _ends_needed(self) -> int:
-        """How many of ``_ending`` must end; one more than there are if all are not enough."""
+        """How many of the running jobs in ``_ending`` must end before the waiting job fits.
+
+        They are sorted by their end. If even all of them are not enough, it is their number plus 1.
+        """
         requirements = self.capped.requirements
         request = self.capped.request
 
@@ -68,6 +71,7 @@ class BackfillReservation:
 
     def _pool_after_ends(self, ended: int) -> NodePool:
         """Return the pool as it will be when the first ``ended`` jobs of ``_ending`` have ended."""
+        # This is a copy of the pool, in which the jobs that are already leaving have left.
         pool = self._outlook.outlook()
         pool.give_back(
             (running_job.requirements, node)
@@ -118,9 +122,10 @@ def find_barred_nodes(
 def reserved_capacity(
     capped: CappedRequest, reservations: Sequence[BackfillReservation], now: float
 ) -> CapacityTable | None:
-    """Return the free capacity that ``capped`` must leave.
+    """Return the free capacity that ``capped`` must leave for waiting jobs, if any.
 
-    Reservations overlap, because their jobs can use the same nodes in turn.
+    We take the maximum of the reservations and not their sum, because their jobs can use the same
+    nodes in turn.
     """
     tables = [
         reservation.kept_capacity

@@ -119,6 +119,8 @@ class _SchedulerPass:
         self.pool = pool
         self.config = config
         self.now = now
+        # A job whose attempt is ending (``leaving``) no longer counts as running. Its nodes will be
+        # free soon, and so will those that any job has left already (``releasing_nodes``).
         self.running_jobs = {
             running_job.id: running_job for running_job in running_jobs if not running_job.leaving
         }
@@ -240,7 +242,9 @@ class _SchedulerPass:
         for request in heapq.merge(*quota_queues, key=lambda request: request.key.across_projects):
             account = self.accounts.account_of(request.project)
             claimant = self._claimants.get(request.id)
-            # This shortcut keeps long queues fast: an equal request has just got nothing.
+            # This shortcut keeps long queues fast: an equal request has just got nothing. It needs
+            # a quota without GPU types. With types, only ``_cap_request`` can tell whether the
+            # quota covers the request.
             if (
                 account.has_untyped_quota
                 and request.shape in self._hopeless_shapes
@@ -269,7 +273,8 @@ class _SchedulerPass:
         Append the others to ``borrowers``.
         """
         account = self.accounts.account_of(queue[0].project)
-        # What is left only shrinks along the queue, so a larger request needs no new lookup.
+        # The quota that is left only shrinks along the queue. So a request that exceeds the last
+        # figure must borrow, without a new lookup, unless it has a claim.
         most_gpus_left = math.inf
         for request in queue:
             gpus = request.requirements.gpus * request.min_nodes
@@ -540,6 +545,7 @@ class _SchedulerPass:
             or self.pool.count_large_enough_in_domain(capped.requirements) < request.min_nodes
         )
         if skips_search:
+            # If too few nodes are free as well, equal requests can be queued without any try.
             lacks_capacity = (
                 request.requirements,
                 request.min_nodes,
@@ -627,6 +633,7 @@ class _SchedulerPass:
         evictions += [
             (running_job, victims.plan_suspension(running_job)) for running_job in limit_victims
         ]
+        # A victim that only gives up a spare keeps training, so its minimum run does not matter.
         interrupted = [
             running_job
             for running_job, eviction in evictions
@@ -715,7 +722,11 @@ class _SchedulerPass:
     def _find_remaining_victims(
         self, claim: CapacityClaim
     ) -> Iterator[tuple[RunningJob, PlannedEviction]]:
-        """Yield the victims that have not left yet."""
+        """Yield the claim's victims that have not left yet, each with its planned eviction.
+
+        A victim has left once it no longer runs, runs a new attempt, or holds none of the nodes
+        that it was to give up.
+        """
         for eviction in claim.evictions:
             running_job = self.running_jobs.get(eviction.job_id)
             if (
@@ -737,14 +748,16 @@ class _SchedulerPass:
         suits_request = request.min_nodes <= len(claim.nodes) <= request.nodes
         if not suits_request or not all(node in self.pool for node in claim.nodes):
             return False
-        staying = list(self._find_remaining_victims(claim))
-        for running_job, eviction in staying:
+        remaining_victims = list(self._find_remaining_victims(claim))
+        for running_job, eviction in remaining_victims:
             is_victim_of_other_claim = running_job.id in self._vacated_nodes
             if is_victim_of_other_claim or _cannot_leave(running_job, eviction):
                 return False
-        if not self._is_entitled(request, claim, staying):
+        if not self._is_entitled(request, claim, remaining_victims):
             return False
-        leaving = {running_job.id: set(eviction.nodes) for running_job, eviction in staying}
+        leaving = {
+            running_job.id: set(eviction.nodes) for running_job, eviction in remaining_victims
+        }
         return self._has_capacity(request, claim, leaving)
 
     def _is_entitled(

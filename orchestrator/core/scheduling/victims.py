@@ -99,6 +99,7 @@ def list_candidates(
     tiers: dict[tuple[int, ...], list[PreemptionCandidate]] = {}
     requester_account = accounts.account_of(capped.request.project)
     for account in accounts.accounts.values():
+        # The jobs that rank behind the request, each with the nodes that it may lose.
         behind: Iterable[tuple[RunningJob, tuple[str, ...]]]
         if account is requester_account:
             behind = [
@@ -110,6 +111,7 @@ def list_candidates(
         for running_job, nodes in behind:
             if not running_job.preemptible or running_job.cannot_yield:
                 continue
+            # This is when the job's minimum run ends, or 0 if it has ended already.
             free_at = running_job.protected_until if running_job.protected_until > now else 0.0
             if free_at:
                 tier = tiers.setdefault((_MINIMUM_RUN_TIER,), [])
@@ -184,12 +186,13 @@ def _find_preemptible_borrowers(
     only so much that the other project keeps at least as high a share as its own.
     """
     request = capped.request
-    bid_share = accounts.account_of(capped.request.project).share(
+    # This is the share that the request's project would have with the requested GPUs.
+    share_if_granted = accounts.account_of(capped.request.project).share(
         capped.requirements.gpus * capped.nodes
     )
     # The other project can lose this many GPUs, and still have no lower share.
-    excess_gpus = (other.share() - bid_share) * other.project.weight + ROUNDING
-    if not (capped.in_quota or request.overdue or 0 < bid_share <= other.share()):
+    excess_gpus = (other.share() - share_if_granted) * other.project.weight + ROUNDING
+    if not (capped.in_quota or request.overdue or 0 < share_if_granted <= other.share()):
         return
     for running_job in filter(other.borrows, reversed(other.running_jobs)):
         nodes = running_job.training_nodes
@@ -204,6 +207,7 @@ def _find_preemptible_borrowers(
         )
         if capped.in_quota or is_more_overdue:
             yield running_job, nodes
+        # The remaining branches compete by share, and take nodes until ``excess_gpus`` is used up.
         elif excess_gpus < 1:
             return
         elif running_job.preemptible and running_job.gpus and not running_job.overdue:
@@ -261,6 +265,7 @@ def choose_victims(
     from ``NodePool.outlook``.
     """
     offered: list[PreemptionCandidate] = []
+    # The first round frees nothing, so a request that fits already never builds the costly tiers.
     for tier in _yield_empty_tier_first(tiers):
         offered += tier
         after.give_back((candidate.running_job.requirements, candidate.node) for candidate in tier)
@@ -269,6 +274,8 @@ def choose_victims(
             candidates_by_node: dict[str, list[PreemptionCandidate]] = {}
             for candidate in offered:
                 candidates_by_node.setdefault(candidate.node, []).append(candidate)
+            # All nodes of a job must be in one domain, such as a rack. Price each domain that has
+            # enough nodes.
             domains = after.split_by_domain(fitting, capped.requirements.selector, count)
             return min(
                 (
@@ -327,7 +334,8 @@ def _compute_price(candidates: Sequence[PreemptionCandidate]) -> _EvictionPrice:
     """Return the price of evicting these candidates together."""
     if not candidates:
         return _FREE
-    # Each job counts once, with its dearest candidate.
+    # A candidate's cost is that of interrupting its whole job, or 0 for a spare. So each job counts
+    # once, with its highest cost, which comes last and overwrites the others.
     cheapest_first = sorted(candidates, key=attrgetter("cost"))
     cost_by_job = {candidate.running_job.id: candidate.cost for candidate in cheapest_first}
     return _EvictionPrice(
@@ -418,7 +426,9 @@ def _plan_eviction(
         new_node_count = max(0, lost_training_count - len(remaining_spares))
         if pool.count_in_largest_domain(elsewhere, requirements.selector) >= new_node_count:
             destinations: list[str] = []
-            if new_node_count:  # choose them in a copy of the pool, because they are only claimed
+            # ``take`` would use up the capacity, so it picks the nodes in a copy of the pool. In
+            # the real pool, ``claim`` only keeps other jobs from them.
+            if new_node_count:
                 destinations = (
                     pool.outlook().take(requirements, new_node_count, among=elsewhere) or []
                 )

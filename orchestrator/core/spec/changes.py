@@ -65,7 +65,8 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
             raise InvalidSpecError(FieldError(".".join(path), TWICE))
         changed_paths.add(path)
         _set_field(document, path, value)
-    # A field such as ``strategy`` returns to its default if only the one it depends on changes.
+    # Some fields depend on another one, as ``strategy`` does on ``framework``. If only the other
+    # field changes, the dependent one returns to its default.
     for field, other in BELONGS_TO.items():
         if (other,) in changed_paths and (field,) not in changed_paths:
             del document[field]
@@ -98,6 +99,7 @@ def with_live_changes(
             "For other changes, cancel it and use `keepstep retry --set`"
         )
         raise InvalidSpecError(FieldError("set", text))
+    # Validate the whole changed spec, but take over only the two parts that hold the LIVE_FIELDS.
     changed, values = split_secret_values(with_changes(spec, changes))
     updated = spec.model_copy(update={"priority": changed.priority, "restart": changed.restart})
     return updated, values
@@ -110,6 +112,7 @@ def _flatten_changes(changes: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ..
     """
     for name, value in changes.items():
         path = split_field_name(name)
+        # A retry always starts from a checkpoint of its own job, so this field cannot change.
         if path[0] == "start_from":
             raise InvalidSpecError(FieldError("start_from", NOT_OF_A_RETRY))
         info = JobSpec.model_fields.get(name)

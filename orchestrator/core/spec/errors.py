@@ -131,7 +131,8 @@ def _locate_field(
                 return path, info, section
             section = inner
             continue
-        if container in (tuple, dict):  # add the index or the key of the entry
+        # Add the entry's index or key, but not the marker "[key]" that pydantic gives a bad key.
+        if container in (tuple, dict):
             path += [str(key) for key in remaining if key != "[key]"]
         return path, info, section
     return path, None, section
@@ -149,7 +150,9 @@ def _describe_error(item: Any, info: FieldInfo | None, section: type[BaseModel])
 
 
 def _describe_unknown_field(name: str, section: type[BaseModel]) -> str:
+    """Return the message for an unknown field. It suggests a similar one, or else lists all."""
     known = list(public_fields(section))
+    # Look for a typo first. The name is cut, because comparing a huge one takes much memory.
     similar = get_close_matches(name[:MAX_COMPARED].lower(), known, n=1, cutoff=0.75)
     similar = similar or _find_longer_names(name.lower(), section)
     if similar:

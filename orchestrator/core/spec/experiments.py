@@ -108,6 +108,7 @@ class SweepMetric(SpecSection):
     @model_validator(mode="after")
     def _default_is_plausible(self) -> SweepMetric:
         """Refuse the default goal, minimize, for a metric whose name suggests the opposite."""
+        # A name such as "reward_loss" has one of those words, but lower is still better.
         if (
             "goal" not in self.model_fields_set
             and _HIGHER_IS_BETTER.search(self.name)
@@ -194,6 +195,7 @@ class Sweep(SpecSection):
     @model_validator(mode="after")
     def _has_a_size(self) -> Sweep:
         """Check that the number of members is known and possible, and that halving has a metric."""
+        # ``size`` is ``count``, or else the number of combinations. It is 0 if there is neither.
         if not self.size:
             raise make_spec_error(
                 "is required with uniform or log_uniform; say how many members to draw",
@@ -204,6 +206,7 @@ class Sweep(SpecSection):
                 f"have more than {MAX_MEMBERS} combinations; use fewer values, or set sweep.count",
                 "sweep.parameters",
             )
+        # With a continuous parameter, ``combinations`` is None, and any allowed count is fine.
         if self.size > (self.combinations or MAX_MEMBERS):
             raise make_spec_error(
                 f"is more than the {self.combinations} combinations of the parameters; "
@@ -308,7 +311,8 @@ class Study(SpecSection):
     @model_validator(mode="after")
     def _fits_its_kind(self) -> Study:
         """Refuse settings that this kind of study lacks, or cannot use."""
-        # Each rule has the field, whether the rule is broken, and the message.
+        # Each rule has the field, whether the rule is broken, and the message. The validator of
+        # ``nodes`` has already removed its duplicates.
         rules = (
             (
                 "nodes",

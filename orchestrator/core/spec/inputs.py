@@ -42,11 +42,13 @@ def _parse_source(value: object, info: ValidationInfo) -> object:
 
     This reports one error, where pydantic would report one for each form that it might have.
     """
+    # Only another job's output is a mapping. All other forms are strings.
     if not isinstance(value, str):
         try:
             return JobOutput.model_validate(value)
         except ValidationError:
             raise make_spec_error(_FORMS) from None
+    # fsspec would take "::" for a chain of URLs.
     if not _PATH_OR_URL.fullmatch(value) or "::" in value:
         raise make_spec_error(
             f"{_FORMS}; to use a folder of your own machine, run `keepstep upload FOLDER`"
@@ -58,6 +60,7 @@ def _parse_source(value: object, info: ValidationInfo) -> object:
             "must not be a web address, because KeepStep cannot list it or notice changes; "
             "download it, then `keepstep upload` it"
         )
+    # A spec from the database may be older than this rule, and must still load.
     if has_url_secret(value) and info.context != STORED:
         raise make_spec_error(
             "must not contain a password, key or signature; "

@@ -323,7 +323,7 @@ class JobSpec(SpecSection):
     @field_validator("strategy")
     @classmethod
     def _strategy_of_framework(cls, value: str | None, info: ValidationInfo) -> str | None:
-        """Check that the strategy belongs to the framework, or default to that one's first."""
+        """Check that the framework has this strategy. The default is the framework's first."""
         framework = info.data.get("framework")
         if framework is None:
             return value  # that field has its own error
@@ -385,6 +385,7 @@ class JobSpec(SpecSection):
             raise make_spec_error(
                 f"{', '.join(both)[:200]}: also in env; remove it from one of the two"
             )
+        # As an environment variable, each secret takes two more bytes, for = and NUL.
         size = sum(
             len(name) + len(text.get_secret_value().encode()) + 2
             for name, text in value.items()
@@ -439,10 +440,13 @@ class JobSpec(SpecSection):
 
     @model_validator(mode="after")
     def _resources_fit_the_strategy(self) -> JobSpec:
-        """Check the resources of a strategy with one process. Only that may set its devices."""
+        """Check that a single-process strategy has one node, one process and enough GPUs.
+
+        Only such a strategy may set ``devices_per_node``.
+        """
         resources = self.resources
-        # With ``needs_strategy``, this strategy is only the default, and the server will choose one
-        # that can use several nodes.
+        # ``needs_strategy`` means that the job has several nodes and names no strategy. The server
+        # will then replace the single-process default.
         if self.one_process and not self.needs_strategy:
             if resources.nodes != 1:
                 raise make_spec_error(
@@ -614,7 +618,7 @@ class JobSpec(SpecSection):
 
     @property
     def needs_strategy(self) -> bool:
-        """Whether the spec names no strategy, and the framework's first cannot use its nodes."""
+        """Whether the spec names no strategy, and has more nodes than the default one can use."""
         return (
             "strategy" not in self.model_fields_set
             and self.one_process
@@ -648,6 +652,7 @@ def dump_redacted_spec(spec: JobSpec) -> dict[str, Any]:
     Use it for output to people, which ends up in tickets and chats.
     """
     document = dump_spec(spec)
+    # A study can contain the specs of other jobs to compare with, each with its own ``env``.
     compared_specs = document["study"]["others"] if spec.study else ()
     for dumped in (document, *compared_specs):
         dumped["env"] = dumped["env"] | dict.fromkeys(find_secrets(dumped["env"]))

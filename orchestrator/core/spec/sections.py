@@ -270,11 +270,14 @@ class Checkpoint(SpecSection):
     def _storage_can_be_reached(cls, value: str | None, info: ValidationInfo) -> str | None:
         if value is None:
             return None
+        # Accept an absolute path, a file: or local: URL with an absolute path (three slashes), or a
+        # URL of any other scheme.
         if not re.match(r"/|(file|local):///|(?!file:|local:)[a-z][a-z0-9+.-]*://.", value):
             raise make_spec_error(
                 "must be an absolute path or a URL such as s3://bucket/folder; "
                 "nodes have no common working directory"
             )
+        # A spec from the database (STORED) may be older than this rule, and must still load.
         if has_url_secret(value) and info.context != STORED:
             raise make_spec_error(NO_PASSWORD)
         return value
@@ -309,6 +312,8 @@ class Resume(SpecSection):
     @field_validator("when")
     @classmethod
     def _when_can_match(cls, value: str) -> str:
+        # The leading $KEEPSTEP_CHECKPOINT_DIR/ is the only variable allowed, so check only the
+        # rest.
         pattern = value.removeprefix(SAVED_PREFIX)
         path = PurePosixPath(pattern)
         if any("**" in part and part != "**" for part in path.parts):
@@ -586,6 +591,7 @@ class StartFrom(SpecSection):
     @field_validator("path")
     @classmethod
     def _path_can_be_reached(cls, value: str | None, info: ValidationInfo) -> str | None:
+        # A spec from the database (STORED) may be older than these rules, and must still load.
         if value is None or info.context == STORED:
             return value
         if has_url_secret(value):

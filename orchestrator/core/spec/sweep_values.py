@@ -67,7 +67,8 @@ def _draw_value(parameter: SweepParameter, quantile: float) -> str:
 def _sample_grid(seed: int, combinations: int, count: int) -> list[int]:
     """Return ``count`` different random indexes below ``combinations``.
 
-    ``random`` is the only method that gives the same numbers in every version of Python.
+    We avoid ``Random.sample``, because only ``Random.random`` is guaranteed to give the same
+    numbers in every version of Python.
     """
     generator = Random(seed)
     # Each call gives 53 random bits. Join enough of them that the modulo is nearly uniform.
@@ -115,9 +116,11 @@ def find_extreme_values(
 ) -> list[dict[str, str]]:
     """Return two sets of a member's variables: each parameter's least value, and its greatest.
 
-    They are compared by ``key``. The default shows whether a command gets empty or too long.
+    Callers check these two extremes instead of every member. Values are compared by ``key``, by
+    default their size, which shows whether a command can get empty or too long.
     """
-    short_and_long_number = ("0", str(-1e15))  # they stand for the values of an interval
+    # A parameter that is not a tuple of choices is an interval. These two stand for its values.
+    short_and_long_number = ("0", str(-1e15))
     least = {}
     greatest = {}
     for name, parameter in sweep.parameters.items():
@@ -164,12 +167,15 @@ def _fill_command(command: tuple[str, ...], values: dict[str, str]) -> tuple[str
 
         return _REFERENCE.sub(substitute, text)
 
-    if expanded_bytes(command, values) > MAX_TEXT_BYTES:  # admission refuses such a sweep
+    # Don't build an oversized command. Validation refuses such a sweep anyway.
+    if expanded_bytes(command, values) > MAX_TEXT_BYTES:
         return command
     if command[:-1] != SHELL:  # a list of words, in which the one after -c is a script
         return tuple(
             fill(word, is_script=previous == "-c") for previous, word in pairwise(("", *command))
         )
+    # Try to turn the script into words. If that fails, keep the command as it is: the values are
+    # also in the member's environment, so the shell expands them.
     script = command[-1]
     try:
         filled = tuple(split_command(fill(script, is_script=True)))

@@ -160,7 +160,10 @@ Command = Annotated[
 
 
 def _secret_can_be_set(value: SecretStr | None, info: ValidationInfo) -> SecretStr | None:
-    """Refuse a secret that cannot be an environment variable. Only a submit must give its value."""
+    """Refuse a secret that cannot be an environment variable.
+
+    A secret may lack its value, except in a spec that is being submitted.
+    """
     if value is None:
         if info.context == SUBMITTED:
             raise make_spec_error(NO_VALUE)

@@ -60,9 +60,14 @@ def find_script(spec: JobSpec) -> str | None:
 
 
 def explain_missing(spec: JobSpec, script: str, files: Collection[str]) -> MissingScript | None:
-    """Return what is wrong if ``script`` is not among the ``files`` of the job's bundle."""
+    """Return what is wrong if ``script`` is not among the ``files`` of the job's bundle.
+
+    The bundle is the job's uploaded code. The result refuses the job only if the script cannot come
+    from anywhere else. Otherwise it is a warning.
+    """
     if any(_provides(file, script) for file in files):
         return None
+    # Keep the message short.
     script = script[:300]
     if spec.bundle is None:  # programs and older clients plan a job without its code
         return MissingScript(
@@ -105,14 +110,16 @@ def _advise_on_missing_script(spec: JobSpec, script: str, files: Collection[str]
 
 
 def _find_nearest(script: str, files: Collection[str]) -> str | None:
-    """Return the file with the most similar name.
+    """Return the file whose name is most similar to the script's, or None if none is close.
 
-    Among equal names, prefer the script's own folder, then the top.
+    Among equal names, prefer the script's own folder, then the least nested one.
     """
     folder, name = posixpath.split(script)
     ranked = sorted(
         files, key=lambda file: (posixpath.dirname(file) != folder, file.count("/"), file)
     )
+    # Keep the preferred file for each name. Comparing names is slow, so we limit both their length
+    # and their number.
     by_name: dict[str, str] = {}
     for file in ranked:
         by_name.setdefault(posixpath.basename(file)[:MAX_COMPARED], file)

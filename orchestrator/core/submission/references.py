@@ -53,7 +53,11 @@ def with_compared_specs(spec: JobSpec) -> Iterable[JobSpec]:
 
 
 def list_named_references(spec: JobSpec, origin: Origin | None) -> Iterator[DataReference]:
-    """Yield the references to data that a job names by id."""
+    """Yield the references to data that a job names by id.
+
+    ``origin`` is the checkpoint that the job starts from. The specs that a study compares count
+    too.
+    """
     if origin is not None and origin.job_id:
         yield DataReference(ReferenceKind.START_FROM, origin.job_id, posixpath.basename(origin.url))
     for variant in with_compared_specs(spec):
@@ -62,18 +66,23 @@ def list_named_references(spec: JobSpec, origin: Origin | None) -> Iterator[Data
         for source in variant.inputs.values():
             if isinstance(source, JobOutput):
                 yield DataReference(ReferenceKind.INPUT, source.job)
-            elif source.startswith(SCHEME):
+            elif source.startswith(SCHEME):  # an upload
                 yield DataReference(ReferenceKind.INPUT, source)
 
 
 def list_paths(spec: JobSpec, origin: Origin | None) -> Iterator[tuple[ReferenceKind, str]]:
-    """Yield the paths and URLs that a job needs. Only storage knows whose data they lead to."""
+    """Yield the data that a job names by path or URL instead of by id.
+
+    Only a look into storage can tell which job owns such data. ``origin`` is the checkpoint that
+    the job starts from. The specs that a study compares count too.
+    """
     if origin is not None and not origin.job_id:
         yield ReferenceKind.START_FROM, origin.url
     for variant in with_compared_specs(spec):
         if variant.checkpoint.storage is not None:
             yield ReferenceKind.STORAGE, variant.checkpoint.storage
         for source in variant.inputs.values():
+            # The outputs of jobs and uploads, which begin with SCHEME, are named by id.
             if isinstance(source, str) and not source.startswith(SCHEME):
                 yield ReferenceKind.INPUT, source
 

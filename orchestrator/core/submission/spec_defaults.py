@@ -105,9 +105,10 @@ def reopen_resources(spec: JobSpec, chosen: Collection[str]) -> JobSpec:
 
 
 def chosen_values(spec: JobSpec, chosen: Collection[str]) -> dict[str, Any]:
-    """Return the values of the ``chosen`` fields by dotted name.
+    """Return the values that KeepStep has chosen for a job, by dotted name, to show to the user.
 
-    Leave out the constant defaults of a job without GPUs.
+    ``chosen`` names the fields that the user has left out. For a job without GPUs, the result omits
+    resources that just have their fixed default.
     """
     values = {"name": spec.name, "strategy": spec.strategy}
     constants = Resources()
@@ -164,6 +165,8 @@ def derive_name(command: Sequence[str]) -> str:
         scripts = [word for word in command if word.endswith((".py", ".sh"))]
         name = PurePosixPath(scripts[0] if scripts else command[0]).stem
     name = name[:200].strip()
+    # A job's name must not be only dots, have a slash or invisible characters, or look like a job
+    # id.
     is_invalid = (
         not name.strip(".") or "/" in name or JOB_ID.fullmatch(name) or any(map(is_hidden, name))
     )

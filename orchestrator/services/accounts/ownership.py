@@ -93,9 +93,12 @@ class OwnershipService(ScopedService):
         Someone who only began to send an upload that is now complete can neither delete it nor
         prevent its deletion.
         """
+        # The principal acts for these owners: the user and their projects. None means all owners.
         owner_names = self._list_owner_names(Permission.RUN)
         if owner_names is None:
             return
+        # The store also lists the senders of an upload as owners, with SENDER_PREFIX in their
+        # names.
         others = self._store.owners(item) - owner_names - {self._sender_name}
         if is_complete:
             others = {owner for owner in others if not owner.startswith(SENDER_PREFIX)}

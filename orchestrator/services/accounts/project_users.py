@@ -77,9 +77,10 @@ class ProjectUsers:
         return UnixUser(f"keepstep-{uid}", gets_folder, uid, optional)
 
     def with_user(self, spec: GroupSpec) -> GroupSpec:
-        """Return the spec with its job's Unix user and its parent's folder.
+        """Return the spec with its job's Unix user, and the folder of the job that it retries.
 
-        Also let that user read the job's code and uploads.
+        If the job must run as that user, also let the user read the job's code and uploads. With
+        an ``optional`` user, nodes that are not root keep their own, and we change no permissions.
         """
         job = self._find_job(spec.job_id)
         if job is None:
@@ -119,7 +120,8 @@ class ProjectUsers:
     def _find_trusted_job(self, job_id: str | None, project: str) -> Job | None:
         """Return a job if ``project`` may trust its files, else None.
 
-        It may if the job is its own, or belongs to a project without a Unix user.
+        A project trusts its own jobs. It also trusts those of a project without a Unix user,
+        because only admins have run code there.
         """
         source = self._find_job(job_id)
         if source is None or source.project == project:

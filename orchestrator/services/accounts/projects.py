@@ -47,6 +47,7 @@ class ProjectView:
 
     @property
     def running(self) -> int:
+        """The number of jobs that have been placed on nodes and have not left them yet."""
         return sum(
             self.jobs[state]
             for state in (
@@ -136,7 +137,8 @@ class ProjectService(ScopedService):
             detail=", ".join(f"{field} = {json.dumps(value)}" for field, value in changes.items()),
         )
         changes = dict(changes)
-        # Users give an amount, but the project stores a limit with its state.
+        # Users give only an amount. The project stores a ``CostLimit``, which also remembers
+        # whether KeepStep has warned about it and whether it was reached.
         if "max_cost" in changes:
             amount = changes.pop("max_cost")
             changes["cost_limit"] = CostLimit(amount) if amount else None
@@ -152,6 +154,7 @@ class ProjectService(ScopedService):
         self._store.projects.save(project, changes)
         # If users other than admins may run jobs in a new project, it needs a uid of its own.
         self._unix_users.assign_uids()
+        # Start the next reconciler pass now, so that it schedules with the new settings.
         self._wake.set()
         return self.one(name)
 
@@ -208,6 +211,7 @@ class ProjectService(ScopedService):
             )
             raise RefusedError("project_in_use", f"project {name} still has {what} first")
         self._store.projects.remove(name)
+        # Start the next reconciler pass now, so that it schedules without this project.
         self._wake.set()
 
     def preemptions(self, limit: int, after: str | None) -> tuple[list[AuditRecord], str | None]:

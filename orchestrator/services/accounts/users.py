@@ -58,6 +58,7 @@ class UserService(ScopedService):
         if user is None:
             return None
         token, secret = self._new_token(name, "single sign-on", self._clock.now() + lifetime_s)
+        # The store also forgets the tokens that expired more than KEEP_EXPIRED_S ago.
         self._store.add_token(token, _hash_secret(secret), token.created_at - KEEP_EXPIRED_S)
         return self._authenticate((token, user))
 
@@ -93,6 +94,7 @@ class UserService(ScopedService):
             name, role, tuple(sorted(set(projects))) or (DEFAULT_PROJECT,), self._clock.now()
         )
         token, secret = self._new_token(name, "first", user.created_at + days * DAY)
+        # Refused requests go into the audit log too, so fill in the entry before the checks.
         self._audit(user)
         if name in (FIRST_ADMIN, KEEPSTEP):
             raise RefusedError("user_exists", f"{name} is reserved; choose another name", "name")
@@ -117,6 +119,8 @@ class UserService(ScopedService):
             role=role or old_user.role,
             projects=tuple(sorted(set(projects))) if projects else old_user.projects,
         )
+        # The store checks that the asking token is still an admin's. It also revokes the user's
+        # tokens and notification targets that the new role could not create, and lists them.
         ended_credentials = self._store.save_user(user, self.principal.token_id)
         self._audit(user, ended=ended_credentials)
         return user

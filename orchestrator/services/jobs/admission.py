@@ -61,6 +61,7 @@ def _choose_project(
     """
     own_projects = sorted(principal.projects - {ALL_PROJECTS})
     name = wanted or (own_projects[0] if len(own_projects) == 1 else DEFAULT_PROJECT)
+    # A user who is in several projects, but not in the default one, must name a project.
     if wanted is None and not principal.may(Permission.RUN, name):
         raise InvalidSpecError(
             FieldError(
@@ -86,7 +87,8 @@ def _find_quota_problems(spec: JobSpec, project: Project) -> Iterator[FieldError
     job may borrow.
     """
     resources = spec.resources
-    # An elastic job can start with fewer nodes, unless it starts from a checkpoint.
+    # An elastic job can start with ``min_nodes``. But a checkpoint that it starts from may need all
+    # nodes.
     fewest_nodes = resources.nodes if spec.start_from else resources.min_nodes or resources.nodes
     gpus = resources.gpus_per_node * fewest_nodes
     needs = f"the job needs {format_quantity(gpus, 'GPU')}"
@@ -115,8 +117,8 @@ def _find_quota_problems(spec: JobSpec, project: Project) -> Iterator[FieldError
 def _largest_quota(project: Project, types: Sequence[str]) -> int:
     """Return the largest quota that a job with these GPU ``types`` may count against.
 
-    Quotas and jobs may both name a type only in part, so a match in either direction counts. The
-    nodes' real names decide later.
+    A quota and a job may each give only part of a GPU's name, so it is enough that either name
+    matches the other. Which quota really applies depends on the nodes that the job gets later.
     """
 
     def may_apply(name: str) -> bool:

@@ -88,7 +88,10 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
 
 
 def _list_all_jobs(store: SqlStore, member_of: str = "") -> list[Job]:
-    """Return all jobs, with the members of each set in its place, because sets have no folders."""
+    """Return all jobs, with each sweep or study replaced by its members.
+
+    A sweep or study, which is a job with a ``set_state``, has no folder of its own.
+    """
     jobs, after = store.jobs(None, {}, JOBS_PER_PAGE, None, member_of=member_of)
     while after is not None:
         more, after = store.jobs(None, {}, JOBS_PER_PAGE, after, member_of=member_of)
@@ -107,9 +110,10 @@ def _account_for_attempts(
 ) -> Job:
     """Advance a job past the attempts that ran after the backup, and return it.
 
-    The owner record in its folder at ``url`` names the newest attempt. If the backup's own attempt
-    is still the newest and looks live, mark it as for `keepstep down`, so that its end costs no
-    restart budget.
+    ``attempt`` is the job's open attempt in the backup, if any. The owner record, a file in the
+    job's folder at ``url``, names the newest attempt that has really run. If the backup's attempt
+    is still the newest and looks live, we mark it as stopped on purpose, as `keepstep down` does.
+    Then its end costs no restart budget.
     """
     owner = read_owner(url)
     if owner and owner.job_id == job.id:

@@ -34,6 +34,8 @@ class InventoryUpdater:
         Raises Unavailable if storage does not respond.
         """
         in_database = self._store.checkpoint_urls(job.id)
+        # With ``expected``, a folder that looks unmounted raises Unavailable, so it cannot empty
+        # the list.
         in_storage = self._stored.list_records(self._folder_of(job), expected=bool(in_database))
         # Skip unreadable manifests, and checkpoints that another job has written.
         own_records = {

@@ -54,10 +54,12 @@ class CheckpointService(ScopedService):
 
         Raises NotFoundError ``checkpoint_not_found``.
         """
+        # ``results_id`` is the job's own id, or for a sweep that of its best member.
         checkpoints, _ = self._queries.checkpoints(job.results_id, CHECKPOINTS_SEARCHED, None)
         newest_by_step: dict[int, TrackedCheckpoint] = {}
         for checkpoint in checkpoints:
-            # They come newest first, and a step's number always means its newest checkpoint.
+            # A step can have several checkpoints. Whoever asks for that step gets the newest, so
+            # only that one counts here. It comes first in the list.
             newest_by_step.setdefault(checkpoint.step, checkpoint)
         newest = find_newest_valid(job, list(newest_by_step.values()))
         if newest is None:
@@ -73,6 +75,7 @@ class CheckpointService(ScopedService):
         Raises NotFoundError ``job_not_found``, ``checkpoint_not_found``.
         """
         job = self._jobs.job(ref)
+        # ``results_id`` is the job's own id, or for a sweep that of its best member.
         found = self._queries.checkpoint(job.results_id, step)
         if found is None:
             raise NotFoundError("checkpoint_not_found", explain_no_checkpoint(job, step))
@@ -109,7 +112,8 @@ class CheckpointService(ScopedService):
         ``input_in_use``.
 
         The pin is a file in storage, which the job's coordinator respects. New jobs rely on its
-        copy in the database. So a pin goes into storage first, and leaves the database first.
+        copy in the database, which must therefore never show a pin that storage lacks. So a pin
+        goes into storage first, and leaves the database first.
         """
         checkpoint = self.checkpoint(ref, step)
         if pinned and not _ask_storage(checkpoint, self._stored.pin):

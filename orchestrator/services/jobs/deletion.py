@@ -52,7 +52,7 @@ class DeletionService(ScopedService):
 
         If this fails midway, ``RetentionLoop`` finishes it.
 
-        ``why`` goes to the audit log and the server's log.
+        ``why`` goes to the server's log, and to the audit log if the server itself deletes the job.
 
         Raises NotFoundError, RefusedError ``id_needed``, ``job_not_final``, ``job_not_removed``,
         ``checkpoint_pinned``, ``checkpoint_in_use``, ``input_in_use``, ``member_in_use``.
@@ -86,6 +86,7 @@ class DeletionService(ScopedService):
     def _delete_members(self, job: Job, why: str) -> None:
         """Delete all members of a sweep or study, one page at a time."""
         while True:
+            # Always ask for the first page, because the members of the previous one are gone.
             members, _ = self._queries.jobs(None, {}, limit=100, after=None, member_of=job.id)
             if not members:
                 return

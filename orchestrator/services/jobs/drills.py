@@ -71,7 +71,7 @@ class DrillService(ScopedService):
             )
         except ValueError as error:
             raise RefusedError("drill_not_possible", str(error)) from error
-        # Mark the event's text as the job's words, not KeepStep's.
+        # The description comes from the job, so name the attempt as the event's source.
         source = attempt_source(job.attempt)
         self._jobs.add_event(
             job,

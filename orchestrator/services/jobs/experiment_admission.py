@@ -91,6 +91,8 @@ def admit_members(
     trials = plan_study_trials(without_secrets).values()
     one_trial_per_size = {trial.resources.nodes: trial for trial in trials}
     for trial in one_trial_per_size.values():
+        # A trial has no ``after`` of its own. Lend it the study's, because an input may come from
+        # an unfinished job only if the spec waits for that job.
         admitted(trial.model_copy(update={"after": spec.after}))
         unfit = nodes.explain_never_fits(trial.resources) if study.nodes else None
         if unfit is not None:
@@ -115,6 +117,8 @@ def _check_members(spec: JobSpec, sweep: Sweep) -> None:
         )
         raise InvalidSpecError(FieldError("command", text))
     for values in (*find_extreme_values(sweep), longest_values):
+        # Leave the secrets out. Their values were removed, and validation refuses a secret without
+        # one.
         member = _validate_spec(
             dump_spec(with_values(spec, spec.name, values)) | {"secrets": {}}, ""
         )
@@ -137,6 +141,7 @@ def _admit_compared_spec(
     ``prefix`` goes before the names of fields in errors. Raises InvalidSpecError.
     """
     other = _validate_spec({**given, "project": study.project}, prefix)
+    # ``start_from`` is also refused if the study's own spec has it.
     forbidden_fields = [
         name
         for name in FORBIDDEN_IN_COMPARED_SPECS

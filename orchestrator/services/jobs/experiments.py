@@ -42,7 +42,8 @@ class ReportService:
     def report(self, job: Job, limit: int) -> Report:
         """Return what a sweep or study has found so far.
 
-        ``limit``: the most members of a sweep. Raises RefusedError ``not_a_set``.
+        ``limit``: how many of a sweep's jobs to list at most. Raises RefusedError ``not_a_set`` for
+        an ordinary job, which has no ``set_state``.
         """
         if job.set_state is None:
             raise RefusedError(
@@ -97,6 +98,7 @@ class ReportService:
         return findings | {"notes": [*findings["notes"], *notes]}
 
     def _read_curves(self, best: Sequence[MemberObservation], metric: str) -> dict[str, TrialCurve]:
+        """Return the curve of ``metric`` for each of these sweep members that has a job."""
         return {
             member.name: self._measurements.read_curve(member_job, metric, CURVE_POINTS)
             for member, member_job in best
@@ -107,7 +109,8 @@ class ReportService:
 def describe_max_cost(spec: JobSpec, nodes: KnownNodes, costs: CostService, now: float) -> str:
     """Return a sentence that says what a study costs at most.
 
-    It assumes that every trial runs into its time limit, on the most expensive nodes that suit it.
+    A study runs a series of short jobs, its trials. We assume that every trial runs into its time
+    limit, on the most expensive nodes that suit it.
     """
     assert spec.study is not None
     trials = [trial.resources for trial in plan_study_trials(spec).values()]

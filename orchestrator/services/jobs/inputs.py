@@ -71,6 +71,7 @@ class InputChecks:
         job = queries.job(wanted.job, spec.project)
         if job is None:
             raise _UnusableInputError(explain_unknown_job(wanted.job, spec.project))
+        # A sweep or study has a ``set_state``. Only a sweep with a metric ranks its members.
         if job.set_state is not None and not (job.spec.sweep and job.spec.sweep.metric):
             raise _UnusableInputError(
                 f"{job.kind} {job.id} has no best member, because it has no sweep.metric; "
@@ -184,6 +185,7 @@ def _find_device(path: Path) -> int:
 
 
 def _lacks_object(url: str) -> bool:
+    """Return whether nothing exists at a remote URL. Other errors of storage pass through."""
     import fsspec
 
     filesystem, path = fsspec.url_to_fs(url, use_listings_cache=False)

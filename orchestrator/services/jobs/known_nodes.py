@@ -34,7 +34,10 @@ class KnownNodes:
         ]
 
     def labels(self, resources: Resources) -> set[tuple[tuple[str, str], ...]]:
-        """Return the labels of each kind of node that could run a job."""
+        """Return the distinct sets of labels of the nodes that could run a job if they were idle.
+
+        Each node is judged alone, as for a job with 1 node. A set is a sorted tuple of pairs.
+        """
         pool = idle_pool(self.all())
         return {
             tuple(sorted(pool.node(node).labels.items()))
@@ -49,6 +52,7 @@ class KnownNodes:
         read_at, pool = self._cached_pool
         now = self._clock.now()
         # Trust the cache only if the job fits, because a suitable node may have just joined.
+        # The age is an absolute value, because a wall clock can jump backward.
         if abs(now - read_at) < CACHE_S and explain_unschedulable(resources, pool) is None:
             return None
         nodes = self.all()

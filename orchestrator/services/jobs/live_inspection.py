@@ -75,6 +75,8 @@ class LiveJobService:
                 f"rank: job {job.id} has ranks 0 to {job.spec.resources.world_size - 1}, "
                 f"not {rank}",
             )
+        # The agent needs to know this: if the job runs as root, only an admin may run commands in
+        # it.
         by_admin = self._service.principal.may(Permission.ADMINISTER)
         with _translate_refusal(lambda why: RefusedError("exec_not_possible", why)):
             answer = self._groups.open_exec(

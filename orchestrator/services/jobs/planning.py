@@ -45,11 +45,11 @@ class JobPlanner(ScopedService):
         Changes nothing. Raises InvalidSpecError, RefusedError ``storage_unusable``.
         """
         spec = self._validator.admit(spec)
-        # Without a fence (the leader's lease number), observing changes nothing.
+        # Pass None instead of the leader's lease number, so that observing changes nothing.
         cluster = self._observer.observe(None)
         now = self._clock.now()
         projects = self._store.projects.all()
-        # The observer reads no projects while no job is active.
+        # Add the projects ourselves, because the observer reads none while no job is active.
         cluster = replace(
             cluster, scheduler_config=replace(cluster.scheduler_config, projects=projects)
         )
@@ -64,12 +64,13 @@ class JobPlanner(ScopedService):
             job = chains.decide_chained_job(job, self._store.sets.parents([job]), now).job
             if job.chain.awaits:
                 return WaitExplanation(Reason(job.reason), job.message)
+        # The planned job belongs to no experiment, so pass none.
         hold = find_hold(job, {}, projects, now)
         if hold:
             return WaitExplanation(
                 hold.reason, f"it would be suspended, because {hold.why}; {hold.remedy}"
             )
-        # This only computes, so several at once would just slow other requests.
+        # Scheduling is CPU-bound, so several dry runs at once would only slow other requests.
         with self._planning_lock:
             queue = [*filter(is_waiting_for_nodes, cluster.jobs), job]
             return decide_queue(cluster, queue, now).answers[job.id]

@@ -180,10 +180,12 @@ class DataReferences(ScopedService):
     ) -> set[DataReference]:
         """Return the data that a job from an older version refers to.
 
-        That is what it names by id, and what its paths lead to. Of the paths of an ended job, only
-        two still matter: its own storage, and a checkpoint inside a bundle.
+        That is what it names by id, and what its paths lead to. An ended job reads no inputs
+        anymore, so only two of its paths still matter: its own storage, and a checkpoint inside a
+        bundle. ``resolve_storage`` caches its results, and tolerates storage that hangs.
         """
         references = set(list_named_references(job.spec, job.origin))
+        # Resolve as SERVER, so that the result does not depend on the current user's permissions.
         for kind, url in list_paths(job.spec, job.origin):
             if job.ended_at is None or url.startswith(self._layout.bundles):
                 references |= self.acting_for(SERVER).resolve_paths([(kind, url)])
@@ -236,6 +238,8 @@ def _find_checkpoint(kind: ReferenceKind, names: list[str]) -> str:
 
     ``names``: the parts of the path below the job's folder.
     """
+    # An input that is the job's whole folder, or its folder of checkpoints (FOLDER), contains every
+    # checkpoint.
     if kind is ReferenceKind.INPUT and names in ([], [FOLDER]):
         return ALL_CHECKPOINTS
     in_checkpoint = (

@@ -73,6 +73,8 @@ class RetentionLoop:
             expired_ids = self._store.ended_before(now - self._keep_days * DAY, BATCH)
             self._delete_jobs(expired_ids, f"it ended more than {self._keep_days:g} days ago")
         self._remove_unused_bundles(untouched_since=now - UNUSED_S)
+        # Remove the abandoned uploads that no job refers to, and then the records of their owners
+        # and sizes.
         needed = self._references.list_needed_sources()
         removed_uploads = self._uploads.remove_incomplete(now - ABANDONED_S, needed)
         self._store.projects.forget(removed_uploads)
@@ -80,13 +82,15 @@ class RetentionLoop:
     def _remove_unused_bundles(self, untouched_since: float) -> None:
         """Remove unneeded bundles and partial files that are untouched since a Unix time."""
         self._bundles.remove_parts(untouched_since)
-        # List the bundles before reading the jobs, because a submit renews its bundle.
+        # List the old bundles first, and then what jobs need. A job that is submitted after that
+        # resets the age of its bundle, so ``remove_older`` spares that bundle.
         old_bundles = self._bundles.older_than(untouched_since)
         if not old_bundles:
             return
         list_needed = self._references.list_needed_sources
         for sha in sorted(old_bundles - list_needed()):
-            # Check again: a new job may use a bundle that could not be renewed.
+            # Ask again for each bundle, because storage may have refused to reset the age for a
+            # new job.
             if sha not in list_needed() and self._bundles.remove_older(sha, untouched_since):
                 self._store.projects.forget([sha])
                 _log.info("removed bundle %s, which no job uses", sha)

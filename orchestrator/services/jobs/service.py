@@ -98,8 +98,9 @@ class JobService(ScopedService):
     def cancel(self, ref: str, grace_s: float | None = None, force: bool = False) -> Job:
         """Cancel a job.
 
-        ``force``: kill its ranks at once, and skip the final checkpoint. If it is already being
-        cancelled, this can only shorten the grace period or add ``force``.
+        ``grace_s``: the seconds between SIGTERM and SIGKILL; with None, the job's spec decides.
+        ``force``: kill its ranks at once, and skip the final checkpoint. If the job is already
+        being cancelled, another call can only shorten the grace period or add ``force``.
 
         Raises NotFoundError, RefusedError ``job_is_final`` (SUCCEEDED, FAILED) or
         ``ambiguous_name``.
@@ -129,8 +130,8 @@ class JobService(ScopedService):
             return replace(job, desired=DesiredJobState.CANCEL, grace_s=grace_s), text
 
         job = self._save_intent(ref, JobVerb.CANCEL, Reason.CANCEL_REQUESTED, mark_cancelled)
-        # A suspended job may have kept base checkpoints, which verify its resume. That resume will
-        # never come now.
+        # A suspended job may have kept "base" checkpoints, which serve only to verify its resume.
+        # That resume will never come now. A job that has had no attempt has written none.
         if job.attempt:
             self._stored.discard_bases(self._folder_of(job), job.attempt)
         return job
@@ -169,7 +170,8 @@ class JobService(ScopedService):
                 raise RefusedError(
                     "job_is_held", f"job {job.id} cannot resume: it is {job.message}"
                 )
-            # Also end the pause of a job that keeps losing attempts.
+            # A job that keeps losing attempts pauses until ``retry_at`` in its scheduling state,
+            # ``turn``. End that pause too.
             job = replace(job, turn=replace(job.turn, retry_at=None))
             job = replace(job, desired=DesiredJobState.RUN, suspended_by=None)
             return job, f"{self.principal.who} resumed the job"
@@ -229,6 +231,8 @@ class JobService(ScopedService):
         costs = self._costs.acting_for(SERVER)  # a limit counts all costs, whoever asks
         spent = costs.sum_by_job([job.id])[job.id].cost() or 0.0
         old = job.cost_limit
+        # If the old limit has stopped the job, the new one must exceed both that limit and the cost
+        # so far.
         if old is not None and old.reached and amount <= max(spent, old.amount):
             text = (
                 f"job {job.id} has reached its limit of {old.amount:g}, "
@@ -360,7 +364,11 @@ class JobService(ScopedService):
         return found
 
     def add_event(self, job: Job, event: JobEvent) -> None:
-        """Add an event to a job, even if the job changes at the same time."""
+        """Add an event to a job.
+
+        If the job changes at the same time, reload it and try again. After ``_TRIES`` conflicts,
+        the event is dropped without an error.
+        """
         for _ in range(_TRIES):
             try:
                 # Saving the unchanged job locks its row, which keeps its events in order.

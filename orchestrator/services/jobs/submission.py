@@ -97,6 +97,7 @@ class SubmissionService(ScopedService):
         # List these first, because ``admit`` fills them in.
         chosen = list_unset_fields(spec)
         spec = self._validator.admit(spec)
+        # Unlike a plan, a submission fails if the checkpoint is in code that is not uploaded yet.
         origin = self._validator.starts_from(spec, planning=False)
         now = self._clock.now()
         # Check this last, because older clients upload the code when nothing else is wrong.
@@ -105,6 +106,7 @@ class SubmissionService(ScopedService):
         spec, secret_values = split_secret_values(spec)
         job = new_job(self._new_id(), spec, now, origin=origin, chosen=chosen)
         event = JobEvent(job.id, now, str(Reason.SUBMITTED), self._describe_submission(job))
+        # Add the jobs that it waits for, its cost limit, and the state of a sweep or study.
         job = initialize_job(job, original=None)
         sealed = self._secrets.seal(secret_values)
         return self._save_new_job(job, event, idempotency_key, body_hash, sealed, secret_values)
@@ -161,6 +163,7 @@ class SubmissionService(ScopedService):
             self._validator.check_bundle(spec)
 
         job = new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen)
+        # Add the jobs that it waits for, its cost limit, and the state of a sweep or study.
         job = initialize_job(job, original=parent)
         # Keep what the parent has learned about the arguments that its script needs to resume.
         job = replace(job, protection=parent.protection.for_retry())
@@ -183,7 +186,8 @@ class SubmissionService(ScopedService):
     def _admit_retry(self, spec: JobSpec, parent: Job) -> JobSpec:
         """Validate and complete the spec for a retry of ``parent``."""
         spec = spec.model_copy(update={"project": spec.project or parent.project})
-        # The jobs that the parent has waited for have ended, and may be deleted by now.
+        # If the parent no longer waits for any job in ``after``, drop that unchanged list. Those
+        # jobs have ended, and may be deleted by now.
         if not parent.chain.awaits and spec.after == parent.spec.after:
             spec = spec.model_copy(update={"after": ()})
         has_new_storage = spec.checkpoint.storage != parent.spec.checkpoint.storage
@@ -211,7 +215,8 @@ class SubmissionService(ScopedService):
         ``key`` is the idempotency key. ``request_hash`` does not cover the ``secret_values``.
         """
         script_warnings = self._validator.check_script(job.spec)
-        # The data of other jobs and uploads that its paths lead to, which must then stay.
+        # The job's paths may lead to uploads or to other jobs' data. Record those, so that they are
+        # not deleted.
         path_references = self._validator.resolve_paths(job)
         job = replace(job, project=job.spec.project or DEFAULT_PROJECT, user=self.principal.user)
         if key and self.principal.token is not None:
@@ -221,7 +226,8 @@ class SubmissionService(ScopedService):
         for spec in with_compared_specs(job.spec):
             self._ownership.add_project_as_owner(spec, job.project)
         if job.parent is not None:
-            # Choose the Unix user now. The parent shows who wrote the code, and may soon be gone.
+            # Choose a retry's Unix user now. The choice depends on who wrote the parent's code, and
+            # the parent may soon be deleted.
             self._choose_user(job)
         unfit = self._known_nodes.explain_never_fits(job.spec.resources)
         saved, created = self._insert_or_find(
@@ -237,7 +243,8 @@ class SubmissionService(ScopedService):
         if created:
             log_events(event)
         self._wake.set()
-        # The next pass saves why no node fits, but the submitter may not look again.
+        # If no node fits, say so in the answer. The reconciler saves that reason in its next pass,
+        # but the submitter may not look again.
         if created and unfit is not None:
             saved = replace(saved, reason=str(unfit.reason), message=unfit.message)
         return saved, created
@@ -297,6 +304,7 @@ class SubmissionService(ScopedService):
             self._jobs.add_event(
                 job, JobEvent(job.id, at, str(EventReason.SECRET_NOT_MASKED), warning)
             )
+            # ``add_event`` saves the job too, so read its new version.
             job = self._jobs.job(job.id)
         return job
 
@@ -307,6 +315,8 @@ def _describe_origin(origin: Origin) -> str:
 
 def _describe_retry_start(job: Job) -> str:
     """Return the words that follow "starts" in the first event of a retry."""
+    # A sweep or study has a ``set_state``, and its members are the jobs that it runs. Its retry may
+    # continue where the parent has stopped.
     if job.set_state is not None and job.set_state.started:
         return "the members that have no result, each from its checkpoint"
     if job.origin is not None:

@@ -83,11 +83,14 @@ class SpecValidator(ScopedService):
         return apply_defaults(spec, self._known_nodes.all() if spec.resources.gpus_per_node else ())
 
     def admit(self, spec: JobSpec, *, new_storage: bool = True) -> JobSpec:
-        """Validate a spec, and return it with its defaults, its project and the ids of other jobs.
+        """Validate a spec, and return it with its defaults and its project filled in.
 
-        Those are the jobs whose outputs it reads or that it awaits. ``new_storage``: also check its
-        ``checkpoint.storage``. Raises InvalidSpecError, RefusedError ``storage_unusable``.
+        References to other jobs, whose outputs it reads or which it awaits, become job ids.
+        ``new_storage``: also check that ``checkpoint.storage`` is usable, and is not inside another
+        job's folder or an upload. Raises InvalidSpecError, RefusedError ``storage_unusable``.
         """
+        # A cost limit needs prices. In a study, ``max_cost`` is only the budget of the later full
+        # run, and limits nothing.
         if spec.max_cost is not None and spec.study is None:
             self._costs.require_prices()
         spec = admit_job(
@@ -117,6 +120,8 @@ class SpecValidator(ScopedService):
         spec = self.with_defaults(spec)
         if spec.study is None:
             return spec.caveat
+        # A study runs a series of short trial jobs. Complete its spec, to work out what they cost
+        # at most.
         admitted, _ = split_secret_values(self.admit(spec))
         cost = describe_max_cost(admitted, self._known_nodes, self._costs, self._clock.now())
         return ". ".join(filter(None, (cost, spec.caveat)))
@@ -195,6 +200,8 @@ class SpecValidator(ScopedService):
         # So check again that the inputs and the starting checkpoint exist.
         for spec in with_compared_specs(job.spec):
             self._inputs.resolve_inputs(spec, self._queries, self._ownership)
+        # ``origin`` is the checkpoint that the job starts from. It has no job id if the spec names
+        # it by a path.
         starts_from_path = job.origin is not None and not job.origin.job_id
         if starts_from_path and job.spec.start_from and not job.spec.start_from.in_working_dir:
             self.starts_from(job.spec)  # raises if that checkpoint is gone

@@ -103,6 +103,8 @@ class NotificationDispatcher:
             project=ALL_PROJECTS,
             events=SETTING_EVENTS,
             service=url_scheme(url),
+            # Other targets store their URL and signing secret here. For this one, the sending
+            # server reads the URL from its own settings.
             sealed=None,
             created_at=self._clock.now(),
         )

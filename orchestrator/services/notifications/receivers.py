@@ -118,9 +118,9 @@ class ReceiverService(ScopedService):
         self._outbox.remove_target(name)
 
     def test(self, name: str) -> DeliveryResult:
-        """Send a test notification from this server, ahead of those that wait.
+        """Send a test notification to a target now, bypassing its queue, and record the result.
 
-        A success ends the pause before the next retry.
+        If the target is in a backoff after failed deliveries, a successful test ends that backoff.
         """
         receiver = self._require_target(name)
         project = None if receiver.project == ALL_PROJECTS else receiver.project
@@ -132,6 +132,7 @@ class ReceiverService(ScopedService):
         )
         # A failed test must not count as a dropped notification in the target's health.
         result = replace(self.send(receiver, notification), is_final=False)
+        # Any server may send a test, so saving it needs no leader's fence.
         self._outbox.save_result(receiver, NotificationDigest(notification), result, fence=None)
         self.principal.audit(detail=result.error or "sent")
         return result
@@ -140,6 +141,7 @@ class ReceiverService(ScopedService):
         """Try once to send a notification, for at most SEND_S."""
         try:
             url, secret = self._read_url_and_secret(receiver)
+            # Each target has its own threads, so a target that hangs cannot block the others.
             self._calls.setdefault(receiver.id, BoundedExecutor(MAX_CALLS_PER_TARGET)).wait(
                 senders.send_notification, notification, url, secret, limit_s=SEND_S
             )

@@ -57,7 +57,8 @@ class CompiledKernels:
         self._prepared_generation = generation
         has_job_run_before = generation > 0 or self._context.spec.attempt > 1
         if has_job_run_before:
-            # Storage libraries raise many types, and checkpoints report an outage.
+            # Storage libraries raise many types of errors. We need not report a storage outage
+            # here, because the job's checkpoints run into it too and report it.
             with contextlib.suppress(Exception):
                 await run_in_thread(self._prepare_cache, limit_s=FETCH_TIMEOUT_S)
 
@@ -96,6 +97,8 @@ class CompiledKernels:
         """Remove native code that may be half-written. On a new node, fetch the job's kernels."""
         tmp = self._context.tmp
         cached_files = kernel_cache.scan_kernel_cache(tmp)
+        # Forget the last scan. A file whose writer was killed has stopped changing too, but is not
+        # finished.
         self._stamps_at_last_scan = {}
         # PyTorch would load what a killed compiler has left, and fail at every start. So native
         # code stays only if we have seen it finished, and it has not changed since.
@@ -183,8 +186,12 @@ class CompiledKernels:
             raise InterruptedError("the agent is closed")
 
     def _report_once(self, what: str, error: Exception) -> None:
-        """Record an event once. The text of an error may differ each time."""
+        """Record an event, unless an earlier one begins with ``what``.
+
+        We compare only that prefix, because the text of the error may differ each time.
+        """
         if not any(text.startswith(what) for _, _, text in self._context.notes):
+            # Every note needs a rank. This one concerns the whole node, so use the first.
             rank = next(iter(self._context.all_ranks), 0)
             self._context.notes.add(
                 rank, EventReason.RECORD_INCOMPLETE, f"{what}: {type(error).__name__}: {error}"

@@ -62,7 +62,10 @@ class FolderWatch:
         make_private(self._context.tmp)
 
     def hold(self) -> None:
-        """Keep the job's folders open, which protects them and shows when one is removed."""
+        """Keep the job's folders open and locked, so that systemd-tmpfiles skips them.
+
+        The open descriptors also show when another cleaner has removed a folder.
+        """
         shm = self._context.shm
         tmp = self._context.tmp
         self._held_folders.hold(
@@ -129,7 +132,8 @@ class FolderWatch:
             self._context.spec.in_container
             and self._context.shm.parent in self._held_folders.list_removed()
         )
-        # Only running ranks that report no steps can go on without the folder in shared memory.
+        # Only running ranks that report no steps can go on without the folder in shared memory. If
+        # none is running, the next ranks would start in this container, so it must go too.
         must_restart = has_lost_mount and (
             not ranks.living or any(report.reports_steps for report in ranks.reports())
         )

@@ -87,6 +87,7 @@ class JobFileManager:
         self._remote_logs = ranks.remote_logs
         self._home = context.home
         self._mirror: FileMirror | None = None
+        # ``remote_logs`` uploads the logs, and exists only if the storage is an object store.
         if self._remote_logs:
             self._mirror = FileMirror(context.home, context.spec.storage_url, self._report)
         self._tasks: dict[tuple[str, int], asyncio.Task[Any]] = {}  # by kind and generation
@@ -99,6 +100,7 @@ class JobFileManager:
             return
         upload_logs = partial(self._upload_forever, LOGS_S, "logs", self._remote_logs.upload)
         upload_files = partial(self._upload_forever, FILES_S, "files", self._push_closed_files)
+        # These two tasks run through all generations, so their number is only a placeholder.
         self._start_task_once("logs", generation=0, work=upload_logs)
         self._start_task_once("files", generation=0, work=upload_files)
 
@@ -192,8 +194,9 @@ class JobFileManager:
         if self._is_first_node and not await self._choose_checkpoint(restart):
             return None
         self._restart_files = restart
-        # With an object store, each node unpacks the code at another time. So the first node
-        # records when the job began. Older files outside the job's folder are not the job's.
+        # A file outside the job's folder counts as the job's only if it is newer than the job. With
+        # an object store, the time when a node unpacked the code does not show when the job began,
+        # because the node may have joined later. So the first node records that time for all.
         if self._mirror is not None and self._is_first_node:
             await self._try_keeping_copies(restart.mark_start, STALL_S)
         # On a shared disk, the first node guards the files of all nodes.
@@ -241,7 +244,8 @@ class JobFileManager:
         spec = self._context.spec
         if spec.restart.resume is None:
             return True
-        # KeepStep restores a state, and the script must not load an older checkpoint over it.
+        # If the ranks will restore a snapshot, choose no checkpoint: the script must not load an
+        # older one over the restored state.
         if not restart.order.uses_own_checkpoint:
             await self._try_keeping_copies(
                 partial(restart.skip_checkpoint, spec.restart.resume), STALL_S
@@ -489,6 +493,7 @@ class JobFileManager:
     def _push_closed_files(self, tick: TickCallback) -> None:
         """While ranks run, upload the changed files that no process is writing."""
         generation = self._ranks.generation
+        # Without reports of ranks, this agent has not started any yet.
         if self._mirror is None or not self._ranks.reports():
             return
         if ("stop", generation) in self._tasks:  # that task uploads the rest

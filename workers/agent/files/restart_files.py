@@ -149,7 +149,10 @@ class RestartFiles:
         self._report(f"generation {self.order.generation} {text}", EventReason.RESTORING)
 
     def _start_watch(self, checkpoints: ScriptCheckpoints, choice: ResumeChoice) -> None:
+        # The watch backs up a checkpoint folder only if this node sees the files of all ranks.
         sees_all_files = len(self._spec.nodes) == 1 or self.shares_checkpoints
+        # On a shared disk, other nodes may still be writing a checkpoint. They list their open
+        # files.
         other_nodes = self._open_files if self.shares_checkpoints else None
         self.watch = CheckpointWatch(
             checkpoints, choice, self._spec.restart.keep_gb, sees_all_files, other_nodes
@@ -258,6 +261,7 @@ class RestartFiles:
         """Check the script's newest save once. Only the node with a ``watch`` calls this."""
         assert self.watch is not None
         with self._watch_lock:
+            # A step proves that the checkpoint from which the script has resumed was whole.
             if self._has_stepped:
                 self.watch.note_progress()
             self.watch.check_newest_save(time.monotonic(), list_open_inodes, tick)
@@ -274,7 +278,8 @@ class RestartFiles:
     ) -> None:
         """Tell the node that follows the saves which checkpoint files this one is writing.
 
-        After a rank has died, the last list stays.
+        After a rank has died, ``list_open_inodes`` returns None. The last list then stays, so that
+        the files which the rank was writing do not look finished.
         """
         assert self._spec.restart.resume is not None
         open_files = list_open_inodes()
@@ -324,10 +329,12 @@ class RestartFiles:
 def _find_stored_matches(url: str, when: str) -> list[str]:
     """Return the newest files and folders in an object store that match the pattern ``when``.
 
+    Stop at PARENT_CHECKPOINTS matches. One is not enough, because the newest may be half-written.
     For a link, the result also has its target.
     """
+    # The pattern starts in the job's folder work/, or in saved/ if it has SAVED_PREFIX.
     top = "saved" if when.startswith(SAVED_PREFIX) else "work"
-    # For fnmatch, "*" also matches slashes.
+    # We match with fnmatch, which lacks "**/". Its "*" does the same, because it matches slashes.
     pattern = str(PurePosixPath(top, when.removeprefix(SAVED_PREFIX))).replace("**/", "*")
     matches: dict[str, None] = {}  # an ordered set
     versions = find_newest_versions(read_indexes(files_folder(url)))

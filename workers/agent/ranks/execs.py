@@ -137,6 +137,8 @@ class _ExecSession:
         self._has_terminal = order.terminal is not None
         # A message for the user, if the parent ends without sending an exit code.
         self._why_cut_short = b""
+        # A masker hides secrets in the output. The one for a terminal still shows typed keys at
+        # once.
         masker_class = EchoStreamMasker if order.terminal else StreamMasker
         if order.terminal:
             env["TERM"] = order.terminal.term
@@ -146,6 +148,7 @@ class _ExecSession:
                 socket.AF_UNIX, socket.SOCK_SEQPACKET
             )
             our_files.enter_context(self._parent_socket)
+            # The order must fit into the socket's buffer as one message.
             self._parent_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
             their_files.enter_context(their_link)
             our_fds, their_fds = _open_terminal(order.terminal) if order.terminal else _open_pipes()
@@ -283,6 +286,7 @@ def _start_parent(launcher: LauncherClient, link: socket.socket, stderr_fd: int)
         stderr=stderr_fd,
         start_new_session=True,
     )
+    # Reap the process when it exits, so that it does not stay a zombie.
     threading.Thread(target=parent.wait, name="exec", daemon=True).start()
 
 

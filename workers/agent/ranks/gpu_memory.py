@@ -55,9 +55,10 @@ class UnownedMemory:
 def gpus_of_job(
     reading: Mapping[str, Any], vendor: GpuVendor, env: Mapping[str, str]
 ) -> dict[str, Any]:
-    """Return the GPUs of a probe's reading that ``env`` selects.
+    """Return the GPUs of a probe's reading, by index, that the job's variables ``env`` select.
 
-    It may name them by number, UUID or the start of a UUID. Leave out what is in doubt.
+    A variable such as CUDA_VISIBLE_DEVICES names them by number, UUID or the start of a UUID. A
+    number counts only if ``env`` makes programs number the GPUs in the same order as the probe.
     """
     names = identify_gpus(vendor, env)
     uuids = tuple(name for name in names if name.startswith("GPU-"))
@@ -74,7 +75,8 @@ def _measure_unowned(gpu: Mapping[str, Any]) -> UnownedMemory:
         for pid, size in gpu["processes"].items()
         if read_process_state(int(pid)) not in (None, "Z")
     }
-    # The driver does not read both at the same moment.
+    # The driver reads the GPU's used memory and that of the processes at different moments, so the
+    # difference can be negative.
     size = max(0, gpu["used"] - sum(bytes_by_living_pid.values()))
     other_pids = tuple(int(pid) for pid in gpu["processes"] if pid not in bytes_by_living_pid)
     return UnownedMemory(size, gpu["total"], other_pids)
@@ -129,6 +131,8 @@ class GpuMemoryGate:
         if self._wait_task is None or (
             self._wait_task.done() and generation != self._awaited_generation
         ):
+            # If the previous ranks have trained beside a leak, the check accepts that leak as
+            # harmless.
             has_trained = any(map(_has_trained, self._ranks.reports()))
             self._wait_task = asyncio.create_task(
                 run_in_thread(self._await_release, self._vendor, has_trained)

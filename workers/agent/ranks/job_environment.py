@@ -65,6 +65,7 @@ class JobEnvironment:
     ) -> dict[str, str]:
         """Return a launcher's whole environment, with ``job_variables`` as the job's ``env``."""
         context = self._context
+        # If an nccl.conf names the network interface, our NCCL_SOCKET_IFNAME must not override it.
         nccl_file_sets_interface = configures_interface(
             {**os.environ, **job_variables}, cwd, in_container=bool(runtime.prefix)
         )

@@ -111,6 +111,7 @@ class RankProcesses:
         self.evidence = StackCollector()
         self.separates_replicas = False
         self._ranks = {}
+        # Either rank 0 serves the rendezvous store, or the launcher on the job's first node does.
         self._uses_own_store = order.agent_store and position == 0
 
         self._launcher.expect_ranks()
@@ -180,6 +181,8 @@ class RankProcesses:
         )
         if local_rank == 0 and spec.resources.gpus_per_node:
             # A node's first rank lists the GPUs that Ray assigned, whatever the job's `env` claims.
+            # So we read the agent's own variables. NUMBERING adds defaults that declare the GPUs to
+            # be numbered as in the health probe. Otherwise only UUIDs would be listed.
             gpus = identify_gpus(detect_vendor() or NVIDIA, {**NUMBERING, **os.environ})
             report = replace(report, node_gpus=gpus)
         return report
@@ -214,6 +217,7 @@ class RankProcesses:
                     self._record_kill(rank.report)
         for number in self._ranks:
             self._log_pump.close(number)
+        # Forget the generation's rendezvous store, and free its ports.
         self._launcher.stores.mark_ended(generation)
         return stuck
 
@@ -247,6 +251,7 @@ class RankProcesses:
             return
         rank.record_exit(at, code, self._log_pump.drain(number))
         # The rank failed on its own. Probe the storage, because an outage may be the cause.
+        # ``for_verdict`` makes the coordinator wait for the result before it blames the rank.
         if code > 0 and not rank.report.signaled_by_us:
             self._context.storage.writing.start(for_verdict=True)
         # Collect the rank's last notes now, because we poll for notes only while ranks run.
@@ -365,6 +370,7 @@ class RankProcesses:
         for number in (self._context.spec.world_size - 1, 0):
             rank = self._ranks.get(number)
             if rank is not None and rank.status_page is not None:
+                # Skip a status page that holds an impossible value.
                 with contextlib.suppress(ValueError):
                     metrics |= rank.status_page.read().metrics
         return metrics
@@ -492,8 +498,9 @@ class RankProcesses:
 
     def separate_replicas(self) -> None:
         """Ask each rank to save its own replicated state, because the replicas may differ."""
+        # The request is an empty file in shared memory. Create it exclusively, because a plain
+        # ``touch`` would follow a symbolic link in its place.
         with contextlib.suppress(FileExistsError):
-            # An exclusive creation follows no link.
             self._context.shm_files.separate_replicas().touch(exist_ok=False)
         self.separates_replicas = True
         self._context.notify_change()

@@ -112,8 +112,8 @@ class ProfileCollector:
     def _store(self, profile: Profile, folder: Path) -> Profile:
         """Upload the trace that a rank has left in ``folder``, and return the updated profile."""
         steps, problem = read_rank_json(folder / RESULT, tuple[int | None, str | None])
-        # A suffix is that of the stored file. If it ends with ".gz", the profiler has written the
-        # file without it, and we compress the file during the upload.
+        # SUFFIXES has the endings of traces in storage. The profiler writes its file uncompressed,
+        # so search without ".gz". If the suffix has ".gz", we compress the file during the upload.
         traces = [
             (path, suffix)
             for suffix in SUFFIXES
@@ -131,6 +131,7 @@ class ProfileCollector:
         return replace(profile, state=ProfileState.READY, steps=steps, file=name, bytes=size)
 
     def _mark_failed(self, profile: Profile, problem: str) -> Profile:
+        """Return the profile as failed, with the job's secrets masked in ``problem``."""
         return replace(
             profile,
             state=ProfileState.FAILED,

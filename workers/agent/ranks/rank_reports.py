@@ -59,7 +59,9 @@ def _subtract_times(start: StepTimes, end: StepTimes) -> StepTimes:
 def apply_status_page(report: RankReport, status_page: StatusView, await_step: int) -> RankReport:
     """Return the report with the status page's values.
 
-    ``await_step``: the first step that no earlier generation has finished.
+    ``await_step``: the first step that the job had not finished before its last restart. The
+    report's ``new_step_at`` is when the rank first reached it. Where the page has 0 for "none yet",
+    the report gets None.
     """
     new_step_times = [at for step, at in status_page.steps if step >= await_step]
     state = report.state
@@ -97,8 +99,9 @@ def apply_status_page(report: RankReport, status_page: StatusView, await_step: i
 def apply_counted_steps(report: RankReport, counted: StatusView, await_step: int) -> RankReport:
     """Return the report of a script that reports no steps, with those that KeepStep counted.
 
-    ``await_step``: the first step that no earlier generation has finished. If the script loaded no
-    step, its count starts over, so its first step already counts as new.
+    ``await_step``: the first step that the job had not finished before its last restart. The
+    report's ``new_step_at`` is when the rank first reached it. If the script loaded no step, its
+    count starts over, so its first step already counts as new.
     """
     # The step that the script has loaded from its own checkpoint, if any.
     loaded_step = counted.restored if counted.restored_at else None
@@ -144,10 +147,12 @@ def urgent_fields(report: RankReport) -> tuple[object, ...]:
         report.first_step_at,
         report.new_step_at,
         report.failed_at,
+        # A script may enter these phases at every step, so they do not count as a change.
         RankPhase.STEP if report.phase in _ROUTINE_PHASES else report.phase,
         report.restored_at,
         report.nonfinite,
         report.nan_since,
         report.protection,
+        # The count of optimizer updates keeps growing, so only its presence is urgent.
         report.updates is None,
     )

@@ -34,6 +34,8 @@ class RendezvousStores:
         Raises ConnectionError, TimeoutError.
         """
         if generation not in self._ports:
+            # Reserve a block of ports, because some libraries also use those after the store's
+            # port.
             block = PortBlock(host)
             try:
                 self._send(OpenStore(generation, host, block.port))
@@ -42,6 +44,7 @@ class RendezvousStores:
                 raise
             self._port_blocks[generation] = block
             self._ports[generation] = asyncio.get_running_loop().create_future()
+        # All callers share this future, so the timeout of one must not cancel it.
         return await asyncio.wait_for(asyncio.shield(self._ports[generation]), OPEN_TIMEOUT_S)
 
     def mark_listening(self, generation: int, port: int) -> None:

@@ -96,9 +96,9 @@ class WatchedRank:
         # After a failure and during a restore, we need details that the outline lacks.
         if report.failed_at or report.phase is RankPhase.RESTORE:
             return None
-        if any(page.is_truncated for page in pages):
+        if any(page.is_truncated for page in pages):  # a full reading opens the files again
             return None
-        # The first counted step has just appeared.
+        # The first optimizer update has just appeared on ``counted_page``, which ``pages`` lacks.
         if not report.reports_steps and self.counted_page is None and self._read_counted_steps():
             return None
         try:
@@ -120,9 +120,10 @@ class WatchedRank:
     def read_status_page(self) -> None:
         """Do a full reading: update the report and the signs of life from the rank's pages.
 
-        The report's steps come from ``status_page``, or from ``counted_page`` if the script has
-        never reported any. ``updates`` has the counted updates even after reported steps, because
-        a job may go on with another training that reports none.
+        The report's steps come from ``status_page``. If the script has never reported any, the
+        optimizer updates on ``counted_page`` serve as its steps. Those updates are also reported
+        separately, as ``updates``, because a script that has reported steps may go on with another
+        training that reports none.
         """
         report = self.report
         # Read the outline first, so that a change during this reading leads to another reading.
@@ -147,6 +148,8 @@ class WatchedRank:
             new_report = apply_counted_steps(new_report, counted, self.order.await_step)
         # Progress within a restore is a sign of life, because a large resize takes minutes.
         restore_progress = status_page.progress if status_page.phase is RankPhase.RESTORE else None
+        # Remember these values, so that ``update_if_urgent`` can note a new step without a full
+        # reading.
         self._state_besides_step = (
             status_page.generation,
             status_page.phase,
@@ -214,6 +217,7 @@ class WatchedRank:
             report,
             protection=protection,
             first_update=first_update,
+            # The coordinator takes the count of rank 0 for the whole job.
             updates=updates if report.rank == 0 else None,
             recent_times=self.window.recent,
             error=read_error(files.error(report.rank)) if report.failed_at else report.error,
@@ -250,6 +254,7 @@ class WatchedRank:
         if verdict:
             # A verdict without a step means that the rank had nothing to compare.
             compared = 0 if verdict.step is None else 1
+            # Verdicts are merged over all ranks later, so count this rank as one that has answered.
             self.verdict = MergedVerdict(verdict, self.report.rank, answered=1, compared=compared)
 
     def _read_counted_steps(self) -> StatusView | None:
@@ -271,13 +276,15 @@ class WatchedRank:
         """
         self.read_status_page()
         error = self.report.error
-        # In two cases, exit code 0 is no success. Here, KeepStep has refused to run the processes
-        # that the rank has started, and a shell's `wait` has hidden their exit code.
+        # In two cases, exit code 0 is no success. In the first, KeepStep has refused to run the
+        # processes that the rank has started, and a shell's `wait` has hidden their exit code.
         if code == 0 and error is not None and error.type == NestedLauncher.__name__:
             code = 1
         if code == 0 and self.is_terminated and not self.report.signaled_by_us:
-            # A SIGTERM from elsewhere, as at a node's shutdown, ended the script's loop early.
+            # In the second, the rank caught a SIGTERM that we did not send, as at a node's
+            # shutdown, and ended its loop early.
             code = -signal.SIGTERM
+        # If the rank has failed on its own, look for a full disk, unless one is known already.
         disk_full = self.report.disk_full or None
         may_lack_space = disk_full is None and code > 0 and not self.report.signaled_by_us
         self.report = replace(

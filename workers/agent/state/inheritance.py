@@ -55,7 +55,8 @@ class SnapshotInheritance:
         if spec.inherits is None or not is_own_folder(self._shm.parent):
             return None
         for lineage, folder in self._list_candidates(spec):
-            # Kill what is left of that attempt. A survivor could still write to the folder.
+            # Kill what is left of that attempt. ``end_group`` returns the processes that survive.
+            # They could still write to the folder, so we skip it if there are any.
             if end_group(folder.name):
                 continue
             with contextlib.suppress(OSError):
@@ -91,9 +92,11 @@ class SnapshotInheritance:
         self.record(SnapshotLineage((attempt, generation), parent, restored))
 
     def drop(self, ranks: Sequence[int], successor: SnapshotLineage | None) -> None:
-        """Remove the snapshots, copies and parity that are newer than what ``successor`` restored.
+        """Remove the snapshots, copies and parity of the steps that a later generation has undone.
 
-        If it restored nothing, remove all state. Call it after a survey, while no rank runs.
+        ``successor`` is that generation's lineage, and the undone steps are those after the one
+        that it restored. If it restored nothing, remove all state. Call it while no rank runs, and
+        after a survey has listed the node's snapshots.
         """
         restored_step = successor.restored if successor else 0
         discard_newer(self._shm, ranks, restored_step)
@@ -122,7 +125,8 @@ class SnapshotInheritance:
             with contextlib.suppress(OSError):
                 write_atomically(file, json.dumps(asdict(record)).encode())
                 return
-        remove_own(file)  # no attempt inherits a folder without it
+        # The file is outdated now. Without it, no later attempt inherits this folder.
+        remove_own(file)
 
     def _read_lineage(self, folder: Path) -> SnapshotLineage | None:
         """Return the lineage that ``folder`` records; None if it has none, or another node's."""
@@ -162,7 +166,8 @@ def _is_of_earlier_attempt(folder: Path, attempt: int) -> bool:
 def _reduce_to_state(folder: Path, lineage: SnapshotLineage) -> None:
     """Remove all but the training state and the metrics from a lost attempt's folder.
 
-    Links and pipes go too. What its inbox has received is kept as copies. Raises OSError.
+    Links and pipes go too. The snapshots that other nodes had sent to the lost agent's inbox are
+    moved to where this node keeps its copies of other nodes' state. Raises OSError.
     """
     files = NodeFiles(folder)
     _attempt, generation = lineage.generation

@@ -54,7 +54,8 @@ class NodeSnapshots:
         context = self._context
         spec = context.spec
         ranks = context.training_ranks
-        # Before their first launch, the ranks are at ``first_generation - 1``. This is even lower.
+        # A survey is up to date once its generation has reached that of the ranks. Before their
+        # first launch, the ranks are at ``first_generation - 1``, so begin below that.
         never_surveyed = spec.first_generation - 2
         self.survey = SnapshotSurvey(context.shm, ranks, spec.world_size, never_surveyed)
         self.staging = CheckpointStager(

@@ -105,6 +105,8 @@ class SnapshotParking:
                         folder.path / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
                     )
                 with open(descriptor, "rb") as source:
+                    # This raises for large sparse files, whose holes would take real space in the
+                    # copy.
                     self._count_holes(os.fstat(descriptor), folder.uid)
                     self._write_to_disk(source, incomplete / name, check_time)
             shutil.rmtree(incomplete.with_name(folder.path.name), ignore_errors=True)
@@ -122,12 +124,13 @@ class SnapshotParking:
             raise OSError("its user keeps large sparse files beside them")
 
     def _write_to_disk(self, source: BinaryIO, path: Path, check_time: Callable[[], None]) -> None:
+        """Copy ``source`` to ``path`` and sync it. Raises OSError if the disk is nearly full."""
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("wb") as target:
             while chunk := source.read(CHUNK_BYTES):
                 check_time()
                 disk = shutil.disk_usage(path.parent)
-                # The first chunk's worth of data may go even to a disk that is nearly full.
+                # Less than CHUNK_BYTES, summed over all files, may go even to a nearly full disk.
                 is_large = self._written_bytes + len(chunk) >= CHUNK_BYTES
                 if is_large and disk.free < FREE_SHARE * disk.total:
                     raise OSError(f"the disk of {self._cache} is nearly full")
@@ -136,6 +139,10 @@ class SnapshotParking:
             os.fsync(target.fileno())
 
     def list_parked(self) -> list[KeptFolder]:
+        """Return the folders that are parked on disk, where each uid has a subfolder.
+
+        Return none unless the cache folder belongs to us.
+        """
         if not is_own_folder(self._cache):
             return []
         user_folders = self._parking_folder.glob("[0-9]*")
@@ -170,16 +177,23 @@ def _use_rights_of(uid: int) -> AbstractContextManager[None]:
 
 
 def _list_folders(root: Path, uid: int) -> list[KeptFolder]:
+    """Return the nodes' snapshot folders in ``root``, which belongs to the user ``uid``.
+
+    A folder's name begins with the key of its group: the job's id and the attempt.
+    """
     folders = []
     for path in root.iterdir():
-        mark = _NODE_FOLDER_NAME.fullmatch(path.name)
-        if mark and not path.is_symlink():
-            folders.append(KeptFolder(path, key=mark[1], uid=uid))
+        name_match = _NODE_FOLDER_NAME.fullmatch(path.name)
+        if name_match and not path.is_symlink():
+            folders.append(KeptFolder(path, key=name_match[1], uid=uid))
     return folders
 
 
 def _list_files(folder: Path) -> list[Path]:
-    """Return the plain files of a node's folder and of its copies, relative to it."""
+    """Return the regular files in a node's folder and in its subfolders with copies of snapshots.
+
+    The paths are relative to ``folder``.
+    """
     copies = (
         path
         for path in folder.glob(NodeFiles(folder).copies("*").name)

@@ -104,7 +104,10 @@ class RedundancyManager:
         self._position = None
 
     def send_copies(self, holder: PeerAddress | None, incarnation: str) -> None:
-        """Send the snapshots to this copy holder from now on. With None, stop sending them."""
+        """Send the snapshots to this copy holder from now on. With None, stop sending them.
+
+        ``incarnation`` is the random id of this agent's process.
+        """
         if holder != self._copy_holder:
             self._end_sender()
             self._copy_holder = holder
@@ -155,10 +158,10 @@ class RedundancyManager:
         return max(self._copied_step, self._sender.confirmed_step if self._sender else 0)
 
     def _start_single_process_rounds(self, position: RoundPosition) -> None:
-        """Start rounds for a job with a single process, unless its generation has ended.
+        """Start rounds for a job with a single process, unless ``position``'s generation has ended.
 
-        It needs them only if it overwrites its snapshots faster than they are sent. In rounds, a
-        rank keeps the safe step until a newer one replaces it.
+        Such a job needs rounds only if its rank overwrites snapshots before the copy holder has
+        received them. With rounds, the rank keeps the safe step until a newer one replaces it.
         """
         if self.rounds is None and position is self._position:
             with contextlib.suppress(OSError):
@@ -169,9 +172,10 @@ class RedundancyManager:
                 self.rounds.begin(BeginRounds(position.generation))
 
     def has_outgrown_restore(self) -> bool:
-        """Return True once, when a step after the restored one is safe.
+        """Return whether a step newer than the restored one has become safe. It is True only once.
 
-        Then the snapshots from before a change of nodes only fill the memory.
+        The caller then removes the snapshots from before a change of nodes, which by then only
+        fill the memory.
         """
         if self._restored_step is None or not self._ranks.all_training:
             return False
@@ -189,7 +193,7 @@ class RedundancyManager:
         self._notify_change()
 
     def reports(self) -> tuple[RankReport, ...]:
-        """Return the ranks' reports. The first one also has the node's safe steps.
+        """Return the ranks' reports. While a rank is alive, the first has the node's safe steps.
 
         On the way, tell the sender of copies how long a step takes.
         """

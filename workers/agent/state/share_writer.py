@@ -98,6 +98,7 @@ class ShareWriter:
             # If the repairs differ, a node was lost meanwhile, and we must write again.
             if current.order == order:
                 return shares
+        # Each abandoned write that hangs in storage still occupies a thread, so limit their number.
         self.hanging_writes = [write for write in self.hanging_writes if not write.done]
         if len(self.hanging_writes) >= MAX_HANGING:
             url = self._spec.storage_url
@@ -196,6 +197,8 @@ class ShareWriter:
             self._require_mounted()
             writes_for_absent_node = any(repair.node != self._index for repair in repairs)
             if writes_for_absent_node:
+                # Make room in shared memory for that node's snapshots. This is the final
+                # checkpoint, so no rank needs our other steps again.
                 self._free_all_steps_except(order.step)
             self._fetch(writing, [fetch for repair in repairs for fetch in repair.fetches])
             shares = [self._write_share_of(node, writing) for node in nodes]
@@ -235,6 +238,7 @@ class ShareWriter:
         Fetched bytes count as progress of the write. Otherwise a large rebuild would look like
         storage that hangs.
         """
+        # Progress is (written bytes, total bytes). Nothing is written yet, so we raise the total.
         fetcher = SnapshotFetcher(
             self._shm,
             lambda count: writing.report_progress(0, writing.progress.total_bytes + count),

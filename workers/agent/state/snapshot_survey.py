@@ -93,6 +93,8 @@ class SnapshotSurvey:
         for snapshot in snapshots:
             if snapshot.pinned and snapshot.step != saving:
                 unpin_snapshots(self.shm, self.ranks, snapshot.step)
+        # Replace the previous survey. ``self.pinned`` only caches the pins for the agent's status,
+        # so clearing it unpins nothing.
         copies = list_copies(self.shm)
         parity = list_held_parity(self.shm)
         self.pinned = {}

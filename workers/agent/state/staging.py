@@ -75,7 +75,13 @@ class CheckpointStager:
         return True
 
     async def _deliver_sketches(self, url: str) -> None:
-        with contextlib.suppress(Exception):  # a rank without a sketch says so in its verdict
+        """Copy the checkpoint's sketches into shared memory, if possible.
+
+        A sketch is a sample with which a rank verifies its first step after the resume.
+        """
+        # The restore works without sketches. A rank that lacks one says so when it reports the
+        # result of its verification.
+        with contextlib.suppress(Exception):
             await run_in_thread(
                 deliver_sketches,
                 url,

@@ -67,6 +67,7 @@ class StateFetch:
         is_pending = self.status == FetchStatus()  # the ranks wait, and there is no outcome yet
         if is_pending and fetches != self._fetches:
             self.cancel()
+            # A cancelled fetcher writes nothing anymore, so the new sources need a new one.
             self._fetcher = SnapshotFetcher(self._shm)
             self._fetches = fetches
             self._task = asyncio.create_task(self._fetch(self._fetcher, restore, fetches))
@@ -111,13 +112,15 @@ class StateFetch:
         """Verify one rank's snapshot, and fetch what it lacks. Return whether it had to fetch."""
         step = restore.reached_step if fetch.is_newest else restore.step
         # ``world_size`` is set if another number of ranks saved the state. Their snapshots fit no
-        # slot of the new ranks, so we keep them as copies.
+        # slot (a rank's snapshot buffer) of the new ranks, so we keep them as separate copies. A
+        # copy includes the replicated state only if the plan lists sources for it.
         if restore.world_size is not None:
             request = build_fetch_request(
                 self._shm, self._index, step, restore.world_size, fetch, whole=bool(fetch.shared)
             )
             return fetcher.complete_copy(request)
         request = build_fetch_request(self._shm, self._index, step, self._spec.world_size, fetch)
+        # ``is_older`` keeps the older step's slot from looking like the rank's newest snapshot.
         has_fetched = fetcher.complete_slot(request, is_older=step < restore.reached_step)
         # With a ``held_step``, the ranks verify their resume against the older step's sketch, a
         # sample of the original results. If we lacked the snapshot, fetch its sketch too.

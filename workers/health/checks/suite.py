@@ -61,6 +61,7 @@ def check_launch(options: CheckOptions) -> CheckOutput:
         tempfile.TemporaryFile(dir=SHM) as config,
         tempfile.TemporaryFile(dir=TMP) as log,
     ):
+        # The config of a minimal job: it uses no framework, and its command is `true`.
         encoded = encode_message(LauncherConfig("plain", ["true"], str(TMP), str(SHM)))
         if options.corrupt:  # without its first byte, the launcher cannot read it
             encoded = encoded[1:]
@@ -180,11 +181,13 @@ def check_storage_io(options: CheckOptions) -> CheckOutput:
 
 
 def check_gpu(options: CheckOptions) -> CheckOutput:
+    """Run the PyTorch checks on the idle GPUs in ``options.gpus``, or say why we skip them."""
     if not options.gpus or find_spec("torch") is None:
         return {
             "status": CheckStatus.SKIPPED,
             "message": "PyTorch is not installed" if options.gpus else "there is no idle GPU",
         }
+    # Import it only now, because that module needs PyTorch.
     from workers.health.checks.torch_checks import check_gpus
 
     return check_gpus(options)

@@ -189,6 +189,7 @@ def _join_process_group(
     interface = find_interface(address)
     if interface:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
+        # Don't override an NCCL config file that names the interface. "=" asks for an exact match.
         if not configures_interface(os.environ):
             os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
     host, port = meeting

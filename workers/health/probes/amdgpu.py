@@ -52,7 +52,8 @@ def _list_gpus(root: Path) -> list[AmdGpu]:
     for node in sorted((root / KFD / "topology/nodes").iterdir(), key=lambda node: int(node.name)):
         with suppress(PermissionError):  # the GPU of another container
             gpu = AmdGpu(root, int((node / "gpu_id").read_text()), _read_table(node / "properties"))
-            # A CPU has the id 0.
+            # The topology lists CPUs too, with the id 0. This process can use a GPU only if it sees
+            # the GPU's device file.
             if gpu.id and (root / f"dev/dri/renderD{gpu.properties['drm_render_minor']}").exists():
                 gpus.append(gpu)
     # This variable selects and orders the GPUs in the layer below HIP.
@@ -178,6 +179,7 @@ def _is_silent(gpu: AmdGpu) -> bool:
 
 
 def _read_gpu(gpu: AmdGpu) -> dict[str, Any]:
+    """Return the result of each of the ``QUERIES``, except for those that cannot be read."""
     values = {}
     for name, query in QUERIES.items():
         with suppress(*UNREADABLE):
@@ -195,17 +197,20 @@ class AmdGpuProbe:
     def __call__(self, release: bool) -> dict[str, Any]:
         """Read all GPUs. Nothing stays open, so there is nothing to ``release``. Raises OSError."""
         gpus = _list_gpus(self._root)
+        # A silent GPU does not answer on the PCI bus. It counts as lost only if it is silent in two
+        # calls in a row, because a reset also silences a GPU for a moment.
         silent_before = self._silent_gpu_ids
         self._silent_gpu_ids = {gpu.id for gpu in gpus if _is_silent(gpu)}
         readings = {}
         for index, gpu in enumerate(gpus):
             if gpu.id in self._silent_gpu_ids:
                 values = {"pci": _format_pci_address(gpu)}
-                if gpu.id in silent_before:  # a reset also silences a GPU, but only for a moment
+                if gpu.id in silent_before:
                     values["error"] = "GpuIsLost"
             else:
                 values = _read_gpu(gpu)
             readings[str(index)] = values
+        # Readings are by kind of device, then by device. The key "" stands for the whole node.
         return {"driver": {"": {"gpus": len(gpus), "error": ""}}, "gpu": readings}
 
 
@@ -220,6 +225,7 @@ def read_memory(root: str = "/") -> dict[str, Any]:
     gpus = {}
     for index, gpu in enumerate(_list_gpus(Path(root))):
         with suppress(*UNREADABLE):
+            # Skip a partition of a GPU, because the files describe all partitions together.
             if not _is_partitioned(gpu):
                 total = gpu.read_number("mem_info_vram_total")
                 used = gpu.read_number("mem_info_vram_used")

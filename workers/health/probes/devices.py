@@ -95,9 +95,14 @@ class RealDevice(MonitoredDevice):
         self._kernel_log = KernelLog()
         self._events_probe = IsolatedProbe(timeout_s)
         self._events_error: str | None = None  # None: not tried yet
+        # The folders whose disks we check, each with its use. The storage is among them only if it
+        # is a local path, and not a bucket.
         folder = storage.removeprefix("file://")
-        shared = {folder: "storage"} if folder.startswith("/") else {}
-        self._folders = shared | {str(SHM.parent): "shared_memory", str(TMP.parent): "temporary"}
+        storage_folder = {folder: "storage"} if folder.startswith("/") else {}
+        self._folders = storage_folder | {
+            str(SHM.parent): "shared_memory",
+            str(TMP.parent): "temporary",
+        }
 
     def poll(
         self, now: float, clock_offset_s: float | None = None, release_gpus: bool = False
@@ -169,13 +174,14 @@ class RealDevice(MonitoredDevice):
     def storage_mount(self) -> str:
         """A text that changes when the storage is mounted differently; empty if it is no disk."""
         for disk in self.latest.get("disk", {}).values():
-            if "mount" in disk:
+            if "mount" in disk:  # only the reading of the storage's disk has this key
                 mode = "ro" if disk["read_only"] else "rw"
                 return f"{disk['mount']} {mode}"
         return ""
 
     def _read_kernel_log(self) -> tuple[list[KernelLogLine] | None, str]:
         """Return the new lines, or None if we did not read any. Also return the error, or ""."""
+        # The log names GPUs only by address, so wait until the GPU probe has answered or failed.
         if not self._has_tried_gpus:
             return None, ""
         try:
@@ -194,6 +200,7 @@ class RecordedDevice(MonitoredDevice):
 
     def poll(self, now: float, moment: PlaybackState) -> HealthPoll:
         """Let each probe answer with the recorded values, or hang if the recording says so."""
+        # In each probe's process, ``child.play`` gets that probe's values and whether to hang.
         calls = {
             name: (
                 "child.play",
@@ -209,5 +216,7 @@ class RecordedDevice(MonitoredDevice):
             moment.uptime_s,
             reading,
             self._unreadable_signals,
+            # As on a real machine, hold back the kernel log until the GPU probe has answered or
+            # failed, because the log names GPUs only by address.
             moment.lines if self._has_tried_gpus else None,
         )

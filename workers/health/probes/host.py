@@ -79,6 +79,7 @@ class HostProbe:
                 if "\nState:\tD" not in _read_text(path):  # this is cheaper than parsing each file
                     continue
                 status = _read_fields(path)
+                # Leave out the kernel's own threads, some of which always wait in state D.
                 if status["PPid"] != KTHREADD:
                     process = f"{status['Name']} (pid {status['Pid']})"
                     waiting.append((process, status["voluntary_ctxt_switches"]))
@@ -95,6 +96,7 @@ class HostProbe:
                 )
                 links[os.path.basename(card)] = {
                     "kind": "ethernet",
+                    # Linux says "unknown" if the driver does not report the link's state.
                     "up": int(_read_text(f"{card}/operstate") in ("up", "unknown")),
                     **counters,
                 }

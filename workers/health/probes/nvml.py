@@ -98,7 +98,9 @@ class NvidiaGpuProbe:
         self._is_open = False
 
     def __call__(self, release: bool) -> dict[str, Any]:
-        """Read all GPUs.
+        """Read the driver and all GPUs, and return their values by kind of device and by device.
+
+        A GPU's key is its index. There is only one driver, whose key is "".
 
         Opening NVML is slow, so it stays open unless ``release``. While it is open, a GPU cannot be
         reset.

@@ -35,6 +35,7 @@ class XidReader:
         lines: list[str] = []
         try:
             error = self._register()
+            # A timeout means that no more events are waiting.
             with suppress(nv.NVMLError_Timeout):
                 while self._watched_indexes and len(lines) < EVENTS_PER_POLL:
                     lines.append(
@@ -43,6 +44,7 @@ class XidReader:
         except nv.NVMLError as failure:
             error = error_name(failure)
             self._close()  # so that the next call starts over
+        # A probe's reading has values by signal, then by subject. The subject "" is the whole node.
         return {"events": {"": {"lines": list(dict.fromkeys(lines)), "error": error}}}
 
     def _register(self) -> str:

@@ -130,7 +130,8 @@ def decide_checkpointing(
     # ``step`` is pinned on all ranks, or None. Stale pins are on some ranks only, and can no longer
     # become a checkpoint.
     step, stale_pins = find_common_pin(statuses, group.spec.world_size)
-    # Skip a step whose replicas may differ, or whose weights may be NaN.
+    # Skip a step whose replicas may differ between ranks, or whose weights may be NaN. Setting
+    # ``missed`` makes the group request a later step instead.
     if step is not None and (group.replicas.forbids_step(step) or is_nan_in_doubt(group, step)):
         return _with_checkpointing(group, missed=True), _plan_unpin({step})
     restore_test = _plan_restore_test(group, step)
@@ -167,8 +168,10 @@ def _request_if_due(
 
     ``checkpointing.asked`` is the (generation, step) of the last request.
     """
+    # Only the ranks that train count, and not those with a serving role.
     ranks = [rank for status in statuses for rank in status.ranks if not rank.serves]
-    # Holding a step to verify a resume, or a restart, may have cost a periodic checkpoint too.
+    # A periodic checkpoint is also missed if it fell due while the ranks kept an older step pinned
+    # to verify a resume (a "hold"), or if a restart came before it was saved.
     is_missed = (
         group.checkpointing.missed
         or has_hold_skipped_checkpoint(group)
@@ -187,10 +190,11 @@ def _request_if_due(
 def _record_missed_step(group: Group, now: float, step: int) -> Group:
     """Record that ``step`` cannot be saved, because only some ranks have pinned it.
 
-    Setting ``missed`` makes the group request a later step instead. It stays unset if ``step`` was
-    itself such a request, or the requests might never end.
+    Setting ``missed`` makes the group request a later step instead. ``missed`` stays False if the
+    group had requested ``step`` itself, or each failed request would cause another.
     """
-    # Report it only once. A rank that has dropped its snapshot pins the next one, alone again.
+    # Report a miss only once. A rank that has dropped its snapshot pins its next one instead, and
+    # that pin leads here again, because no other rank shares it.
     if group.checkpointing.missed:
         return group
     why = (
@@ -278,7 +282,8 @@ def apply_task_results(group: Group, observation: GroupObservation, now: float) 
             case TaskFailed():
                 group = _apply_task_failure(group, result, now)
                 tasks = ()
-            case _:  # ``compare_replicas`` takes a DifferenceNamed
+            # DifferenceNamed is not about checkpoints. ``compare_replicas`` handles it.
+            case _:
                 continue
         next_tasks += tasks
     return group, next_tasks
@@ -289,12 +294,13 @@ def _apply_saved(
 ) -> GroupWithTasks:
     """Record a committed checkpoint. Returns the group and the tasks that follow at once."""
     record = result.record
-    # A base checkpoint holds a slightly older step, only to verify a resume. It gets no record.
+    # A base checkpoint holds a slightly older step, only to verify a resume, so it gets no record.
+    # ``base_generation`` keeps this generation from writing another one.
     if parse_base_name(record.url):
         return _with_checkpointing(group, base_generation=record.generation), ()
     may_commit = committing_generation(group) == record.generation
-    # Storage has committed it after a timeout, and its generation has failed since. Remove it,
-    # because the next generation may restore an older step.
+    # ``late``: storage committed the checkpoint after we had timed out. If its generation has
+    # since failed and the job goes on, remove it: the next generation may restore an older step.
     if result.late and group.result.outcome is None and not may_commit:
         return group, (PruneCheckpoints((record.url,)),)
     # A success ends the backoff after failed saves.
@@ -303,8 +309,9 @@ def _apply_saved(
         group = replace(group, storage_wait=None, stage_since=now)
     if any(known.url == record.url for known in group.inventory.checkpoints):
         return group, ()
-    # ``step_to_keep`` is ``differing_step`` until that has a checkpoint, and then None. Copy it
-    # back, or a saved step would look unsaved again once its record drops out of the list.
+    # ``step_to_keep`` is computed: it is ``differing_step``, or None if the list has a checkpoint
+    # of that step. Store this result before we trim the list. Otherwise, the step would look
+    # unsaved again once its record is gone.
     group = group.with_verification(differing_step=group.step_to_keep)
     group = group.with_stored(checkpoints=(*group.inventory.checkpoints, record)[-KEPT_RECORDS:])
     summary = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
@@ -401,7 +408,8 @@ def _free_storage(group: Group, now: float) -> GroupWithTasks:
     url = newest.url if newest else restored_url
     if not url or group.checkpointing.restores is False:
         return group, ()
-    # The more recent times ``full_at`` has, the fewer older checkpoints retention keeps.
+    # ``full_at`` has the last two times at which storage was full. For each of them that is recent,
+    # retention keeps fewer older checkpoints.
     last_two_times = (*group.checkpointing.full_at[-1:], now)
     group = _with_checkpointing(group, full_at=last_two_times)
     return group, (VerifyCheckpoint(url),)
@@ -434,7 +442,8 @@ def _apply_task_failure(group: Group, failed: TaskFailed, now: float) -> Group:
     it is not repeated.
     """
     match failed.task:
-        # A base checkpoint only serves to verify the next resume, and gets one try.
+        # A base checkpoint holds an older step, only to verify the next resume. ``base_generation``
+        # notes that its one try is used. ``unwanted`` means that the generation ended first.
         case SaveCheckpoint(generation, step, is_base=True):
             text = (
                 "the newest state is saved, but its resume will not be verified, "
@@ -471,6 +480,7 @@ def _apply_task_failure(group: Group, failed: TaskFailed, now: float) -> Group:
                 EventReason.RETENTION_FAILED,
                 f"old checkpoints were not removed: {failed.problem}",
             )
+        # This task only finds the arrays in which replicas differ. No checkpoint depends on it.
         case NameDifference():
             return group
         case PruneCheckpoints():

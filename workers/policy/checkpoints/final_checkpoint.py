@@ -73,6 +73,7 @@ def _wants_base(group: Group, observation: GroupObservation, now: float) -> bool
 
     The job must be about to be suspended or preempted, and have the time for one more write.
     """
+    # A suspension or preemption saves in the stage SAVING, before the attempt has an outcome.
     if group.stage is not CoordinatorState.SAVING or group.result.outcome is not None:
         return False
     has_tried = group.checkpointing.base_generation == group.generation.number
@@ -131,10 +132,12 @@ def _save_newest(group: Group, observation: GroupObservation, now: float) -> Fin
     earlier_stored_step = group.spec.committed_step if has_inherited(group, observation) else 0
     is_stored = newest is not None and newest.step <= (group.checkpoint_step or earlier_stored_step)
 
-    # Go through three phases: get the nodes ready, save the step from before a resume that differed
-    # from the original run, and save the newest step. Each returns None once it is done.
+    # Go through three phases, each of which returns None once it is done:
+    # 1. Get the nodes ready.
+    # 2. If a resume did not reproduce the original run, save the step from before that resume.
+    # 3. Save the newest step.
     result: FinalSaveResult = _plan_preparation(group, observation)
-    # During a rollback, no state counts as the newest, but the ranks may still have a step to keep.
+    # During a rollback, ``newest`` is None, but the ranks may still have the step for phase 2.
     if result is None and (newest is not None or (group.is_rolling_back and not absent)):
         result = _plan_kept_step_save(group, observation, newest)
     if result is None:
@@ -172,11 +175,14 @@ def _is_overdue(group: Group, observation: GroupObservation, now: float) -> bool
 def _find_absent_nodes(group: Group, observation: GroupObservation, now: float) -> dict[int, str]:
     """Return the nodes for which the final checkpoint no longer waits, each with the reason.
 
-    A node that has left the cluster is absent at once. One whose agent is lost, or whose processes
-    survive SIGKILL (``stuck_pids``), first gets AGENT_RETURN_S. It gets no time if the group ends
-    because it has already waited for its nodes.
+    A node that has left the cluster is absent at once. A node whose agent is lost, or whose
+    processes survive SIGKILL (``stuck_pids``), is absent after AGENT_RETURN_S.
+
+    If the group ends because of a lost or stuck node, it has waited already. Then these nodes are
+    absent at once, and so is any node whose ranks have not stopped.
     """
-    # The replacement node has not got the state yet, so only the copy holder can save it.
+    # The job's only node was replaced, and the new one lacks the state. Count it as absent, so that
+    # the copy holder saves the state instead.
     if group.depends_on_holder and group.membership.has_just_changed:
         return dict.fromkeys(group.spec.active_indexes, GONE)
     has_waited_before = group.result.reason in AFTER_WAITING
@@ -267,7 +273,8 @@ def _plan_final_save(
 ) -> FinalSaveResult:
     """Return the task that writes ``newest`` as the final checkpoint, or why that is impossible."""
     step = newest.step
-    if newest.world_size is not None:  # the state is from before a resize
+    # ``world_size`` is set only for a state from before a resize, which other ranks have saved.
+    if newest.world_size is not None:
         return (
             f"the ranks ended without a common snapshot, and the parts of step {step} are not on "
             "the nodes of these ranks"
@@ -276,8 +283,8 @@ def _plan_final_save(
     if group.checkpointing.last_problem is not None:
         return group.checkpointing.last_problem
     generation = group.generation.number
-    # A usable checkpoint of this step would not have led here. So if one exists, it is unusable,
-    # and KeepStep never overwrites a checkpoint.
+    # The caller has found no usable checkpoint of this step. So if one exists, it is damaged, and
+    # we must give up, because KeepStep never overwrites a checkpoint.
     for checkpoint in group.inventory.checkpoints:
         if (checkpoint.generation, checkpoint.step) == (generation, step):
             return f"step {step}: the checkpoint at {checkpoint.url} is damaged"
@@ -297,21 +304,27 @@ def _conclude_without_write(
     # The job has made steps that neither storage nor the present nodes have. Say why, if we know.
     if newest is None and has_unsaved_steps:
         if absent:
+            # ``absent`` has a reason for each node's index. Give that of the first node.
             return absent[min(absent)]
         if group.membership.has_just_changed:
             return "the job was changing its nodes, and the new ones did not have the state yet"
-    read_back = None if absent else plan_read_back(group)  # it would wait for the absent nodes
+    # Read the newest checkpoint back, which allows removing old ones. Skip that if nodes are
+    # absent, because the task would wait for them.
+    read_back = None if absent else plan_read_back(group)
     return _explain_unsaved_steps(group, absent) if read_back is None else (read_back,)
 
 
 def _explain_unsaved_steps(group: Group, absent: dict[int, str]) -> str | None:
     """Return why storage lacks the newest step, or None if there is nothing to report.
 
-    A lost node counts only if the job has finished, because any other job can repeat its steps.
+    ``absent`` has the reason why each node is absent, by its index. We report an absent node only
+    if the job has finished, because any other job can repeat its steps.
     """
     unusable_steps = group.checkpointing.last_unusable
     stored_step = group.checkpoint_step
     instead = "" if stored_step is None else f", so the newest checkpoint has step {stored_step}"
+    # Each rank saves a piece of the replicated state. If the ranks' copies of that state differed,
+    # the snapshot of the step is a mixture.
     if group.replicas.forbids_step(group.progress.best_step or 0):
         return f"it would mix replicas that differ{instead}"
     if unusable_steps:

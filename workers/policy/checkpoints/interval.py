@@ -34,11 +34,13 @@ def mean_time_between_failures(run_s: float, failures: int) -> float:
 
 
 def auto_interval(write_seconds: Sequence[float], run_s: float, failures: int) -> float:
-    """Return the seconds from a commit to the next request.
+    """Return the seconds from the commit of one checkpoint to the request for the next.
 
-    ``write_seconds``: durations of past writes, oldest first.
+    ``write_seconds``: durations of past writes, oldest first. The job has had ``failures`` in
+    ``run_s`` seconds of running.
     """
     if not write_seconds:
+        # The first checkpoint comes soon, to show early whether the storage works.
         return FIRST_S
     write_s = median(write_seconds[-WRITES:])
     optimum_s = math.sqrt(2.0 * write_s * mean_time_between_failures(run_s, failures))

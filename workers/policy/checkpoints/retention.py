@@ -62,6 +62,7 @@ def plan_pruning(
     restored_url = group.restore.url if group.restore is not None and is_restoring else None
     valid = [entry for entry in entries if entry.manifest and entry.url not in damaged]
     ways_back = _find_ways_back(group, valid, older)
+    # ``kept_steps`` was read from storage. Add the step that the running attempt wants to keep.
     kept_urls = _find_urls_of_kept_steps(entries, {*kept_steps, group.inventory.kept_step})
     in_use = {restored_url, *ways_back, *kept_urls}
     removable = select_removable(
@@ -125,7 +126,9 @@ def _find_urls_of_kept_steps(
 ) -> list[str]:
     """Return the URLs of the newest and the oldest checkpoint among ``steps``.
 
-    Of several checkpoints of one step, the oldest has the state from before the restart.
+    ``steps`` are those from before resumes that differed. Only the first and the newest such resume
+    keep their checkpoint. Of several checkpoints of one step, the oldest has the state from before
+    the restart.
     """
     # Of equal steps, the later entry in the list wins, which is the older checkpoint.
     url_by_step = {

@@ -85,11 +85,13 @@ def choose_checkpoint_step(
     ``asked``: (generation, step) of the last request. No new one is made until all ranks are past
     that step.
     """
-    # A missed checkpoint is requested at once, unless a periodic one comes just as soon.
+    # A missed checkpoint is requested at once, unless a periodic one comes just as soon. An
+    # interval of -inf has always passed.
     is_due_now = missed and not _pins_soon(group, ranks)
     interval_s = -math.inf if is_due_now else checkpoint_interval_s(group, now)
     steps = [rank.step for rank in ranks if rank.step]
-    # Request nothing if only steps count, or until all ranks have reported a step.
+    # The interval is None if the job does not save by time. And we cannot choose a future step
+    # until all ranks have reported their current one.
     if interval_s is None or not steps or len(steps) < group.spec.world_size:
         return None
     started_at = group.started_at or max(rank.first_step_at or now for rank in ranks)
@@ -146,6 +148,7 @@ def has_restart_skipped_checkpoint(group: Group) -> bool:
     if restore is None or restore.url is not None or not isinstance(every_steps, int):
         return False
     due_step = restore.reached_step // every_steps * every_steps
+    # This is the newest checkpoint of this attempt, or else that of the earlier attempts.
     stored_step = group.checkpoint_step or group.spec.committed_step
     asked_generation, _ = group.checkpointing.asked
     return due_step > stored_step and asked_generation < group.generation.number

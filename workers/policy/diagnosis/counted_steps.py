@@ -20,7 +20,8 @@ from workers.policy.model.group import Group
 def remember_counted(group: Group, ranks: Sequence[RankReport]) -> Group:
     """Keep the highest counted step in the group's progress.
 
-    The first count needs all ranks. Later ones do not, because a lost node reports nothing.
+    Until the group has such a step, all ranks must report a count. After that, one rank is enough,
+    because a lost node reports nothing.
 
     ``progress.counted_step`` is None until counting begins, and 0 if the job's step is unknown.
     """
@@ -33,7 +34,8 @@ def remember_counted(group: Group, ranks: Sequence[RankReport]) -> Group:
     lacks_own_count = any(rank.loaded_step is None for rank in counted)
     if lacks_own_count and not group.protection.starts.counts_from_zero:
         return group.with_progress(counted_step=0)  # it counts, but the job's step is unknown
-    # An optimizer that has loaded no state begins a new count.
+    # Keep the earlier highest step only if the script has loaded its optimizer's state. Otherwise
+    # the count begins again.
     earlier_step = group.progress.counted_step if find_loaded_step(counted) else None
     highest_step = max(earlier_step or 0, *(rank.step or 0 for rank in counted))
     return group.with_progress(counted_step=highest_step)

@@ -130,6 +130,7 @@ def classify_activity(
         return RankActivity.STOPPED
     if any(process.is_active is not False for process in (main, *children)):  # None: unknown
         return RankActivity.BUSY
+    # The innermost frame is a framework's function that waits for other ranks.
     if _has_frame(main.frames[:1], PEER_WAIT_FRAMES):
         # On GPUs, the process may as well be waiting for its own computation.
         return RankActivity.BUSY if on_gpus else RankActivity.IN_COLLECTIVE
@@ -154,9 +155,9 @@ def _are_all_stuck(processes: Sequence[ProcessStack], counts_file_waits: bool) -
 def _is_stuck(process: ProcessStack, counts_file_waits: bool) -> bool:
     """Return whether an idle process waits for a Python lock, for a file, or for another process.
 
-    It is not stuck while one of its other threads is busy, which may end the wait. A lock inside a
-    library proves nothing, because we cannot see native threads. The caller checks an awaited
-    process.
+    It is not stuck while one of its other threads is busy, because that thread may end the wait. A
+    lock inside a third-party library proves nothing, because we cannot see native threads. If it
+    waits for another process, the caller must check whether that process is stuck too.
     """
     if process.busy_thread_place is not None:
         return False
@@ -182,11 +183,13 @@ def is_hang_proven(
     stacks: Mapping[int, RankStacks],
     again: bool = False,
 ) -> bool:
-    """Return whether no further step can come.
+    """Return whether the stacks prove that the group cannot make another step.
 
-    Always False once a rank has ended or made its last step, because the job may be finishing. With
-    ``again``, waiting for a file is no proof. The caller sets it if a restart has not helped
-    before, or might cut a save short.
+    Always False if a rank has not reported, because that rank may be working. Also False once a
+    rank has ended or made its last step, because the job may be finishing.
+
+    With ``again``, waiting for a file is no proof. The caller sets it if the job has hung before
+    and a restart has not helped, or if the script may be in the middle of its own save.
     """
     final_step = spec.success.steps
     if len(ranks) < spec.world_size:
@@ -261,7 +264,8 @@ def describe_pause(
 
     Returns the rank that most likely causes it, its place in the code, and a message for the user.
     """
-    # The suspects are the ranks that work on something other than a collective.
+    # The suspects are the ranks that work on something other than a collective. We need only a good
+    # guess and no proof, so we trust the stacks as on CPUs, even if the job runs on GPUs.
     busy_ranks = [
         rank
         for rank in ranks
@@ -388,6 +392,7 @@ def _choose_blamed_rank(ranks: Sequence[RankReport], stacks: Mapping[int, RankSt
     ):
         why = "it exited with code 0, and the others wait for it in a collective"
         return HangBlame(exited[0], why)
+    # If only one rank runs, and no collective is waiting for another, that rank itself hangs.
     has_pending_collective = any(rank_stacks.pending_collective for rank_stacks in stacks.values())
     if len(running) == 1 and not has_pending_collective:
         return _blame_outside_rank(running, stacks, alone=True)
@@ -425,10 +430,10 @@ def _choose_blamed_rank(ranks: Sequence[RankReport], stacks: Mapping[int, RankSt
 
 
 def _blame_by_place(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]) -> HangBlame:
-    """Blame a rank that waits alone at its line of the user's code, while others share one.
+    """Blame a rank that waits alone at its line of the user's code, while others share a line.
 
-    If no rank is alone, none is blamed. The smallest place in sort order is returned then, so that
-    the same hang always gets the same one.
+    Otherwise, blame no rank, and return the alphabetically first line as the place. The place
+    identifies the failure, so the same hang must always get the same one.
     """
     places = [_find_user_frame(stacks, rank) for rank in ranks]
     rank_counts = Counter(place for place in places if place is not None)
@@ -478,6 +483,7 @@ def _blame_outside_rank(
     # The innermost frame is in a library, so add the user's line that has called it.
     if main.place and main.place not in innermost:
         why += f", called at {main.place}"
+    # Mention only a wait for a lock, a file, a signal or a process.
     if main.waits_for in NAMED:
         why += f", and waits for {main.waits_for}"
     return HangBlame(rank, why + about_others, place=main.place)

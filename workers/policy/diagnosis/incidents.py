@@ -65,6 +65,7 @@ def correct_by_survivors(
         for agent in observation.agents
         if agent.status and agent.missing_since is None and not (agent.died or agent.node_lost)
     ]
+    # Only ranks that train count. A rank that ``serves``, such as a parameter server, has no steps.
     ranks = [
         rank
         for status in statuses
@@ -115,11 +116,13 @@ def _find_last_step(group: Group) -> int | None:
     """Return the newest step that the failed generation has reached, or None if it is unknown."""
     generation = group.generation.number
     steps = [rank.step for rank in group.ranks if rank.step and rank.generation == generation]
-    # A count of optimizer updates needs rank reports, because the saved one may be a minute old.
+    # If we only count optimizer updates, the count must come from the ranks' reports. The count
+    # that the coordinator has saved may be a minute old.
     knows_step = group.progress.reports_steps or (group.progress.counted_step and steps)
     if not knows_step:
         return None
-    # If the coordinator was lost with all agents, only its saved time account has a step.
+    # If the coordinator was lost with all agents, no rank has a report. Then use the newest step in
+    # the coordinator's saved account of where the job's time went.
     if not steps and group.time_account.generation == generation:
         steps = [group.time_account.step]
     # A generation without a step of its own has come as far as the state that it restored.
@@ -177,8 +180,11 @@ def correct_outage(
 ) -> list[Incident]:
     """Correct an open incident whose ranks no agent saw end, by the last step in their metrics.
 
-    They may have trained further, and stopped earlier, than the incident says. Its time never moves
-    before ``not_before``. Returns the corrected incident, or no incident if none needs it.
+    The ranks may have trained further, and stopped earlier, than the incident says. ``last`` is the
+    last step with stored metrics: it was made at ``last.at``, and a step took ``last.seconds``. The
+    incident's time never moves before ``not_before``.
+
+    Returns a list with the corrected incident, or an empty list if none needs a correction.
     """
     if last is None:
         return []
@@ -190,6 +196,7 @@ def correct_outage(
     if not candidates:
         return []
     incident = candidates[-1]  # it has ended the ranks that made the last step
+    # There is nothing to correct if an agent saw the ranks end, or if the figures are unknown.
     if not incident.at_least or incident.last_step is None or incident.lost_steps is None:
         return []
     # Go by the order of the list, because keys start again if a coordinator loses its state.
@@ -245,6 +252,7 @@ def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
     That goes into the open incidents. The server has those of earlier attempts, so it gets the
     attempt's ``first_restore``.
     """
+    # The open incidents are read from the history below, so it must have the current one.
     if group.recovery is not None:
         group = put_incident(group, group.recovery.incident)
     if group.progress.counted_step is not None:  # the script reports no steps, and restores nothing
@@ -276,13 +284,15 @@ def needs_last_step(group: Group) -> bool:
 def remember_last_step(group: Group, last: LastStep | None) -> Group:
     """Use the last step in the stored metrics to correct the figures of the current recovery.
 
-    If an earlier attempt made that step, the server has the incident, so it is passed on.
+    If an earlier attempt made that step, only the server has the incident. The step then goes into
+    ``first_restore``, which the server receives.
     """
     if last is None or group.generation.has_progressed:
         return group
     if last.attempt < group.spec.attempt and group.first_restore is not None:
         return replace(group, first_restore=replace(group.first_restore, last=last))
     outage = _list_open_incidents(group)
+    # A failure must not be dated before the time from which this group accounts for the job's time.
     return _replace_incidents(
         group, correct_outage(outage, last, not_before=group.time_account.opened_at)
     )
@@ -297,8 +307,9 @@ def describe_doubt(reasons: Iterable[str]) -> str:
 def describe_lost_steps(group: Group, steps: int, differs: bool = False) -> str:
     """Return in words what a restart has cost that repeats ``steps`` steps.
 
-    If the job has warnings about its resumes, or this one ``differs``, it may have lost more than
-    these steps. The text then says so.
+    The restart may have lost more than these steps, and the text then says so. That is the case if
+    warnings cast doubt on the job's resumes (``event_log.doubts``), or if ``differs`` says that
+    this resume has not matched the original run.
     """
     count = f"{steps} step{'' if steps == 1 else 's'}"
     doubts = (
@@ -345,7 +356,8 @@ def with_script_resume(incident: Incident, step: int | None) -> Incident:
 
     ``step`` is that of the checkpoint that it has loaded, or None if that is unknown.
     """
-    # If the checkpoint is ahead of our count of updates, that count is wrong.
+    # ``last_step`` is our count of optimizer updates. If the checkpoint is ahead of it, the count
+    # is wrong. Without both steps, we know neither the loss nor when the script has caught up.
     if step is None or incident.last_step is None or step > incident.last_step:
         return replace(incident, resumed_step=step, lost_steps=None, recovery_seconds=None)
     # A script that starts over needs as long to catch up as it had run. So its incident was closed
@@ -425,8 +437,10 @@ def mark_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gr
     if incident is not None:
         earlier = [each for each in outage if each.key != incident.key]
         group = _report_recovery(group, _sum_outage(incident, earlier), now)
-    # Back at its full size, the job may again try the sizes with which its script has failed.
-    # Clearing ``last_trained_size`` records that the current nodes have trained.
+    # Record what this training shows about resizing:
+    # - ``elastic``: the script allows another number of ranks, once all ranks have said so.
+    # - ``last_trained_size``: None means that the current nodes have trained.
+    # - ``failed_sizes``: back at its full size, the job may again try the sizes that have failed.
     has_full_size = len(group.spec.nodes) == group.spec.resources.nodes
     group = group.with_membership(
         elastic=group.membership.elastic or all(rank.elastic for rank in ranks),
@@ -441,7 +455,8 @@ def _report_recovery(group: Group, incident: Incident, now: float) -> Group:
     message = (
         f"{incident.cause}: {_describe_recovery(group, incident)}{_describe_cost(group, incident)}"
     )
-    # This is set if the restart has mixed the ranks' copies of the model without comparing them.
+    # This is set if ranks have restored each other's arrays without a full comparison. That makes
+    # their replicas of the model equal, and so hides any difference that they had.
     step = group.replicas.uncompared_after
     if step is not None:
         message += (
@@ -472,6 +487,7 @@ def _describe_recovery(group: Group, incident: Incident) -> str:
     is_counted = group.progress.counted_step is not None  # we only count optimizer updates
     if is_counted and incident.resumed_step == 0:
         return "the script has started over"
+    # A later stage is a training without snapshots that follows one with them.
     if group.later_stage and incident.lost_steps is not None:
         return "the training without snapshots runs again"
     if incident.recovery_seconds is None:

@@ -87,6 +87,8 @@ def remember_later_stage(group: Group, now: float) -> Group:
     if starts.generation != generation:  # the stage has been restarted
         later = replace(later, previous_generation=starts.generation, resumed_step=None)
         starts = replace(starts, generation=generation, kind=None, step_before=later.step)
+    # If the stage has been restarted without ever showing a step, don't wait for one to judge this
+    # start.
     shows_no_steps = later.previous_generation is not None and later.step is None
     new_starts = _update_start_history(starts, rank, shows_no_steps)
     later = replace(later, starts=new_starts)
@@ -140,8 +142,9 @@ def _update_start_history(
 
     ``shows_no_steps``: a restarted training has never shown a step, and probably never will.
     """
-    # A rank withdraws ``first_update`` if the script switches its optimizer or loads a state later.
-    # ``switched_in`` remembers the newest generation in which that happened.
+    # A rank stops reporting ``first_update`` if the script switches to another optimizer or loads
+    # a state after that update. The recorded fingerprint then proves nothing, so we drop it.
+    # ``switched_in`` remembers the newest generation with such a switch.
     if rank.counted and rank.first_update is None:
         has_switched_before = starts.switched_in not in (None, starts.generation)
         if starts.kind is StartKind.RESUMED and has_switched_before:
@@ -177,13 +180,17 @@ def judge_start(starts: StartHistory, rank: RankReport) -> StartKind:
         return StartKind.FIRST
     if rank.restored is not None:
         return StartKind.RESUMED if rank.restored else StartKind.STARTED_OVER
-    if rank.loaded_step:  # a script may load the same checkpoint at every start
+    # The script has loaded a checkpoint. If its step is the one that the job's first start had
+    # loaded, the script loads the same checkpoint at every start, and has not resumed.
+    if rank.loaded_step:
         is_same_checkpoint = rank.loaded_step == starts.first_step
         return StartKind.STARTED_OVER if is_same_checkpoint else StartKind.RESUMED
     job_first_update = starts.first_update
     new_first_update = rank.first_update
     if job_first_update is None or new_first_update is None:
         return StartKind.UNVERIFIED
+    # The optimizer has state, such as momentum, before its first update, and had none at the job's
+    # first start. So the script has loaded it.
     if new_first_update.has_optimizer_state and not job_first_update.has_optimizer_state:
         return StartKind.RESUMED
     # The weights are the same as at the job's first start.
@@ -212,6 +219,8 @@ def _warn_if_started_over(
     # unverified, which needs no warning if KeepStep's code in the rank takes part in the resume.
     if report is None or (not rank.step and _checks_own_start(report)):
         return group
+    # ``first_step`` is the step at which the job's first start began, so the steps up to it are not
+    # lost.
     lost_steps = max(0, (starts.step_before or 0) - starts.first_step)
     noun = "steps" if lost_steps > 1 else "step"
     lost = f"{lost_steps:,} {noun}" if lost_steps else "its earlier work"

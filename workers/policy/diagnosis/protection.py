@@ -50,11 +50,12 @@ def remember_protection(group: Group, now: float) -> Group:
 
     The last level stays while they show none, as during a restart.
     """
-    # A trainer's callback has connected the job to KeepStep, and not the script itself.
+    # "Unasked" means that a trainer's callback has connected the job to KeepStep, and the script
+    # itself has never called ``keepstep.start``.
     if any(rank.is_unasked for rank in group.ranks):
         group = group.with_protection(is_unasked=True)
-    # Such a rank can resume only from the script's own checkpoints, so every later start must get
-    # the arguments of ``restart.resume``.
+    # A rank without snapshots can resume only from the script's own checkpoints, so every later
+    # start must get the arguments of ``restart.resume``.
     if group.spec.restart.resume and any(_lacks_snapshots(rank) for rank in group.ranks):
         group = group.with_protection(needs_resume_arguments=True)
     report = decide_protection(group, now)
@@ -78,12 +79,13 @@ def decide_protection(group: Group, now: float) -> ProtectionReport | None:
         return None
     if lowest is None or lowest.level is not ProtectionLevel.NONE:
         return lowest
-    # The rank knows of no protection. But the spec may name the script's own checkpoints, or a
-    # restart may have proved that it loads them.
+    # The rank knows of no protection. But the script still counts as having its own checkpoints if
+    # the spec names them (DECLARED), or if it has loaded one after a restart (PROVEN).
     if group.spec.restart.resume is not None:
         return DECLARED
-    # If a training without snapshots follows one with them, only that later stage's resume is
-    # proof. Otherwise it is the resume of a script whose optimizer updates we count.
+    # ``later_stage`` is a training without snapshots that the script runs after one with them. If
+    # there is one, that training itself must have resumed. Otherwise the proof comes from a script
+    # that reports no steps, so that KeepStep counts its optimizer's updates instead.
     later = group.later_stage
     if later:
         has_resumed = later.starts.kind is StartKind.RESUMED
@@ -97,8 +99,9 @@ def _find_protection(rank: RankReport) -> ProtectionReport | None:
     """Return the protection that a rank states or shows, or None if it is too early to tell."""
     if rank.protection is not None:
         return rank.protection
-    if rank.restored is not None:
+    if rank.restored is not None:  # the script has called ``run.restore``
         return SNAPSHOTS
+    # A script that makes steps without that call gives KeepStep no state to save.
     return NEVER_RESTORES if rank.step else None
 
 

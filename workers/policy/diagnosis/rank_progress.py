@@ -53,7 +53,8 @@ def find_training_start(group: Group, ranks: tuple[RankReport, ...], now: float)
     new_step_times = [rank.new_step_at for rank in ranks if rank.new_step_at is not None]
     if len(new_step_times) == len(ranks):
         return max(new_step_times)
-    if group.later_stage and ranks[0].updates:  # a training without snapshots has made an update
+    # A later stage trains from its first optimizer update. Only rank 0 reports ``updates``.
+    if group.later_stage and ranks[0].updates:
         return ranks[0].updates.first_step_at
     # The script reports steps, so wait until each rank has a new one.
     if group.expects_steps or any(rank.reports_steps for rank in ranks):
@@ -67,9 +68,9 @@ def find_training_start(group: Group, ranks: tuple[RankReport, ...], now: float)
     # those. Don't wait if a node is draining, because the job moves only once it counts as
     # training.
     is_draining = any(node.index in group.membership.draining for node in group.spec.nodes)
-    later = group.protection.later_stage
-    if later and later.step is not None and not is_draining:
-        # The first update of the later stage will show how many it has lost.
+    later_stage = group.protection.later_stage
+    if later_stage and later_stage.step is not None and not is_draining:
+        # Wait for the later stage's first update, which shows how many updates the restart lost.
         return max(rank.phase_at or launched_at for rank in ranks) + start_s
     if group.progress.counted_step is not None and not is_draining:
         # Once all ranks count updates, wait for their first new one. Until then the wait has a
@@ -119,7 +120,9 @@ def measure_silence(
         group, observation, running, now, lambda status: status.seconds_since_report
     )
     idle_s = silent_s
-    if has_auto_limit:  # batches and output count as progress too
+    # With the automatic limit, batches and output count as progress too. The ``|`` merges two dicts
+    # by rank, so a rank's age of progress replaces the age of its last step.
+    if has_auto_limit:
         idle_s = _measure_age_s(
             group,
             observation,
@@ -129,7 +132,7 @@ def measure_silence(
         )
     # The rank with the most generous limit decides.
     limit_s, setting = max(_choose_silence_limit(group, rank) for rank in running.values())
-    # This is for how long after the last step there were still batches or output.
+    # Batches or output went on for this long after the last step. The limit counts from then.
     progress_s = max(0.0, silent_s - idle_s)
     return GroupSilence(silent_s, now - silent_s, limit_s, setting, progress_s=progress_s)
 
@@ -203,7 +206,10 @@ def _measure_age_s(
 
 
 def stack_check_delay_s(group: Group, ranks: tuple[RankReport, ...]) -> float:
-    """Return the seconds without a step after which stacks are checked."""
+    """Return the seconds without a step after which the ranks' stacks are checked for a deadlock.
+
+    With ``auto``, that is a few steps of the slowest rank, but at least SUSPICIOUS_S.
+    """
     if group.spec.timeouts.deadlock_s != "auto":
         return group.spec.timeouts.deadlock_s
     step_s = max(

@@ -130,8 +130,8 @@ def is_secondary_failure(rank: RankReport) -> bool:
         return False
     gpu_error = _find_relevant_gpu_error(rank)
     if gpu_error is not None:
-        # The error says that a peer was lost or did not come. An unspecific one needs such words
-        # too.
+        # The faults in WAITED mean that a peer was lost or never came. An error without a specific
+        # cause counts only if its messages contain a text from SECONDARY.
         if gpu_error.fault in gpu_faults.WAITED:
             return True
         return _is_vague(gpu_error) and any(words in _gpu_messages(rank) for words in SECONDARY)
@@ -140,8 +140,8 @@ def is_secondary_failure(rank: RankReport) -> bool:
         return rank.signal == signals.SIGABRT and _has_printed(rank, abort_texts)
     if not _mentions_any(rank, SECONDARY):
         return False
-    # In a job with roles, such as chief and workers, a similar error may pass on a mistake of the
-    # script that another rank has hit. Then no peer is lost.
+    # In a job with roles, such as chief and workers, a remote call also fails when the script has
+    # raised an error on the other rank. The text looks similar, but no peer is lost.
     is_remote = rank.role and _mentions_any(rank, REMOTE_OPERATION)
     return not (is_remote and _mentions_any(rank, REMOTE_USER_ERRORS))
 
@@ -151,7 +151,8 @@ def judge_failure(ranks: Sequence[RankReport]) -> FailureVerdict | None:
 
     It blames the earliest failure, but prefers those that cannot have followed from another.
     """
-    # False sorts first: lost peers go last, and before them errors that may be lost peers.
+    # False sorts first. So independent failures come first, then errors that may be due to a lost
+    # peer, and last those that certainly are.
     failures = sorted(
         (rank for rank in ranks if has_failed(rank)),
         key=lambda rank: (
@@ -188,7 +189,8 @@ def judge_failure(ranks: Sequence[RankReport]) -> FailureVerdict | None:
 def has_only_secondary_failures(ranks: Sequence[RankReport]) -> bool:
     """Return whether all failures so far are lost peers, so that the real cause may still appear.
 
-    It may appear in a rank that still runs, unless one has exited with code 0, which explains them.
+    The cause can appear only in a rank that still runs. If a rank has exited with code 0, that exit
+    is the cause, and there is nothing to wait for.
     """
     failures = [report for report in ranks if has_failed(report)]
     running = [report for report in ranks if report.exit_code is None and report.signal is None]
@@ -348,8 +350,8 @@ def _judge_signal(rank: RankReport) -> FailureVerdict:
     cause = FailureCause.SIGNAL
     signature = f"signal {name}{rank_suffix}"
     detail = f", sent by drill {rank.drill}" if rank.drill else ""
-    # ``oom_killed`` says that the kernel has killed some process for memory. If the drill "kill"
-    # has ended this rank, it was another one.
+    # ``oom_killed`` says that the kernel has killed some process for memory, but not which. If the
+    # drill "kill" has ended this rank, the kernel's victim was another process.
     if rank.signal == signals.SIGKILL and rank.oom_killed is not None and rank.drill != "kill":
         kind = FailureClass.OUT_OF_MEMORY
         cause = FailureCause.OOM_KILLED
@@ -395,11 +397,11 @@ def _judge_exit(rank: RankReport) -> FailureVerdict:
             drill=rank.drill,
         )
     error = rank.error
-    kind, cause, addition = _classify_exit(rank)
+    kind, cause, extra_evidence = _classify_exit(rank)
     if error is None:
         signal_name = _BY_SHELL.get(rank.exit_code or 0)
         killed = f": its command was killed by {signal_name}" if signal_name else ""
-        evidence = f"rank {rank.rank} exited with code {rank.exit_code}{killed}{addition}"
+        evidence = f"rank {rank.rank} exited with code {rank.exit_code}{killed}{extra_evidence}"
         signature = f"{cause or 'exit code'} {rank.exit_code} rank {rank.rank}"
         return FailureVerdict(
             kind,
@@ -411,9 +413,9 @@ def _judge_exit(rank: RankReport) -> FailureVerdict:
             rank.tail,
             rank.exit_code,
         )
-    # The exception is the drill's work only if both are about memory.
+    # Attribute the exception to a drill only if the drill "oom" has led to an out-of-memory error.
     drill = rank.drill if rank.drill == "oom" and kind == FailureClass.OUT_OF_MEMORY else None
-    evidence = f"rank {rank.rank} raised {error.summary}{addition}"
+    evidence = f"rank {rank.rank} raised {error.summary}{extra_evidence}"
     signature = f"{error.type} at {error.place}"
     return FailureVerdict(
         kind,
@@ -435,6 +437,7 @@ def _classify_exit(rank: RankReport) -> tuple[FailureClass, FailureCause | None,
     The first row of CLASSES that applies decides. Without one, it is an error of the script. The
     cause is None if the exception or the exit code itself is the cause.
     """
+    # This text is used only by a row that has recognized a "disk full" error.
     disk_text = rank.disk_full or "the error says so, but there is free space now"
     for applies, kind, cause, addition in CLASSES:
         if applies(rank):

@@ -143,8 +143,8 @@ def _mention_nan(group: Group, ranks: list[RankReport], now: float) -> Group | N
     """
     rank = next((rank for rank in ranks if rank.nan_step), None)
     has_warned = group.event_log.nan_generation == group.generation.number
-    # ``generation.nonfinite`` lists the metrics that have had their event. The weights have a key
-    # there too.
+    # ``nonfinite_metrics`` lists the metrics that have had their event about NaN. The weights have
+    # a key there too.
     is_mentioned = _WEIGHTS_KEY in group.generation.nonfinite_metrics
     if rank is None or is_mentioned or has_warned:
         return None
@@ -228,6 +228,8 @@ def _find_nan_in_metrics(group: Group, ranks: list[RankReport]) -> _NanFinding |
     # nothing against the weights.
     cleared_step = max(first.finite_step or 0, (first.restored or 0) + 1)
     is_suspect = first.nonfinite_since > cleared_step and _has_snapshots(group)
+    # Blame the NaN only for an error of the script itself, and not for a drill (an injected
+    # failure).
     verdict = judge_failure(ranks) if is_suspect else None
     is_user_error = verdict is not None and verdict.kind is FailureClass.USER and not verdict.drill
     if not (group.spec.restart.stop_on_nan or is_user_error):
@@ -237,7 +239,8 @@ def _find_nan_in_metrics(group: Group, ranks: list[RankReport]) -> _NanFinding |
         f"rank {first.rank} has reported NaN or infinite values of {names} since step "
         f"{first.nonfinite_since}"
     )
-    # A loss is computed from the weights of the step before, so these were NaN one step earlier.
+    # A loss is computed from the weights of the step before, so ``lag`` dates the NaN weights one
+    # step earlier.
     return _NanFinding(first.nonfinite_since, first.rank, evidence, lag=1)
 
 
@@ -299,7 +302,7 @@ def _had_alarm(group: Group, rise: LossRise) -> bool:
 
 def _handle_rise(group: Group, rise: LossRise, now: float) -> Transition:
     """Act on a loss that has risen and stays high: roll back once if the job says so, or warn."""
-    # Remember the rise, so that it is handled only once.
+    # Remember up to which step this rise reaches, so that only a later rise counts as new.
     group = group.with_log(last_rise=(rise.generation, max(rise.bad_step, rise.good_step)))
     evidence = (
         f"`{rise.metric}` rose from {rise.old:.4g} to {rise.new:.4g} after step {rise.good_step}, "

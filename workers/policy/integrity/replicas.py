@@ -100,6 +100,8 @@ def judge_digests(
     first = next(iter(digests))
     are_separate = first.separate_from is not None
     occasions = {digest.occasion for digest in digests}
+    # By default, blame the script and let each rank save its own copy. ``why_script`` will tell the
+    # user why we blame it.
     difference = ReplicaDifference(
         first.generation, first.step, (min(usual_ranks), min(outliers)), ReplicaRemedy.SEPARATE
     )
@@ -205,10 +207,12 @@ def _find_held_generation(group: Group, observation: GroupObservation) -> int | 
     # This attempt has not launched yet, so the nodes hold what an earlier attempt has left. A
     # lineage says to which (attempt, generation) a node's snapshots belong.
     if group.restore is None and has_inherited(group, observation):
-        # The nodes may still have snapshots of different histories.
+        # The answer is unknown while old ranks still run, or while some nodes have stale snapshots
+        # that must be dropped first. ``drop_stale_snapshots`` only returns the orders for that.
         if not are_all_ranks_stopped(observation) or drop_stale_snapshots(group, observation):
             return None
         _, generation = max(lineage.generation for lineage in list_lineages(observation))
+    # A rollback abandons the state of its generation, and of all earlier ones.
     rollbacks = group.protection.rollbacks
     if rollbacks and generation <= rollbacks[-1].generation:
         return None
@@ -303,8 +307,9 @@ def _stored_step(group: Group) -> int:
 def _may_repair(group: Group) -> bool:
     """Return whether a rollback is worth trying for replicas that differ.
 
-    It is not if the script is known to cause that, or until a checkpoint shows that the last one
-    worked.
+    It is not if the script is known to cause the difference. After an earlier rollback for a
+    difference, it is worth trying only once a checkpoint has reached the step of that difference,
+    which shows that the rollback worked.
     """
     repaired_steps = [
         rollback.bad_step
@@ -335,8 +340,8 @@ def _follow_separation(
         return difference
     stage_start = max(digest.stage_start for digest in oldest_separate.values())
     # If the first separate snapshots belong to a stage that began after the difference, the
-    # differing stage was never saved. Repeating it helps only if it ended before the order could
-    # take effect.
+    # differing stage was never saved. Marking it as unsaved makes the job repeat it. That helps
+    # only if the stage ended too soon for the order SeparateReplicas to take effect.
     is_later_stage = stage_start >= difference.step
     has_ended_soon = (
         stage_start <= difference.step + NEAR_STEPS or now < difference.found_at + SEPARATING_S
@@ -387,7 +392,8 @@ def _report_difference(group: Group, arrays: str, now: float) -> Group:
     if group.replicas.blames_script or not difference.why_script:
         return group
     last_good_state = "a state from before they differed"
-    # If they were separate from the start, an earlier attempt has kept that checkpoint already.
+    # Keep the last checkpoint from before the difference. If the replicas were saved separately
+    # from the start (step 0), an earlier attempt has kept that checkpoint already.
     if difference.separate_from != 0:
         group = keep_good_checkpoint(group, difference.step - 1)
         stored_step = _stored_step(group)

@@ -86,7 +86,8 @@ def stop_ruined(
     """
     rollbacks = group.protection.rollbacks
     restored_step = 0
-    # If this attempt has no good checkpoint, suggest the one that the last rollback restored.
+    # If this attempt has no good checkpoint, suggest the one that the last rollback restored,
+    # unless its step is now abandoned too. A rollback records that step as its ``good_step``.
     if rollbacks and rollbacks[-1].good_step <= good_step:
         restored_step = rollbacks[-1].good_step
     group = abandon_states(group, verdict.cause, good_step, bad_step=good_step + 1)
@@ -128,9 +129,9 @@ def abandon_states(group: Group, cause: FailureCause, good_step: int, bad_step: 
         bad_step,
     )
     group = keep_good_checkpoint(group, rollback.good_step)
-    # ``differing_step`` is the state from before a resume that did not reproduce the original run,
-    # which is held until it is saved. Forget it, unless the cause is NaN and the step is a good
-    # one: that resume may have caused the NaN.
+    # If a resume did not reproduce the original run, we hold the state from before that resume
+    # until it is saved. ``differing_step`` is its step. Keep holding it only if it is a good step
+    # and the cause is NaN, because that resume may have caused the NaN.
     if cause is not FailureCause.NON_FINITE or (group.verification.differing_step or 0) > good_step:
         group = group.with_verification(differing_step=None)
     return group.with_protection(
@@ -151,8 +152,9 @@ def keep_good_checkpoint(group: Group, good_step: int) -> Group:
 def drop_abandoned(group: Group, catalog: tuple[CatalogEntry, ...]) -> list[CatalogEntry]:
     """Return the checkpoints that a start may use: those that no rollback has abandoned.
 
-    A rollback for NaN also skips those that are ruined by NaN, unless all usable ones are. In all
-    other cases, we assume that they hold NaN on purpose.
+    A checkpoint is ``ruined`` if NaN has spread through its arrays. A rollback for NaN also drops
+    those, provided that an intact checkpoint remains. In all other cases, we assume that the job
+    holds NaN on purpose, and keep them.
     """
     wanted = [entry for entry in catalog if not group.has_abandoned(entry)]
     is_after_nan = (
@@ -170,6 +172,7 @@ def record_rollback_target(group: Group, restore: RestoreOrder, now: float) -> G
     """
     if not group.is_rolling_back:
         return group
+    # ``restore.reached_step`` is the step that the job falls back to.
     text = f"going back to the checkpoint of step {restore.reached_step}"
     if restore.reached_step <= _first_step(group):
         text = (
@@ -189,9 +192,10 @@ def record_rollback_target(group: Group, restore: RestoreOrder, now: float) -> G
 
 
 def finish_rollback(group: Group) -> Group:
-    """Trust the nodes' memory again once all ranks train from the good state.
+    """Mark the rollback as done once all ranks train from the good state.
 
-    Their agents have removed the newer snapshots.
+    Until then, a start ignores the snapshots in the nodes' memory. By now the agents have removed
+    the abandoned snapshots, so later restarts can use snapshots again.
     """
     if not group.is_rolling_back or not group.is_stepping:
         return group

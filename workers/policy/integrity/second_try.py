@@ -61,14 +61,11 @@ def is_crash(failure: Failure) -> bool:
 
 
 def request_rerun(group: Group, crash: Failure, blamed: RankReport | None) -> Failure:
-    """Return the crash or hang with the step whose code should run again to test it.
+    """Return the crash or hang with ``rerun_step`` set, so that a restart runs its code again.
 
-    It stays as it is if the rank has no snapshots or no step. ``group`` does not have this failure
-    yet.
-
-    Without a ``blamed`` rank, the slowest one decides the step. Only a first crash may be skipped
-    without a warning. It is a second one if another crash waits at this step, or if the last equal
-    one was skipped.
+    The step is that of the ``blamed`` rank, or else of the slowest one. The failure is returned
+    unchanged if that rank cannot repeat the step, because it has no snapshots or no step. ``group``
+    does not have this failure yet.
     """
     rank = blamed or min(group.ranks, key=lambda each: each.step or 0, default=None)
     if rank is None or rank.restored is None or not rank.step:
@@ -76,6 +73,8 @@ def request_rerun(group: Group, crash: Failure, blamed: RankReport | None) -> Fa
     # The rank must have been at the job's best step, or one behind, as other ranks may be ahead.
     if rank.step < (crash.step or 0) - 1:
         return crash
+    # Only a first crash may be skipped without a warning. This is a second one if another crash at
+    # this step still awaits its rerun, or if a restart has skipped the last equal crash.
     equal_failures = [each for each in group.history.failures if each.signature == crash.signature]
     was_last_one_skipped = bool(equal_failures) and equal_failures[-1].may_skip
     is_second = _count_crashes(group, rank.step) > 0 or was_last_one_skipped
@@ -91,8 +90,9 @@ def _count_crashes(group: Group, step: int) -> int:
 def is_crash_untested(group: Group, step: int) -> bool:
     """Return whether the next start should run ``step`` again, to see if a crash returns.
 
-    That is so after the first crash at that step only, because a second one was the test. It ends
-    after MAX_FAILED_RERUNS other crashes since then, or once a repeat of the step was given up.
+    Only the first crash at that step needs the test, because a second crash there is its result. We
+    give up the test after MAX_FAILED_RERUNS crashes elsewhere since the first one, or once a repeat
+    of the step was abandoned.
     """
     failures_since_crash = takewhile(
         lambda each: each.rerun_step != step, reversed(group.history.failures)
@@ -171,6 +171,7 @@ def settle_errors(group: Group, now: float, has_finished: bool = False) -> Group
             # such crash counts as a first one again.
             group = revoke_skip(group, step)
         elif not all(each.may_skip for each in group.history.failures if each.rerun_step == step):
+            # File the warning under the generation that failed, not under the current one.
             incidents = group.history.incidents
             generation = incidents[-1].generation if incidents else group.generation.number - 1
             text = SKIPPED.format(step=step, job=group.spec.job_id)

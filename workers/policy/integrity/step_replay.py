@@ -61,6 +61,7 @@ def plan_repeat(
     They go back to run failed code again, or to verify the resume. The returned group says why, if
     something prevents the verification.
     """
+    # The obstacle says why a resume cannot be verified. Clear that of the previous resume.
     group = group.with_verification(obstacle="")
     # Only snapshots in memory can be held, and only if the number of ranks is unchanged.
     uses_slots = newest.source in (Source.MEMORY, Source.PEER) and newest.world_size is None
@@ -79,6 +80,8 @@ def plan_repeat(
     sketches = _list_sketches(group, observation)
     older_states = find_older_states(group, observation, newest) if sketches else {}
     usable_sketches = [sketch for sketch in sketches if sketch.base_step in older_states]
+    # First reason to go back: code failed after the newest step, and runs again only if that step
+    # is repeated.
     base_step = choose_rerun_base(group, newest.step, usable_sketches)
     if base_step is None:  # no failed code must run again, so only the verification matters
         # If the step after the newest has a sketch, the ranks need not go back to compare.
@@ -131,6 +134,7 @@ def find_wrong_ending(group: Group) -> str:
     Call it once all have exited with code 0. The text is empty if the ending is fine.
     """
     newest_step = group.restore.newest_step if group.restore else None
+    # A rank that has "stepped down" trains without reporting steps, so its last step is unknown.
     if newest_step is None or any(rank.has_stepped_down for rank in group.ranks):
         return ""
     last_step = max(rank.step or 0 for rank in group.ranks)
@@ -155,6 +159,7 @@ def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
     stops_ranks = before.stage in _RANKS_RUN and group.stage not in _RANKS_RUN
     if not stops_ranks:
         return group
+    # A rank that has "stepped down" trains without reporting steps, so it cannot be judged here.
     restored_ranks = [
         rank
         for rank in group.ranks
@@ -167,8 +172,9 @@ def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
     if all(step >= restore.newest_step for step in steps):
         return group
     if group.stage is CoordinatorState.STOPPING and is_crash_untested(group, restore.newest_step):
-        # A restart follows that repeats these steps to test a crash, and so writes the files again.
-        # If it cannot, it must warn, so it may no longer skip them silently.
+        # The coming restart repeats these steps to see whether the crash returns, and so writes the
+        # files again. If that restart skips the steps after all, it must warn. So revoke its
+        # permission to skip them silently.
         return revoke_skip(group, restore.newest_step)
     return group.with_event(
         now,
@@ -180,7 +186,9 @@ def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
 def is_doubtful_repeat(group: Group, step: int) -> bool:
     """Return whether the snapshots of ``step`` come from a repeat that has not passed its check.
 
-    The attempt has then bypassed the checkpoint of that step, which has the original state.
+    An attempt may verify its resume by starting from the base of the newest checkpoint, and
+    repeating the steps up to it. That checkpoint is ``bypassed``, and has the original state of its
+    step.
     """
     return (
         group.inventory.bypassed is not None
@@ -192,8 +200,8 @@ def is_doubtful_repeat(group: Group, step: int) -> bool:
 def has_hold_skipped_checkpoint(group: Group) -> bool:
     """Return whether holding a step has made the ranks miss the next periodic checkpoint.
 
-    A rank pins only one step at a time. Returns False once that or a later checkpoint was
-    requested, has failed or is saved.
+    A checkpoint needs a pinned snapshot, but a rank pins only one step at a time. Returns False
+    once that or a later checkpoint was requested, has failed or is saved.
     """
     restore = group.restore
     every_steps = group.spec.checkpoint.every_steps
@@ -201,6 +209,7 @@ def has_hold_skipped_checkpoint(group: Group) -> bool:
         return False
     due_step = (restore.reached_step // every_steps + 1) * every_steps
     saved = [(checkpoint.generation, checkpoint.step) for checkpoint in group.inventory.checkpoints]
+    # All of these are pairs of (generation, step).
     last_tried = max(group.checkpointing.asked, group.checkpointing.failed, *saved)
     if last_tried >= (group.generation.number, due_step):
         return False

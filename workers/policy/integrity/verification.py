@@ -211,14 +211,15 @@ def _record_verdict(group: Group, now: float, verification: Verification, detail
         return group.with_event(now, reason, detail, generation=resume.generation)
     restore = group.restore
     if restore is not None:
-        # A checkpoint that was restored exists already. A step from memory was pinned as
-        # ``held_step``.
+        # After a restore from storage, the state from before the resume is a checkpoint already.
+        # After a restore from memory, it is the snapshot of ``held_step``, which the agents pin.
         step_before_resume = (
             restore.reached_step if restore.source is Source.STORAGE else restore.held_step
         )
         if step_before_resume:
-            # Retention keeps ``kept_step``, which stays that of the first resume that differed.
-            # ``differing_step`` gets the held step saved.
+            # Retention keeps the checkpoint of ``kept_step``. Only the first resume that
+            # differs sets that step. Setting ``differing_step`` makes the coordinator write the
+            # pinned snapshot to storage.
             kept_step = group.inventory.kept_step or step_before_resume
             group = group.with_stored(kept_step=kept_step)
             group = group.with_verification(differing_step=restore.held_step)

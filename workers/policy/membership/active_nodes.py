@@ -45,6 +45,7 @@ def update_membership(group: Group, observation: GroupObservation, now: float) -
         membership,
         lost=lost,
         short_of_nodes_since=(membership.short_of_nodes_since or now) if is_short else None,
+        # Forget a retired node once nothing is left of its agent and its reservation.
         retired=tuple(
             place for place in membership.retired if place.index not in observation.released
         ),
@@ -91,17 +92,20 @@ def _apply_grant(membership: GroupMembership, grant: Grant, now: float) -> Group
         + tuple(SpareNode(place, warming_since=now) for place in new_nodes),
         next_index=max([membership.next_index, *(place.index + 1 for place in new_nodes)]),
         draining=grant.draining,
+        # ``sick`` names the fault of each node that is draining because of one.
         fault_by_index=grant.sick,
         suspect_index=grant.unwanted,
     )
 
 
 def _list_still_shunned(membership: GroupMembership, now: float) -> dict[str, float]:
-    """Return the ids of the nodes that the job still refuses, each with the time until when.
+    """Return the ids of the nodes that the job still shuns, each with the time until when.
 
-    A job that stands still, and has got no other node for SHORT_SHUN_S, refuses none.
+    A job shuns none if it has lost a node and has waited SHORT_SHUN_S in vain for another. It
+    cannot train meanwhile, so even a node that has failed it is worth a try.
     """
-    # The wait counts from when the job became short of nodes, or from its newest shunning if later.
+    # The wait counts from when the job became short of nodes, or from when it last shunned a node,
+    # whichever is later. A node is shunned for SHUN_S, so subtracting that gives the start.
     shunned_times = (until - SHUN_S for until in membership.avoided_until.values())
     waiting_since = max([membership.short_of_nodes_since or now, *shunned_times])
     if membership.lost and not membership.spares and now - waiting_since > SHORT_SHUN_S:
@@ -113,7 +117,9 @@ def _retire_gone_nodes(group: Group, agents: Mapping[int, AgentObservation], now
     """Give up on leaving nodes that can no longer hand over their state."""
     membership = group.membership
     gone = tuple(place for place in membership.leaving if _explain_gone(agents[place.index], now))
-    # While waiting costs nothing, a silent copy holder is given up only if it has left the cluster.
+    # If only the copy holder has the job's state, and the job has no node to train on yet, waiting
+    # costs nothing. Then keep a holder that is merely silent, and give it up only if its node has
+    # left the cluster.
     if _can_await_holder(group):
         gone = tuple(place for place in gone if agents[place.index].node_lost)
     return group.with_membership(
@@ -123,7 +129,11 @@ def _retire_gone_nodes(group: Group, agents: Mapping[int, AgentObservation], now
 
 
 def _can_await_holder(group: Group) -> bool:
-    """Return whether a silent copy holder delays nothing, because the job has no node yet."""
+    """Return whether the job should keep waiting for a copy holder that does not answer.
+
+    It should if only the holder has the job's state, and waiting delays nothing: the job has lost
+    its node, and no spare is ready to replace it yet.
+    """
     membership = group.membership
     all_warming = all(spare.warming_since is not None for spare in membership.spares)
     has_no_node = bool(membership.lost) and all_warming
@@ -215,8 +225,10 @@ def shun_node(group: Group, place: NodePlace, now: float) -> Group:
 def build_node_report(group: Group) -> NodeReport:
     """Return which nodes the group holds and how many more it wants.
 
-    Copy holders have no reservation, so their indexes are left out of ``held`` and ``gone``. A
-    group that is ending asks for no nodes.
+    The report also repeats parts of the last grant, such as ``draining`` and ``vacate``, and says
+    what the job needs from a copy holder. The server reserves no resources for a copy holder, so
+    the holders' indexes are left out of ``held`` and ``gone``. A group that is ending asks for no
+    nodes.
     """
     membership = group.membership
     missing_count = _count_missing_nodes(group)
@@ -280,6 +292,8 @@ def _count_missing_nodes(group: Group) -> int:
 def _count_wanted_spares(group: Group) -> int:
     """Return how many spares the job wants: at least one if a slow or failing node should go."""
     membership = group.membership
+    # ``suspect_index`` is that node, and ``positions`` has the indexes of the active nodes. A lost
+    # or draining node is counted as missing already, so it needs no spare on top.
     needs_successor = (
         membership.suspect_index in group.spec.positions
         and membership.suspect_index not in membership.lost | membership.draining

@@ -113,6 +113,8 @@ def _choose_split_loss(
     # lower index. The newer one may already be a replacement, for the wrong end of this link.
     link_counts = Counter(failure.peer.index for failure in splits)
     worst = min(splits, key=lambda failure: (-link_counts[failure.peer.index], failure.peer.index))
+    # The node still responds, so its agent can confirm that its ranks have ended, and we pass no
+    # links as proof. The server sees a healthy node, so the job must shun it explicitly.
     loss = NodeLoss(
         describe_broken_link(group, worst.witness, worst.link),
         _have_ranks_ended(group, worst.peer, broken=[], now=now),
@@ -156,10 +158,11 @@ def _have_ranks_ended(
 def _has_holder_seen_end(
     group: Group, observation: GroupObservation, agent: AgentObservation, now: float
 ) -> bool:
-    """Return whether the copy holder has seen the agent die that launched the ranks.
+    """Return whether the copy holder has seen the end of the agent process that ran the ranks.
 
-    The holder notices when a connection from that agent closes. If the agent answered us after
-    that, a proxy has closed the connection, which proves nothing.
+    The copy holder is another node, to which the agent of a one-node job sends its snapshots. It
+    notices when that connection closes. If the agent answered us after that, a proxy has closed the
+    connection, which proves nothing.
     """
     for holder in observation.inactive_agents:
         agent_end = holder.status.copy.sender_end if holder.status else None

@@ -30,13 +30,16 @@ def form_parity_groups(racks: Sequence[str], names: Sequence[str] = ()) -> list[
     # Five nodes stay together, because splitting them would leave a group of two.
     group_count = 1 if len(racks) == SIZE + 1 else math.ceil(len(racks) / SIZE)
     machines = group_by_machine(names or [""] * len(racks))
-    if not is_concentrated(names):  # make enough groups to separate the nodes of each machine
+    # Make enough groups to separate the nodes of each machine. If one machine has more than half of
+    # all nodes ("concentrated"), we don't, because some of its nodes would have no partner.
+    if not is_concentrated(names):
         group_count = max([group_count, *map(len, machines)])
     positions_by_rack = [
         position
         for machine in sorted(machines, key=lambda machine: racks[machine[0]])
         for position in machine
     ]
+    # Deal the positions out in turn, so that neighbors in this list go to different groups.
     return [
         sorted(positions_by_rack[group_number::group_count]) for group_number in range(group_count)
     ]

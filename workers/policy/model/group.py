@@ -136,20 +136,24 @@ class Group:
         # The ranks have succeeded, or the attempt has its outcome, so the group cannot train on.
         if self.stage is CoordinatorState.FINISHING or self.result.outcome is not None:
             return True
-        # Only the copy holder has the state. It keeps trying, unless the group must save and end.
+        # The state exists only on the machine that keeps a copy of the job's snapshots. So keep
+        # trying, unless the group must give up all its nodes.
         if self.depends_on_holder:
             return not self.membership.should_vacate
+        # ``vacate`` is the request to free nodes.
         return self.membership.vacate is None
 
     @property
     def depends_on_holder(self) -> bool:
         """Whether only the copy holder has the job's state.
 
-        The job's one node is lost, or the replacement has not fetched the copy yet.
+        The copy holder is a machine that keeps the snapshots of a single-node job. Only it has the
+        state if the job's node is lost, or if the replacement has not fetched the copy yet.
         """
         membership = self.membership
-        # ``last_trained_size`` is set while new nodes have not trained yet. The holder must be the
-        # only leaving node, because another one would have the state too.
+        # ``last_trained_size`` is the previous number of nodes, until the new nodes have trained.
+        # ``leaving`` has the nodes that offer their snapshots to the new ones, and ``needs_copy``
+        # says that the holder is among them. Any second node there would have the state too.
         is_replaced = membership.last_trained_size == 1 and len(membership.leaving) == 1
         lacks_state = bool(membership.lost) or is_replaced
         return membership.needs_copy and len(self.spec.nodes) == 1 and lacks_state
@@ -193,9 +197,10 @@ class Group:
 
     @property
     def step_to_keep(self) -> int | None:
-        """The step from before a resume that differed from the original run, until it is saved.
+        """The step that must still be saved because a resume did not reproduce the original run.
 
-        None if there is no such step, or if it has an undamaged checkpoint.
+        It is the step from before that resume. None if no resume has differed, or if the step
+        already has an undamaged checkpoint.
         """
         step = self.verification.differing_step
         if step is None:
@@ -213,7 +218,10 @@ class Group:
 
     @property
     def members(self) -> tuple[NodePlace, ...]:
-        """All nodes that need an agent: the active ones first, then spares and state holders."""
+        """All nodes that need an agent, with the active ones first.
+
+        Leaving nodes still offer their snapshots. A bystander only receives copies of snapshots.
+        """
         return (
             *self.spec.nodes,
             *(spare.place for spare in self.membership.spares),
@@ -272,7 +280,9 @@ class Group:
     def checkpoint_step(self) -> int | None:
         """The step of the newest usable checkpoint that this attempt knows as its own, or None.
 
-        That is one that it has committed, or the one that it has bypassed to verify its resume.
+        The attempt has either committed that checkpoint, or bypassed it: it has begun at a slightly
+        earlier step, to verify the resume. A checkpoint is not usable if it is damaged, or if a
+        rollback has abandoned it.
         """
         unusable_urls = self.inventory.damaged_urls | self.inventory.excluded_urls
         stored: list[CheckpointRecord | CatalogEntry | None] = [
@@ -348,6 +358,7 @@ class Group:
     @property
     def is_stepping(self) -> bool:
         """Whether every rank of this generation has reported a step, new or repeated."""
+        # A ``counted`` step was not reported by the script: KeepStep counted it in the optimizer.
         stepped = [
             rank
             for rank in self.ranks
@@ -364,7 +375,8 @@ def new_group(spec: GroupSpec, now: float) -> Group:
     yet.
     """
     protection = spec.prior_protection or ProtectionState()
-    # If the script reports no steps, the highest count of its optimizer's updates stands in.
+    # If the script reports no steps, KeepStep counts the steps of its optimizer instead. Take the
+    # highest count so far, which may come from a start whose progress was lost.
     counted_best = max(spec.prior_counted_step or 0, protection.starts.highest_lost_step)
     return Group(
         spec,

@@ -87,6 +87,7 @@ def describe_phase(group: Group) -> tuple[GroupPhase, str]:
             return GroupPhase.RUNNING, _describe_training(group)
         phase = GroupPhase.STARTING if is_first_start else GroupPhase.RECOVERING
         return phase, _describe_start(group)
+    # ``preparing`` is a text that says what the nodes are busy with, such as pulling an image.
     if group.stage == CoordinatorState.WARMING and group.preparing:
         return (GroupPhase.PREPARING if is_first_start else GroupPhase.RECOVERING), group.preparing
     first_phase, restart_phase, message = DISPLAY_BY_STAGE[group.stage]
@@ -111,6 +112,7 @@ def _describe_start(group: Group) -> str:
 def _describe_delay(group: Group) -> str:
     """Return the message for a group that waits before its next start."""
     failures = group.history.failures
+    # A start is delayed for one of two reasons: a repeated failure, or an error of the script.
     if group.history.not_before is None or not failures or failures[-1].kind != FailureClass.USER:
         return "the same failure occurred again without a new step, so the next start is delayed"
     pause_s = group.history.not_before - failures[-1].at

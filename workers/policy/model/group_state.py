@@ -31,10 +31,10 @@ class EndRequest:
     will_resume: bool = False  # the job is being suspended
 
     def merge(self, grace_s: float, save: bool, will_resume: bool = False) -> EndRequest:
-        """Merge a later request.
+        """Return this request combined with another one.
 
-        It can only shorten the grace period or drop the save, because requests may arrive out of
-        order.
+        Requests may arrive out of order, so the stricter value of each field wins: the shorter
+        grace period, no save, and no resume.
         """
         return replace(
             self,

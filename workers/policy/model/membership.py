@@ -49,12 +49,14 @@ class CopyState:
     def wanted_bytes(self) -> int:
         """The bytes of shared memory to request for a copy holder.
 
-        It is 0 while the server still grants a holder that we have ended without a fault. That
-        makes the server withdraw it, so that it can name the next one.
+        If we have retired a holder without a fault, the server may still grant that holder. We then
+        request 0, so that the server withdraws the old grant and can make a new one.
         """
         granted = self.granted
         if self.holder is not None or granted is None:
             return self.bytes
+        # There is a grant but no holder. An index up to ``last_index`` shows that we have used this
+        # grant already; a higher one is a new grant.
         has_ended_without_fault = (
             granted.index <= self.last_index and granted.node_id not in self.failed
         )

@@ -164,7 +164,10 @@ def find_storage_problem(
 def list_rank_reports(
     group: Group, observation: GroupObservation, serving: bool = False
 ) -> tuple[RankReport, ...]:
-    """Return this generation's reports of training ranks, or ``serving`` ones, sorted by rank."""
+    """Return this generation's reports of the ranks that train, sorted by rank.
+
+    With ``serving``, return those of the ranks that serve instead.
+    """
     reports = [
         report
         for agent in observation.agents
@@ -172,6 +175,8 @@ def list_rank_reports(
         for report in agent.status.ranks
         if report.generation == group.generation.number and report.serves == serving
     ]
-    if group.progress.reports_steps:  # updates before keepstep.start() are not steps
+    # Until a script reports steps, a rank counts optimizer updates in their place. If we know that
+    # this script reports steps itself, drop those counts.
+    if group.progress.reports_steps:
         reports = [report.without_counted_steps() for report in reports]
     return tuple(sorted(reports, key=lambda report: report.rank))

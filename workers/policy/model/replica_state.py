@@ -52,22 +52,26 @@ class ReplicaState:
         return self.difference is not None and self.difference.remedy is ReplicaRemedy.SEPARATE
 
     def should_compare(self, step: int) -> bool:
-        """Return whether to compare the replicas of ``step``, because a difference would be new.
+        """Return whether to compare the ranks' replicas of the model at ``step``.
 
-        After a difference, that is so only if it was limited to an earlier step, and has been
-        reported.
+        While a difference is known, comparing would only find it again. The exception is a
+        difference in a single step, which the group skips. Once that has been reported, later steps
+        are compared again.
         """
         difference = self.difference
         if difference is None:
             return True
         is_skipped = difference.remedy is ReplicaRemedy.SKIP_STEP
+        # ``evidence`` is the text of the report. It is empty until the differing arrays are named.
         return is_skipped and bool(difference.evidence) and step > difference.step
 
     def forbids_step(self, step: int) -> bool:
         """Return whether the snapshots of ``step`` must not be used, as they may mix replicas.
 
-        A difference may have begun long before it showed. So it bars all steps until each rank
-        saves its whole replica, unless it is known to be limited to one step.
+        Ranks normally each save a piece of the shared state, so a snapshot of differing replicas is
+        a mixture. A difference may have begun long before it showed. Unless it is limited to one
+        step, it bars all steps before ``separate_from``, from which each rank saves its whole
+        replica.
         """
         difference = self.difference
         if difference is None:

@@ -88,6 +88,7 @@ class RestartBudget:
 
 
 def _memory_advice(spec: GroupSpec) -> str:
+    """Return advice on a lack of memory, to append to a refusal that has no final period."""
     requested = f"The job requests resources.memory_gb = {spec.resources.memory_gb:g} on each node"
     return (
         f". {requested}. Raise it and the node's limit, or use a smaller batch size, "
@@ -173,7 +174,9 @@ def charge_failure(
 def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[Failure, int]:
     """Return the failure's record, and the seconds that a second try should wait.
 
-    If the script's code may have caused it, the record names the step whose code must run again.
+    If the script's code may have caused the failure, the record gets a ``rerun_step``. A restart
+    must run the code after that step again, instead of skipping it. Only an error of the script
+    gets a wait, in case a short outage has caused it.
     """
     failure = Failure(
         now,
@@ -198,8 +201,8 @@ def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[
     # no step to repeat.
     if not (is_error or lacks_capacity) or blamed is None or blamed.serves:
         return failure, 0
-    # Use the rank's own step, because others may be ahead. In a training without snapshots, it
-    # may have none.
+    # Use the rank's own step, because other ranks may be ahead. A rank that has "stepped down"
+    # trains without snapshots and reports no steps, so fall back to the job's step for it.
     step = blamed.step or (group.progress.reached_step if blamed.has_stepped_down else None)
     pause_s = choose_pause(group, blamed, now) if is_error else 0
     return replace(failure, rerun_step=step), pause_s
@@ -218,7 +221,11 @@ def count_spent(
 
 
 def trim_failures(failures: Sequence[Failure], limits: RestartLimits) -> tuple[Failure, ...]:
-    """Keep the newest failures of each budget, so that a flood of one class refills no other."""
+    """Return the history without its oldest failures, to limit its size.
+
+    Each budget has its own limit, and ``payer`` is the class whose budget a failure counts against.
+    With one shared limit, a flood of one class would push out the others and refill their budgets.
+    """
     counts_by_payer = Counter[FailureClass]()
     kept = []
     count_since_progress = len(_list_failures_since_progress(failures, step=None))
@@ -265,6 +272,7 @@ def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal |
         if failure.kind == FailureClass.USER and failure.cause in ERRORS
     ]
     at_this_step = [failure for failure in errors if (failure.step or 0) >= step]
+    # After two earlier errors at this step, the job ends even if the new error is a different one.
     if len(at_this_step) > 1:
         return RestartRefusal(
             reason,
@@ -297,6 +305,8 @@ def _would_resume(group: Group) -> bool:
     # A script with its own checkpoints is trusted, unless its last start may have started over.
     if level is ProtectionLevel.OWN_CHECKPOINTS:
         return group.protection.starts.kind in (StartKind.FIRST, StartKind.RESUMED)
+    # Otherwise KeepStep must have the state: the ranks report their steps, and are not known to be
+    # unprotected.
     return group.expects_steps and level is not ProtectionLevel.NONE
 
 
@@ -369,7 +379,8 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
             f"the same failure occurred {same_count} times in a row without a new step, "
             "also in a new attempt",
         )
-    # Crashes that differ in rank or place have their own, larger limit.
+    # Crashes that differ in rank or place have their own, larger limit. The failure that exceeds
+    # ``max_infrastructure`` ends only the attempt, so the + 1 leaves a try for the next attempt.
     recent = _list_failures_since_progress(failures, group.progress.reached_step)
     kinds = [(failure.kind, failure.cause) for failure in recent]
     similar_count = kinds.count((verdict.kind, verdict.cause))

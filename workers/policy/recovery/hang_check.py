@@ -65,7 +65,8 @@ def check_hang(
     if silence is None:
         return HangCheck(group.with_generation(stacks_asked_at=None))
     suspicious_s = silence.limit_s
-    # Stacks can prove a hang long before the limit. A silence of output and CPU has only its limit.
+    # If steps are missing, stacks can prove a hang long before the limit, so ask for them early. A
+    # script without steps is silent if it shows no output and no CPU time. It gets its whole limit.
     if silence.is_about_steps:
         suspicious_s = min(suspicious_s, stack_check_delay_s(group, ranks))
     if silence.age_s <= suspicious_s:
@@ -76,7 +77,8 @@ def check_hang(
     asked_at = group.generation.stacks_asked_at
     if asked_at is None or asked_at < silence.since:  # no stacks were requested in this silence
         return _request_stacks(group, now)
-    # This is None until all agents have answered. Repeat the request for a while.
+    # ``stacks`` is None until all agents have answered. Repeat the request for a while, but only
+    # briefly if the limit is over, because the verdict is then due.
     stacks = _collect_complete_stacks(observation, asked_at)
     max_wait_s = STACKS_S if silence.is_over_limit else LOST_S
     if stacks is None and now - asked_at < max_wait_s:
@@ -92,8 +94,8 @@ def check_hang(
         if frozen:
             verdict = judge_hang(frozen, stacks, silence, certain=True)
             return HangCheck(group, verdict, must_restart_all=silence.is_over_limit)
-        # In these cases, a wait for a file is no proof: a restart has not helped, or it may be a
-        # save.
+        # A rank that waits for a file can prove a hang, except in two cases: an earlier restart has
+        # not helped, or the script may be saving and has no way to tell us.
         is_cautious = _has_hung_before(group) or _cannot_announce_work(group, ranks)
         is_proven = is_hang_proven(group.spec, ranks, stacks, again=is_cautious)
     if silence.is_over_limit or is_proven:
@@ -181,6 +183,9 @@ def _report_pause(
 ) -> Group:
     """Report a long pause once per attempt and place, because work such as evaluation repeats."""
     rank, place, text = describe_pause(ranks, stacks, silence)
+    # ``updates`` are the optimizer steps that we count for a script that reports no steps itself.
+    # Until its first one, such a script may still be loading, so a pause within the time allowed
+    # for the start is normal.
     has_stepped = any(report.step or report.updates for report in ranks)
     is_loading = expects_no_steps(group, ranks) and not has_stepped
     shortest_s = group.spec.timeouts.start_s if is_loading else MIN_PAUSE_S

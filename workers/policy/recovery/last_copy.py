@@ -36,8 +36,9 @@ MOST_FAILED_WRITES = 6
 def must_save_copy(group: Group, now: float) -> bool:
     """Return whether the holder must write its copy to storage instead of awaiting a new node.
 
-    It must if its own node is in trouble, or if it has to go and no replacement is coming. That
-    does not apply if saving fails and a new node can take the copy.
+    It must if its own node is short of memory or shuts down (``is_urgent``). It also must if it is
+    withdrawn or has failed (``must_go``), and the server has granted no replacement within GRANT_S.
+    The exception: the holder cannot save, and a new node is there to fetch the copy.
     """
     membership = group.membership
     no_node_is_coming = (
@@ -52,7 +53,8 @@ def save_copy(group: Group, observation: GroupObservation, now: float) -> Transi
 
     While it cannot, let a replacement fetch the copy instead.
     """
-    # No write is running. If the last one has failed, turn to a replacement node, or write again.
+    # Between writes, check whether saving is stuck, because a write has failed or storage is away.
+    # If so, prefer a replacement node that can fetch the copy. Without one, repeat a failed write.
     if not has_running_task(observation):
         if group.membership.lost and _prefers_new_node(group, now):
             return group.enter_stage(CoordinatorState.REPLACING, now)

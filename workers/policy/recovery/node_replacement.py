@@ -78,6 +78,7 @@ def handle_lost_nodes(group: Group, observation: GroupObservation, now: float) -
     If no incident is open yet, this first records one, and a later decision goes on to the
     replacement.
     """
+    # An incident blames only one node. If several are lost, we take the first.
     index = min(group.membership.lost)
     verdict = lost_node_verdict(group, observation, index, now)
     evidence = find_lost_nodes(group, observation, now)[index].evidence
@@ -100,6 +101,8 @@ def handle_lost_nodes(group: Group, observation: GroupObservation, now: float) -
         return lose_with_incident(group, now, verdict, verdict.node, Reason.NODE_LOST, text)
     if group.recovery is None:
         return handle_failure(group, now, verdict)
+    # The copy holder cannot keep its backup until a replacement arrives, for example because it is
+    # shutting down. It must write the backup to storage instead.
     if must_save_copy(group, now):
         return _give_up_replacement(
             group, now, f"{evidence}, and the node with the copy of its state cannot keep that"
@@ -233,11 +236,12 @@ def _needs_lost_nodes(group: Group, observation: GroupObservation) -> bool:
 
     Waiting for them is then better than going back to a checkpoint.
 
-    That takes broken links, more than FEW_STEPS unsaved steps, and no complete step on the
-    remaining nodes.
+    Three things must hold: a surviving node reports a broken link, more than FEW_STEPS steps are in
+    no checkpoint, and the survivors' snapshots do not add up to a complete step.
     """
     membership = group.membership
-    # Parity makes up for one node, and draining nodes are not expected back.
+    # The state of a single lost node can be rebuilt from the parity data on the others. And if all
+    # lost nodes were draining, we do not expect them back.
     if len(membership.lost) < 2 or membership.lost <= membership.draining:
         return False
     if membership.has_just_changed or not group.may_hold_state:
@@ -341,6 +345,8 @@ def _describe_faults(group: Group, places: list[NodePlace]) -> list[str]:
 
 def _find_drill(group: Group, places: list[NodePlace]) -> str | None:
     """Return the drill's name if a drill has faked the faults of all these nodes, else None."""
+    # A drill tests recovery with a fake fault. This drill plays back the recording of a faulty
+    # device, and the messages of its faults end with RECORDED_MARK.
     is_recorded = all(
         group.membership.fault_by_index.get(place.index, "").endswith(RECORDED_MARK)
         for place in places

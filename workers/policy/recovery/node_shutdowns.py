@@ -103,13 +103,15 @@ def _choose_vacate(
 
 
 def _awaits_inherited_state(group: Group, observation: GroupObservation) -> bool:
-    """Return whether the nodes may keep snapshots of a lost attempt.
+    """Return whether this attempt has yet to launch, and its nodes may keep older snapshots.
 
-    The group can save these only after it has launched from them.
+    ``spec.inherits`` is set if snapshots of a lost attempt may have survived on the nodes. The
+    group can save these only after it has launched from them.
     """
     has_launched = group.generation.number >= group.spec.first_generation
     if group.spec.inherits is None or has_launched or group.membership.lost:
         return False
+    # An agent without a status has not answered yet, so its node may have such snapshots too.
     return has_inherited(group, observation) or any(
         agent.status is None for agent in observation.agents
     )
@@ -148,8 +150,8 @@ def must_save_now(group: Group, observation: GroupObservation, now: float) -> bo
     if any(rank.ended_at is not None for rank in ranks):
         return False
     if not any(rank.restored_at for rank in ranks):  # they are starting, or have no snapshots
-        # A script that trains without snapshots needs SIGTERM to save, and new nodes must first get
-        # the state.
+        # Ranks that have progressed train without snapshots, so their script needs SIGTERM to save.
+        # And if the active nodes have just changed, the new ones must first get the state.
         if group.generation.has_progressed or group.membership.has_just_changed:
             return False
         # Ranks that repeat steps without snapshots need SIGTERM too.
@@ -162,8 +164,9 @@ def must_save_now(group: Group, observation: GroupObservation, now: float) -> bo
 def must_let_script_save(group: Group, observation: GroupObservation) -> bool:
     """Return whether a shutdown ends ranks that have made steps without snapshots.
 
-    Only the script can save such steps. So the ranks need SIGTERM, even if the steps are repeated
-    ones.
+    Only the script can save such steps. So the ranks need SIGTERM, even if they have only repeated
+    steps from before a restart. This applies only to a group that must save and end
+    (``should_vacate``), and not to new active nodes that have yet to train (``has_just_changed``).
     """
     membership = group.membership
     if (
@@ -189,11 +192,13 @@ def would_strand_files(group: Group, observation: GroupObservation) -> bool:
 def have_all_ranks_ended(group: Group, observation: GroupObservation) -> bool:
     """Return whether the group has ended, and all nodes confirm that no rank runs or will start."""
     result = group.result
+    # ``is_outdated``: the coordinator's newest state was lost, so what it knows may be stale.
     if group.stage is not CoordinatorState.ENDED or result.is_outdated or result.outcome is None:
         return False
     # An attempt that has never launched has no ranks. That counts only if it gave up its nodes.
     if group.generation.number < group.spec.first_generation:
         return group.membership.should_vacate
+    # An agent never starts a generation up to its ``fenced_generation`` again.
     return all(
         agent.status
         and agent.status.stopped

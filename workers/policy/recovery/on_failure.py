@@ -264,12 +264,14 @@ def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> GroupDe
     blamed = group.report_of(verdict.rank)
     is_script_error = verdict.kind is FailureClass.USER and not verdict.drill
     if is_script_error and blamed and _may_follow_from_repeat(group, blamed, verdict):
-        # The script may have failed only because we made it repeat steps, so it is not charged. But
-        # its code may also fail on half of a file that a crash has left. So the next start must not
-        # skip that code without a warning.
+        # The script may have failed only because we made it repeat steps to verify a resume. So
+        # restart from the newest state, free of charge. That may skip the code that failed, such as
+        # an evaluation after the step. The error may be real, for example from a half-written file,
+        # so ``revoke_skip`` makes sure that skipping the code causes a warning.
         group = revoke_skip(group, blamed.step or 0)
         return abandon_repeat(group, now, verdict.evidence)
-    # A refusal says why the ranks must not restart. With the outcome LOST, another attempt follows.
+    # Charge the restart budget. A refusal says why the ranks must not restart in this attempt. If
+    # its outcome is LOST, another attempt follows. Otherwise the job stops.
     group, refusal = charge_failure(group, now, verdict)
     incident = new_incident(group, verdict, blamed.node_id if blamed else verdict.node, now)
     if refusal:
@@ -298,8 +300,9 @@ def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> GroupDe
 def _may_follow_from_repeat(group: Group, rank: RankReport, verdict: FailureVerdict) -> bool:
     """Return whether a rank may have failed in code that ran again only to verify a resume.
 
-    That is the code of the steps up to ``restore.newest_step``. It includes the work after that
-    last ``run.step``, unless the error there is one that the job has had before.
+    To verify, the ranks restore an older state and repeat the steps up to ``newest_step``. A
+    failure before that step is in repeated code. A failure at that step is in the code after its
+    ``run.step``, and we blame the repetition only if the error is not a known one.
     """
     newest_step = group.restore.newest_step if group.restore else None
     if newest_step is None:

@@ -82,8 +82,8 @@ def decide_locating(group: Group, observation: GroupObservation, now: float) -> 
     knows_storage = not has_inherited(group, observation)
     if knows_storage and newest_in_memory is not None:
         is_current = newest_in_memory.step >= (group.checkpoint_step or 0)
-        # If these snapshots come from a repeat that has not passed its check, the checkpoint is
-        # better.
+        # Prefer the checkpoint if these snapshots come from steps that were repeated to verify a
+        # resume, and have not passed that check.
         if is_current and not is_doubtful_repeat(group, newest_in_memory.step):
             return _launch_from(group, observation, now, newest_in_memory)
     # Reading the catalog may also show that we must not use the folder, or that the job has ended.
@@ -178,14 +178,15 @@ def _start_from_zero(
     group: Group, observation: GroupObservation, now: float, catalog: tuple[CatalogEntry, ...]
 ) -> Transition:
     """Start without a state, unless a committed checkpoint is missing."""
-    # The checkpoints are not missing if a rollback has abandoned them.
+    # The checkpoints are not missing if a rollback has abandoned them. But a job with an
+    # ``origin`` starts from another job's checkpoint, and so never from zero.
     if group.spec.origin is None and any(map(group.has_abandoned, catalog)):
         return _launch_from(group, observation, now, RestoreOrder(Source.NONE, step=0))
     steps = [checkpoint.step for checkpoint in group.inventory.checkpoints]
     committed_step = max([group.spec.committed_step, *steps])
     if committed_step:
         where = "storage"
-        # The missing checkpoint is the one of another job that this job starts from.
+        # This attempt has committed no checkpoint, so name the source of the ``origin``.
         if group.spec.origin is not None and not group.inventory.checkpoints:
             where = f"storage of {group.spec.origin.source}"
         message = (
@@ -291,8 +292,8 @@ def decide_staging(group: Group, observation: GroupObservation, now: float) -> T
     problem = min(problems, key=lambda answer: most_certain_first.index(answer.why), default=None)
     is_late = now - group.stage_since > group.spec.timeouts.start_s
     all_answered = len(problem_by_node) == len(observation.agents)
-    # The checkpoint is only a base, and so optional. If it fails, choose again: a base gets only
-    # one try.
+    # ``newest_step`` is set if we stage a base, which only serves to verify the resume. If that
+    # fails, go back to LOCATING, which does not choose a base a second time.
     if restore.newest_step is not None:
         # After a problem, wait for all answers: a copy in progress would take memory.
         if is_late or (problem is not None and all_answered):
@@ -322,7 +323,7 @@ def _launch_from(
 
     ``plan_repeat`` may exchange the state for an older one, to verify the resume.
     """
-    # The previous resume gets its verdict first.
+    # First finish the verification of the previous resume, and copy the verdict to its incidents.
     group = complete_incidents(judge_resume(group, observation, now, is_over=True))
     group, restore = plan_repeat(group, observation, restore, now)
     # Record the consequences: why newer snapshots are not used, where a rollback ends, the lost
@@ -336,9 +337,10 @@ def _launch_from(
         group = group.with_event(now, EventReason.RESTORING, text)
     group = replace(
         group.enter_stage(CoordinatorState.LAUNCHING, now),
-        # Listing the checkpoints has claimed the folder.
+        # The job has claimed its folder in storage by now, as part of listing the checkpoints.
         spec=group.spec if group.spec.owns_folder else replace(group.spec, owns_folder=True),
         generation=Generation(newest_generation(group, observation) + 1),
+        # If the ranks' copies of the model will keep differing, each rank must save its own.
         restore=replace(restore, separates_replicas=group.replicas.will_keep_differing),
     )
     group = begin_resume(group, restore)
@@ -351,10 +353,11 @@ def _describe_resume(
 ) -> str | None:
     """Return the text of an event about the restored state, if one is needed."""
     recovery = group.recovery
-    # Most recoveries need no event here, because their incident says where they resumed.
+    # Most recoveries need no event here, because their incident says where they resumed. But
+    # leaving a sick node counts as a planned move to other nodes, which does get an event.
     is_planned = recovery is None or recovery.incident.cause == FailureCause.SICK_NODE
-    # After a failed fetch (``unfetchable_steps``), a planned move comes here again without
-    # ``move``.
+    # If the new nodes fail to fetch the state, the move gets a second launch. ``generation.move``
+    # is None by then, but ``unfetchable_steps`` is set.
     if is_planned and (group.generation.move is not None or group.unfetchable_steps):
         return _describe_move(group, restore)
     if recovery is None and restore.source == Source.STORAGE:
@@ -383,7 +386,7 @@ def _handle_disturbance(
 ) -> Transition | None:
     """Handle lost agents and leftover ranks while nodes get their state.
 
-    Return None if there are none.
+    If a rank still runs, go back to LOCATING, which stops it. Return None if all is well.
     """
     node_failure = find_node_failure(group, observation, now)
     if node_failure is not None:

@@ -24,10 +24,11 @@ def blame_checkpoint(
     ranks: Sequence[RankReport],
     failures: Sequence[Failure],
 ) -> FailureVerdict:
-    """Excuse a script that made no step from its own checkpoint, if that may be half-written.
+    """Blame the script's own checkpoint instead of the script, if it may be half-written.
 
-    Returns a verdict that blames that checkpoint, or ``verdict`` unchanged. After TRIES such
-    failures, ``find_rejected`` makes the next start use the checkpoint before it.
+    That applies only if the script failed before its first step. The new verdict is then of the
+    class UNKNOWN, not a user error. Otherwise ``verdict`` is returned unchanged. After TRIES such
+    failures, ``find_rejected`` makes the next start use the previous checkpoint.
     """
     fingerprint = _find_doubtful_checkpoint(observation)
     if fingerprint is None or verdict.kind != FailureClass.USER:
@@ -36,7 +37,8 @@ def blame_checkpoint(
     if any(rank.first_step_at or rank.updates for rank in ranks):
         return verdict
     signature = _SIGNATURE_PREFIX + fingerprint
-    if _count_failures(failures, signature) >= TRIES:  # the checkpoint before it has not helped
+    # This start has already avoided the doubtful checkpoint, and still failed. Blame the script.
+    if _count_failures(failures, signature) >= TRIES:
         return verdict
     evidence = f"the script failed on a checkpoint that may be half-written: {verdict.evidence}"
     return replace(verdict, kind=FailureClass.UNKNOWN, evidence=evidence, signature=signature)

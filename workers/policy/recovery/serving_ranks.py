@@ -30,8 +30,9 @@ def list_needed_serving_ranks(
 ) -> tuple[RankReport, ...]:
     """Return the serving ranks whose failure would matter, and has not been handled.
 
-    ``ranks`` are those that train. Once these have all succeeded, only a serving rank matters that
-    cannot restart alone, and has not exited with code 0.
+    A failure is handled if the rank's restart is pending. ``ranks`` are those that train. Once they
+    have all succeeded, a serving rank no longer matters if it has exited with code 0, or if its
+    role lets it restart alone.
     """
     has_training_succeeded = bool(ranks) and all(rank.exit_code == 0 for rank in ranks)
     pending_restarts = {restart.order for restart in group.generation.rank_restarts}
@@ -60,6 +61,8 @@ def restart_after_failure(
     others_failed = any(
         has_failed(rank) and not _restarts_alone(rank) for rank in (*ranks, *serving)
     )
+    # Until the generation trains, its ranks may still be connecting to each other. If the script
+    # reports steps, training means that every rank has reported one.
     awaits_step = group.progress.reports_steps and not group.is_stepping
     is_still_connecting = not group.generation.has_progressed or awaits_step
     if blamed is None or others_failed or is_still_connecting:
@@ -87,6 +90,7 @@ def restart_after_failure(
         _build_restart_order(blamed), incident, now, charged.history.not_before or now
     )
     restarts = (*group.generation.rank_restarts, restart)
+    # Also drop any open request of hang detection for the ranks' stacks.
     group = charged.with_generation(rank_restarts=restarts, stacks_asked_at=None)
     group = group.with_history(ranks_restarted=number)
     group = put_incident(group, incident)
@@ -129,6 +133,7 @@ def _find_recovery_time(group: Group, new_process: RankReport | None, now: float
         return None
     if not group.progress.reports_steps:
         return new_process.started_at
+    # Training continues once every training rank has finished a step since the new process began.
     step_at = min((rank.step_at or 0.0 for rank in group.ranks), default=0.0)
     return step_at if step_at > new_process.started_at else None
 

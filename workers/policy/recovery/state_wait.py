@@ -50,11 +50,13 @@ def await_state(group: Group, observation: GroupObservation, now: float) -> Tran
         if fetch.problem:
             problem = f"node {group.place(index).label}: {fetch.problem}"
             return _handle_failed_fetch(group, restore, problem, now)
+    # Every agent has answered, and no fetch is still running.
     if all(agent.status for agent in observation.agents) and all(
         fetch.done for fetch in fetch_by_node.values()
     ):
         from_peers = any(fetch.from_peers for fetch in fetch_by_node.values())
         return mark_state_ready(_report_source(group, restore, from_peers, now))
+    # Otherwise repeat the order to fetch, until the time limit.
     if now - group.stage_since <= group.spec.timeouts.start_s:
         return GroupDecision(
             group, (FetchState(group.generation.number),), "FetchingState", now + REPEAT_S
@@ -66,15 +68,12 @@ def await_state(group: Group, observation: GroupObservation, now: float) -> Tran
 def _handle_failed_fetch(
     group: Group, restore: RestoreOrder, problem: str, now: float
 ) -> Transition:
-    """Give up on a step that the nodes cannot complete from memory, and try the next best way.
-
-    There are three cases: the step was only an older one for verification, it came from the copy
-    holder, or it was the job's newest. In the last case, ``unfetchable_steps`` keeps it from being
-    fetched again.
-    """
-    if restore.newest_step is not None:  # an older step, chosen only to verify the resume
+    """Give up on a step that the nodes cannot complete from memory, and try the next best way."""
+    # This older step was chosen only to verify the resume, so restart from the newest one.
+    if restore.newest_step is not None:
         return abandon_repeat(group, now, problem)
-    # The new node may be at fault, and the holder can still write a checkpoint.
+    # Only the copy holder has the state. The node that replaces the job's own may be at fault, so
+    # don't give the step up: let the holder write it to storage.
     if group.depends_on_holder:
         text = (
             f"the replacement could not get the copy of step {restore.step}, "
@@ -86,6 +85,7 @@ def _handle_failed_fetch(
         f"step {restore.step} cannot be restored from the nodes' memory, "
         f"so the ranks restart from the next best state: {problem}"
     )
+    # Stop the ranks. ``unfetchable_steps`` keeps the next generation from choosing this step again.
     group = replace(
         group.with_event(now, EventReason.STATE_UNUSABLE, text).enter_stage(
             CoordinatorState.STOPPING, now
@@ -119,7 +119,11 @@ def _allow_restore(group: Group, now: float) -> GroupDecision:
 
 
 def mark_state_ready(group: Group) -> Group:
-    """Note that every node has the state of ``group.restore``, and let leaving nodes go."""
+    """Note that every node has the state of ``group.restore``, and let leaving nodes go.
+
+    Those nodes stayed only to offer their snapshots. As ``retired``, they get removed. The job now
+    trains on, so also forget the steps that could not be fetched, and a failed final checkpoint.
+    """
     group = group.with_membership(
         leaving=(), retired=(*group.membership.retired, *group.membership.leaving)
     )
@@ -133,12 +137,12 @@ def mark_state_ready(group: Group) -> Group:
 
 
 def _report_source(group: Group, restore: RestoreOrder, from_peers: bool, now: float) -> Group:
-    """Add an event if parts of the state came from other nodes, and correct its source.
+    """Add an event if parts of the state came from other nodes, and correct its recorded source.
 
-    ``from_peers``: some node has needed them. That may be unplanned, if it has found damage.
+    ``from_peers``: some node has fetched parts from another. Unless ``restore.source`` is PEER, the
+    plan was to use each node's own memory, so that node must have found its snapshot damaged.
     """
-    # The fetch from other nodes was planned. Otherwise it has repaired damage.
-    if restore.source is Source.PEER:
+    if restore.source is Source.PEER:  # the fetch from other nodes was planned
         return group.with_event(
             now,
             EventReason.RESTORING,

@@ -40,9 +40,10 @@ _NEVER_STORAGE = (FailureCause.HARDWARE, FailureCause.OOM_KILLED)
 def blame_storage(
     group: Group, observation: GroupObservation, now: float, verdict: FailureVerdict
 ) -> Transition | None:
-    """Stop the ranks without a charge if they have failed or hung while their storage fails.
+    """Stop the ranks and wait for storage if they have failed or hung while their storage fails.
 
-    It waits for probes that are still running. Returns None if storage is not to blame.
+    That failure costs no restart budget. While a node's probe of the storage is still running, the
+    decision is put off. Returns None if storage is not to blame.
     """
     has_exited = bool(verdict.exit_code)
     has_hung = verdict.cause == FailureCause.HANG
@@ -89,6 +90,7 @@ def await_storage(group: Group, observation: GroupObservation, now: float) -> Tr
     if list_lost_agents(observation, now):
         return None
     is_saving = group.stage in (CoordinatorState.SAVING, CoordinatorState.FINISHING)
+    # A wait holds up the stages before the ranks start, and a save after all ranks have stopped.
     is_blocked = group.stage in _BEFORE_RANKS or (is_saving and are_all_ranks_stopped(observation))
     if wait is not None and is_blocked and now - group.stage_since > RENEW_S:
         return replace(group, stage_since=now)  # the wait must not use up the stage's time limits
@@ -109,7 +111,8 @@ def await_storage(group: Group, observation: GroupObservation, now: float) -> Tr
         if group.recovery is not None and not group.recovery.incident.hint:
             group = amend_incident(group, hint="the restart had to wait for the storage")
         return group.with_storage_wait(now, problem)
-    # ``fenced_generation`` is the newest generation that can never start again on a node.
+    # Repeat the order to stop until no rank runs, and every node has "fenced" this generation, so
+    # that it can never start there again. Only then may the nodes be freed.
     is_stopped = are_all_ranks_stopped(observation) and all(
         agent.status and agent.status.fenced_generation >= group.generation.number
         for agent in observation.agents
@@ -130,6 +133,7 @@ def _free_nodes(
     Returns None if that would lose the state in memory.
     """
     newest = find_state_in_memory(group, observation)
+    # Use this attempt's newest checkpoint, or else the one from before this attempt.
     stored_step = group.checkpoint_step or group.spec.committed_step
     is_stored = newest is None or newest.step <= stored_step
     # If only some nodes lack the storage, the others may be able to save the state.

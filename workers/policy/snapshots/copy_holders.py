@@ -69,8 +69,9 @@ def update_copy_holder(group: Group, observation: GroupObservation, now: float) 
         group = group.with_membership(leaving=(*group.membership.leaving, holder))
         # Steps that could not be fetched get another chance, now that there is a new source.
         return replace(group, unfetchable_steps=()).with_copy(is_usable=False)
-    # A holder that must go stays until the training node has answered, which proves that the copy
-    # is not the last state.
+    # A holder that has failed or lost its grant (``must_go``) stays until the training node reports
+    # that it has stopped sending. That answer proves that the node is alive, so the holder's copy
+    # is not the job's only state.
     is_dismissed = group.membership.copy.must_go and _has_stopped_sending(observation)
     # If the training node is lost or new, and the copy is not needed, the holder is of no more use.
     if is_dismissed or group.membership.lost or group.membership.has_just_changed:
@@ -161,10 +162,10 @@ def _follow_grant(group: Group, observation: GroupObservation, now: float) -> Gr
 def _update_needed_bytes(group: Group, observation: GroupObservation, now: float) -> Group:
     """Note how much memory a holder needs for two steps, or 0 if the job wants no holder now.
 
-    Otherwise the amount never shrinks, so that a restart does not end the copy.
+    The job wants none if it has several nodes, is a trial of a study, has only just begun, is
+    changing nodes or ending, or must not use its snapshots.
 
-    It wants none if it has several nodes, is a trial of a study, has only just begun, is changing
-    nodes or ending, or must not use its snapshots.
+    While it wants one, the amount never shrinks, so that a restart does not end the copy.
     """
     is_young = group.started_at is None or now - group.started_at < TRAINED_S
     is_changing = (
@@ -260,7 +261,7 @@ def _is_copy_needed(
         return False
     if group.membership.lost:  # the training node is gone
         return True
-    if group.stage not in _CHOOSES_STATE:
+    if group.stage not in _CHOOSES_STATE:  # no state is being chosen for a restart or a save
         return False
     stored_step = group.checkpoint_step or 0
     if not _is_responding(agent):
@@ -273,8 +274,8 @@ def _is_copy_needed(
         )
     if group.membership.has_just_changed:  # the training node is new, and lacks the state
         return True
-    # The training node has lost its agent. A restart waits for the next agent, but a save may not
-    # be able to.
+    # The training node has lost its agent. A restart waits for the next agent, and so needs no
+    # copy. A job that is saving a checkpoint may not be able to wait.
     if list_lost_agents(observation, now):
         return group.stage in _SAVING_STAGES
     if not are_all_ranks_stopped(observation):
@@ -297,8 +298,9 @@ def _is_barred(group: Group, step: int) -> bool:
 def _is_copy_discarded(group: Group, step: int) -> bool:
     """Return whether the holder's copy of ``step`` no longer belongs to the job's history.
 
-    That is so if the ranks restart from an older step, or if the step is barred. ``step`` is 0 if
-    the holder has none yet.
+    That is so if the ranks restart from an older step, or if the step is barred by a rollback or
+    by differing replicas. ``step`` is 0 if the holder has none yet. Then the job's best step is
+    checked in its place.
     """
     goes_back = (
         group.stage is CoordinatorState.LAUNCHING
@@ -323,6 +325,7 @@ def _forget_holder(group: Group, now: float) -> Group:
     # about to choose its state, and no leaving node has it.
     is_choosing = membership.has_just_changed and group.stage in _CHOOSES_STATE
     lacks_other_source = bool(membership.lost) or (is_choosing and not membership.leaving)
+    # Report a loss only if the copy had a step that the job could still have used.
     if (
         copy.has_step
         and lacks_other_source

@@ -36,7 +36,8 @@ def has_inherited(group: Group, observation: GroupObservation) -> bool:
 def drop_stale_snapshots(group: Group, observation: GroupObservation) -> tuple[DropSnapshots, ...]:
     """Return the orders that remove inherited snapshots which are not of the newest history.
 
-    The nodes' memory can be trusted only once there are none.
+    Snapshots are inherited if an earlier attempt has left them on the nodes. The snapshots in the
+    nodes' memory can be trusted only once this function returns no orders.
     """
     if not has_inherited(group, observation):
         return ()
@@ -48,8 +49,8 @@ def drop_stale_snapshots(group: Group, observation: GroupObservation) -> tuple[D
     if is_inherited and newest.generation < _find_oldest_valid_generation(group, observation):
         # The job has moved on since even the newest snapshots, so all go.
         return tuple(DropSnapshots(stale, successor=None) for stale in generation_ids)
-    # Nodes at the newest generation keep all. Nodes at its parent keep the steps that it has
-    # restored.
+    # The newest generation is last in ``generation_ids``, and gets no order. Its parent keeps the
+    # steps that the ``successor`` has restored. All others have no successor, and keep nothing.
     parents = {lineage.parent for lineage in lineages if lineage.generation == newest.generation}
     return tuple(
         DropSnapshots(stale, successor=newest if stale in parents else None)
@@ -60,7 +61,8 @@ def drop_stale_snapshots(group: Group, observation: GroupObservation) -> tuple[D
 def _find_oldest_valid_generation(group: Group, observation: GroupObservation) -> GenerationId:
     """Return the first (attempt, generation) whose snapshots may still be the job's newest state.
 
-    Any earlier one was followed by another or ended by a rollback, as the server or storage knows.
+    A generation is invalid once a later one has run, or once a rollback has ended it. The server
+    and the storage each give lower bounds, and the highest bound counts.
     """
     # Leave out the checkpoints of another job from which this one has started.
     checkpoints = [
@@ -72,14 +74,16 @@ def _find_oldest_valid_generation(group: Group, observation: GroupObservation) -
         (entry.attempt, entry.generation + 1 if entry.abandoned else entry.generation)
         for entry in checkpoints
     ]
-    after_rollbacks = [
+    from_own_rollbacks = [
         (rollback.attempt, rollback.generation + 1) for rollback in group.protection.rollbacks
     ]
     return max(
         [
+            # The oldest generation whose snapshots the server expects on the nodes.
             group.spec.inherits or (0, 0),
+            # The first generation after the rollbacks that are marked in storage.
             observation.after_rollbacks,
             *from_checkpoints,
-            *after_rollbacks,
+            *from_own_rollbacks,
         ]
     )

@@ -92,8 +92,9 @@ def find_older_states(
 ) -> dict[int, RestoreOrder]:
     """Return the older states that fit into the ranks' slots beside ``newest``, by step.
 
-    Each rank must have both in its slots, or nothing at all. Otherwise fetching one could overwrite
-    the other.
+    To verify a resume, the ranks may go back to such a state and repeat steps. Each rank must have
+    both the older and the newest state in its slots, or no snapshot at all. Otherwise fetching one
+    state could overwrite the other.
     """
     locations = _locate_parts(group, observation)
     current_size = group.spec.world_size
@@ -369,11 +370,13 @@ def _locate_parts(
         if not agent.status:
             continue
         for snapshot in agent.status.own_snapshots:
+            # Skip a snapshot that a rollback has abandoned. Passing the rollback's own attempt
+            # compares them by generation alone.
             if any(
                 rollback.abandons(snapshot.step, rollback.attempt, snapshot.generation)
                 for rollback in group.protection.rollbacks
             ):
-                continue  # its node was away during the rollback
+                continue  # it is still there because its node was away during the rollback
             parts = locations[snapshot.step, group.spec.world_size]
             if not snapshot.verified:
                 parts.has_unverified = True
@@ -434,6 +437,10 @@ class _ReplicaHolders:
     """The nodes that have one part of the shared arrays."""
 
     def __init__(self, rank_by_node: dict[int, int], addresses: dict[int, PeerAddress]) -> None:
+        """Arrange the nodes in a ring, by index, so that each rank can ask the nearest ones.
+
+        ``rank_by_node`` has, for each node, the rank whose snapshot there holds the part.
+        """
         self._nodes = sorted(rank_by_node)
         holders = tuple(
             SnapshotHolder(node, rank_by_node[node], addresses[node]) for node in self._nodes

@@ -20,6 +20,8 @@ MAX_GLOO_RANKS = 256  # gloo connects each pair of ranks, at every restart
 def create_group(device: torch.device, launched: bool) -> KeyValueStore:
     """Join the other ranks, or create a group of one. Return its store.
 
+    ``launched``: a launcher has started this process as a rank.
+
     The group gets no ``device_id``. With one, NCCL runs a group's sends and receives one after the
     other, and needs all ranks for each subgroup, so scripts that work without it may hang.
     """

@@ -105,7 +105,9 @@ def _dump_recorders(entries: bool) -> list[Json]:
     c10d = sys.modules["torch"]._C._distributed_c10d
     recorders = [getattr(c10d, name) for name in RECORDERS if hasattr(c10d, name)]
     dumps = [dump(includeCollectives=entries, onlyActive=False) for dump in recorders]
-    with contextlib.suppress(AttributeError, TypeError):  # older versions take no backend
+    # In newer versions of PyTorch, the backends in OWN_RECORDERS each have a separate recorder.
+    # Older versions lack this function or its ``backend`` argument.
+    with contextlib.suppress(AttributeError, TypeError):
         dumps += [
             c10d._dump_fr_trace_json(includeCollectives=entries, onlyActive=False, backend=name)
             for name in OWN_RECORDERS
@@ -181,6 +183,8 @@ def _describe_entry(entry: Json) -> Json:
         "group": entry["group"],
         "number": entry["collective_seq_id"],
         "started": entry["state"] == "started",
+        # The size of the collective: the elements of all its inputs or all its outputs, whichever
+        # are more.
         "elements": max(
             sum(map(math.prod, entry[side])) for side in ("input_sizes", "output_sizes")
         ),

@@ -98,7 +98,11 @@ def _guard_groups() -> None:
 
 
 def _install_hooks() -> None:
-    """Install all our hooks in PyTorch. One that does not fit this version only gives a warning."""
+    """Install all our hooks in PyTorch. One that does not fit this version only gives a warning.
+
+    They check that the rank has its GPUs, guard new process groups, count optimizer updates, and
+    note the script's own profilers, which would conflict with ours.
+    """
     MISSING_GPUS.attempt(check_at_first_use)
     try:
         _guard_groups()

@@ -61,8 +61,8 @@ def lift_timeouts(device: torch.device) -> None:
             # The group may have no backend for this device, or one without a timeout.
             with contextlib.suppress(AttributeError, RuntimeError):
                 backend = group._get_backend(torch.device(device_type))
-                # Check the value too. Our hook does not see a group that was split off another, so
-                # the set above may lack one with the user's timeout.
+                # Replace only a default value. ``_groups_with_user_timeout`` may be incomplete,
+                # because we do not see the creation of a group that is split off another.
                 if backend.options._timeout in _default_timeouts():
                     backend._set_default_timeout(NEVER)
                     store.set_timeout(NEVER)  # the first collective waits there for rank 0

@@ -44,6 +44,7 @@ class PreparedPosition(LoaderPosition):
             )
         self._loader = loader
         self._original_iter = _patch_loader_class(type(loader))
+        # We check the order ourselves below, on the torch loader that accelerate wraps.
         self._position = DataPosition(run, checks_order=False)
         self.tracker = BatchTracker(lambda _: None)  # ``BatchTrackerGroup`` sets its ``warn``
         self.tracker.order_warning = check_order(loader.base_dataloader)
@@ -53,6 +54,8 @@ class PreparedPosition(LoaderPosition):
         # The newest batch ends its epoch, and the loader has not counted that yet.
         self._is_last_batch = False
         self._has_native_state = False  # this pass continues from a state of accelerate's own
+        # accelerate lists the loaders that are in the middle of a pass. A pass that began before
+        # the restore is not tracked, so ``state_dict`` warns about it.
         self._was_read_before_restore = any(
             each is loader for each in loader.gradient_state.dataloader_references
         )
@@ -118,6 +121,9 @@ class PreparedPosition(LoaderPosition):
         return self._is_last_batch or not is_inside_epoch
 
     def has_common_epoch_ends(self, world_size: int) -> bool:
+        """Return whether epochs end at the same step on all ranks."""
+        # A dispatcher reads on rank 0 and sends each batch to all ranks. accelerate splits a loader
+        # with a length evenly by default.
         return (
             world_size == 1
             or isinstance_by_name(self._loader, DISPATCHER)

@@ -359,6 +359,7 @@ class DataPosition:
             "checksum": self._checksum(),
             "anchor": anchor,
             "dataset": dataset_state,
+            # Mark imported state as such, or a restart would trust it as the job's own.
             **self.import_mark(),
         }
 
@@ -386,7 +387,8 @@ class DataPosition:
 def _is_known_wrapper(loader: Any) -> bool:
     """Return whether it is a loader from accelerate that we can see through to its base loader.
 
-    It must have accelerate's own ``__iter__``, fit our patches, and skip no batches by itself.
+    It must have accelerate's own ``__iter__``, and skip no batches by itself. ``fits`` checks that
+    it has the internal attributes that we rely on, which another version of accelerate may lack.
     """
     if isinstance_by_name(loader, DISPATCHER) and not PREPARED_LOADER.fits(
         DataLoaderDispatcher=loader
@@ -400,7 +402,11 @@ def _is_known_wrapper(loader: Any) -> bool:
 
 
 def _is_known_loader(loader: Any) -> bool:
-    """Return whether it is a DataLoader with its original ``__iter__`` that fits our patches."""
+    """Return whether it is a DataLoader that we know how to patch for skipping batches.
+
+    It must have the ``__iter__`` of torch or torchdata. ``fits`` checks that it has the internal
+    attributes that we rely on, which another version of the library may lack.
+    """
     if isinstance_by_name(loader, LOADER) and not STATEFUL_LOADER.fits(StatefulDataLoader=loader):
         return False
     return _iterates_as(
@@ -418,11 +424,12 @@ def _iterates_as(loader: Any, *class_names: str) -> bool:
 
 def _has_indices(loader: DataLoader[Any]) -> bool:
     """Whether the sampler alone decides what a batch holds."""
-    has_state = isinstance_by_name(loader, LOADER) and hasattr(loader.dataset, "state_dict")
+    # A StatefulDataLoader saves and restores its dataset's state, which may affect the batches.
+    has_dataset_state = isinstance_by_name(loader, LOADER) and hasattr(loader.dataset, "state_dict")
     return (
         loader.batch_sampler is not None
         and not isinstance(loader.dataset, IterableDataset)
-        and not has_state
+        and not has_dataset_state
     )
 
 

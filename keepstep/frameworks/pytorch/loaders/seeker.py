@@ -48,11 +48,13 @@ def has_position(loader: DataLoader[Any]) -> bool:
     ):
         return False
     if isinstance_by_name(dataset, STREAM):
+        # That depends on the stream's operations, such as shuffles.
         return can_seek(dataset)
     # Outside a StatefulDataLoader, a dataset's ``state_dict`` may mean something else.
     return (
         isinstance_by_name(loader, LOADER)
         and hasattr(dataset, "state_dict")
+        # The state of a wrapped stream may lose the samples in its buffers.
         and not holds_inexact_stream(dataset)
     )
 

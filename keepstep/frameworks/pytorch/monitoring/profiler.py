@@ -27,9 +27,10 @@ class _OurProfiler(torch.profiler.profile):
 
 @contextmanager
 def record_trace(folder: Path, stop: Callable[[], None]) -> Iterator[None]:
-    """Write a trace of the context to ``folder``.
+    """Profile the code inside this context, and write the trace to ``folder``.
 
-    ``stop`` ends the context. Raises RuntimeError if that is unsafe.
+    ``stop`` is the caller's function that leaves the context early. We call it if the script starts
+    a profiler of its own. Raises RuntimeError if tracing could crash the process.
     """
     # Only the thread that starts a profiler may stop it, and any thread but the main one may end
     # before the trace does.

@@ -27,11 +27,15 @@ from keepstep.state.arrays import isinstance_by_name
 def is_data_parallel(parts: dict[str, Any]) -> bool:
     """Whether each rank trains the whole model on a batch of its own."""
     replica_counts = [ddp.process_group.size() for ddp in find_ddp_modules(parts).values()]
+    # A DeepSpeed engine with mixture-of-experts layers does not count, because its ranks may hold
+    # different experts.
     replica_counts += [
         part.dp_world_size
         for part in map(unwrap_compiled, parts.values())
         if is_deepspeed_engine(part) and not part.has_moe_layers
     ]
+    # The answer is yes for a single rank, if every rank holds a replica of the model, or if the
+    # model is sharded over all ranks, as with FSDP.
     return dist.get_world_size() in (1, *replica_counts) or is_sharded_over_all(parts)
 
 

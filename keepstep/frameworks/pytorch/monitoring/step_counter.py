@@ -84,10 +84,11 @@ def count_steps(before_update: Callable[[Optimizer], None] | None = None) -> Non
 
 
 def check_next_update() -> None:
-    """Check the job's protection again before the next update, which begins another training.
+    """Check once, before the next optimizer update, that the job may train without snapshots.
 
-    So far, that training has not called ``run.restore``. The check raises ProtectionTooLow if the
-    job demands more protection than such a training gets.
+    Call it when a trainer has returned. A later update then belongs to another training, which so
+    far has not called ``run.restore``. The check raises ProtectionTooLow if the job demands more
+    protection against failures than such a training gets.
     """
 
     def check(optimizer: Optimizer) -> None:
@@ -146,6 +147,7 @@ class _StepCounter:
         # A wrapper's ``step`` calls that of its inner optimizer, so one update may enter twice.
         is_outermost = not self._has_entered
         self._has_entered = True
+        # ``_publisher`` exists from the first step on.
         has_nothing_to_check = self._publisher and not self.before_update
         if has_nothing_to_check or self._is_off or "KEEPSTEP_SHM" not in os.environ:
             return
@@ -187,6 +189,8 @@ class _StepCounter:
 
     def _count_update(self, optimizer: Optimizer) -> None:
         """Publish a step if this update is the first one, the lead's, or takes over as the lead."""
+        # One optimizer may update its groups one after the other. So the first parameter that it
+        # has now, together with the optimizer, identifies the kind of update.
         first_parameter = next(
             (parameter for group in optimizer.param_groups for parameter in group["params"]), None
         )
@@ -356,6 +360,8 @@ class _StepPublisher:
         if self._last_step_time is not None:
             elapsed_s = now - self._last_step_time
             self._recent_step_times_s.append(elapsed_s)
+            # A step that is long both in seconds and compared with the recent ones has included
+            # other work. Book its excess as time between steps.
             if elapsed_s > PAUSE_S:
                 usual_s = statistics.median_low(self._recent_step_times_s)
                 if elapsed_s > PAUSE_FACTOR * usual_s:
@@ -364,8 +370,8 @@ class _StepPublisher:
             self._timed_steps += step - self.status_page.step
             self._seconds += elapsed_s
         self._last_step_time = now
-        # The page expects all of a rank's times. We fill in NaN or 0 for those that only
-        # ``run.step`` measures.
+        # The page expects all fields of StepTimes, in their order. Only ``run.step`` measures the
+        # waits for data and communication (NaN here), and checkpoints and compiling (0 here).
         totals = (
             self._timed_steps,
             self._seconds,

@@ -162,6 +162,7 @@ class TimingHooks:
 
     def _watch_fsdp(self, parts: dict[str, Any]) -> None:
         """Time the waits of fully_shard, or else those of FullyShardedDataParallel."""
+        # Time only a model that FSDP spreads over all ranks. A single rank waits for no other.
         if not is_sharded_over_all(parts) or torch.distributed.get_world_size() == 1:
             return
         modules = (
@@ -203,15 +204,19 @@ class TimingHooks:
             is_computing = waiter == torch.cuda.current_stream(waiter.device)
             return timed(waiter, stream) if is_computing else wait(waiter, stream)
 
+        # Keep torch.compile from tracing the timer.
         return torch.compiler.disable(call)
 
     def _wrap_with_timer(self, function: Any) -> Any:
+        """Wrap ``function``, so that the time in it counts as waiting for other ranks."""
+
         def call(*args: Any, **options: Any) -> Any:
             self._timer.start()
             result = function(*args, **options)
             self._timer.stop()
             return result
 
+        # Keep torch.compile from tracing the timer.
         return torch.compiler.disable(call)
 
     def _on_gradient(self, param: torch.Tensor) -> None:

@@ -68,13 +68,16 @@ class AccumulationTracker:
         # These parts are DeepSpeed engines, and optimizers and loaders from accelerate.
         self._names_that_may_hide_gradients: list[str] = []
         self._fsdp_modules: WeakSet[Module] = WeakSet()  # modules of either FSDP
-        self._has_flat_gradients = False
-        self._is_recording = True
+        self._has_flat_gradients = False  # one of them is a FullyShardedDataParallel
+        self._is_recording = True  # False from ``release_optimizers`` until the next ``begin``
         register_optimizer_step_pre_hook(self._on_step_start)
         register_optimizer_step_post_hook(self._on_step)
 
     def begin(self, parts: dict[str, Any]) -> None:
-        """Find the gradient scalers among the parts, and the parts that may hide gradients."""
+        """Start recording optimizer updates for ``parts``, the objects whose state is saved.
+
+        Find the gradient scalers among them, and the parts that may keep gradients to themselves.
+        """
         self._is_recording = True
         self._names_that_may_hide_gradients = [
             name
@@ -102,6 +105,8 @@ class AccumulationTracker:
         self._scalers = [
             each for each in candidates if isinstance(each, GradScaler) and each.is_enabled()
         ]
+        # ``step_finished`` finds skipped updates by comparing each scaler's private dict with the
+        # one that we keep here. Raise if this version of PyTorch lacks that dict.
         for scaler in self._scalers:
             SKIPPED_UPDATES.check(GradScaler=scaler)
         self._scaler_states = [scaler._per_optimizer_states for scaler in self._scalers]

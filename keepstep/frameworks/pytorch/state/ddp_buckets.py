@@ -75,8 +75,10 @@ class BucketOrder:
 def track_bucket_orders(
     parts: dict[str, Any], earlier: dict[str, BucketOrder]
 ) -> dict[str, BucketOrder]:
-    """Return the order of each DDP part that needs one, and reuse those in ``earlier`` whose module
-    is unchanged.
+    """Return a BucketOrder, by name, for each DDP module among ``parts`` that needs one.
+
+    ``parts`` are the objects that the script has passed to ``run.restore``. ``earlier`` is the
+    previous result. A module that is still the same object keeps its entry, with what it recorded.
     """
     orders = {}
     for name, ddp in find_ddp_modules(parts).items():

@@ -64,10 +64,10 @@ def _manages_accumulation(engine: Any) -> bool:
 
 
 def has_open_window(engine: Any) -> bool:
-    """Return whether the engine holds gradients that no update has used yet.
+    """Return whether the engine has accumulated gradients that no update has used yet.
 
-    One of three decides when to update: accelerate, the script, or the engine's own count of
-    passes.
+    Where to look depends on who decides when to update: accelerate, the script, or the engine with
+    its own count of passes. The three cases below are in that order.
     """
     if engine._is_gradient_accumulation_boundary is not None:  # accelerate sets it for each batch
         return not engine._is_gradient_accumulation_boundary
@@ -184,6 +184,8 @@ class DeepSpeedState:
         self._base_optimizers = [base for base in bases if base is not None]
         self.optimizers = [engine.optimizer, engine.basic_optimizer, *self._base_optimizers]
         self._layout = self._describe_layout()
+        # This optimizer keeps beta ** step as a running product, which rounds differently than the
+        # power that it computes after a restart. The hook makes it compute the power in every step.
         if isinstance_by_name(self._base_optimizers[0], "deepspeed.ops.adam.DeepSpeedCPUAdam"):
             ENGINE_STATE.check(DeepSpeedCPUAdam=self._base_optimizers[0])
             self._base_optimizers[0].register_step_pre_hook(_reset_beta_powers)
@@ -248,6 +250,10 @@ class DeepSpeedState:
         return {} if self._wrapper is None else vars(_find_loss_scaler(self._wrapper))
 
     def _get_scheduler_and_scaler(self) -> dict[str, Any]:
+        """Return the learning rate scheduler and torch's gradient scaler by name, if they exist.
+
+        With torch's autocast, the engine holds that scaler without ZeRO, and the wrapper with ZeRO.
+        """
         scaler = getattr(self._engine, "torch_autocast_z0_gradscaler", None) or getattr(
             self._wrapper, "torch_autocast_gradscaler", None
         )
@@ -365,7 +371,11 @@ def _find_loss_scaler(wrapper: Any) -> Any:
 
 
 def _move_to_parameter(param: torch.Tensor, value: Any) -> Any:
-    """Move a moment to its parameter, because a retry may have turned offloading on or off."""
+    """Give a value of the optimizer's state the device and the strides of its parameter.
+
+    A retry may have turned offloading on or off, and fused optimizers rely on the strides. A value
+    without the parameter's shape, such as the step count, stays as it is.
+    """
     return (
         match_strides(param, value.to(param.device))
         if torch.is_tensor(value) and value.shape == param.shape

@@ -285,7 +285,8 @@ def _zero_shard(param: Any) -> FlatShard:
 def find_changed_copy(module: Any) -> str | None:
     """Name a parameter that ZeRO 3 keeps gathered between steps, and that differs from its shard.
 
-    Waits for the device.
+    The script has then changed only the gathered copy. We save the shards, so a restart would lose
+    that change. Waits for the device.
     """
     for name, param in module.named_parameters():
         # ``ds_persist`` marks those that stay gathered, and AVAILABLE means that one is now.
@@ -302,6 +303,7 @@ def find_changed_copy(module: Any) -> str | None:
 def _get_matching_piece(key: str, saved: Any, live: Any) -> Any:
     """Return the saved array for the live shard. Raises StateError unless it is the same shard."""
     if is_flat_node(saved) and type(live) is FlatShard:
+        # A rank saves one piece. Its offset is [start], or None.
         offset, piece = saved["data"]["pieces"][0]
         saved_start = offset[0] if offset else None
         saved_layout = saved[FLAT], saved_start, piece.shape, piece.dtype

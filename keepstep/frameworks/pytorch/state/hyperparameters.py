@@ -78,6 +78,11 @@ class TorchHyperparameters(PartHyperparameters):
         self.follow(parts)
 
     def has_arguments(self, part: Any) -> bool:
+        """Return whether the part's attributes hold settings that a restore may overwrite.
+
+        Modules never count. Neither do optimizers and schedulers, because ``OptimizerSchedule``
+        handles their settings.
+        """
         return (
             super().has_arguments(part)
             and not isinstance(part, Optimizer | torch.nn.Module)
@@ -119,9 +124,10 @@ class TorchHyperparameters(PartHyperparameters):
         for name, schedule in self._schedules.items():
             if name in old:
                 new_changes = schedule.merge(old[name], self.is_other_job, self.is_rebuilt)
-                # The script may overwrite a rate after ``run.restore``. Prepare
-                # ``find_overwritten``, which reports that. In the other cases, the restart's check
-                # of a repeated step shows it.
+                # The script may overwrite a rate after ``run.restore``. If a setting has changed,
+                # or the schedule comes from another job, remember the rates, so that
+                # ``find_overwritten`` can report that. Otherwise we rely on the restart's check,
+                # which repeats a step and compares the results.
                 if new_changes or (self.is_other_job and schedule.schedulers):
                     schedule.remember_rates()
                 changes += new_changes
@@ -458,12 +464,13 @@ class OptimizerSchedule:
         after: ParamGroups,
         replayed: bool,
     ) -> None:
-        """Give the new settings to the schedulers that ``_replay`` has not run.
+        """Load into each scheduler its saved state, with the settings that the script has changed.
 
-        ``before`` and ``after`` are the groups as the old and the new script make them.
+        If ``replayed``, skip the schedulers that count steps: ``_replay`` has already run them to
+        the saved position with the new settings.
 
-        ``replayed``: ``_replay`` has brought the schedulers that count steps to the saved position.
-        The others keep their saved state, except for the settings that the script has changed.
+        ``old_states`` are the schedulers' states as the old script made them. ``before`` and
+        ``after`` are the groups as the old and the new script make them.
         """
         for name, scheduler in self.schedulers.items():
             if not (replayed and _counts_steps(scheduler)):
@@ -533,7 +540,9 @@ def _find_current_edits(
 
     ``replayed`` has the groups that the old and the new schedule give there, if we could run them.
     """
-    if replayed is None:  # the current rate follows the initial one
+    # Without a replay, the rates at the saved position are unknown. So give "lr" the edit of
+    # "initial_lr", which scales the current rate by the same factor as the initial one.
+    if replayed is None:
         return [
             edit | {"lr": edit["initial_lr"]} if "initial_lr" in edit else edit for edit in edits
         ]
@@ -545,9 +554,10 @@ def _find_current_edits(
 
 
 def _list_parts_and_attributes(parts: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the parts and their attributes, each object only under its first name.
+    """Return by name the objects among which to look for optimizers and schedulers.
 
-    The attributes of optimizers and schedulers are left out.
+    These are the parts that the script has passed to ``run.restore``, and their attributes, except
+    for those of optimizers and schedulers. An object with several names keeps only the first.
     """
     objects = dict(parts)
     for name, part in parts.items():
@@ -589,7 +599,12 @@ def _is_scheduler(value: Any) -> bool:
 
 
 def _has_training_state(tree: Any) -> bool:
-    """Whether a tree has weights, the state of an optimizer, or a part such as a model."""
+    """Return whether a tree holds weights, an optimizer's state, or a part such as a model.
+
+    This tells a scheduler from a larger object that also holds an optimizer. Only tensors with
+    several dimensions count as weights. Optimizer and scheduler objects do not count, because a
+    scheduler holds those too.
+    """
     if isinstance(tree, dict):
         return "param_groups" in tree or any(map(_has_training_state, tree.values()))
     if isinstance(tree, list | tuple):

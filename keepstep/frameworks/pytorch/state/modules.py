@@ -90,6 +90,8 @@ def load_module(
     others = restore_placement(
         {key: value for key, value in state.items() if key not in nodes}, places, device
     )
+    # Convert the other entries to the layout of the live tensors, read their arrays, and rebuild
+    # the lists that were saved in packed form.
     loaded = unpack_sequences(load_tree(fit_module(state | others, live))) | filled
     # The filled tensors cost nothing here, because torch skips the copy of a tensor to itself.
     module.load_state_dict({key: loaded[key] for key in saved_order})
@@ -98,6 +100,7 @@ def load_module(
             # ``load_state_dict`` has used the subclass's own ``copy_``, which may round. So copy
             # the exact bits again.
             write_in_place(live[key], loaded[key])
+    # A metric of torchmetrics keeps the tensors that it is given, even if they are on the CPU.
     _move_metrics(module)
 
 
@@ -105,6 +108,9 @@ def _read_weights_in_place(
     module: torch.nn.Module, state: dict[str, Any], live: dict[str, Any]
 ) -> dict[str, torch.Tensor]:
     """Read saved weights straight into the ``live`` tensors where that is safe. Return those."""
+    # It is safe for the weights that only torch's own code loads. Finding them relies on private
+    # attributes of torch. If that fails or is turned off, ``attempt`` returns None, and we read
+    # nothing in place.
     direct_spans = DIRECT_RESTORE.attempt(_find_direct_spans, module) or ()
     filled = {}
     with ReadBatch() as reads:

@@ -44,8 +44,9 @@ class OptimizerTensorFinder:
     ) -> OptimizerTensors | None:
         """Return the parameters and the optimizers' tensors, or None if no optimizer has any.
 
-        See ``FrameworkAdapter.steady``. The ``engine_tensors`` never count as aliased: only
-        DeepSpeed has aliases of them, and ``update_hooks`` announces its writes.
+        The result also says which of them have an alias. ``parts`` are the objects that the script
+        has passed to ``run.restore``. The ``engine_tensors`` belong to DeepSpeed, and never count
+        as aliased: only DeepSpeed has aliases of them, and ``update_hooks`` announces its writes.
         """
         # A ZeroRedundancyOptimizer keeps this rank's state in an inner optimizer.
         optimizers = [
@@ -69,7 +70,8 @@ class OptimizerTensorFinder:
             use_counts = [
                 torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) for tensor in tensors
             ]
-            if (addresses, use_counts) != self._last_usage:  # else the last search still holds
+            # Search for aliases again only if a storage has moved, or has gained or lost a user.
+            if (addresses, use_counts) != self._last_usage:
                 engine_addresses = {tensor.data_ptr() for tensor in engine_tensors}
                 self._aliased_addresses = _find_aliased(tensors, parts) - engine_addresses
                 self._last_usage = addresses, use_counts

@@ -120,13 +120,16 @@ def _restore_value(
     value = fit_layout(path, saved, param)
     if live is not None and write_in_place(live, value):
         return live
+    # Fused optimizers need the state to have its parameter's strides, such as channels_last.
     return match_strides(param, value)
 
 
 def _adapt_group(saved: dict[str, Any], live: dict[str, Any]) -> dict[str, Any]:
-    """Return a saved group, with ``capturable`` adapted to the live group.
+    """Return a saved parameter group, with its option ``capturable`` adapted to the live group.
 
-    Only accelerators support that option, and the state may come from another kind of device.
+    Only accelerators support that option, and the state may come from another kind of device. So it
+    stays on if the live group has it on, and a saved True is dropped if all parameters are on the
+    CPU now.
     """
     if "capturable" not in saved or "capturable" not in live:
         return saved

@@ -63,6 +63,8 @@ def restore_placement(
     device_by_path: dict[str, torch.device] = {}
     if device != CPU:
         for offset, paths in places.items():
+            # The rank may have another device now, so wrap around to stay within the node's
+            # devices.
             index = (device.index + offset) % torch.accelerator.device_count()
             device_by_path |= dict.fromkeys(paths, torch.device(device.type, index))
 
@@ -72,6 +74,7 @@ def restore_placement(
         value = fit_layout(name, leaf, None, target_device) if is_subclass_node(leaf) else leaf
         if not isinstance(value, torch.Tensor | SavedArray):
             return value
+        # ``live`` is the script's own array at this path. None means that there is none to fill.
         live = leaf_at(given, path)
         is_on_other_device = isinstance(live, torch.Tensor) and live.device != target_device
         if is_on_other_device or name in replaced:
@@ -89,14 +92,15 @@ def _place_array(
 
     ``live`` is None if there is no array that we may fill.
     """
-    # Prefer to read straight into the final array: ``live``, or a new one on the device. Otherwise
-    # load the value now, and copy it below.
+    # Prefer to read straight into the final array: ``live``, or a new one on the device.
     if isinstance(value, SavedArray):
         if live is not None and value.can_fill(live) and live.shape == value.shape:
             reads.add(value, live)
             return live
         if value.spec.kind == "torch" and not isinstance(live, torch.Tensor):
             return reads.read_into_new(value, device)
+        # A tensor that we cannot read into, such as an expanded one, may still accept a copy. So
+        # load the value now, and try that below.
         loaded = load_tree(value)
         if not isinstance(loaded, torch.Tensor):  # such as a NumPy array
             return loaded
@@ -112,6 +116,7 @@ def _map_tree(tree: Any, convert: Callable[[TreePath, Any], Any], path: TreePath
     The node of a tensor subclass counts as one leaf.
     """
     kind = type(tree)
+    # The depth limit ends the recursion in a tree that contains itself.
     if len(path) > MAX_DEPTH or is_subclass_node(tree):
         return convert(path, tree)
     if kind in MAPPINGS.values():

@@ -35,6 +35,8 @@ def choose_from_module(module: torch.nn.Module) -> LeafSelector:
     untrained_paths = []
     for prefix, owner in unwrap_module(module).named_modules():
         for key, tensor in (*owner._parameters.items(), *owner._buffers.items()):
+            # Skip tensors that have no values on this rank, and buffers that no ``state_dict``
+            # saves.
             if (
                 tensor is None
                 or is_lazy(tensor)
@@ -47,6 +49,8 @@ def choose_from_module(module: torch.nn.Module) -> LeafSelector:
                 trained[path] = tensor
             elif tensor.is_floating_point():
                 untrained_paths.append(path)
+    # WEIGHT marks an array that only an update changes. The other tensors get the general kind
+    # ARRAY, because a forward pass may change a buffer.
     chosen = choose_arrays(trained, ReadingKind.WEIGHT) | dict.fromkeys(
         pick_evenly(untrained_paths, MINOR_ARRAYS), ReadingKind.ARRAY
     )
@@ -72,7 +76,8 @@ def choose_from_optimizer(optimizer: torch.optim.Optimizer) -> LeafSelector:
         for param_index, param in enumerate(group["params"])
         if optimizer.state.get(param)
     }
-    # A position is (group, index in it). Take only the main choices, without the MINOR ones.
+    # A position is (group, index in it). Here, ARRAY serves only to tell the main choices from the
+    # MINOR ones, which we drop.
     positions = [
         position
         for position, kind in choose_arrays(params_with_state, ReadingKind.ARRAY).items()
@@ -86,6 +91,8 @@ def choose_from_optimizer(optimizer: torch.optim.Optimizer) -> LeafSelector:
         yield from _select_rates(part.param_groups)
         for group, index in positions:
             for key, value in part.state.get(part.param_groups[group]["params"][index], {}).items():
+                # Skip scalars such as the step count. The kind is WEIGHT because only an update
+                # changes an optimizer's state.
                 if isinstance(value, torch.Tensor) and value.ndim and value.is_floating_point():
                     yield f"/{key} of parameter {index} in group {group}", ReadingKind.WEIGHT, value
                     break

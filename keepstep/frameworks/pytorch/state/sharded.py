@@ -57,10 +57,13 @@ _get_layout = attrgetter("_spec.mesh", "_spec.placements", "shape")
 
 
 def refuse_unsharded(name: str, part: Any) -> None:
-    """Raise StateError for wrappers whose state only a collective operation can read."""
+    """Raise StateError for a ZeroRedundancyOptimizer with ``overlap_with_ddp``.
+
+    Only a collective operation can read its state, and each rank saves without one.
+    """
     if not is_zero_optimizer(part):
         return
-    # With overlap_with_ddp, its local optimizer is a functional one.
+    # Only with that option is the local optimizer a functional one, and no ``Optimizer``.
     if not isinstance(getattr(part, "optim", None), torch.optim.Optimizer):
         raise StateError(
             f"restore: {name} has overlap_with_ddp=True, which is not supported. "
@@ -231,7 +234,8 @@ def allocate_tensor(value: Any, param: torch.Tensor, upload: bool) -> torch.Tens
     """Return an empty tensor with the layout of ``param``, into which ``value`` can be read.
 
     Return None unless ``value`` is a saved tensor, or its shards, with the parameter's shape.
-    ``upload`` asks for the parameter's device instead of the CPU. A DTensor is always there.
+    ``upload`` asks for the parameter's device instead of the CPU. A DTensor always goes to that
+    device. For a parameter of any other tensor subclass, return None too.
     """
     if is_sharded_node(value):
         piece, shape = _get_first_piece(value), value[SHARDED]
@@ -275,7 +279,7 @@ def fit_layout(path: str, value: Any, live: Any, device: torch.device | None = N
             isinstance(live, DTensor)
             and is_tensor
             and tuple(value.shape) == live.shape
-            and value.ndim
+            and value.ndim  # a scalar has no dimension to split
         )
         if not must_split:
             return load_tree(value)
@@ -304,7 +308,8 @@ def match_strides(param: torch.Tensor, value: Any) -> Any:
 def _convert_node(node: dict[str, Any], live: Any, device: torch.device) -> torch.Tensor:
     """Build the tensor of a sharded or a subclass node. It is a DTensor if ``live`` is one."""
     if is_subclass_node(node):
-        # Let the saved subclass name the classes that the script's own tensor uses.
+        # A saved subclass may refer only to allowed classes. Allow those that the script's own
+        # tensor uses.
         allow_settings(live)
     shape = torch.Size(node["shape"] if is_subclass_node(node) else node[SHARDED])
     # The live tensor is not sharded, so read the whole array.
@@ -447,8 +452,9 @@ def _index_parameters(zero: ZeroRedundancyOptimizer) -> dict[torch.Tensor, int]:
 def capture_zero_state(zero: ZeroRedundancyOptimizer) -> dict[str, Any]:
     """Return this rank's part of the optimizer's state, without a collective.
 
-    It has the state of the rank's own parameters by their index among all, and the groups'
-    settings.
+    The result has the settings of the groups, and the state of the parameters that this rank
+    updates, keyed by their index among all parameters. SCATTERED marks these entries as held by
+    only some ranks, so that a restore with another layout can join those of all ranks.
     """
     index_by_param = _index_parameters(zero)
     groups = [

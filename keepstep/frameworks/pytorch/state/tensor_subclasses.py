@@ -88,11 +88,13 @@ def flatten_subclass(
 
 
 def _save_settings(tensor: torch.Tensor, settings: Any) -> ValueNode:
-    """Return a node for the context that the tensor's ``__tensor_flatten__`` has returned."""
+    """Return a node for the settings that the tensor's ``__tensor_flatten__`` has returned."""
     kind: type = type(tensor)
     try:
         return ValueSaver(KnownObjects({}), _allowlist_of(kind)).save(settings, "")
-    except DisallowedValueError:  # extend the allowlist only if needed, because that is slow
+    except DisallowedValueError:
+        # The settings name something that is not on the allowlist yet. The script has built this
+        # tensor, so we can allow it. That is slow, so we do it only after a failure.
         allow_settings(tensor)
         return ValueSaver(KnownObjects({}), _allowlist_of(kind)).save(settings, "")
 
@@ -160,9 +162,11 @@ class _SettingsAllowlist(RestoreAllowlist):
     """
 
     def may_build(self, kind: Any) -> bool:
+        """Return whether saved settings may create an object of the class ``kind``."""
         is_setting = (
             isinstance(kind, type)
             and (is_dataclass(kind) or issubclass(kind, tuple))
+            # A finalizer would run with fields that the checkpoint has chosen.
             and not hasattr(kind, "__del__")
         )
         return (is_setting and package_of(kind) in self.packages) or super().may_build(kind)

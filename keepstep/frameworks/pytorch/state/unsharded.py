@@ -32,12 +32,16 @@ def reshard_at_each_step(model: Module) -> None:
 
 
 def check_fully_shard(model: Module) -> None:
-    """Raise PatchMismatch if the model uses a version of fully_shard that we cannot read."""
+    """Raise PatchMismatch if the model uses a version of fully_shard that we cannot read.
+
+    ``FULLY_SHARD.check(Class=object)`` raises unless the object has the private attributes that we
+    use of that class.
+    """
     modules = [module for module in model.modules() if isinstance(module, FSDPModule)]
     for module in modules:
         FULLY_SHARD.check(FSDPModule=module)
         state = module._get_fsdp_state()
-        # Older versions have a single group under another name, so check for that.
+        # Older versions have a single ``_fsdp_param_group`` instead, so require that attribute.
         if not hasattr(state, "_fsdp_param_groups"):
             FULLY_SHARD.check(FSDPState=state)
     for group in fsdp_groups(modules):
@@ -64,14 +68,15 @@ def fsdp_groups(modules: Iterable[Module]) -> Iterator[Any]:
 
 
 def is_sharded_over_all(parts: dict[str, Any]) -> bool:
-    """Whether either FSDP spreads a part over all ranks.
+    """Return whether fully_shard or FullyShardedDataParallel spreads a part over all ranks.
 
-    With tensor or pipeline parallelism, it has only some of them.
+    With tensor or pipeline parallelism, FSDP spans only some of the ranks.
     """
     modules = [
         module for part in parts.values() if isinstance(part, Module) for module in part.modules()
     ]
-    # fully_shard has a mesh for each group of parameters. The loop below covers the other FSDP.
+    # Collect how many ranks each sharded unit spans. fully_shard has a mesh for each group of
+    # parameters. The loop below covers FullyShardedDataParallel.
     meshes = (
         getattr(getattr(group, "mesh_info", None), "mesh", None) for group in fsdp_groups(modules)
     )

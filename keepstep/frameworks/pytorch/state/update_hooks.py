@@ -43,6 +43,7 @@ def announce_updates(gate: CopyGate) -> contextlib.ExitStack | None:
 def _install_hooks(gate: CopyGate) -> Iterator[Any]:
     """Install the hooks one by one, and yield a context that removes each."""
     BACKGROUND_COPIES.check(torch=torch)
+    # The hooks may run inside compiled code, and torch.compile must not trace the gate.
     before_change = torch.compiler.disable(gate.before_change)
     guard_change = partial(_prepend_call, before_change)
     guard_freeing = partial(_guard_freeing_method, gate)
@@ -52,7 +53,7 @@ def _install_hooks(gate: CopyGate) -> Iterator[Any]:
     engine_class = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)
     if engine_class:
         ENGINE_UPDATES.check(DeepSpeedEngine=engine_class)
-        # The engine changes some moments before its optimizer's step.
+        # DeepSpeed's engine changes some optimizer state before it calls the optimizer's step.
         yield ENGINE_UPDATES.decorate(engine_class, _take_model_step=guard_change)
     # Version counters miss writes through these aliases.
     alias_guards = {
@@ -170,8 +171,9 @@ class _GuardedProperty(_GuardedMethod):
 
 def _before_data_access(gate: CopyGate, tensor: torch.Tensor) -> None:
     """Wait for the background copy before the script reads or assigns ``tensor.data``."""
-    # FSDP and ZeRO 3 use ``data`` of a flattened parameter in each forward pass, which must not
-    # wait. Its shard counts as aliased, so the snapshot notices a write by the sum of its values.
+    # FSDP and ZeRO 3 point ``data`` of a flattened parameter at other memory in each forward pass,
+    # which must not wait. The snapshot still notices a write to that parameter's shard, because it
+    # compares the sum of the shard's values.
     if is_flattened(tensor):
         return
     if isinstance(tensor, torch.nn.Parameter | DTensor):
@@ -202,7 +204,10 @@ def _prepend_call(first: Callable[[], None], function: Any) -> Any:
 
 
 def _guard_freeing_method(gate: CopyGate, method: Any) -> Any:
-    """Wrap a method of a tensor or a storage that may free its memory."""
+    """Wrap a method of a tensor or a storage that may free its memory, so that it waits first.
+
+    The wrapper does not wait while torch.compile traces it.
+    """
 
     @wraps(method)
     def call(owner: Any, *args: Any, **options: Any) -> Any:

@@ -72,10 +72,11 @@ class SqlAccounts:
         return True
 
     def save_user(self, user: UserRecord, token_id: str | None) -> list[str]:
-        """Change a user, and revoke the tokens and targets that their new role could not create.
+        """Change a user, and revoke what they have created but could not create in the new role.
 
-        Return a description of each revoked one. ``token_id``: the token that asks for the change.
-        Raises ForbiddenError unless it is still an admin's.
+        That concerns tokens and notification targets. Return a description of each revoked one.
+        ``token_id`` is the token that asks for the change. Raises ForbiddenError unless that token
+        is still an admin's.
         """
         with write_transaction(self._engine) as connection:
             lock_creator(connection, token_id, Permission.ADMINISTER)
@@ -158,6 +159,7 @@ def _decode_user(columns: Sequence[Any]) -> UserRecord:
 
 
 def _add_projects(connection: Connection, user: UserRecord) -> None:
+    """Create those of the user's projects that do not exist yet. ALL_PROJECTS is a wildcard."""
     insert_new(
         connection,
         PROJECTS,

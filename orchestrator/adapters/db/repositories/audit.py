@@ -42,6 +42,7 @@ class SqlAudit:
         ``filters``: the value that each named column must have. ``since``: Unix seconds. ``after``:
         the cursor from the previous page. Raises BadCursorError.
         """
+        # Characters that a text column cannot hold are stored escaped, so escape the filters too.
         query = select(AUDIT).filter_by(
             **{name: escape_column(wanted) for name, wanted in filters.items()}
         )

@@ -63,6 +63,7 @@ class SqlCapacity:
     def first_record(self) -> float | None:
         """Return the Unix time of the first hour with a record of capacity or of a job."""
         with read_transaction(self._engine) as connection:
+            # ``PERIODS`` has the records of the jobs.
             starts = [
                 connection.execute(select(func.min(table.c.start))).scalar()
                 for table in (CAPACITY, PERIODS)

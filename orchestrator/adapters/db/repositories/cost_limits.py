@@ -42,8 +42,8 @@ class SqlCostLimits:
         Return the owner with its new limit. If the stored limit is no longer the one in ``owner``,
         save nothing and return None.
 
-        ``fence``: the leading server's, or None for a user's request. Raises LeaseLost if another
-        server leads now.
+        ``fence`` is the fencing token of the leading server's lease, or None for a user's request.
+        Raises LeaseLost if another server leads now.
         """
         if isinstance(owner, Job):
             table = JOBS

@@ -123,9 +123,8 @@ class SqlExperiments:
         return self._read_members(query.order_by(MEMBERS.c.number).limit(limit), with_jobs=True)
 
     def list_all_members(self, set_id: str) -> list[ExperimentMember]:
-        """Return all members. One that was cancelled while it rested at a rung counts as failed."""
-        # The sweep no longer watches a member that rests, so its row misses a cancel. Its job shows
-        # it.
+        """Return all members. One that was canceled while paused at a rung counts as failed."""
+        # The sweep does not watch a paused member, so a cancel shows only in JOBS, not in MEMBERS.
         cancelled = select(JOBS.c.id).filter_by(member_of=set_id, state=JobState.CANCELLED.value)
         cancelled_ids = {job_id for (job_id,) in self._read_rows(cancelled)}
         of_set = select(MEMBERS).where(MEMBERS.c.set_id == set_id)
@@ -251,8 +250,9 @@ def _insert_member_jobs(
     """Insert the jobs of new members with their first events. They get the set's secrets."""
     sealed = connection.execute(select(SECRETS.c.sealed).where(SECRETS.c.job_id == set_id)).scalar()
     for job, event in new_jobs:
-        # Record only the data that a member names by id. The set holds the references for the paths
-        # in its spec, and outlives its members.
+        # A reference records that a job needs some data. A member gets references only to data
+        # that it names by id, such as its bundle. The set has those for data named by path, and
+        # outlives its members.
         insert_job(connection, job, event, sealed, list_named_references(job.spec, job.origin))
 
 

@@ -59,7 +59,9 @@ class SqlFeed:
 
     def __init__(self, engine: Engine, visible: Sequence[ColumnElement[bool]]) -> None:
         self._engine = engine
-        # The conditions for every job that the feed and its summary cover.
+        # The feed and its summary cover the visible jobs that are not in a sweep or study. Their
+        # ``member_of`` is empty. Events have that column too, so they need the table of jobs only
+        # to check the visibility.
         self._job_conditions = [*visible, JOBS.c.member_of == ""]
         self._event_conditions = [EVENTS.c.member_of == ""]
         if visible:
@@ -227,8 +229,8 @@ def _select_newest(
 ) -> Select[Any]:
     """Select the newest ``limit`` rows of ``table`` that come after a cursor.
 
-    ``last_key``: the ``_sort_key`` of the previous page's last item, which may be from the other
-    table. None selects the first page.
+    ``last_key``: the (time, kind, id) of the previous page's last item, which may be from the other
+    table. The kind is 1 for a job's event, and 0 for a node's. None selects the first page.
     """
     if last_key is not None:
         at, last_kind, last_id = last_key

@@ -78,9 +78,10 @@ class SqlLeases:
             )
 
     def reset(self, at_least: int) -> int:
-        """Free the lease of a database that no server uses, and raise its fence.
+        """Free the lease of a database that was restored from a backup and that no server uses.
 
-        Return the fence. The cluster stays.
+        Raise the fence to ``at_least``, and return it. Coordinators may have seen a higher fence
+        than the backup has, and refuse a lower one. The lease keeps naming its Ray cluster.
         """
         fence = max(self.lease().fence, at_least)
         with write_transaction(self._engine) as connection:

@@ -87,6 +87,7 @@ class SqlLedger:
         Each sum gets one price, so sums are also split at ``price_changes`` (Unix seconds).
         """
         source, group_key = _choose_grouping(selection.group_by)
+        # Each sum covers many periods, so ``min`` picks one name and the earliest start for it.
         query = select(
             null() if group_key is None else group_key,
             func.min(PERIODS.c.name),
@@ -186,6 +187,8 @@ def _choose_grouping(group_by: str | None) -> tuple[FromClause, ColumnElement[An
     ``group_by``: a key of ``_GROUP_KEYS``, "user", or "label:NAME".
     """
     kind, _, label = (group_by or "").partition(":")
+    # Periods outlive their job. So its labels and its user come from the tables of present jobs, or
+    # else from PAST_LABELS, which keeps the user as a label too.
     if label:
         of_present = select(LABELS).where(LABELS.c.key == escape_column(label))
         of_deleted = select(PAST_LABELS).where(PAST_LABELS.c.key == escape_column(label))
@@ -195,6 +198,7 @@ def _choose_grouping(group_by: str | None) -> tuple[FromClause, ColumnElement[An
         values = union_all(_USERS, of_deleted).subquery()
     else:
         return PERIODS, _GROUP_KEYS.get(kind)
+    # The outer join keeps the periods of jobs that have no such value.
     return PERIODS.outerjoin(values, values.c.job_id == PERIODS.c.job_id), values.c.value
 
 

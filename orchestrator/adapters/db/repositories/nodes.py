@@ -96,9 +96,9 @@ class SqlNodes:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        # By row of _VERSIONS; records change rarely and are read often.
+        # Records change rarely and are read often, so cache them by (name, version, seen_since).
         self._parsed: dict[tuple[object, ...], NodeRecord] = {}
-        # _ALL_VERSIONS, and the records that were read after it.
+        # The last result of ``records``, after one text with the versions of all nodes at the time.
         self._last_read: tuple[str | None, dict[str, NodeRecord]] = (None, {})
 
     def records(self) -> dict[str, NodeRecord]:
@@ -193,6 +193,10 @@ class SqlNodes:
             return {name: _USAGE.validate_json(text) for name, text in connection.execute(query)}
 
     def save_usage(self, usage: Mapping[str, Usage], fence: int, at: float) -> None:
+        """Save each node's newest usage, by node name, and add it to the history of GPU samples.
+
+        ``fence``: the number of the leader's lease. ``at``: Unix time. Raises LeaseLost.
+        """
         rows = [
             {"node": name, "usage": _USAGE.dump_json(sample).decode()}
             for name, sample in usage.items()
@@ -214,7 +218,8 @@ class SqlNodes:
     def save(self, plan: NodePlan, fence: int | None) -> None:
         """Save a plan's records, alarms and events. Raises VersionConflictError, LeaseLost.
 
-        ``fence`` is None for a person's request, which then wakes the leading server.
+        ``fence`` is the number of the leader's lease. It is None for a person's request, which
+        needs no lease, and wakes the leading server instead.
         """
         with write_transaction(self._engine) as connection:
             if fence is None:
@@ -276,6 +281,7 @@ def _move_history(connection: Connection, former: Sequence[NodeRecord], name: st
     Raises VersionConflictError.
     """
     connection.execute(
+        # The new record continues the first former one, so it gets only that one's GPU samples.
         update(NODE_GPU_SAMPLES)
         .where(NODE_GPU_SAMPLES.c.owner == former[0].name)
         .values(owner=name)

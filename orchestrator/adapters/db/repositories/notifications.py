@@ -153,6 +153,7 @@ class SqlOutbox:
                 )
 
     def save_events(self, receiver: NotificationReceiver) -> None:
+        """Save which kinds of events a target subscribes to."""
         with write_transaction(self._engine) as connection:
             connection.execute(
                 update(TARGETS).where(TARGETS.c.id == receiver.id),
@@ -170,6 +171,8 @@ class SqlOutbox:
             guard_lease(connection, fence)
             if receiver is None:
                 connection.execute(delete(TARGETS).where(TARGETS.c.name == SETTING))
+            # If the target exists, update only these two columns, so that it keeps its id and
+            # health.
             elif not insert_new(connection, TARGETS, [encode_row(TARGETS, receiver)], ("name",)):
                 connection.execute(
                     update(TARGETS).where(TARGETS.c.name == SETTING),

@@ -65,7 +65,7 @@ class SqlProjects:
         return None
 
     def save(self, project: Project, changed: Collection[str]) -> None:
-        """Add a project, or write its ``changed`` fields."""
+        """Add a project, or write its ``changed`` fields. Notify all servers of the change."""
         with write_transaction(self._engine) as connection:
             is_new = insert_new(connection, PROJECTS, [encode_row(PROJECTS, project)], ("name",))
             if changed and not is_new:
@@ -110,7 +110,8 @@ class SqlProjects:
     def job_counts(self) -> dict[str, Counter[JobState]]:
         """Return by project how many of its jobs are in each state.
 
-        A sweep or study that has not ended counts only through its members.
+        A sweep or a study has a row of its own in the jobs table, as each of its member jobs does.
+        That row is left out until the sweep or study has ended. The members always count.
         """
         counts: dict[str, Counter[JobState]] = {}
         query = select(JOBS.c.project, JOBS.c.state, func.count()).where(
@@ -133,7 +134,10 @@ class SqlProjects:
         ]
 
     def jobs_without_memory_limit(self) -> list[str]:
-        """Return up to three ids of running jobs whose memory limit a node could not enforce."""
+        """Return the ids of running jobs whose memory limit a node could not enforce.
+
+        They serve as examples in a warning, so three are enough.
+        """
         has_warning = exists().where(
             EVENTS.c.job_id == ATTEMPTS.c.job_id,
             EVENTS.c.reason == str(EventReason.MEMORY_NOT_LIMITED),

@@ -93,13 +93,15 @@ class JobQueries:
     def job(self, ref: str, project: str | None = None) -> Job | None:
         """Load and authorize a job by its id or name, or return None.
 
-        A name means the newest job with that name in ``project``, and active jobs win. Jobs that
-        the principal may not view do not exist. Raises ForbiddenError if it lacks the request's
-        permission for the job. Without ``project``, raises RefusedError ``ambiguous_name`` if
-        several projects have the name.
+        A name means the newest job with that name in ``project``, and active jobs win. Return None
+        also for a job that the principal may not view. Raises ForbiddenError if the principal may
+        view the job, but lacks the permission that the request needs. Without ``project``, raises
+        RefusedError ``ambiguous_name`` if several projects have the name.
         """
         if escape_column(ref) != ref:  # no id or name has characters that a database rejects
             return None
+        # ``_visible`` limits a query to the principal's projects. It is empty if that is all of
+        # them.
         by_id = _BY_ID.where(*self._visible) if self._visible else _BY_ID
         with read_transaction(self._engine) as connection:
             row = connection.execute(by_id, {"ref": ref}).first()
@@ -169,9 +171,11 @@ class JobQueries:
     ) -> tuple[list[Job], str | None]:
         """Return a page of jobs after the cursor ``after``, and the next cursor.
 
-        ``text``: a part of the name or id. Raises BadCursorError. The newest job comes first. With
-        ``active_first``, the states of ``ACTIVE`` come in order, then the jobs that ended last.
-        Members appear only if ``member_of`` is the id of their set.
+        The newest job comes first. With ``active_first``, active jobs come first instead, grouped
+        by state in the order of ``ACTIVE``. Ended jobs follow, the most recently ended first.
+
+        ``text``: a part of the name or id. Members appear only if ``member_of`` is the id of their
+        set. Raises BadCursorError.
         """
         conditions = [
             *build_job_filters(state, labels, text, project, member_of, user),
@@ -223,6 +227,8 @@ class JobQueries:
 
     def label_names(self, limit: int = 8) -> list[str]:
         """Return the names of the labels that most jobs have."""
+        # ``_visible`` limits the query to the principal's projects, which needs the table of jobs.
+        # It is empty if the principal may view all projects.
         source = LABELS.join(JOBS) if self._visible else LABELS
         query = (
             select(LABELS.c.key).select_from(source).where(*self._visible).group_by(LABELS.c.key)

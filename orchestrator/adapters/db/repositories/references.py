@@ -104,7 +104,8 @@ class SqlReferences:
             select(JOBS.c.id).filter_by(references_recorded=False).where(JOBS.c.id.in_(references))
         )
         with write_transaction(self._engine) as connection:
-            # Lock sets before their members, as a set's decision does, to avoid a deadlock.
+            # Lock sets before their members. Saving the reconciler's decision about a set locks
+            # them in that order too, so the two cannot deadlock.
             job_ids = connection.scalars(unrecorded.order_by(*_SETS_FIRST).with_for_update()).all()
             for job_id in job_ids:
                 insert_references(connection, job_id, references[job_id])
@@ -172,7 +173,8 @@ def lock_jobs(connection: Connection, job_ids: Collection[str]) -> set[str]:
     query = select(JOBS.c.id, JOBS.c.member_of, JOBS.c.deleting_at).where(
         JOBS.c.id.in_([*job_ids, *set_ids])
     )
-    # Lock sets before their members, as a set's decision does, to avoid a deadlock.
+    # Lock sets before their members. Saving the reconciler's decision about a set locks them in
+    # that order too, so the two cannot deadlock.
     jobs = connection.execute(query.order_by(*_SETS_FIRST).with_for_update()).all()
     deleting = {job.id for job in jobs if job.deleting_at is not None}
     # A member also counts as being deleted if its set is.
@@ -238,8 +240,9 @@ def _require_ended(connection: Connection, reference: DataReference) -> None:
 def _require_pin(connection: Connection, reference: DataReference) -> None:
     """Raise InvalidSpecError if a reference names an unpinned checkpoint of an active job.
 
-    A coordinator prunes without asking the database, so only a pin protects such a checkpoint. The
-    reference then holds that pin.
+    An active job deletes its old checkpoints without asking the database, and spares those that
+    are pinned. So only a pin protects such a checkpoint. While the reference holds, unpinning the
+    checkpoint is refused.
     """
     parsed = parse_folder_name(reference.checkpoint)
     if parsed is None:  # it names no single checkpoint

@@ -74,7 +74,8 @@ def revoke_beyond_role(connection: Connection, user: UserRecord) -> list[str]:
 def forget_expired(connection: Connection, before: float) -> None:
     """Delete the tokens that expired ``before`` a Unix time.
 
-    Keep those that have created a token or a target, because they link their user to it.
+    Keep an expired token while a token or target that it created exists. When a user is removed or
+    loses a role, we find what they created through their tokens.
     """
     creators = [
         select(table.c.created_with).where(table.c.created_with.is_not(None))

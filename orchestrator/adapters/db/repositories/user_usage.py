@@ -44,6 +44,7 @@ class SqlStoredBytes:
             upsert(connection, STORED_ITEMS, [{"user": user, "item": item, "bytes": size}], _KEY)
 
     def add(self, user: str, item: str, size: int) -> None:
+        """Add ``size`` bytes to the user's count for ``item``, which starts at 0 if it is new."""
         with write_transaction(self._engine) as connection:
             insert_new(connection, STORED_ITEMS, [{"user": user, "item": item, "bytes": 0}], _KEY)
             connection.execute(
@@ -89,7 +90,8 @@ def _count_waiting_jobs(connection: Connection, user: str) -> int:
 def _sum_stored_bytes(connection: Connection, user: str) -> float:
     """Return the bytes of a user's bundles, uploads and checkpoints."""
     item_bytes = select(func.sum(STORED_ITEMS.c.bytes)).where(STORED_ITEMS.c.user == user)
-    # Jobs report these sizes, so a sum of integers could overflow.
+    # The jobs themselves report the sizes of checkpoints, so we cannot trust those. Add them as
+    # floats, because a sum of integers could overflow, and leave out negative ones.
     reported = cast(CHECKPOINTS.c.bytes, Double)
     checkpoint_bytes = (
         select(func.sum(reported))

@@ -27,9 +27,9 @@ HEAD_PROCESSES = {"gcs_server": "", "raylet": "/sockets/raylet"}
 
 
 def find_head(cluster: ClusterRecord) -> dict[str, psutil.Process]:
-    """Return the running processes of the head, by name.
+    """Return the running processes of Ray's head, by name: "gcs_server" and "raylet".
 
-    The cluster is lost without its control service or this raylet.
+    The cluster is lost if either of them is missing.
     """
     head_processes = {}
     for process in list_own_processes(cluster):

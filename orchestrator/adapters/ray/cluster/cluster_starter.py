@@ -110,6 +110,7 @@ def _build_environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str
         if not name.startswith(("RAY_", "KEEPSTEP_"))
     }
     added = {
+        # By this mark, we later find all processes of the cluster and end them.
         CLUSTER_MARK: cluster.id,
         cache.ROOT: os.environ.get(cache.ROOT) or str(state_dir.absolute() / "cache"),
         # Else Ray overwrites the environment, and CLUSTER_MARK in it, with process titles.
@@ -118,8 +119,7 @@ def _build_environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str
         # Limit of one check for a registered raylet; the starter repeats it.
         "RAY_raylet_start_wait_time_s": "5",
     }
-    # The first step has dropped all KEEPSTEP_ and RAY_ variables. Put back those that the nodes
-    # need.
+    # ``inherited`` has no KEEPSTEP_ and RAY_ variables. Put back those that the nodes need.
     for name in (
         cache.LIMIT,
         container_engines.ENGINE,

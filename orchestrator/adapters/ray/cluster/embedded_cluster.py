@@ -96,9 +96,9 @@ def start_cluster(
 ) -> ClusterRecord:
     """Return the cluster of this state folder, and start it if it does not run.
 
-    Raises ClusterStartError, SettingsError. For sizes that are None, see ``default_size``. Each
-    node can offer all cores of the machine, but gets GPUs of its own. ``host``: the address or name
-    at which other machines join.
+    Raises ClusterStartError, SettingsError. Sizes that are None normally stay as in the previous
+    cluster (``default_size``). Each node can offer all cores of the machine, but gets GPUs of its
+    own. ``host``: the address or name at which other machines join.
     """
     running = find_cluster(state_dir)
     if running is not None:
@@ -166,7 +166,8 @@ def _try_start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> Clust
             {*ray_tls.list_local_hosts(), cluster.host} if cluster.host else ray_tls.LOOPBACK_HOSTS,
         )
         cluster = replace(cluster, certificate=str(ray_tls.write_pem(state_dir / CERTIFICATE, pem)))
-        # Copy parked snapshots back to shared memory before a job can look for them.
+        # Copy parked snapshots back to shared memory before a job can look for them. The copies on
+        # disk are removed only if this block succeeds.
         with unpark_snapshots(open_parking(state_dir, cluster.id), _log.warning):
             node_numbers = range(1, cluster.nodes + 1)
             address = launch_cluster(state_dir, cluster, node_numbers, deadline - time.monotonic())
@@ -213,6 +214,8 @@ class EmbeddedCluster:
         self._labels = labels
         self._port_guards = port_guards
         self._host = host
+        # The environment variables that name the cluster's folders, if all its nodes are on this
+        # machine. ``open`` fills in this and the processes to watch.
         self.here: Mapping[str, str] = {}
         self._head: dict[str, psutil.Process] = {}
         self._raylets: dict[int, psutil.Process] = {}
@@ -240,7 +243,8 @@ class EmbeddedCluster:
         self._gpus_per_node = cluster.gpus_per_node
         self._head = find_head(cluster)
         self._raylets = find_raylets(cluster)
-        # ``here`` names the cluster's folders, but only if all its nodes are on this machine.
+        # ``here`` has the environment variables that name the cluster's folders. It is only for a
+        # cluster that runs entirely on this machine, and other machines can join one with a host.
         self.here = {} if cluster.host else folder_variables(cluster)
         if self._port_guards:
             hold_guards(cluster, self._port_guards)
@@ -344,13 +348,13 @@ def _end_processes(cluster: ClusterRecord, keep_snapshots: bool) -> None:
     while living := list_cluster_processes(cluster.id) - guard_holders:
         kill_all(living)
     tmp_folder = cluster_tmp_folder(cluster.id)
-    # Each group (one attempt of a job) has a folder here. Jobs under other Unix users get one from
-    # ``record_group``. Trust only folders that no other user can have planted.
-    for record in tmp_folder.glob("job-*"):
-        if is_own_folder(tmp_folder) and is_own_folder(record):
-            clean_up_group(record.name, keep_snapshots)  # also its cgroup
-    # Each project's Unix user has its own variant of the folder, and a cgroup for its warm
-    # launchers (interpreters that have imported a framework).
+    # The folders here name the groups (attempts of jobs) to clean up, including those that run
+    # under other Unix users. Trust only folders that no other user can have planted.
+    for group_folder in tmp_folder.glob("job-*"):
+        if is_own_folder(tmp_folder) and is_own_folder(group_folder):
+            clean_up_group(group_folder.name, keep_snapshots)  # also its cgroup
+    # Each project's Unix user has a cgroup for its warm launchers (interpreters that have imported
+    # a framework). Remove only those of this cluster's users, who have a folder ``<tmp>.<uid>``.
     uids = list_user_folders(tmp_folder).values()
     for uid, cgroup in memory_limits.warm_cgroups().items():
         if uid in uids:

@@ -142,7 +142,7 @@ def _detect_gpus() -> tuple[str, list[str] | None]:
     )
     usable = usable_gpus(variable, os.environ, vendor.get_current_node_num_accelerators())
     if usable is not None:
-        # Ray refuses to start if only AMD's other variable is set.
+        # On AMD, Ray refuses to start if ROCR_VISIBLE_DEVICES is set without HIP_VISIBLE_DEVICES.
         os.environ[variable] = ",".join(usable)
     return variable, usable
 

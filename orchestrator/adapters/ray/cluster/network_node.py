@@ -104,6 +104,7 @@ def run_ray_node(
     if head is not None:
         check_reachable(head)
     defaults = ray_environment(token=None)
+    # The wait time is the limit for one check of whether the raylet has registered.
     defaults |= {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "5"}
     for name, value in defaults.items():
         os.environ.setdefault(name, value)  # before Ray is imported
@@ -142,8 +143,9 @@ def run_ray_node(
                 say,
             )
         return
-    # A process has ended. Without its head, this node cannot rejoin, and a reboot during that wait
-    # would come without a drain. So park now, and give up if the head returns.
+    # One of Ray's processes has ended. If the head is gone too, this node cannot rejoin until the
+    # head returns. A reboot in that time would come without a drain, and lose the snapshots. So
+    # park them now. Give that up if the head returns, unless we have been asked to stop.
     if head is not None and _is_unreachable(head):
         park_snapshots(parking, set(), lambda: stop.is_set() or _is_unreachable(head), say)
     kind, process = dead_processes[0]
@@ -180,6 +182,7 @@ def _start_node(machine: MachineOptions, temp_dir: str, head: str | None, port: 
     # Patch Ray, so that the raylet starts without the helper processes that we don't need.
     node_processes.prepare_raylets()
     address = machine.address or services.get_node_ip_address(head)
+    # Unless the user has set an amount, offer jobs 80 % of the memory that this process may use.
     memory_bytes = (
         capacity.usable_memory() * 0.8 if machine.memory_gb is None else machine.memory_gb * 2**30
     )

@@ -196,6 +196,10 @@ class NodeDrain:
             self._warn_if_needed(problem or "it was interrupted")
 
     def _warn_if_needed(self, problem: str) -> None:
+        """Warn if the head has never answered, or if we still wait for some groups.
+
+        ``problem`` says why the drain ends now.
+        """
         if self._awaited is None:
             self._say(f"warning: this node stops without a drain, because {problem}")
         elif self._awaited:
@@ -278,6 +282,7 @@ class _ReservationCache:
 
         self.has_seen_any = False
         self._node = node
+        # Open our own connection to the head's tables of placement groups and actors.
         self._state = GlobalState()
         options = GcsClientOptions.create(
             node.gcs_address, None, allow_cluster_id_nil=True, fetch_cluster_id_if_nil=False

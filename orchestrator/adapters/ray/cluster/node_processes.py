@@ -35,8 +35,9 @@ def start_ray_node(outlives_us: bool, **parameters: Any) -> Node:
 
     Without ``gcs_address``, it is the head of a new cluster.
 
-    ``outlives_us``: whether its processes survive this one. ``parameters``: of RayParams. Raises
-    RuntimeError if the raylet exits.
+    ``outlives_us`` says whether the node's processes survive this process. It is True only for the
+    nodes of the embedded cluster, which KeepStep starts on the server's machine. ``parameters`` go
+    to RayParams. Raises RuntimeError if the raylet exits.
     """
     from ray._private.node import Node
     from ray._private.parameter import RayParams
@@ -49,8 +50,7 @@ def start_ray_node(outlives_us: bool, **parameters: Any) -> Node:
             """
 
         def check_version_info(self) -> None:
-            # Only the embedded cluster's nodes outlive us. A machine that joins must also have the
-            # versions that the head has published.
+            # A machine that joins must also have the versions that the head has published.
             if not outlives_us:
                 _compare_versions(self)
             super().check_version_info()
@@ -112,8 +112,9 @@ def _wait_for_raylet(node: Node) -> None:
 def prepare_raylets(variables: Mapping[str, Mapping[str, str]] | None = None) -> None:
     """Make this process start raylets without their two Python helpers, which we don't need.
 
-    This wraps the function with which Ray starts processes, and replaces the raylet's options that
-    ``HELPERS`` lists. Call it once, before ``start_ray_node``.
+    The helpers are Ray's dashboard agent and runtime environment agent. We wrap the function with
+    which Ray starts processes, and replace the helpers' commands and ports in the raylet's options
+    with those in ``HELPERS``. Call this once, before ``start_ray_node``.
 
     ``variables``: by node name, additions to the environment of its raylet and workers.
     """

@@ -99,6 +99,8 @@ class SessionFolder:
 
     def _repair(self) -> None:
         """Recreate missing folders, and link to our descriptors in place of removed files."""
+        # If a cleaner has removed the private folder, another user may have created one of that
+        # name. So first make sure that it exists and is ours.
         self._claim_folder()
         # Our lock makes systemd-tmpfiles skip the folder. A recreated folder needs a new lock.
         if self._held.list_removed():
@@ -114,7 +116,8 @@ class SessionFolder:
             for path, descriptor in self._descriptors.items()
         }
         targets[self._session.with_name("session_latest")] = self._session
-        # The name of a dead socket must stay free for a node that restarts.
+        # Link each missing name to its target, unless that is a socket on which nothing listens
+        # anymore. Such a name must stay free for a node that restarts.
         for path, target in targets.items():
             if not os.path.lexists(path) and not _is_dead_socket(target):
                 path.symlink_to(target)
@@ -127,6 +130,7 @@ class SessionFolder:
 
     def trim_logs(self) -> None:
         """Remove excess logs of dead workers, and empty oversized logs. Raises OSError."""
+        # Make sure that the folder is still ours, because another user could plant links in it.
         self._claim_folder()
         stats = {
             path: path.lstat()
@@ -155,6 +159,7 @@ def _is_dead_socket(path: Path) -> bool:
 def main() -> None:
     """Tend the session folder ``argv[1]`` while the process ``argv[2]`` runs."""
     session = Path(sys.argv[1])
+    # The session lies in Ray's folder, and that lies in our private one.
     folder = SessionFolder(session.parents[1], session)
     with contextlib.suppress(psutil.NoSuchProcess):
         head = psutil.Process(int(sys.argv[2]))

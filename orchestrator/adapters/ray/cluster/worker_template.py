@@ -52,7 +52,8 @@ def become_worker(address: str, preload: str) -> None:
     - If a template listens there and forks for us, the fork returns and this process exits.
     - If neither works, this process returns, and imports everything itself.
     """
-    # An outdated template gives up its address instead of forking. The second round takes it.
+    # Try twice. An outdated template frees its address instead of forking, so the second try can
+    # make this process the new template.
     for _ in range(2):
         listener = _listen(address)
         if listener is not None:

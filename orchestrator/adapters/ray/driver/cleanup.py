@@ -49,10 +49,10 @@ class CleanupQueue:
             self._waiting.setdefault(key)
 
     def poll(self, key: str) -> list[int] | None:
-        """Advance the queue, and return the pids of a group that survived SIGKILL.
+        """Advance the queue, and return the pids that survived SIGKILL in the group ``key``.
 
-        Return None if its cleanup has not finished. A result is returned only once. Raises what
-        the task raised.
+        Return None if that group's cleanup has not finished. A result is returned only once. Raises
+        what the cleanup task raised.
         """
         if self._keys_in_task:
             self._collect_task()

@@ -140,6 +140,8 @@ class DriverClient:
         return None
 
     def _is_too_large(self) -> bool:
+        # On a large cluster, even a new driver may need that much memory. The minimum age keeps us
+        # from replacing it again and again.
         if time.monotonic() - self._started_at < MIN_LIFE_S:
             return False
         try:

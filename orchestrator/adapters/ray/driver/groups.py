@@ -108,15 +108,16 @@ class RayGroups:
         begin, result = (
             (_begin_local_cleanup, _poll_local_cleanup) if here else (_begin_cleanup, _poll_cleanup)
         )
-        # By whether snapshots stay.
+        # Two ways to clean up nodes: the key says whether snapshots stay in shared memory.
         self._cleanups = {
             keep: ClusterCleanup(partial(begin, keep), result) for keep in (False, True)
         }
-        # By group that is being removed. We remember them, because its placement groups go first.
+        # By group that is being removed: the ids of its nodes. Its placement groups are released
+        # before the nodes are cleaned up, so a second try could not look them up.
         self._reserved_node_ids: dict[str, set[str]] = {}
         # By group: the ids of its copy holders' nodes, which have no placement group.
         self._copy_holder_ids: dict[str, set[str]] = {}
-        # By group of which only killed processes are left. The time is monotonic.
+        # By group: the monotonic time since which its processes have survived SIGKILL.
         self._killed_since: dict[str, float] = {}
         # The coordinators that answered the last ``observe``, by group.
         self._responsive: dict[tuple[str, int], ActorHandle] = {}
@@ -200,7 +201,7 @@ class RayGroups:
     def existing(self, spared: Collection[str] = ()) -> set[tuple[str, int]]:
         """Return (job id, attempt) of every group that still has anything in Ray or on a node.
 
-        ``spared``: see ``OrphanFinder.groups``.
+        ``spared``: keys of groups whose processes do not count as orphans, such as warm-ups.
         """
         # The parser expects names of actors, which have a dot after the group's key.
         return call_with_timeout(
@@ -435,8 +436,9 @@ class RayGroups:
     def _sweep(self, key: str, node_ids: set[str], keep_snapshots: bool) -> None:
         """End a group's processes and free its shared memory without the help of its agents.
 
-        Covers those of ``node_ids`` that still live, or all living nodes if there are none. Raises
-        Unavailable while a node has not finished, so that the caller tries again.
+        Covers those of ``node_ids`` that still live, or all living nodes if there are none, and
+        the nodes of its copy holders. Raises Unavailable while a node has not finished, so that
+        the caller tries again.
 
         A process that survives SIGKILL hangs in the kernel, in a driver or file system. We raise
         for KERNEL_S, and then count it as ended, because it executes no more code. A later search

@@ -110,7 +110,8 @@ class IdleWorkers:
         with ThreadPoolExecutor(8, "idle-workers") as pool:
             while True:
                 self._wait_for_check()
-                tend = partial(self._check_node, at_once=self._job_ends.is_set())
+                # If a job has just ended, the next one may follow at once, so refill without delay.
+                check_node = partial(self._check_node, at_once=self._job_ends.is_set())
                 self._job_ends.clear()
                 try:
                     nodes = (
@@ -118,7 +119,9 @@ class IdleWorkers:
                         if self._is_leader()
                         else {}
                     )
-                    self._refills = dict(zip(nodes, pool.map(tend, nodes.values()), strict=True))
+                    self._refills = dict(
+                        zip(nodes, pool.map(check_node, nodes.values()), strict=True)
+                    )
                 except Exception:
                     _log.exception("starting idle workers failed; retrying")
                     time.sleep(WORKER_START_S)

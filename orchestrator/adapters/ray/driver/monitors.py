@@ -96,33 +96,41 @@ def common_offset(offsets: list[float]) -> float:
 
 
 def report_machine(workers: Sequence[MonitoredNode]) -> HealthReport | None:
-    """Merge the reports of the workers that share a machine's name; None if none has answered."""
+    """Merge the reports of the workers that share a machine's name; None if none has answered.
+
+    ``workers`` is ordered oldest first. Adds a warning if they turn out to be different machines.
+    """
     reports = {worker.node_id: worker.report for worker in workers if worker.report is not None}
     if len(workers) == 1 or not reports:
         return workers[0].report
     merged = machine_reports.merge_reports(reports)
-    # Different boot ids mean that different machines use this name. Count only reports since the
-    # newest worker came, because a dead worker from before a reboot has another id too.
-    since = workers[-1].listed_at
+    # Different boot ids mean that different machines use this name. But a dead worker from before a
+    # reboot has another id too, so count only reports that were made after the newest worker came.
+    # ``real`` is the monitor's state for the real devices, as opposed to simulated ones.
+    newest_joined_at = workers[-1].listed_at
     boot_ids = {
         load_monitor_state(report.memory).real.boot_id
         for report in reports.values()
-        if report.at > since and report.settled
+        if report.at > newest_joined_at and report.settled
     }
     if len(boot_ids) > 1:
         message = "Different machines have this name, so they share cordons and faults"
         remedy = "Give each its own host name or --name."
         merged = replace(
             merged,
-            conditions=(*merged.conditions, make_warning(NAME_SHARED, message, since, remedy)),
+            conditions=(
+                *merged.conditions,
+                make_warning(NAME_SHARED, message, newest_joined_at, remedy),
+            ),
         )
     return replace(merged, settled=merged.settled and len(reports) == len(workers))
 
 
 def pass_on_faults(gone: HealthReport, heir: HealthReport, rules: HealthRules) -> HealthReport:
-    """Return a worker's report with the conditions of a sibling that has left.
+    """Return the report ``heir`` with the conditions of ``gone``, the report of a departed worker.
 
-    A latched fault must outlive its container.
+    Both workers are on one machine, and a latched fault must outlive the container that found it.
+    The result is not ``settled``, because the caller starts a new monitor from it.
     """
     memory = machine_reports.add_conditions(heir.memory, [gone.memory])
     return replace(
@@ -138,8 +146,9 @@ class RayMonitors:
 
     ``here``: the whole cluster runs on this machine, so its head needs no monitor of its own.
 
-    ``listing`` returns ``RayNodes.listing``, which each reconciler pass renews. ``activity``: see
-    IdleWorkers.
+    ``listing`` returns Ray's list of nodes and its time; each reconciler pass renews that list.
+    Setting ``activity`` tells IdleWorkers, which keeps one unused Ray worker process on every node,
+    that a node may need a new one. ``warm`` says which frameworks the nodes import in advance.
     """
 
     def __init__(
@@ -321,7 +330,8 @@ class RayMonitors:
             self._listed_at = listed_at
         self._start_due_monitors(settings, now)
         nodes = self._nodes.values()
-        # The clock offset that most nodes share. ``_poll`` does not blame a node for that much.
+        # If most nodes share an offset from the server's clock, the server's clock is wrong.
+        # ``_poll`` does not count that offset against a node.
         common_offset_s = common_offset(
             [node.clock_offset_s for node in nodes if node.clock_offset_s is not None]
         )
@@ -344,7 +354,9 @@ class RayMonitors:
     def _start_due_monitors(self, settings: MonitorSettings, now: float) -> None:
         """Start a few of the missing monitors, so that Ray can still start jobs meanwhile.
 
-        A node with a recording, a file that stands in for its real devices, skips the first delay.
+        A new node's monitor waits until ``start_at``, so that the node's jobs start first. A node
+        with a recording (simulated devices for a fault drill) skips that wait, but not the backoff
+        after a failed monitor.
         """
         unmonitored = [node for node in self._nodes.values() if node.actor is None]
         due = [
@@ -365,6 +377,7 @@ class RayMonitors:
         for node_id in sorted(alive.keys() - monitored.keys()):
             raw = alive[node_id]
             name = name_of_raylet(raw)
+            # A node that offers Ray no CPUs, such as the head, cannot run jobs.
             runs_jobs = "CPU" in raw["Resources"]
             # If the whole cluster runs on this machine, the monitors of its nodes cover the head
             # too.
@@ -377,6 +390,7 @@ class RayMonitors:
                     start_at=start_at,
                     runs_jobs=runs_jobs,
                 )
+                # Tell IdleWorkers to start a Ray worker process on the new node.
                 self._activity.set()
         return monitored
 
@@ -407,8 +421,8 @@ class RayMonitors:
 
         on_node = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
         # A monitor also manages its node's warm launchers (interpreters that have imported a
-        # framework). A head gets no policy, or it would end the launchers that its local nodes
-        # share.
+        # framework). The head's monitor must not do that: it would end the launchers of the workers
+        # that run on the same machine.
         warm = self._warm if node.runs_jobs else None
         memory = _get_monitor_memory(node, settings)
         # The saved memory is per machine, so its list of devices may be that of a worker with
@@ -466,8 +480,9 @@ class RayMonitors:
         node.poll_sent_at = None
 
     def _accept_answer(self, node: MonitoredNode, actor: ActorHandle, answer: Answer) -> None:
+        """Store an answer's report, unless its monitor was replaced or we have a newer answer."""
         with self._lock:
-            # An earlier poll must not undo a clear.
+            # A late answer to a poll must not bring back conditions that ``clear`` has ended.
             if node.actor is actor and answer.number > node.answer_number:
                 node.answer_number = answer.number
                 node.report = answer.report
@@ -556,6 +571,7 @@ def _excuse_gpu_failure(result: CheckResult) -> CheckResult:
 
 
 def _await_answers(calls: list[Any], limit_s: float) -> list[Any]:
+    """Return the results of calls to monitors. Raises Unavailable if one fails or is too slow."""
     import ray
 
     try:

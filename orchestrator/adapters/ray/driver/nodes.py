@@ -81,6 +81,7 @@ class RayNodes:
     def _drop_long_lost(self, raw_nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Leave out the nodes that have been lost for too long, or are back under the same name."""
         now = self._clock.now()
+        # Only a node that can run jobs takes the place of a lost one. A head may have no CPUs.
         living_names = {
             name_of_raylet(raw) for raw in raw_nodes if raw["Alive"] and "CPU" in raw["Resources"]
         }
@@ -159,6 +160,7 @@ def _convert_node(raw: dict[str, Any], free: dict[str, float]) -> Node:
         free_memory_gb=free.get("memory", 0.0) / _GIB,
         head="node:__internal_head__" in total,
         conditions=() if raw["Alive"] else (raw["DeathReasonMessage"] or "does not respond",),
+        # This label of Ray only repeats the node's id.
         labels={name: value for name, value in raw["Labels"].items() if name != "ray.io/node-id"},
     )
 

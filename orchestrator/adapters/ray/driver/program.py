@@ -101,12 +101,14 @@ def _start_adapters(
     from orchestrator.adapters.ray.driver.nodes import RayNodes
     from orchestrator.adapters.ray.driver.warm_ups import RayWarmUps
 
+    # ``here`` is empty unless the whole cluster runs on this machine.
     is_local = bool(cluster.here)
     report_news = partial(_report_news, responses, activity)
     groups = RayGroups(report_news, cluster.namespace, here=is_local, warm=cluster.warm)
     nodes = RayNodes(SteadyClock(), here=is_local)
     monitors = RayMonitors(lambda: nodes.listing, activity, here=is_local, warm=cluster.warm)
-    # It runs in its own thread, and only while this server leads and so wants monitors.
+    # IdleWorkers keeps an unused Ray worker ready on each node. It runs in its own thread, and acts
+    # only while this server is the leader, which is when monitors are wanted.
     if cluster.warm.frameworks:
         IdleWorkers(monitors.are_wanted, activity, job_ends)
     warm_ups = RayWarmUps(cluster.namespace, cluster.warm.frameworks)

@@ -47,6 +47,8 @@ class RayWarmUps:
 
     def warm_up(self, spec: GroupSpec, secrets: Secrets) -> str | None:
         """Get the only node of ``spec`` ready for its job. Return why that failed, or None."""
+        # A job that must run as its own Unix user needs KeepStep's TLS certificates. This raises
+        # Unavailable if Ray uses an operator's instead.
         if spec.unix_user and not spec.unix_user.optional:
             check_certificates_for_unix_user()
         # The warm-up gets an id of its own. Under the job's id, its leftovers would hold up the
@@ -58,7 +60,8 @@ class RayWarmUps:
         node_id = spec.nodes[0].node_id
         end_event = threading.Event()
         self._end_events[node_id] = end_event
-        # It has not ended yet. The search for orphans spares all groups in this dict.
+        # Infinity means that the warm-up has not ended yet. A warm-up looks like an orphaned job,
+        # so the cleanup of orphans spares everything that is listed in ``_ended_at``.
         self._ended_at[spec.key] = math.inf
         try:
             # Start an extra Ray worker for our actor, so that the node's idle one stays for a job.
@@ -77,6 +80,7 @@ class RayWarmUps:
         try:
             call: Future[str | None] = actor.run.remote(spec, secrets, self._owner).future()
             call.add_done_callback(lambda _: end_event.set())
+            # Wait as long as the job itself would let a node get ready, but at most LONGEST_S.
             end_event.wait(min(spec.ready_s, LONGEST_S))
             return call.result() if call.done() else UNFINISHED
         except ray.exceptions.RayError as error:

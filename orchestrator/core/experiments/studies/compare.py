@@ -284,6 +284,7 @@ def _choose_ranking(
     """
     study = context.study
     keys_at_target = [key for key, job in jobs.items() if not job.missed_target]
+    # If no job has reached the target, this ranking only leads to the verdict "unknown".
     if length is None or not keys_at_target:
         return _rank_jobs(context, jobs, equal_work.match_target(jobs, study))
     samples = equal_work.match_samples(jobs, length, study)
@@ -295,6 +296,7 @@ def _choose_ranking(
             raise UnusableTrialError(_describe_miss(context, [jobs[length.key].name]))
         # Progress is scaled by the job that sets the length, but that job has missed the target.
         # Let one that has reached it set the length instead, with its steps for equal samples.
+        # These steps are listed once for each trial and are all equal, so take the first.
         key = keys_at_target[0]
         length = RunLength(key, samples.steps[key][0])
     by_progress = _rank_jobs(context, jobs, equal_work.match_progress(jobs, length, study))

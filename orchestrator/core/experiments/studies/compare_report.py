@@ -39,12 +39,14 @@ def collect_figures(
 ) -> ComparisonRow:
     """Return a job's figures, for the report's tables and its ``data``.
 
-    ``killed``: its trial with a kill. ``run``: its projected full run. ``labor_cost``: of people's
-    work.
+    ``killed``: the trial that was killed to measure the recovery. ``run``: the projected full run.
+    ``labor_cost``: the wages for the hours that people spend on this job, if those are given.
     """
     timings = [measure_timing(each) for each in job.runs]
     price_per_s = None if run.hourly is None else run.hourly / HOUR
     lost_cost = None if price_per_s is None else run.lost_s * price_per_s
+    # ``job.distances`` says for each trial whether it has reached the target, and in how many
+    # steps. It is empty if the study has no target.
     steps_to_target = [distance.steps for distance in job.distances if distance.has_reached]
     seconds_to_target = None
     cost_to_target = None

@@ -355,8 +355,9 @@ def _build_all_series(runs: ComparedRuns) -> Iterable[_FingerprintSeries]:
 def _rank_as_cause(series: _FingerprintSeries, step: int) -> tuple[_CauseLikelihood, float]:
     """Return a sort key that is higher for a difference that more likely causes the others.
 
-    A step computes its loss before it updates anything. So if the loss differs, entries that moved
-    as far as usual have only followed it. The key's second item orders entries of equal likelihood.
+    The key is a class of likelihood, then a number that orders the entries within that class.
+    A step computes its loss before it updates anything. So if the loss differs, an entry that
+    deviates by about its usual move is only a consequence: a ``FOLLOWER``.
     """
     # This is the deviation in multiples of how far a step usually moves the value.
     jumps = series.jumps(step)
@@ -367,7 +368,8 @@ def _rank_as_cause(series: _FingerprintSeries, step: int) -> tuple[_CauseLikelih
     if series.entry.kind is FingerprintKind.METRIC:
         if series.is_loss:
             return _CauseLikelihood.LOSS, jumps
-        return _CauseLikelihood.FOLLOWER, -1.0  # after all state that only follows
+        # ``jumps`` is never negative, so other metrics rank below all other followers.
+        return _CauseLikelihood.FOLLOWER, -1.0
     if series.entry.kind is FingerprintKind.DISCRETE:
         is_single_number = series.at(step).expected is not None  # rather than an array of counts
         return _CauseLikelihood.COUNTER, 1.0 if is_single_number else 0.0

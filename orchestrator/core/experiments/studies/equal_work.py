@@ -120,6 +120,7 @@ def measure_distance(trial: TrialResult, metric: str, target: float) -> TargetDi
         curve[window_end].step - trial.first_step,
         has_reached=True,
         lag=lag,
+        # The very first mean was already at the target.
         is_instant=window_start == 0,
     )
 
@@ -170,10 +171,13 @@ def match_samples(
 
 
 def match_progress(jobs: Mapping[str, ComparedJob], length: RunLength, study: Study) -> EqualWork:
-    """Scale each job's steps to the target, so that they match the full run of the job ``length``.
+    """Give each job as many steps as it needs to learn as much as the full run ``length``.
 
-    A job that needed twice as many steps to the target gets twice as many for its full run.
+    We assume that the trials' ratio holds: a job that needed twice as many steps to the target as
+    the job of ``length`` gets twice as many for its full run.
     """
+    # The steps to the target, for each trial of each job. A distance was measured on a moving mean,
+    # so subtract the ``lag`` by which that mean trails the metric.
     needed = {
         key: [max(1.0, distance.steps - distance.lag) for distance in job.distances]
         for key, job in jobs.items()

@@ -159,7 +159,10 @@ def _unsaved_seconds(
     step_s = median(measure_timing(run).step_s for run in runs)
     if runs[0].job.spec.resources.nodes > 1:  # another node has a replica of the snapshot
         every = spec.checkpoint.snapshot_every_steps
+        # For "auto", the estimate assumes a snapshot after every step.
         return step_s if every == "auto" else every * step_s
+    # An "auto" checkpoint interval depends on how long a write takes. If no trial has written a
+    # checkpoint, we cannot compute it, and count on no such checkpoints.
     write_times_s = [
         trial.checkpoint.write_seconds for trial in (*runs, killed) if trial and trial.checkpoint
     ]

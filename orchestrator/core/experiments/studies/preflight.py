@@ -99,7 +99,8 @@ def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
         "start_from": None,
         "framework": base_framework(spec.framework),
     }
-    # The probe runs KeepStep's own program on the job's nodes, to measure network and files.
+    # The probe runs KeepStep's own program on the job's nodes, to measure network and files. A job
+    # whose ranks have roles, such as parameter servers, gets no probe.
     probe = {} if spec.roles else {"probe": probe_spec.model_copy(update=probe_changes)}
     repeats = {name: trial_spec(spec, study, name) for name in _name_repeats(study)}
     resumes = resume.plan_trials(
@@ -319,6 +320,7 @@ def _check_exchange(
     The verdict follows the measured wait, because computing hides a part of the exchange. A wait
     that is far longer than the exchange gets a line of its own.
     """
+    # With ``devices_per_node``, even a single rank may exchange gradients, among its replicas.
     if spec.resources.world_size == 1 and not spec.resources.devices_per_node:
         return [PreflightCheck("bandwidth", "ok", "One rank exchanges nothing.")]
     # The exchange is computed from the probe's bandwidth, and the wait is measured in the trial.
@@ -384,6 +386,7 @@ def _check_waiting(trial: TrialResult, wait_share: float) -> PreflightCheck:
 
 
 def _check_latency(spec: JobSpec, timing: TrialTiming, probe: PreflightProbe) -> PreflightCheck:
+    """Check how large a share of a step the smallest exchange between the ranks takes."""
     if spec.resources.world_size == 1:
         return PreflightCheck("latency", "ok", "One rank exchanges nothing.")
     latency_s = probe.latency_seconds
@@ -507,9 +510,9 @@ def _check_precision(context: StudyContext) -> PreflightCheck:
 def _check_memory(spec: JobSpec, trial: TrialResult, probe: PreflightProbe) -> PreflightCheck:
     """Check that the nodes have enough shared memory for the job's snapshots.
 
-    Each rank keeps up to ``SLOTS`` snapshots. But the ranks of a node share the state that is equal
-    on all of them, so only a sharded state needs the full ``max_bytes``. If that does not fit, but
-    two copies of one rank's state do, the check only warns.
+    Each rank keeps two snapshots, and up to ``SLOTS`` while a checkpoint is written. The worst
+    case, ``max_bytes``, is a sharded state. If the state is equal on all ranks, a node's ranks
+    share it, so two copies of one rank's state may be enough. If only those fit, the check warns.
     """
     name = "memory for snapshots"
     state_bytes = trial.facts.state_bytes

@@ -191,6 +191,8 @@ def read_trace(
     fingerprints_left = MAX_FINGERPRINTS
     for (generation, rank), log in sorted(logs.items()):
         for step, state in parse_fingerprints(log, fingerprints_left).items():
+            # The limit is shared by all logs. Even a step without fingerprints takes an entry, so
+            # it counts as one.
             fingerprints_left -= max(1, len(state))
             states[step, rank] = state
             first_steps.setdefault(generation, step)
@@ -224,6 +226,7 @@ def choose_pause_steps(steps: int, ends: Sequence[int] = ()) -> tuple[int, int]:
     """
     kill_after = _largest_prime_up_to(steps * 4 // 10)
     suspend_after = max(kill_after + 1, _largest_prime_up_to(steps * 7 // 10))
+    # The kill must come well before the suspend. Take the end of an epoch that is nearest to 40 %.
     early_ends = [end for end in ends if end < suspend_after - 1]
     nearest_end = min(early_ends, key=lambda end: abs(end - kill_after), default=kill_after)
     return nearest_end, suspend_after
@@ -369,6 +372,7 @@ def _check_length(
     """Return the verdict "differs" if restarts change where the training ends; else None."""
     expected_end = undisturbed.steps[-1]
     actual_end = disturbed.steps[-1]
+    # If even the undisturbed trials end at different steps, the restarts are not to blame.
     do_undisturbed_agree = expected_end == repeated.steps[-1]
     if actual_end != expected_end and do_undisturbed_agree:
         text = (

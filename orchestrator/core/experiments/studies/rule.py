@@ -62,12 +62,14 @@ def advance_study(
 ) -> None:
     """Add a study's next moves: steer its running trial, start the next one, or conclude."""
     assert job.spec.study is not None
+    # A trial is settled once its job has ended, or was deleted and is None.
     for member, trial_job in experiment.active:
         if trial_job is None or trial_job.state.final:
             decision.members.append(replace(member, status=MemberStatus.SETTLED))
         elif member.name in experiment.trials:
             _steer_trial(experiment.trials[member.name], job.spec.study, decision, now)
-    are_results_missing = len(experiment.trials) < decision.state.started  # they come from storage
+    # Wait until no trial is active, and the results of all started ones were read from storage.
+    are_results_missing = len(experiment.trials) < decision.state.started
     if experiment.active or are_results_missing:
         return
     # Try to conclude. If that needs another trial, the exception says which.
@@ -109,8 +111,9 @@ def _steer_trial(
     stopped if it reports no steps, or has reached the study's target.
     """
     job = trial.job
-    # A study does not wait out the pause after lost attempts. Real trials fail instead of pausing,
-    # so this concerns only the probe of a preflight, which has no ``spec.trial``.
+    # ``retry_at`` is set while a job backs off after lost attempts. A study cancels it instead of
+    # waiting. Real trials fail instead of backing off, so this concerns only the probe job of a
+    # preflight study, which has no ``spec.trial``.
     if job.turn.retry_at is not None and job.desired is DesiredJobState.RUN:
         decision.requests[job.id] = DesiredJobState.CANCEL
     if job.spec.trial is None or job.desired is DesiredJobState.CANCEL:

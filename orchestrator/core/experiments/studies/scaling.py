@@ -109,6 +109,7 @@ def conclude_study(context: StudyContext) -> Findings:
     Raises TrialNeededError while a trial is missing, and UnusableTrialError if there is no answer.
     """
     trials_by_nodes, failures = _run_trials(context)
+    # The global batch of each size: the samples of one step over all ranks. None if it is unknown.
     batches = [results[0].facts.global_batch for results in trials_by_nodes.values()]
     are_batches_known = all(batches)
     batch_grows, batch_text = _detect_batch_growth(batches, context.study)
@@ -163,7 +164,8 @@ def _estimate_runs(
 ) -> dict[int, RunEstimate]:
     """Project the full run for each number of nodes.
 
-    All train on as many samples as the job would in ``steps`` steps on the nodes in its spec.
+    To be comparable, all sizes train on the same number of samples: as many as the job would see in
+    ``steps`` steps on the number of nodes in its spec.
     """
     spec_nodes = context.spec.resources.nodes
     # No trial may have run at that size, so scale the batch of the nearest one.
@@ -188,9 +190,10 @@ def _recommend_size(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 
 def _run_trials(context: StudyContext) -> tuple[dict[int, list[TrialResult]], list[str]]:
-    """Return the trials by size, and why sizes are missing.
+    """Return the results of the trials by size, and a message for each size that has failed.
 
-    A size that fails once, for example for lack of memory, does not run again.
+    A size that fails once, for example for lack of memory, does not run again, but keeps its
+    earlier results. Raises UnusableTrialError if fewer than two sizes are left to compare.
     """
     by_nodes = dict[int, list[TrialResult]]()
     failed = dict[int, str]()
@@ -284,7 +287,8 @@ def _find_cause(size: ScalingPoint, base: ScalingPoint) -> str:
             - base.node_seconds_per_sample(field_by_cause[name])
         ),
     )
-    # Computing is what remains of a step after the measured waits, so it includes any other.
+    # Computing is what remains of a step after the measured waits. So it includes any wait that was
+    # not measured (None).
     has_hidden_waits = any(None in (one.communication, one.data_wait) for one in size.timings)
     return "unknown" if cause == "compute" and has_hidden_waits else cause
 

@@ -79,9 +79,10 @@ class JobLedger:
 
     @property
     def largest_waste(self) -> WasteFinding | None:
-        """The largest waste.
+        """The job's largest kind of wasted time, with advice. None if no waste is notable.
 
-        If the verdict explains it, it has the verdict's more specific advice.
+        ``verdict`` names the bottleneck of the steps. If that bottleneck causes this kind of waste
+        (``explained``), the verdict's advice is more specific, and replaces the general one.
         """
         waste = self.totals.largest_waste
         if waste is None:

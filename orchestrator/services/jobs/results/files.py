@@ -197,6 +197,7 @@ class JobFileReader:
             yield END_OF_TAR
 
         size = sum(len(header(file)) + file.bytes + len(padding(file)) for file in files)
+        # The list of files stays in memory until the download ends, so report its size too.
         memory_bytes = sum(estimate_size(file.path, file.xxh3 or "") for file in files)
         return ArchiveStream(size + len(END_OF_TAR), chunks(), memory_bytes)
 
@@ -225,9 +226,10 @@ class JobFileReader:
     def read(
         self, file: JobFileEntry, start: int, end: int, verify: bool = False
     ) -> Generator[bytes]:
-        """Yield the bytes from ``start`` up to ``end``.
+        """Yield the file's bytes from ``start`` up to ``end``, in chunks.
 
-        ``verify``: raise OSError before the last ones if the checksum is wrong.
+        With ``verify``, the range must be the whole file. If its checksum is wrong, OSError is
+        raised instead of the last chunk, so the caller never gets a damaged file in full.
         """
         folder, name = locate_file(self._root, file.stored_at)
         digest = xxhash.xxh3_64()
