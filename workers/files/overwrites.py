@@ -180,6 +180,9 @@ class OverwriteGuard:
             if not name.isdecimal():  # not a generation's, such as the rest of a ``release``
                 self._files.remove(f"{HELD}/{name}")
                 continue
+            # A later generation means that this agent was replaced. Its successor needs those.
+            if int(name) > self._generation:
+                continue
             earlier = OverwriteGuard(self._files, int(name), self._keep_gb, self._report)
             earlier.keep_overwritten(tick)
             if self._files.stat(self._held_folder) is None:

@@ -86,6 +86,15 @@ def test_a_replaced_agent_cannot_remove_the_copies_that_its_successor_reuses(job
     assert (job.home / "kept/before-generation-2/work/best").stat().st_ino == inode
 
 
+def test_a_replaced_agent_that_begins_late_leaves_the_copies_of_its_successor_alone(job: Job) -> None:
+    job.write(best="good")
+    new = job.restart(2)
+    job.restart(1).release(tick)
+    job.write(best="bad")
+    new.keep_overwritten(tick)
+    assert job.kept() == {"2/work/best": "good"}
+
+
 def test_ranks_may_start_before_large_copies_and_a_lost_race_is_reported(job: Job) -> None:
     job.write(log="old rows", large="x")
     os.truncate(job.work / "large", QUICK_BYTES)
