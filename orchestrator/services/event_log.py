@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from keepstep.reasons import mark_source
+from keepstep.reasons import mark_if_from_job
 from orchestrator.core.model.entities import JobEvent
 from orchestrator.core.nodes.records import NodeEventRecord
 
@@ -22,8 +22,8 @@ def log_events(*events: JobEvent) -> None:
             "rank": event.rank,
             "reason": event.reason,
         }
-        # ``mark_source`` puts "[job]" before a message that contains text written by the job.
-        _log.info("%s", mark_source(event.message, event.source), extra=log_fields)
+        # ``mark_if_from_job`` puts "[job]" before a message that contains text written by the job.
+        _log.info("%s", mark_if_from_job(event.message, event.source), extra=log_fields)
 
 
 def log_node_events(events: Iterable[NodeEventRecord]) -> None:

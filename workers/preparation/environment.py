@@ -43,7 +43,7 @@ from workers.preparation.runtime import PreparedRuntime
 from workers.preparation.uv import UvRunner, end_search_at
 from workers.storage.folders import open_folder, read_small_file
 
-KEEPSTEP = Path(keepstep.__file__).parent
+KEEPSTEP_FOLDER = Path(keepstep.__file__).parent
 PACKAGES = "packages.txt"  # beside the environment, and in the folder of a job with ``setup``
 LIFE_S = 20 * 86400.0  # systemd-tmpfiles deletes files in /var/tmp after 30 days
 SHOWN_CONFLICTS = 800  # characters
@@ -143,7 +143,7 @@ def _compute_cache_key(
     node_facts = (
         interpreter,
         runtime.inherits and interpreter.listing(),
-        KEEPSTEP,
+        KEEPSTEP_FOLDER,
         platform.machine(),
         os.confstr("CS_GNU_LIBC_VERSION"),
     )
@@ -247,7 +247,7 @@ def _build_environment(
     site = venv / f"lib/python{interpreter.minor}/site-packages"
     # Ranks use the node's own KeepStep. The .pth file lets its startup hooks load even if a script
     # replaces PYTHONPATH.
-    (site / "keepstep").symlink_to(KEEPSTEP)
+    (site / "keepstep").symlink_to(KEEPSTEP_FOLDER)
     (site / "keepstep-hooks.pth").write_text(PATH_LINE)
     if runtime.inherits:
         (site / "inherited.pth").write_text(interpreter.path_file)

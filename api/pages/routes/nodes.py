@@ -102,7 +102,7 @@ def act_on_node(
     form: CheckedForm,
 ) -> Response:
     try:
-        service, reason = _read_actor_and_reason(use_cases, form)
+        service, reason = _read_service_and_reason(use_cases, form)
         match action:
             case "cordon" | "drain":
                 view = service.cordon(
@@ -130,14 +130,14 @@ def confirm_breaker_reset(request: Request) -> Response:
 @router.post(BREAKER)
 def reset_breaker(request: Request, use_cases: InjectedUseCases, form: CheckedForm) -> Response:
     try:
-        service, reason = _read_actor_and_reason(use_cases, form)
+        service, reason = _read_service_and_reason(use_cases, form)
         service.reset_breaker(reason)
     except RefusedError as refused:
         return render_page(request, "nodes/breaker.html", 422, form=form, refused=refused)
     return redirect("/nodes")
 
 
-def _read_actor_and_reason(use_cases: UseCases, form: CheckedForm) -> tuple[NodeService, str]:
+def _read_service_and_reason(use_cases: UseCases, form: CheckedForm) -> tuple[NodeService, str]:
     """Return the node service, acting in the name that the form gives, and the form's reason.
 
     Raises RefusedError if the fields break the limits of the REST API.

@@ -2,8 +2,8 @@
 
 An attempt is one placement of a job on nodes, and a generation is one start of all its ranks. An
 incident is one failure and its recovery. Its verification says whether the resume was exact, and
-its warnings say that the resume may be wrong. ``mark_source`` labels text that the job may have
-written itself.
+its warnings say that the resume may be wrong. ``mark_if_from_job`` labels text that the job may
+have written itself.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from keepstep.cli.output.follow import follow_events, format_log_time, sort_even
 from keepstep.cli.output.follow import follow_logs as follow_log
 from keepstep.cli.output.terminal import LogPrinter
 from keepstep.common.formatting.units import format_duration
-from keepstep.reasons import mark_source
+from keepstep.reasons import mark_if_from_job
 
 if TYPE_CHECKING:
     from keepstep.schemas import Incident
@@ -166,7 +166,7 @@ def events(
                     show.format_time(event["at"]),
                     event["reason"],
                     event["generation"],
-                    mark_source(event["message"], event["source"]),
+                    mark_if_from_job(event["message"], event["source"]),
                 ]
                 for event in sort_events(items)
             ],
@@ -200,7 +200,7 @@ def incidents(
                 _name_restore_source(i),
                 _format_lost_time([i]),
                 i.get("verification"),
-                mark_source(i["message"]),
+                mark_if_from_job(i["message"]),
             ]
             for i in items
         ],
@@ -214,7 +214,7 @@ def incidents(
     # The terminal was too narrow for the messages, so print at least the newest.
     elif "MESSAGE" not in shown_columns:
         print()
-        show.print_line(f"Newest: {mark_source(items[-1]['message'])}")
+        show.print_line(f"Newest: {mark_if_from_job(items[-1]['message'])}")
         if len(items) > 1:
             show.print_line("`keepstep events JOB` describes the earlier ones.")
     _print_incident_remarks(items)
@@ -258,7 +258,7 @@ def attempts(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -
                     [node["name"] for node in attempt["nodes"]],
                     show.format_time(attempt["created_at"]),
                     show.format_time(attempt["ended_at"]),
-                    mark_source(attempt["message"]),
+                    mark_if_from_job(attempt["message"]),
                 ]
                 for attempt in items
             ],
@@ -298,7 +298,7 @@ def _describe_verification(incident: Incident) -> str:
     detail = incident["verification_detail"]
     # The warnings are printed next, so don't repeat a detail that one of them has.
     is_in_warning = any(warning["message"].startswith(detail) for warning in incident["warnings"])
-    return f"{result}." if is_in_warning else f"{result}. {mark_source(detail)}"
+    return f"{result}." if is_in_warning else f"{result}. {mark_if_from_job(detail)}"
 
 
 def _print_incident_summary(items: Sequence[Incident]) -> None:

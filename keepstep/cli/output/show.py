@@ -24,7 +24,7 @@ from keepstep.cli.output.layout import (
 )
 from keepstep.cli.output.terminal import RESET, escape_controls, raw_stream
 from keepstep.common.formatting.units import format_bytes, format_duration
-from keepstep.reasons import CONTROL, RECURRING, mark_source
+from keepstep.reasons import CONTROL, RECURRING, mark_if_from_job
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -258,7 +258,7 @@ def print_upload_summary(summary: dict[str, Any]) -> None:
 
 
 def format_event(event: Mapping[str, Any]) -> str:
-    return f"{event['reason']}: {mark_source(event['message'], event['source'])}"
+    return f"{event['reason']}: {mark_if_from_job(event['message'], event['source'])}"
 
 
 def format_warnings(warnings: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -280,7 +280,7 @@ def format_warnings(warnings: Sequence[Mapping[str, Any]]) -> list[str]:
 def format_message(job: Mapping[str, Any]) -> str:
     """Return the job's message, marked with its source unless KeepStep itself wrote it."""
     # An older server sends no source.
-    return mark_source(job["message"], job.get("message_source", CONTROL))
+    return mark_if_from_job(job["message"], job.get("message_source", CONTROL))
 
 
 def format_protection(job: Mapping[str, Any]) -> str:
@@ -293,4 +293,4 @@ def format_protection(job: Mapping[str, Any]) -> str:
     if level in ("", "snapshots"):
         return level
     explanation = ". ".join(filter(None, (job["protection_reason"], job["protection_remedy"])))
-    return f"{level}. {job['protection_cost']}. {mark_source(explanation)}"
+    return f"{level}. {job['protection_cost']}. {mark_if_from_job(explanation)}"

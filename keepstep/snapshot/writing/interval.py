@@ -54,9 +54,8 @@ class SnapshotInterval:
         A device runs behind the host, so the measured step times only show how long it took to
         queue the work. ``seconds`` is how long the device then needed to finish it.
         """
-        queued_steps = max(
-            1, self._steps_since_backlog
-        )  # the count is 0 at a second wait in one step
+        # The count is 0 at a second wait in one step.
+        queued_steps = max(1, self._steps_since_backlog)
         self.backlog_s = seconds / queued_steps
         for i in range(1, min(queued_steps, len(self._step_times)) + 1):
             self._step_times[-i] += self.backlog_s

@@ -58,7 +58,7 @@ def encode_row(table: Table, value: Any, names: Collection[str] | None = None) -
         item = getattr(value, name)
         if name == "id" and item is None:
             continue
-        row[name] = encode_json(item) if is_json[name] else escape_column(item)
+        row[name] = encode_json(item) if is_json[name] else escape_for_text_column(item)
     return row
 
 
@@ -131,7 +131,7 @@ def _flag_json_columns(table: Table) -> dict[str, bool]:
     return {column.name: bool(column.info.get("json")) for column in table.columns}
 
 
-def escape_column(item: Any) -> Any:
+def escape_for_text_column(item: Any) -> Any:
     """Return ``item`` with all characters escaped that a text column cannot hold."""
     return escape_text(str(item)) if isinstance(item, str) else item
 
@@ -145,14 +145,14 @@ def encode_json(item: Any) -> str:
 
 
 def _escape_nested(item: Any) -> Any:
-    """Return ``item`` as plain dicts and lists, with ``escape_column`` applied to all texts."""
+    """Return ``item`` as plain dicts and lists, with all texts escaped for a text column."""
     if is_dataclass(item) and not isinstance(item, type):
         item = asdict(item)
     if isinstance(item, Mapping):
-        return {escape_column(key): _escape_nested(inner) for key, inner in item.items()}
+        return {escape_for_text_column(key): _escape_nested(inner) for key, inner in item.items()}
     if isinstance(item, list | tuple):
         return [_escape_nested(inner) for inner in item]
-    return escape_column(item)
+    return escape_for_text_column(item)
 
 
 def _decode_json(name: str, text: str) -> Any:

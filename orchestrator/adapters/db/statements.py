@@ -15,7 +15,7 @@ from sqlalchemy import Connection, Table, and_, bindparam, delete, insert, or_, 
 from sqlalchemy.dialects import postgresql, sqlite
 
 from keepstep.reasons import EventReason
-from orchestrator.adapters.db.rows import encode_row, escape_column
+from orchestrator.adapters.db.rows import encode_row, escape_for_text_column
 from orchestrator.adapters.db.tables import CHECKPOINTS, EVENTS, JOBS, LABELS, REFERENCES, SECRETS
 from orchestrator.adapters.db.wakeups import wake_servers
 from orchestrator.core.model.entities import Job, JobEvent
@@ -130,13 +130,13 @@ def record_check(connection: Connection, job_id: str, check: CheckpointCheck) ->
         CHECKPOINTS.c.verified_at.is_(None), CHECKPOINTS.c.verified_at < check.at
     )
     is_checkpoint = (
-        CHECKPOINTS.c.job_id == escape_column(job_id),
-        CHECKPOINTS.c.url == escape_column(check.url),
+        CHECKPOINTS.c.job_id == escape_for_text_column(job_id),
+        CHECKPOINTS.c.url == escape_for_text_column(check.url),
     )
     connection.execute(
         update(CHECKPOINTS)
         .where(*is_checkpoint, has_older_result)
-        .values(verified_at=check.at, problem=escape_column(check.problem))
+        .values(verified_at=check.at, problem=escape_for_text_column(check.problem))
     )
 
 

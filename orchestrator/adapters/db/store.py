@@ -62,7 +62,12 @@ from orchestrator.adapters.db.repositories.references import (
 )
 from orchestrator.adapters.db.repositories.user_usage import SqlStoredBytes, enforce_user_limits
 from orchestrator.adapters.db.results import name_columns
-from orchestrator.adapters.db.rows import decode_row, encode_row, escape_column, require_readable
+from orchestrator.adapters.db.rows import (
+    decode_row,
+    encode_row,
+    escape_for_text_column,
+    require_readable,
+)
 from orchestrator.adapters.db.statements import (
     build_guarded_update,
     flag_abandoned,
@@ -340,7 +345,9 @@ class SqlStore(JobQueries):
             add_notifications(connection, build_job_notifications(update))
             add_entries(connection, audit_preemptions(update))
             if update.pruned:
-                pruned = CHECKPOINTS.c.url.in_([escape_column(url) for url in update.pruned])
+                pruned = CHECKPOINTS.c.url.in_(
+                    [escape_for_text_column(url) for url in update.pruned]
+                )
                 connection.execute(
                     delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == update.job.id, pruned)
                 )
@@ -372,7 +379,7 @@ class SqlStore(JobQueries):
         """Return the job's sealed secrets. None if it has none."""
         with read_transaction(self._engine) as connection:
             sealed: str | None = connection.execute(
-                select(SECRETS.c.sealed).where(SECRETS.c.job_id == escape_column(job_id))
+                select(SECRETS.c.sealed).where(SECRETS.c.job_id == escape_for_text_column(job_id))
             ).scalar()
         return sealed
 
@@ -405,7 +412,9 @@ class SqlStore(JobQueries):
         return {
             url
             for (url,) in self._rows(
-                select(CHECKPOINTS.c.url).where(CHECKPOINTS.c.job_id == escape_column(job_id))
+                select(CHECKPOINTS.c.url).where(
+                    CHECKPOINTS.c.job_id == escape_for_text_column(job_id)
+                )
             )
         }
 
@@ -417,7 +426,7 @@ class SqlStore(JobQueries):
         require_readable(TrackedCheckpoint, CHECKPOINTS, new)
         # 0 if no new checkpoint is usable. ``checkpoint_step`` then stays as it is.
         newest_step = max((record.step for record in new if not record.ruined), default=0)
-        is_job = JOBS.c.id == escape_column(job_id)
+        is_job = JOBS.c.id == escape_for_text_column(job_id)
         is_behind = or_(JOBS.c.checkpoint_step.is_(None), JOBS.c.checkpoint_step < newest_step)
         with write_transaction(self._engine) as connection:
             if (
@@ -431,9 +440,11 @@ class SqlStore(JobQueries):
                 [encode_row(CHECKPOINTS, record) for record in new],
                 ("url",),
             )
-            is_gone = CHECKPOINTS.c.url.in_([escape_column(url) for url in gone])
+            is_gone = CHECKPOINTS.c.url.in_([escape_for_text_column(url) for url in gone])
             connection.execute(
-                delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == escape_column(job_id), is_gone)
+                delete(CHECKPOINTS).where(
+                    CHECKPOINTS.c.job_id == escape_for_text_column(job_id), is_gone
+                )
             )
             if newest_step:
                 connection.execute(
@@ -453,8 +464,8 @@ class SqlStore(JobQueries):
         Return False if its job is already being deleted.
         """
         is_checkpoint = (
-            CHECKPOINTS.c.job_id == escape_column(job_id),
-            CHECKPOINTS.c.url == escape_column(url),
+            CHECKPOINTS.c.job_id == escape_for_text_column(job_id),
+            CHECKPOINTS.c.url == escape_for_text_column(url),
         )
         with write_transaction(self._engine) as connection:
             if job_id not in lock_jobs(connection, [job_id]):
@@ -464,13 +475,13 @@ class SqlStore(JobQueries):
 
     def delete_job(self, job_id: str) -> None:
         """Delete a job with all its rows. Its usage and its share in the counters stay."""
-        is_job = JOBS.c.id == escape_column(job_id)
+        is_job = JOBS.c.id == escape_for_text_column(job_id)
         with write_transaction(self._engine) as connection:
             row = connection.execute(select(JOBS.c.id).where(is_job).with_for_update()).first()
             if row is not None:  # else another deletion has archived it already
                 # Keep the job's share in /metrics, and its labels for usage reports.
-                archive_job_metrics(connection, escape_column(job_id))
-                keep_labels(connection, escape_column(job_id))
+                archive_job_metrics(connection, escape_for_text_column(job_id))
+                keep_labels(connection, escape_for_text_column(job_id))
                 connection.execute(delete(JOBS).where(is_job))
 
     def installation(self) -> str:
@@ -545,7 +556,7 @@ def _save_attempt(
 ) -> None:
     """Write an attempt's row. ``same_ranks``: skip its large column of ranks, which is stored."""
     if same_ranks:
-        keys = {"its_job": escape_column(attempt.job_id), "its_number": attempt.number}
+        keys = {"its_job": escape_for_text_column(attempt.job_id), "its_number": attempt.number}
         values = {name: columns[name] for name in _BESIDES_RANKS}
         if connection.execute(_UPDATE_ATTEMPT, values | keys).rowcount:
             return

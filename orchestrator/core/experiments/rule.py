@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from keepstep.reasons import Reason, mark_source
+from keepstep.reasons import Reason, mark_if_from_job
 from orchestrator.core.experiments import sweep
 from orchestrator.core.experiments.decision import ExperimentDecision, ExperimentView
 from orchestrator.core.experiments.studies import rule as study
@@ -118,7 +118,7 @@ def _derive_status(
     waiting = None if has_running else _find_open_member(experiment)
     why_waiting = ""
     if waiting and waiting.reason not in (Reason.SUBMITTED, Reason.AT_RUNG, Reason.RESUMED):
-        why_waiting = f"{waiting.name}: {mark_source(waiting.message, waiting.message_source)}"
+        why_waiting = f"{waiting.name}: {mark_if_from_job(waiting.message, waiting.message_source)}"
     text = "; ".join(filter(None, (summary, why_waiting, experiment.problem)))
     if job.started_at is None and not _has_started_members(experiment):
         return _S.PENDING, waiting.reason if waiting else Reason.SUBMITTED, text

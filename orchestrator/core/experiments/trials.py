@@ -13,7 +13,7 @@ from statistics import fmean, median
 from typing import Any, NamedTuple
 
 from keepstep.protocol.trial_facts import TrialFacts, read_facts
-from keepstep.reasons import Reason, mark_source
+from keepstep.reasons import Reason, mark_if_from_job
 from orchestrator.core.insights.bottleneck import MeanStep, mean_step
 from orchestrator.core.ledger.totals import LedgerTotals
 from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
@@ -163,7 +163,7 @@ class TrialResult:
                 f"{job.name} reached the study's time limit at step {job.best_step or 0}. "
                 "Raise --minutes, or lower --steps."
             )
-        message = mark_source(job.message, job.message_source).rstrip(".")
+        message = mark_if_from_job(job.message, job.message_source).rstrip(".")
         return f"{job.name} ended as {job.state}: {message}. Run `keepstep get {job.id}` for more."
 
 

@@ -262,9 +262,9 @@ def build_running_job(
         labels=_list_node_labels(attempt, nodes),
         leaving=attempt.state in (AttemptState.ENDING, AttemptState.REMOVING) and not is_stuck,
         # It can make room for another job only while it reports, trains and is able to save.
-        cannot_yield=report is None
-        or is_unable_to_save
-        or not (trains and can_vacate(job, cluster)),
+        cannot_yield=(
+            report is None or is_unable_to_save or not (trains and can_vacate(job, cluster))
+        ),
         failed_to_yield=is_unable_to_save,
         # It cannot be preempted during its minimum run, which grows with its time to save and
         # restore.

@@ -514,7 +514,7 @@ class RankProcesses:
     # shutdown
 
     def close(self) -> None:
-        """Free what the ranks have used. Close the launcher first, which ends them."""
+        """Free what the ranks have used. The caller has closed the launcher, which ends them."""
         remove_cgroup(self._drill_cgroup)
         self.master_port.free()
         self.peer_ports.free()

@@ -15,7 +15,7 @@ from orchestrator.adapters.db.repositories.revocation import (
     revoke_tokens,
 )
 from orchestrator.adapters.db.results import name_columns
-from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_column
+from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_for_text_column
 from orchestrator.adapters.db.statements import insert_new
 from orchestrator.adapters.db.tables import OWNERS, PROJECTS, STORED_ITEMS, TOKENS, USERS
 from orchestrator.core.access.permissions import (
@@ -53,7 +53,7 @@ class SqlAccounts:
     def user(self, name: str) -> UserRecord | None:
         with read_transaction(self._engine) as connection:
             row = connection.execute(
-                select(USERS).where(USERS.c.name == escape_column(name))
+                select(USERS).where(USERS.c.name == escape_for_text_column(name))
             ).first()
         return None if row is None else _decode_user(row)
 
@@ -137,7 +137,9 @@ class SqlAccounts:
         ``by`` names the column that must equal ``given``: "id" or "sha256".
         """
         with read_transaction(self._engine) as connection:
-            row = connection.execute(_FIND_TOKEN_BY[by], {"given": escape_column(given)}).first()
+            row = connection.execute(
+                _FIND_TOKEN_BY[by], {"given": escape_for_text_column(given)}
+            ).first()
         if row is None:
             return None
         # The row has the token's columns, then the user's.

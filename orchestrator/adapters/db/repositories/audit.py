@@ -8,7 +8,7 @@ from sqlalchemy import Connection, Engine, insert, select, update
 
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
-from orchestrator.adapters.db.rows import encode_row, escape_column
+from orchestrator.adapters.db.rows import encode_row, escape_for_text_column
 from orchestrator.adapters.db.tables import AUDIT
 from orchestrator.core.access.permissions import AuditRecord
 
@@ -31,7 +31,7 @@ class SqlAudit:
         with write_transaction(self._engine) as connection:
             connection.execute(
                 update(AUDIT).where(AUDIT.c.id == entry_id),
-                {"status": status, **{k: escape_column(v) for k, v in facts.items()}},
+                {"status": status, **{k: escape_for_text_column(v) for k, v in facts.items()}},
             )
 
     def page(
@@ -44,7 +44,7 @@ class SqlAudit:
         """
         # Characters that a text column cannot hold are stored escaped, so escape the filters too.
         query = select(AUDIT).filter_by(
-            **{name: escape_column(wanted) for name, wanted in filters.items()}
+            **{name: escape_for_text_column(wanted) for name, wanted in filters.items()}
         )
         if since is not None:
             query = query.where(AUDIT.c.at >= since)

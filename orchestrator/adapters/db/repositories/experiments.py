@@ -35,7 +35,12 @@ from orchestrator.adapters.db.repositories.leases import guard_lease
 from orchestrator.adapters.db.repositories.notifications import add_notifications
 from orchestrator.adapters.db.repositories.queries import OPEN_STATES
 from orchestrator.adapters.db.results import decode_readable_rows, name_columns
-from orchestrator.adapters.db.rows import decode_columns, encode_json, encode_row, escape_column
+from orchestrator.adapters.db.rows import (
+    decode_columns,
+    encode_json,
+    encode_row,
+    escape_for_text_column,
+)
 from orchestrator.adapters.db.statements import guarded_update, insert_events, insert_job, upsert
 from orchestrator.adapters.db.tables import JOBS, MEMBERS, REPORTS, SECRETS
 from orchestrator.adapters.db.wakeups import wake_servers
@@ -301,12 +306,12 @@ def find_active_experiment(connection: Connection, job_id: str) -> str | None:
     """
     set_ids = select(MEMBERS.c.set_id).join(JOBS, JOBS.c.id == MEMBERS.c.set_id)
     active_sets = set_ids.where(
-        MEMBERS.c.job_id == escape_column(job_id), JOBS.c.state.in_(OPEN_STATES)
+        MEMBERS.c.job_id == escape_for_text_column(job_id), JOBS.c.state.in_(OPEN_STATES)
     )
     member = JOBS.alias("member")
-    member_ids = select(member.c.id).where(member.c.member_of == escape_column(job_id))
+    member_ids = select(member.c.id).where(member.c.member_of == escape_for_text_column(job_id))
     retries = set_ids.where(
-        MEMBERS.c.job_id.in_(member_ids), MEMBERS.c.set_id != escape_column(job_id)
+        MEMBERS.c.job_id.in_(member_ids), MEMBERS.c.set_id != escape_for_text_column(job_id)
     )
     set_id: str | None = (
         connection.execute(active_sets.limit(1)).scalar()

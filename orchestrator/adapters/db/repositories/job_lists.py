@@ -28,7 +28,7 @@ from sqlalchemy import (
 
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.results import decode_readable_rows
-from orchestrator.adapters.db.rows import escape_column
+from orchestrator.adapters.db.rows import escape_for_text_column
 from orchestrator.adapters.db.tables import JOBS, LABELS
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import ACTIVE, JobState
@@ -72,21 +72,21 @@ def build_job_filters(
     A job must have all ``labels``, and ``text`` in its name or id. Members of a set match only if
     ``member_of`` names it.
     """
-    conditions = [JOBS.c.member_of == escape_column(member_of)]
+    conditions = [JOBS.c.member_of == escape_for_text_column(member_of)]
     if state is not None:
-        conditions.append(JOBS.c.state == escape_column(state))
+        conditions.append(JOBS.c.state == escape_for_text_column(state))
     if project:
-        conditions.append(JOBS.c.project == escape_column(project))
+        conditions.append(JOBS.c.project == escape_for_text_column(project))
     if user:
-        conditions.append(JOBS.c.user == escape_column(user))
+        conditions.append(JOBS.c.user == escape_for_text_column(user))
     for key, label in labels.items():
         # No job has a label with characters that the database would reject.
-        is_storable = escape_column(key + label) == key + label
+        is_storable = escape_for_text_column(key + label) == key + label
         is_label = and_(LABELS.c.key == key, LABELS.c.value == label) if is_storable else false()
         conditions.append(JOBS.c.id.in_(select(LABELS.c.job_id).where(is_label)))
     if text:
-        in_name = JOBS.c.name.icontains(escape_column(text), autoescape=True)
-        in_id = JOBS.c.id.icontains(escape_column(text), autoescape=True)
+        in_name = JOBS.c.name.icontains(escape_for_text_column(text), autoescape=True)
+        in_id = JOBS.c.id.icontains(escape_for_text_column(text), autoescape=True)
         conditions.append(or_(in_name, in_id))
     return conditions
 

@@ -33,7 +33,7 @@ from sqlalchemy import (
 
 from orchestrator.adapters.db.engine import read_transaction
 from orchestrator.adapters.db.results import decode_readable_rows, select_without
-from orchestrator.adapters.db.rows import encode_row, escape_column
+from orchestrator.adapters.db.rows import encode_row, escape_for_text_column
 from orchestrator.adapters.db.statements import upsert
 from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS, LABELS, PAST_LABELS, PERIODS
 from orchestrator.core.actions import JobUpdate
@@ -190,8 +190,8 @@ def _choose_grouping(group_by: str | None) -> tuple[FromClause, ColumnElement[An
     # Periods outlive their job. So its labels and its user come from the tables of present jobs, or
     # else from PAST_LABELS, which keeps the user as a label too.
     if label:
-        of_present = select(LABELS).where(LABELS.c.key == escape_column(label))
-        of_deleted = select(PAST_LABELS).where(PAST_LABELS.c.key == escape_column(label))
+        of_present = select(LABELS).where(LABELS.c.key == escape_for_text_column(label))
+        of_deleted = select(PAST_LABELS).where(PAST_LABELS.c.key == escape_for_text_column(label))
         values = union_all(of_present, of_deleted).subquery()
     elif kind == "user":
         of_deleted = select(PAST_LABELS).where(PAST_LABELS.c.key == _USER_KEY)
@@ -280,7 +280,7 @@ def _save_periods(
     owner = {
         "job_id": job.id,
         "attempt": attempt,
-        "name": escape_column(name),
+        "name": escape_for_text_column(name),
         "project": job.project,
         "member_of": job.member_of,
     }

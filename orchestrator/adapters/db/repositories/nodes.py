@@ -18,7 +18,7 @@ from orchestrator.adapters.db.repositories.gpu_history import add_samples, read_
 from orchestrator.adapters.db.repositories.leases import guard_lease
 from orchestrator.adapters.db.repositories.notifications import add_notifications
 from orchestrator.adapters.db.results import decode_readable_rows
-from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_column
+from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_for_text_column
 from orchestrator.adapters.db.statements import insert_new, upsert
 from orchestrator.adapters.db.tables import (
     ATTEMPTS,
@@ -175,7 +175,7 @@ class SqlNodes:
         """Return the newest events of a node, or (None) of the cluster, oldest first."""
         query = (
             select(NODE_EVENTS)
-            .where(NODE_EVENTS.c.node == escape_column(name))
+            .where(NODE_EVENTS.c.node == escape_for_text_column(name))
             .order_by(NODE_EVENTS.c.id.desc())
             .limit(limit)
         )

@@ -21,7 +21,7 @@ from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories.leases import guard_lease
 from orchestrator.adapters.db.repositories.revocation import lock_creator
 from orchestrator.adapters.db.results import name_columns
-from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_column
+from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_for_text_column
 from orchestrator.adapters.db.statements import insert_new
 from orchestrator.adapters.db.tables import (
     ATTEMPTS,
@@ -163,7 +163,9 @@ class SqlOutbox:
     def remove_target(self, name: str) -> None:
         """Remove a target with the notifications that wait for it."""
         with write_transaction(self._engine) as connection:
-            connection.execute(delete(TARGETS).where(TARGETS.c.name == escape_column(name)))
+            connection.execute(
+                delete(TARGETS).where(TARGETS.c.name == escape_for_text_column(name))
+            )
 
     def save_setting_target(self, receiver: NotificationReceiver | None, fence: int) -> None:
         """Save the target that stands for the server's setting ``webhook_url``; None removes it."""

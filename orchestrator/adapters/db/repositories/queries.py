@@ -30,7 +30,7 @@ from orchestrator.adapters.db.repositories.gpu_history import read_samples
 from orchestrator.adapters.db.repositories.job_lists import build_job_filters, read_job_page
 from orchestrator.adapters.db.repositories.metrics import read_job_metrics
 from orchestrator.adapters.db.results import decode_readable_rows, name_columns, select_without
-from orchestrator.adapters.db.rows import decode_row, escape_column
+from orchestrator.adapters.db.rows import decode_row, escape_for_text_column
 from orchestrator.adapters.db.tables import (
     ATTEMPTS,
     CHECKPOINTS,
@@ -98,7 +98,9 @@ class JobQueries:
         view the job, but lacks the permission that the request needs. Without ``project``, raises
         RefusedError ``ambiguous_name`` if several projects have the name.
         """
-        if escape_column(ref) != ref:  # no id or name has characters that a database rejects
+        if (
+            escape_for_text_column(ref) != ref
+        ):  # no id or name has characters that a database rejects
             return None
         # ``_visible`` limits a query to the principal's projects. It is empty if that is all of
         # them.
@@ -145,7 +147,7 @@ class JobQueries:
 
     def list_active_ids(self, name: str) -> list[str]:
         """Return the ids of active jobs with this name, newest first, at most 20."""
-        if escape_column(name) != name:  # no name has characters that a database rejects
+        if escape_for_text_column(name) != name:  # no name has characters that a database rejects
             return []
         query = select(JOBS.c.id).where(
             JOBS.c.name == name, JOBS.c.state.in_(OPEN_STATES), *self._visible
@@ -261,7 +263,9 @@ class JobQueries:
             Attempt,
             ATTEMPTS,
             self._rows(
-                query.where(ATTEMPTS.c.job_id == escape_column(job_id)).order_by(ATTEMPTS.c.number)
+                query.where(ATTEMPTS.c.job_id == escape_for_text_column(job_id)).order_by(
+                    ATTEMPTS.c.number
+                )
             ),
         )
 
@@ -270,7 +274,7 @@ class JobQueries:
             Attempt,
             ATTEMPTS,
             select(ATTEMPTS).where(
-                ATTEMPTS.c.job_id == escape_column(job_id), ATTEMPTS.c.number == number
+                ATTEMPTS.c.job_id == escape_for_text_column(job_id), ATTEMPTS.c.number == number
             ),
         )
 
@@ -282,7 +286,7 @@ class JobQueries:
     def last_timed_attempt(self, job_id: str) -> Attempt | None:
         """Return the newest attempt in which a rank measured its steps."""
         query = select(ATTEMPTS).where(
-            ATTEMPTS.c.job_id == escape_column(job_id),
+            ATTEMPTS.c.job_id == escape_for_text_column(job_id),
             # Search the JSON as text. Without measurements, this field is null.
             ATTEMPTS.c.ranks.contains('"recent_times":{'),
         )
@@ -293,15 +297,18 @@ class JobQueries:
         self, job_id: str, attempt: int, generation: int, number: int = 0
     ) -> Incident | None:
         query = select(INCIDENTS).filter_by(
-            job_id=escape_column(job_id), attempt=attempt, generation=generation, number=number
+            job_id=escape_for_text_column(job_id),
+            attempt=attempt,
+            generation=generation,
+            number=number,
         )
         return self._read_one(Incident, INCIDENTS, query)
 
     def brief_incidents(self, job_id: str) -> list[Incident]:
         """Return all incidents, oldest first, without excerpts and stacks."""
-        query = _BRIEF_INCIDENTS.where(INCIDENTS.c.job_id == escape_column(job_id)).order_by(
-            INCIDENTS.c.id
-        )
+        query = _BRIEF_INCIDENTS.where(
+            INCIDENTS.c.job_id == escape_for_text_column(job_id)
+        ).order_by(INCIDENTS.c.id)
         return decode_readable_rows(Incident, INCIDENTS, self._rows(query))
 
     def incidents(
@@ -321,7 +328,7 @@ class JobQueries:
     def events_after(self, job_id: str, event_id: int, limit: int) -> list[JobEvent]:
         """Return up to ``limit`` events with an id above ``event_id``, oldest first."""
         newer = select(EVENTS).where(
-            EVENTS.c.job_id == escape_column(job_id), EVENTS.c.id > event_id
+            EVENTS.c.job_id == escape_for_text_column(job_id), EVENTS.c.id > event_id
         )
         return decode_readable_rows(
             JobEvent, EVENTS, self._rows(newer.order_by(EVENTS.c.id).limit(limit))
@@ -353,7 +360,7 @@ class JobQueries:
     def checkpoint(self, job_id: str, step: int) -> TrackedCheckpoint | None:
         """Return the newest checkpoint of a step."""
         query = select(CHECKPOINTS).where(
-            CHECKPOINTS.c.job_id == escape_column(job_id), CHECKPOINTS.c.step == step
+            CHECKPOINTS.c.job_id == escape_for_text_column(job_id), CHECKPOINTS.c.step == step
         )
         query = query.order_by(CHECKPOINTS.c.attempt.desc(), CHECKPOINTS.c.generation.desc()).limit(
             1
@@ -379,7 +386,7 @@ class JobQueries:
 
         ``kind`` names the list in its cursors. Raises BadCursorError.
         """
-        query = select(table).where(table.c.job_id == escape_column(job_id))
+        query = select(table).where(table.c.job_id == escape_for_text_column(job_id))
         if after is not None:
             (last_id,) = cursors.decode_cursor(kind, after, (int,))
             query = query.where(table.c.id < last_id if newest_first else table.c.id > last_id)

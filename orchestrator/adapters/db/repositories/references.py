@@ -24,7 +24,7 @@ from keepstep.client.transfer.upload_manifest import SCHEME
 from keepstep.snapshot.formats.checkpoint_format import parse_folder_name
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories.queries import FINAL_STATES
-from orchestrator.adapters.db.rows import decode_columns, escape_column
+from orchestrator.adapters.db.rows import decode_columns, escape_for_text_column
 from orchestrator.adapters.db.statements import insert_new, insert_references
 from orchestrator.adapters.db.tables import CHECKPOINTS, DELETED_UPLOADS, JOBS, MEMBERS, REFERENCES
 from orchestrator.core.model.entities import Job
@@ -136,7 +136,7 @@ class SqlReferences:
             if not dependents:
                 connection.execute(
                     update(CHECKPOINTS)
-                    .filter_by(job_id=job_id, url=escape_column(url))
+                    .filter_by(job_id=job_id, url=escape_for_text_column(url))
                     .values(pinned_at=None)
                 )
         return dependents
@@ -290,7 +290,7 @@ def _names_checkpoint(job_id: str, url: str) -> ColumnElement[bool]:
     """Return the SQL condition for references to the job's checkpoint at ``url``."""
     return and_(
         REFERENCES.c.source == job_id,
-        REFERENCES.c.checkpoint == escape_column(posixpath.basename(url)),
+        REFERENCES.c.checkpoint == escape_for_text_column(posixpath.basename(url)),
     )
 
 

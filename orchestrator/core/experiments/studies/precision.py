@@ -13,7 +13,7 @@ from statistics import fmean
 from typing import Literal
 
 from keepstep.common.formatting.units import format_percent
-from keepstep.reasons import EventReason, mark_source
+from keepstep.reasons import EventReason, mark_if_from_job
 from keepstep.schemas import Chart, Findings
 from orchestrator.core.experiments.findings import build_findings, build_line, build_table
 from orchestrator.core.experiments.trials import (
@@ -142,7 +142,7 @@ def _read_curve(trial: TrialResult, metric: str) -> ValuesByStep:
         raise UnusableTrialError(f"{trial.job.name} reported no metric {metric!r}. {remedy}")
     for event in trial.events:
         if event.reason == EventReason.FP32_NOT_FORCED:
-            raise UnusableTrialError(f"{mark_source(event.message, event.source)}.")
+            raise UnusableTrialError(f"{mark_if_from_job(event.message, event.source)}.")
     return {point.step: math.nan if point.value is None else point.value for point in trial.curve}
 
 

@@ -17,7 +17,7 @@ from typing import Literal
 from keepstep.common.formatting.units import format_decimal_bytes, format_money, format_number
 from keepstep.frameworks.registry import base_framework
 from keepstep.protocol.trial_facts import PROBE_COMMAND, PreflightProbe, combine_probes
-from keepstep.reasons import EventReason, mark_source
+from keepstep.reasons import EventReason, mark_if_from_job
 from keepstep.schemas import Chart, Findings
 from orchestrator.core.experiments.findings import (
     build_findings,
@@ -526,7 +526,7 @@ def _check_memory(spec: JobSpec, trial: TrialResult, probe: PreflightProbe) -> P
         return PreflightCheck(
             name,
             "problem",
-            f"{mark_source(degraded.message, degraded.source).rstrip('.')}.",
+            f"{mark_if_from_job(degraded.message, degraded.source).rstrip('.')}.",
             remedy,
         )
     if state_bytes is None or free_bytes is None:

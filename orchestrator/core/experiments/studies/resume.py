@@ -22,7 +22,7 @@ from keepstep.rank.reporting.fingerprints import (
     ValueFingerprint,
     parse_fingerprints,
 )
-from keepstep.reasons import WARNINGS, EventReason, Reason, mark_source
+from keepstep.reasons import WARNINGS, EventReason, Reason, mark_if_from_job
 from keepstep.schemas import Findings
 from orchestrator.core.experiments.findings import build_findings, build_table
 from orchestrator.core.experiments.studies.differences import (
@@ -120,7 +120,7 @@ def conclude_study(context: StudyContext) -> Findings:
         answer.message,
         tables=[build_table("State", ["path", "finding"], paths[:MAX_SHOWN])] if paths else [],
         notes=[
-            f"Warning {warning.reason}: {mark_source(warning.message)}"
+            f"Warning {warning.reason}: {mark_if_from_job(warning.message)}"
             for warning in answer.warnings
         ],
         data=asdict(answer),
@@ -432,7 +432,7 @@ def _check_lost_state(disturbed: TrialTrace) -> ResumeStudyResult | None:
         return ResumeStudyResult(
             "differs",
             "A restart loses state that the trials cannot compare. "
-            f"{mark_source(certain[0]).rstrip('.')}.",
+            f"{mark_if_from_job(certain[0]).rstrip('.')}.",
         )
     return None
 
