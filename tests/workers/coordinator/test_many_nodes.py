@@ -65,7 +65,7 @@ def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
 def test_a_successor_needs_one_keeper(bench: ModuleType, forgetful: int, outcome: Outcome | None) -> None:
     async def work(job: Any) -> None:
         await job.restart()
-        await job.until(lambda: job.coordinator.group.generation.training)
+        await job.until(lambda: job.coordinator.group.generation.has_progressed)
         await job.train(0.5)
         before = job.coordinator.group
         job.kill()
