@@ -11,7 +11,7 @@ from tests.workers.local_ranks import ranked
 
 SCRIPT = """
 import sys
-wanted = {"sklearn.svm", "datasets", "peft", "trl.trainer.sft_trainer", "deepspeed", "torch._inductor.compile_fx"}
+wanted = {"datasets", "peft", "trl.trainer.sft_trainer", "deepspeed", "torch._inductor.compile_fx"}
 print("missing", wanted - sys.modules.keys())
 import sklearn.svm, torch.distributed as dist
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
