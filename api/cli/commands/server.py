@@ -44,8 +44,8 @@ NAME_SUFFIXES = {
 }
 GOODBYE = {
     ServerRole.UP: (
-        "\nserver stopped. Jobs keep running: `keepstep up` manages them again. "
-        "`keepstep down` also stops a built-in cluster."
+        "\nserver stopped. Jobs keep running, unless `keepstep down` stops the built-in cluster. "
+        "`keepstep up` manages them again."
     ),
     ServerRole.API: "\nserver stopped. Jobs keep running.",
     ServerRole.RECONCILER: (
