@@ -161,7 +161,7 @@ class LibraryPatch:
             try:
                 return wrapper(call, *args, **options)
             except Exception as error:
-                # An error of the original is no failure of the patch, so the caller gets it.
+                # The original has raised, so the patch is not at fault. Pass the error on.
                 if call.has_raised:
                     raise
                 self.report_failure(error)

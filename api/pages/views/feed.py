@@ -98,7 +98,7 @@ def sum_up_warnings(nodes: Mapping[str, NodeAdvice]) -> list[FeedItem]:
     latest_node = max(warned_nodes, key=lambda each: nodes[each].since)
     return [
         FeedItem(
-            0,  # the id; this item is no stored event
+            0,  # this item is not stored, so it has no id
             nodes[latest_node].since,
             NodeReason.CONDITION_BEGAN,
             nodes[latest_node].why or "",

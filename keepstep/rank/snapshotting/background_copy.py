@@ -211,7 +211,7 @@ class BackgroundCopier:
         if self._hooks is None or os.getpid() != self._owner_pid:
             return
         # The next background copy must wait for the streams that change the tensors now. After a
-        # problem, there is no such copy anymore.
+        # problem, we no longer copy in the background.
         if not self.problem:
             self._updating_streams.update(self._current_streams())
         async_copy = self.async_copy
