@@ -3,7 +3,7 @@
 Every public method is one transaction, so a state, its reason and its event are saved together or
 not at all.
 
-- A job's row changes only if its version is still the one that was read.
+- A job's intent and status change only if its version is still the one that was read.
 - That update comes first in its transaction. It locks the row, so a job's events get ids in the
   order of their commits.
 - Saving the same report twice changes nothing.
@@ -293,6 +293,19 @@ class SqlStore(JobQueries):
             insert_events(connection, job, [event])
             wake_servers(connection)
         return saved
+
+    def add_event(self, job: Job, event: JobEvent) -> bool:
+        """Add an event to a job, and raise its version. Return False if the job is deleted.
+
+        It writes nothing else of ``job``, so that may be outdated.
+        """
+        raise_version = update(JOBS).where(JOBS.c.id == job.id).values(version=JOBS.c.version + 1)
+        with write_transaction(self._engine) as connection:
+            if not connection.execute(raise_version).rowcount:
+                return False
+            insert_events(connection, job, [event])
+            wake_servers(connection)
+        return True
 
     # status
 

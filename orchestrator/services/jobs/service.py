@@ -364,21 +364,11 @@ class JobService(ScopedService):
         return found
 
     def add_event(self, job: Job, event: JobEvent) -> None:
-        """Add an event to a job.
-
-        If the job changes at the same time, reload it and try again. After ``_TRIES`` conflicts,
-        the event is dropped without an error.
-        """
-        for _ in range(_TRIES):
-            try:
-                # Saving the unchanged job locks its row, which keeps its events in order.
-                self._store.save_intent(job, event)
-            except VersionConflictError:
-                job = self.job(job.id)
-            else:
-                self.principal.audit(detail=event.message)
-                log_events(event)
-                return
+        """Add an event to a job. Raises NotFoundError ``job_not_found`` if it is deleted."""
+        if not self._store.add_event(job, event):
+            raise NotFoundError("job_not_found", f"job {job.id} has been deleted")
+        self.principal.audit(detail=event.message)
+        log_events(event)
 
     def find_unambiguous(self, ref: str) -> Job:
         """Return the job that an operation refers to.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
@@ -48,6 +49,13 @@ def test_intent_on_an_old_version_is_refused_whole(store: SqlStore, job: Job) ->
         store.save_intent(ordered(job), JobEvent(job.id, T0, "CancelRequested", "by the user"))
     assert store.job(job.id) == saved
     assert "CancelRequested" not in _history(store, job)
+
+
+def test_concurrent_events_are_all_saved(store: SqlStore, job: Job) -> None:
+    events = [JobEvent(job.id, T0, f"Reason{number}", "something happened") for number in range(30)]
+    with ThreadPoolExecutor(8) as pool:
+        assert all(pool.map(lambda event: store.add_event(job, event), events))
+    assert set(_history(store, job)) == {"Submitted", *(event.reason for event in events)}
 
 
 def test_each_writer_writes_its_own_columns_only(store: SqlStore, job: Job) -> None:

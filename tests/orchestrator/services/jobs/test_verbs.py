@@ -32,6 +32,22 @@ def test_cancel_is_idempotent_and_stops_at_final_jobs(place: Place) -> None:
     assert error_code(place.service.cancel, "job-zzzzzzzzzzzz") == "job_not_found"
 
 
+def test_an_event_is_saved_however_often_its_job_changes(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    outdated = place.submit()
+    place.service.suspend(outdated.id)
+    with monkeypatch.context() as patch:
+        patch.setattr(place.service, "job", lambda _: outdated)  # as if the job changed after each read
+        place.service.add_event(outdated, JobEvent(outdated.id, 1.0, "Noted", "something happened"))
+    assert place.store.events(outdated.id, 200, None)[0][-1].reason == "Noted"
+    assert place.service.job(outdated.id).desired is DesiredJobState.SUSPEND
+
+
+def test_an_event_of_a_deleted_job_is_refused(place: Place) -> None:
+    job = place.submit()
+    place.store.delete_job(job.id)
+    assert error_code(place.service.add_event, job, JobEvent(job.id, 1.0, "Noted", "something happened")) == "job_not_found"
+
+
 def test_a_second_cancel_may_only_shorten_the_grace(place: Place) -> None:
     job = place.submit(timeouts={"grace_s": 60})
     place.look(8)
