@@ -14,7 +14,7 @@ import pytest
 
 from keepstep.system.process_tree import read_process_state
 from orchestrator.adapters.ray.cluster import embedded_cluster
-from orchestrator.adapters.ray.connection import connect_cluster
+from orchestrator.adapters.ray.connection import RayCluster, connect_cluster
 from orchestrator.adapters.ray.driver import client
 from orchestrator.adapters.ray.monitor_client import MonitorClient, make_monitor_client
 from orchestrator.settings import load_server_settings
@@ -30,6 +30,7 @@ NODES = ["local-1", "local-2", "local-3"]
 class Installation:
     """Does with the port what a server does."""
 
+    cluster: RayCluster
     monitors: MonitorClient
 
     def __init__(self, folder: Path) -> None:
@@ -39,11 +40,13 @@ class Installation:
     def serving(self) -> Iterator[None]:
         home = embedded_cluster.EmbeddedCluster(self.folder, len(NODES))
         with connect_cluster(home, "test", self.folder / "driver.log", threading.Event()) as cluster:
+            self.cluster = cluster
             self.monitors = make_monitor_client(cluster, load_server_settings(self.folder))
             wait_for("all nodes report", lambda: sorted(self.reports()) == NODES)
             yield
 
     def reports(self) -> dict[str, HealthReport]:
+        self.cluster.nodes()  # the driver starts monitors only for the nodes of the server's last listing
         reports = self.monitors.reports(self.memories)
         self.memories |= {node: report.memory for node, report in reports.items()}
         return reports
