@@ -39,7 +39,9 @@ def test_a_free_node_takes_over_without_an_import(tmp_path: Path) -> None:
         (free,) = (node["name"] for node in server.get("/nodes")["items"] if node["id"] not in used)
         server.post(f"/nodes/{free}/check", {"reason": "it starts the monitor"}).raise_for_status()
         wait_for("the free node is warm", lambda: has_libraries(server, free), 180)
-        wait_for("the warm-up has cleaned up", lambda: not list_leftovers(server))
+        with suppress(AssertionError):  # the next line names what is left
+            wait_for("the warm-up has cleaned up", lambda: not list_leftovers(server))
+        assert list_leftovers(server) == []
 
         before, rank = set(psutil.pids()), psutil.Process(job.pid(1))
         old = {psutil.Process(job.pid(number)).parents()[2] for number in (0, 1)}

@@ -72,6 +72,7 @@ async def main(spec, script, *secrets):
         await group.until(lambda: group.agents[0].parts.launcher.ready, within=90)
         await group.launch()
         await group.until(group.steps)
+        await group.until(group.agents[0].ranks.pids)  # the launcher's message may come after the first step
         print(group.agents[0].ranks.pids()[0], flush=True)
         await asyncio.sleep(600)
 asyncio.run(main(*pickle.load(sys.stdin.buffer)))
