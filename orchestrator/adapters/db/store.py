@@ -4,8 +4,8 @@ Every public method is one transaction, so a state, its reason and its event are
 not at all.
 
 - A job's intent and status change only if its version is still the one that was read.
-- That update comes first in its transaction. It locks the row, so a job's events get ids in the
-  order of their commits.
+- A transaction first updates the job's row. That locks it, so a job's events get ids in the order
+  of their commits.
 - Saving the same report twice changes nothing.
 
 A job's "intent" is what users want of it, such as a cancel. Its "status" is what the reconciler
@@ -295,13 +295,13 @@ class SqlStore(JobQueries):
         return saved
 
     def add_event(self, job: Job, event: JobEvent) -> bool:
-        """Add an event to a job, and raise its version. Return False if the job is deleted.
+        """Add an event to a job, and increment its version. Return False if the job is deleted.
 
-        It writes nothing else of ``job``, so that may be outdated.
+        ``job`` may be outdated, because none of its fields are saved.
         """
-        raise_version = update(JOBS).where(JOBS.c.id == job.id).values(version=JOBS.c.version + 1)
+        increment = update(JOBS).where(JOBS.c.id == job.id).values(version=JOBS.c.version + 1)
         with write_transaction(self._engine) as connection:
-            if not connection.execute(raise_version).rowcount:
+            if not connection.execute(increment).rowcount:
                 return False
             insert_events(connection, job, [event])
             wake_servers(connection)

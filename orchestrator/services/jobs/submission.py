@@ -304,7 +304,7 @@ class SubmissionService(ScopedService):
             self._jobs.add_event(
                 job, JobEvent(job.id, at, str(EventReason.SECRET_NOT_MASKED), warning)
             )
-            # ``add_event`` raises the job's version, so read the job again.
+            # ``add_event`` increments the job's version, so read the job again.
             job = self._jobs.job(job.id)
         return job
 
