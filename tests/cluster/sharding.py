@@ -32,17 +32,29 @@ def digests(job: Job) -> set[str]:
     return set((job.home / "work" / "digests").read_text().splitlines())
 
 
-def assert_exact(job: Job) -> None:
-    """End the training. After every step, repeated ones included, each rank must have had the state of an undisturbed run."""
+def finish(job: Job) -> dict[str, Any]:
+    """End the training, which must succeed and leave nothing behind. Return the job's record."""
     job.let_finish()
-    ended = job.wait(RECOVERY_S)
+    ended: dict[str, Any] = job.wait(RECOVERY_S)
     assert ended["state"] == "SUCCEEDED", ended["message"]
     job.assert_nothing_left()
+    return ended
+
+
+def undisturbed_digests(server: Server, ended: dict[str, Any]) -> set[str]:
+    """Repeat the training of an ended job on one node, without any fault, and return its digests."""
     env = {"SHARD_MB": ended["spec"]["env"]["SHARD_MB"], "STEPS": str(ended["step"]), "STEP_S": "0"}
     resources = {"nodes": 1, "processes_per_node": ended["world_size"]}
-    plain = job.server.script("shards", resources=resources, env=env, checkpoint={"snapshot_every_steps": 10**6, "every_steps": 10**6})
-    assert (plain.wait(3600)["state"], plain.items("incidents")) == ("SUCCEEDED", [])
-    assert digests(job) == digests(plain)
+    plain = server.script("shards", resources=resources, env=env, checkpoint={"snapshot_every_steps": 10**6, "every_steps": 10**6})
+    outcome = (plain.wait(3600)["state"], [incident["evidence"] for incident in plain.items("incidents")])
+    assert outcome == ("SUCCEEDED", []), outcome
+    return digests(plain)
+
+
+def assert_exact(job: Job) -> None:
+    """End the training. After every step, repeated ones included, each rank must have had the state of an undisturbed run."""
+    ended = finish(job)
+    assert digests(job) == undisturbed_digests(job.server, ended)
 
 
 def folders(job: Job) -> list[Path]:

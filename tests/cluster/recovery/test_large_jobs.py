@@ -17,7 +17,18 @@ from keepstep.protocol.node_files import NodeFiles
 from tests.cluster.conftest import Job, Server, agent_of, running, wait_for
 from tests.cluster.disturbing import Fault, inject, kill_everything, kill_nodes_of, send
 from tests.cluster.moving import assert_replaced, node_of
-from tests.cluster.sharding import RECOVERY_S, Kill, assert_exact, folders, kill_at_random, sharded, wait_until_recovered
+from tests.cluster.sharding import (
+    RECOVERY_S,
+    Kill,
+    assert_exact,
+    digests,
+    finish,
+    folders,
+    kill_at_random,
+    sharded,
+    undisturbed_digests,
+    wait_until_recovered,
+)
 from tests.workers.replication.ports import flip
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(7200)]
@@ -106,4 +117,7 @@ def test_a_job_on_16_nodes_survives_the_loss_of_one(tmp_path: Path) -> None:
         kill_everything(job, 5)
         job.recovered(1, RECOVERY_S)
         assert_replaced(job, 1, lost)
-        assert_exact(job)
+        ended = finish(job)
+    # On two cores, 16 ranks that never pause would starve the processes of 17 nodes.
+    with running(tmp_path / "undisturbed", nodes=1) as server:
+        assert digests(job) == undisturbed_digests(server, ended)
