@@ -32,7 +32,7 @@ def digests(job: Job) -> set[str]:
     return set((job.home / "work" / "digests").read_text().splitlines())
 
 
-def finish(job: Job) -> dict[str, Any]:
+def end_training(job: Job) -> dict[str, Any]:
     """End the training, which must succeed and leave nothing behind. Return the job's record."""
     job.let_finish()
     ended: dict[str, Any] = job.wait(RECOVERY_S)
@@ -53,7 +53,7 @@ def undisturbed_digests(server: Server, ended: dict[str, Any]) -> set[str]:
 
 def assert_exact(job: Job) -> None:
     """End the training. After every step, repeated ones included, each rank must have had the state of an undisturbed run."""
-    ended = finish(job)
+    ended = end_training(job)
     assert digests(job) == undisturbed_digests(job.server, ended)
 
 

@@ -22,7 +22,7 @@ from tests.cluster.sharding import (
     Kill,
     assert_exact,
     digests,
-    finish,
+    end_training,
     folders,
     kill_at_random,
     sharded,
@@ -117,7 +117,7 @@ def test_a_job_on_16_nodes_survives_the_loss_of_one(tmp_path: Path) -> None:
         kill_everything(job, 5)
         job.recovered(1, RECOVERY_S)
         assert_replaced(job, 1, lost)
-        ended = finish(job)
+        ended = end_training(job)
     # On two cores, 16 ranks that never pause would starve the processes of 17 nodes.
     with running(tmp_path / "undisturbed", nodes=1) as server:
         assert digests(job) == undisturbed_digests(server, ended)
