@@ -101,6 +101,7 @@ def collect_status(
         seconds_since_activity=ranks.seconds_since_activity(),
         missing_files=generations.missing_files,
         copying=parts.files.is_copying,
+        awaits_launch=parts.files.awaits_launch,
         retries_files=parts.files.is_retrying,
         storage=context.storage.status,
         doubtful_checkpoint=parts.files.doubtful_checkpoint,

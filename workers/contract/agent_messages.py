@@ -329,6 +329,9 @@ class AgentStatus:
     copying: bool = False
     # The exception of a launcher or a store that is behind ``problem``.
     error: ErrorReport | None = None
+    # It has begun to prepare the files of a generation that it has not launched. Only an order
+    # ends this, so no stage may wait for its end.
+    awaits_launch: bool = False
 
 
 @dataclass(frozen=True)

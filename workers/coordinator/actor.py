@@ -362,10 +362,12 @@ class Coordinator:
             needs_arguments=self.group.protection.needs_resume_arguments,
         )
         first_node = spec.active_indexes[0]  # it has rank 0
-        rendezvous, resume_arguments = await asyncio.gather(
+        rendezvous, arguments_by_node = await asyncio.gather(
             self.agents.call_one(first_node, OpenRendezvous(action.generation, hosts)),
-            self.agents.call_one(first_node, prepare_files),
+            # A node prepares each generation only once, so a successor must continue this launch.
+            self._send_with_state({first_node: prepare_files}),
         )
+        resume_arguments = arguments_by_node[first_node]
         if resume_arguments is None:  # the files are not ready yet
             return
         peers: tuple[str, ...] = ()

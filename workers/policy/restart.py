@@ -78,6 +78,7 @@ from workers.policy.model.observation import (
     AgentEvent,
     GroupObservation,
     are_all_ranks_stopped,
+    is_awaiting_launch,
     is_copying_files,
     list_lost_agents,
     list_rank_reports,
@@ -444,8 +445,9 @@ def _decide_launching(group: Group, observation: GroupObservation, now: float) -
     start_failure = judge_start_problem(group, observation, now)
     if start_failure is not None:
         return handle_failure(group, now, start_failure)
-    # Nodes that still copy the script's files get more time.
-    copying_s = group.spec.timeouts.prepare_s if is_copying_files(observation) else 0.0
+    # Nodes that still copy the script's files get more time, also until their launch follows.
+    needs_time = is_copying_files(observation) or is_awaiting_launch(observation)
+    copying_s = group.spec.timeouts.prepare_s if needs_time else 0.0
     if now - group.stage_since > LAUNCH_S + copying_s:
         return handle_failure(group, now, launch_timeout_verdict(now))
     # The ranks report when they finish ``first_new_step``, which no earlier generation has reached.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
@@ -15,9 +17,11 @@ import pytest
 from tests.workers.local_agents import led_spec
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import GroupPhase, StaleServer
+from workers.contract.orders import PrepareFiles
 from workers.contract.secrets import Secrets
 from workers.coordinator.arguments import join_arguments, split_arguments
 from workers.policy.model.group import CoordinatorState
+from workers.policy.model.saved_group import SavedGroup
 from workers.system import clock
 
 if TYPE_CHECKING:
@@ -80,6 +84,51 @@ def test_a_group_asked_to_end_during_agent_discovery_saves_its_state(tmp_path: P
             await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED)
             report = await group.coordinator.report()
             assert (len(report.checkpoints), report.unsaved) == (1, None)
+
+    asyncio.run(run())
+
+
+def kill_the_rank(group: Group) -> None:
+    (pid,) = group.actors[0].agent.ranks.pids().values()
+    os.kill(pid, signal.SIGKILL)
+
+
+def test_a_successor_continues_a_launch_that_has_only_prepared_the_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The agent keeps that preparation, so the successor must know for which state it was made."""
+
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path, 1), monkeypatch) as group:
+            await trains(group)
+            agent = group.actors[0].agent
+            kept: list[SavedGroup | None] = []
+
+            async def kill_the_coordinator_and_prepare(order: PrepareFiles) -> tuple[str, ...] | None:
+                if not kept:
+                    kept.append(agent.parts.keeper.kept.state)
+                    group.kill()
+                return await type(agent).prepare_files(agent, order)
+
+            monkeypatch.setattr(agent, "prepare_files", kill_the_coordinator_and_prepare)
+            kill_the_rank(group)
+            (saved,) = await group.until(lambda: kept)
+            assert (saved.group.stage, saved.group.generation.number) == (CoordinatorState.LAUNCHING, 1)
+            group.lead()
+            await group.until(lambda: group.coordinator.group.generation.number == 1)
+            await trains(group)
+
+    asyncio.run(run())
+
+
+def test_a_restart_does_not_wait_for_files_that_were_prepared_in_vain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As after a takeover that this agent has missed, together with the only copy of the newest state."""
+
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path, 1), monkeypatch) as group:
+            await trains(group)
+            assert await group.actors[0].agent.prepare_files(PrepareFiles(1, has_state=True)) == ()
+            kill_the_rank(group)
+            await group.until(lambda: group.coordinator.group.generation.number == 1)
+            await trains(group)
 
     asyncio.run(run())
 

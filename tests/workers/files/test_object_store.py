@@ -216,6 +216,13 @@ def test_a_group_waits_for_a_long_copy(stage: CoordinatorState, reason: str) -> 
         assert (decide_group(before, seen, make.NOW).reason == reason) is copying
 
 
+@pytest.mark.parametrize("awaits_launch", [True, False])
+def test_a_launch_does_not_time_out_right_after_a_long_copy(awaits_launch: bool) -> None:
+    before = make.group(CoordinatorState.LAUNCHING, make.NOW - 600, restore=make.NOTHING)
+    seen = make.look(make.status(0, generation=2), make.status(1, generation=2, awaits_launch=awaits_launch))
+    assert (decide_group(before, seen, make.NOW).reason == "Launching") is awaits_launch
+
+
 @pytest.mark.parametrize("name", ["*", "[ab]"])
 def test_the_name_of_a_folder_is_no_pattern(s3_url: str, name: str) -> None:
     root = open_folder(s3_url)

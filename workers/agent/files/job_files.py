@@ -107,12 +107,15 @@ class JobFileManager:
     @property
     def is_copying(self) -> bool:
         """Whether the end or the start of a generation has to wait for files."""
-        # A preparation counts until its generation is launched, even if its task is done.
-        is_preparing = any(
+        return self._has_running_task("prepare") or self._has_running_task("stop")
+
+    @property
+    def awaits_launch(self) -> bool:
+        """Whether we have begun to prepare the files of a generation that is not launched yet."""
+        return any(
             kind == "prepare" and generation > self._ranks.generation
             for kind, generation in self._tasks
         )
-        return is_preparing or self._has_running_task("stop")
 
     @property
     def is_retrying(self) -> bool:

@@ -142,6 +142,12 @@ def is_copying_files(observation: GroupObservation) -> bool:
     return any(agent.missing_since is None and not agent.node_lost for agent in copying)
 
 
+def is_awaiting_launch(observation: GroupObservation) -> bool:
+    """Return whether a node that responds has begun to prepare files for a coming launch."""
+    waiting = (agent for agent in observation.agents if agent.status and agent.status.awaits_launch)
+    return any(agent.missing_since is None and not agent.node_lost for agent in waiting)
+
+
 def find_storage_problem(
     group: Group, observation: GroupObservation, *, needs_writes: bool
 ) -> str | None:
