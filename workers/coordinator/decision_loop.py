@@ -38,6 +38,7 @@ from workers.policy.model.actions import (
     LaunchGeneration,
     RestartRank,
     StopRanks,
+    TerminateRanks,
 )
 from workers.policy.model.group import Group, GroupDecision, new_group
 from workers.policy.model.group_phase import describe_phase
@@ -58,7 +59,9 @@ FIND_S = 60.0  # the same for a new group, or while an agent may know a newer st
 _NO_STAMP = (0, 0)  # of an agent that has seen no state
 
 # The state is saved before these orders, or with them.
-FollowsState = StopRanks | LaunchGeneration | AllowRestore | ChangeActiveNodes | RestartRank
+FollowsState = (
+    StopRanks | TerminateRanks | LaunchGeneration | AllowRestore | ChangeActiveNodes | RestartRank
+)
 
 
 def _find_newest_state(

@@ -319,7 +319,12 @@ def decide_closing(group: Group, observation: GroupObservation, now: float) -> G
     all_stopped = all(
         status.stopped or (status.stuck_pids and ignores_stuck) for status in statuses
     )
-    if all_stopped or waited_s > STOP_LIMIT_S:
+    # A launch may still be on its way to a node that has neither carried it out nor fenced it.
+    may_launch = any(
+        max(status.generation, status.fenced_generation) < group.generation.number
+        for status in statuses
+    )
+    if (all_stopped and not may_launch) or waited_s > STOP_LIMIT_S:
         assert group.result.outcome is not None
         ended_at = group.result.ended_at or _find_end_time(group, now)
         group = group.enter_stage(CoordinatorState.ENDED, now).with_result(ended_at=ended_at)

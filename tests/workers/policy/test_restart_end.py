@@ -15,6 +15,7 @@ from tests.workers.make import (
     KILLED,
     LATE,
     LEFT_40,
+    NOTHING,
     NOW,
     PEER_GONE,
     RAISED,
@@ -464,3 +465,12 @@ def test_repeats_without_a_step_gained_wait_longer_each_time() -> None:
     assert waits == [0.0, 1.0, 2.0, 4.0]
     assert decide_group(failed, idle(), NOW + 4.1).reason == "ReadingCatalog"
     assert describe_phase(stopped.group)[0] == GroupPhase.RECOVERING
+
+
+def test_a_group_does_not_end_while_a_launch_may_still_start_its_ranks() -> None:
+    launching = group(CoordinatorState.LAUNCHING, restore=NOTHING)
+    unlaunched = [status(index, generation=GENERATION - 1, fenced_generation=GENERATION - 1) for index in (0, 1)]
+    closing = decide_group(launching, look(*unlaunched, end_request=replace(END, save=False)), NOW)
+    assert short(closing) == (CoordinatorState.CLOSING, STOP, "StoppingRanks")
+    fenced = (replace(node, fenced_generation=GENERATION) for node in unlaunched)
+    assert decide_group(closing.group, look(*fenced), NOW).group.stage is CoordinatorState.ENDED

@@ -25,10 +25,11 @@ from keepstep.reasons import EventReason, Reason
 from workers.contract.group_spec import grace_period
 from workers.contract.health import RECORDED_MARK
 from workers.contract.messages import FailureClass, FollowUp, Incident, NodePlace, RankReport
-from workers.policy.checkpoints.checkpointing import has_running_task
+from workers.policy.checkpoints.checkpointing import decide_checkpointing, has_running_task
 from workers.policy.checkpoints.schedule import choose_future_step, find_common_pin
 from workers.policy.diagnosis.incidents import amend_incident, new_incident, put_incident
 from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.integrity.step_replay import is_pinned_only_to_verify
 from workers.policy.membership.active_nodes import (
     ActiveNodes,
     choose_active_nodes,
@@ -38,6 +39,7 @@ from workers.policy.membership.active_nodes import (
 from workers.policy.membership.lost_nodes import FILES_LOST, NodeLoss, find_lost_nodes
 from workers.policy.model.actions import CoordinatorAction, PauseRanks, StopRanks, TerminateRanks
 from workers.policy.model.causes import FailureCause
+from workers.policy.model.checkpoint_actions import CheckpointTask
 from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision, Transition
 from workers.policy.model.group_state import PlannedMove, RecoveryProgress
 from workers.policy.model.observation import AgentObservation, GroupObservation
@@ -468,12 +470,14 @@ def begin_move(
         # Don't begin during a checkpoint task, or once a rank has ended.
         if chosen is None or has_running_task(observation) or any(rank.ended_at for rank in ranks):
             return group, ()
+        # A job that shrinks gives nodes away before it knows that it can train without them, so it
+        # writes a checkpoint first. That must wait while the ranks hold a step to verify a resume.
+        is_shrinking = 0 < len(chosen) < len(group.spec.nodes)
+        if is_shrinking and is_pinned_only_to_verify(group, observation):
+            return group, ()
         step = choose_future_step(ranks) if _can_pause(ranks) else None
         how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
         text = f"{_explain_move(group)}, so {how}"
-        # A job that shrinks gives nodes away before it knows that it can train without them, so it
-        # writes a checkpoint first.
-        is_shrinking = 0 < len(chosen) < len(group.spec.nodes)
         move = PlannedMove(now, step, save=is_shrinking)
         group = group.with_generation(move=move).with_event(now, EventReason.NODES_CHANGING, text)
     generation = group.generation
@@ -536,16 +540,26 @@ def finish_move(
             )
     elif not _have_paused(ranks, now):
         return None
-    elif move is not None and move.save:
-        statuses = [agent.status for agent in observation.agents if agent.status]
-        pinned_step, _ = find_common_pin(statuses, len(ranks))
-        if has_running_task(observation) or pinned_step:  # the checkpoint is not finished yet
-            return GroupDecision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
+    elif move is not None and move.save and _has_checkpoint_work(group, observation, now):
+        return GroupDecision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
     # In these cases the attempt saves and ends. Otherwise the ranks restart on the new nodes.
     if group.membership.should_vacate or is_at_rung(group):
         return group.stop_training(CoordinatorState.SAVING, now)
     group = _blame_sick_nodes(group, stopped_at, now)
     return group.stop_training(CoordinatorState.STOPPING, now)
+
+
+def _has_checkpoint_work(group: Group, observation: GroupObservation, now: float) -> bool:
+    """Return whether a checkpoint task runs, or is about to start on a step that all have pinned.
+
+    A pin alone is no reason to wait, because it may never go: its ranks may have died.
+    """
+    if has_running_task(observation):
+        return True
+    statuses = [agent.status for agent in observation.agents if agent.status]
+    pinned_step, _ = find_common_pin(statuses, group.spec.world_size)
+    _, actions = decide_checkpointing(group, observation, now)
+    return pinned_step is not None and any(isinstance(action, CheckpointTask) for action in actions)
 
 
 def _blame_sick_nodes(group: Group, stopped_at: float, now: float) -> Group:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from keepstep.protocol.peer_address import PeerAddress
-from keepstep.protocol.report import RankPhase
+from keepstep.protocol.report import RankPhase, Source
 from keepstep.reasons import COPIES_BLOCK, EventReason
 from tests.workers.make import (
     GENERATION,
@@ -16,6 +17,7 @@ from tests.workers.make import (
     RAISED,
     STOP,
     TERMINATE,
+    committed,
     ended,
     group,
     look,
@@ -27,15 +29,16 @@ from tests.workers.make import (
     spec,
     status,
 )
-from workers.contract.agent_messages import BrokenLink, SnapshotCopy
-from workers.contract.messages import Grant, NodePlace
+from workers.contract.agent_messages import BrokenLink, RestoreOrder, SnapshotCopy
+from workers.contract.messages import Grant, NodePlace, RankReport, ResumeResult
 from workers.policy.membership.active_nodes import SHORT_SHUN_S, SHUN_S, build_node_report, choose_active_nodes, update_membership
 from workers.policy.membership.lost_nodes import find_lost_nodes
 from workers.policy.model.actions import PauseRanks, ReleaseNode
+from workers.policy.model.checkpoint_actions import SaveCheckpoint
 from workers.policy.model.group import CoordinatorState, Group
-from workers.policy.model.group_state import EndRequest, PlannedMove
+from workers.policy.model.group_state import EndRequest, PlannedMove, VerificationState
 from workers.policy.model.membership import SpareNode
-from workers.policy.model.observation import AgentObservation
+from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.restart import decide_group
 
 PLACES = [NodePlace(index, f"n{index}") for index in range(6)]
@@ -189,6 +192,41 @@ def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
     moved = decide_group(stopping.group, look(status(0), status(1), inactive_agents=(SPARE,)), NOW)
     assert (moved.group.spec.active_indexes, moved.group.membership.leaving, moved.actions) == ((0, 2), (PLACES[1],), ())
     assert moved.group.history.failures == moved.group.history.incidents == ()
+
+
+SHRINK = PlannedMove(NOW - 5, 40, save=True)
+HOLDS_39 = RestoreOrder(Source.MEMORY, 38, newest_step=39, held_step=39)
+
+
+def shrinking(**changes: Any) -> Group:
+    return trained(CoordinatorState.TRAINING, spares=(), membership=DRAIN | ELASTIC, given=spec(min_nodes=1), **changes)
+
+
+def pinning(step: int, report: Callable[..., RankReport] = rank, **changes: Any) -> GroupObservation:
+    return look(*(status(index, report(index, **changes), pinned={index: step}) for index in (0, 1)))
+
+
+def test_a_shrink_waits_until_the_paused_step_is_saved() -> None:
+    paused = pinning(40, phase=RankPhase.PAUSED)
+    saving = decide_group(shrinking(move=SHRINK), paused, NOW)
+    assert short(saving) == (CoordinatorState.TRAINING, (SaveCheckpoint(GENERATION, 40),), "SavingBeforeShrinking")
+    assert decide_group(saving.group, replace(paused, tasks=frozenset(saving.actions)), NOW + 3600).reason == "SavingBeforeShrinking"
+
+
+def test_a_shrink_does_not_wait_for_the_pins_of_ranks_that_died_while_paused() -> None:
+    """Their agents no longer read the pins, and so report them forever."""
+    before = shrinking(move=SHRINK, checkpoints=(committed(40),))
+    before = replace(before, checkpointing=replace(before.checkpointing, restores=False, tried=committed(40).url))
+    dead = pinning(40, ended, code=-9, phase=RankPhase.PAUSED)
+    assert decide_group(before, dead, NOW).group.stage is not CoordinatorState.TRAINING
+
+
+def test_a_shrink_waits_for_the_verdict_on_a_resume_before_it_pauses_the_ranks() -> None:
+    """Until then, the ranks cannot pin the step of its checkpoint. And paused ranks give no verdict."""
+    before = shrinking(restore=HOLDS_39, verification=VerificationState((ResumeResult(GENERATION, None),)))
+    assert decide_group(before, pinning(39), NOW).group.generation.move is None
+    released = look(status(0, rank(0)), status(1, rank(1)))
+    assert decide_group(before, released, NOW).group.generation.move == PlannedMove(NOW, 42, save=True)
 
 
 def test_a_crash_on_a_sick_node_names_the_fault_once_the_node_is_replaced() -> None:
