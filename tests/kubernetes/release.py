@@ -71,6 +71,7 @@ class Release(Server):
         self.storage = self.cluster.find_volume("keepstep-storage", self.namespace) / "keepstep"
         with self.cluster.forward("keepstep", 8765, self.namespace) as url, httpx.Client(base_url=url, headers=headers, timeout=30) as http:
             self.http = http
+            self.get("/jobs")  # a service leads to its pod only a moment after that is ready
             yield
 
     def save_logs(self) -> None:
