@@ -24,6 +24,9 @@ def sweep_at_exit(key: str) -> None:
         subprocess.run(
             [sys.executable, "-P", "-m", __name__, key],
             stdin=read_end,
+            # A Ray worker does not exit while another process holds its output open.
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
             cwd="/",
             start_new_session=True,
             check=True,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 import secrets
+import select
 import shutil
 import subprocess
 import sys
@@ -60,6 +61,20 @@ def test_only_the_runtime_stays_after_a_kill(tmp_path: Path, monkeypatch: pytest
     assert python.exists()
     assert not list(storage.rglob(f"*-{process.pid}.log"))
     assert {path.name for path in storage.iterdir()} <= {"pylock.toml", "preparation"}
+
+
+def test_the_cleanup_does_not_hold_the_output_of_its_worker() -> None:
+    """Before a worker of Ray exits, it waits for the end of that output. So each would wait for the other."""
+    program = (
+        "import os; from workers.system.exit_cleanup import sweep_at_exit; sweep_at_exit('job-none.1'); os.closerange(1, 3); os.read(0, 1)"
+    )
+    pipe = subprocess.PIPE
+    with subprocess.Popen([sys.executable, "-c", program], stdin=pipe, stdout=pipe, stderr=pipe) as process:
+        for output in (process.stdout, process.stderr):
+            assert output is not None
+            assert select.select([output], [], [], 30)[0]
+            assert output.read() == b""
+        assert process.poll() is None
 
 
 @needs_root
