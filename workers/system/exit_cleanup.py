@@ -24,7 +24,8 @@ def sweep_at_exit(key: str) -> None:
         subprocess.run(
             [sys.executable, "-P", "-m", __name__, key],
             stdin=read_end,
-            # A Ray worker does not exit while another process holds its output open.
+            # A Ray worker does not exit while another process holds its output open. So errors
+            # get lost, but the server's search for orphans removes what is left.
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             cwd="/",

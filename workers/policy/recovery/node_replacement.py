@@ -473,7 +473,7 @@ def begin_move(
         # A job that shrinks gives nodes away before it knows that it can train without them, so it
         # writes a checkpoint first. That must wait while the ranks hold a step to verify a resume.
         is_shrinking = 0 < len(chosen) < len(group.spec.nodes)
-        if is_shrinking and is_pinned_only_to_verify(group, observation):
+        if is_shrinking and _can_pause(ranks) and is_pinned_only_to_verify(group, observation):
             return group, ()
         step = choose_future_step(ranks) if _can_pause(ranks) else None
         how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"

@@ -225,6 +225,8 @@ def test_a_shrink_waits_for_the_verdict_on_a_resume_before_it_pauses_the_ranks()
     """Until then, the ranks cannot pin the step of its checkpoint. And paused ranks give no verdict."""
     before = shrinking(restore=HOLDS_39, verification=VerificationState((ResumeResult(GENERATION, None),)))
     assert decide_group(before, pinning(39), NOW).group.generation.move is None
+    cannot_pause = pinning(39, restored_at=None)  # these get SIGTERM, and pin nothing more
+    assert decide_group(before, cannot_pause, NOW).group.generation.move == PlannedMove(NOW, None, save=True)
     released = look(status(0, rank(0)), status(1, rank(1)))
     assert decide_group(before, released, NOW).group.generation.move == PlannedMove(NOW, 42, save=True)
 
