@@ -445,7 +445,7 @@ def _decide_launching(group: Group, observation: GroupObservation, now: float) -
     start_failure = judge_start_problem(group, observation, now)
     if start_failure is not None:
         return handle_failure(group, now, start_failure)
-    # Nodes that still copy the script's files get more time, also until their launch follows.
+    # Nodes that copy the script's files get more time, and keep it until they have launched.
     needs_time = is_copying_files(observation) or is_awaiting_launch(observation)
     copying_s = group.spec.timeouts.prepare_s if needs_time else 0.0
     if now - group.stage_since > LAUNCH_S + copying_s:

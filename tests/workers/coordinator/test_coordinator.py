@@ -126,6 +126,8 @@ def test_a_restart_does_not_wait_for_files_that_were_prepared_in_vain(tmp_path: 
         async with coordinated(led_spec(tmp_path, 1), monkeypatch) as group:
             await trains(group)
             assert await group.actors[0].agent.prepare_files(PrepareFiles(1, has_state=True)) == ()
+            status = group.actors[0].agent.status()
+            assert (status.awaits_launch, status.copying) == (True, False)
             kill_the_rank(group)
             await group.until(lambda: group.coordinator.group.generation.number == 1)
             await trains(group)

@@ -136,16 +136,22 @@ def are_all_ranks_stopped(observation: GroupObservation) -> bool:
     return all(agent.status and agent.status.stopped for agent in observation.agents)
 
 
+def _list_responding_statuses(observation: GroupObservation) -> list[AgentStatus]:
+    return [
+        agent.status
+        for agent in observation.agents
+        if agent.status and agent.missing_since is None and not agent.node_lost
+    ]
+
+
 def is_copying_files(observation: GroupObservation) -> bool:
     """Return whether a node that responds is copying the script's files or logs."""
-    copying = (agent for agent in observation.agents if agent.status and agent.status.copying)
-    return any(agent.missing_since is None and not agent.node_lost for agent in copying)
+    return any(status.copying for status in _list_responding_statuses(observation))
 
 
 def is_awaiting_launch(observation: GroupObservation) -> bool:
     """Return whether a node that responds has begun to prepare files for a coming launch."""
-    waiting = (agent for agent in observation.agents if agent.status and agent.status.awaits_launch)
-    return any(agent.missing_since is None and not agent.node_lost for agent in waiting)
+    return any(status.awaits_launch for status in _list_responding_statuses(observation))
 
 
 def find_storage_problem(

@@ -552,7 +552,7 @@ def finish_move(
 def _has_checkpoint_work(group: Group, observation: GroupObservation, now: float) -> bool:
     """Return whether a checkpoint task runs, or is about to start on a step that all have pinned.
 
-    A pin alone is no reason to wait, because it may never go: its ranks may have died.
+    Don't wait for the pin itself. If the ranks have died, their agents report it forever.
     """
     if has_running_task(observation):
         return True
