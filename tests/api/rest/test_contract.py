@@ -193,6 +193,7 @@ def test_every_answer_without_the_token_is_in_the_document(ready: Running, clust
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(3600)
+@pytest.mark.usefixtures("prompt_refusals")  # some generated requests leave out the token
 @pytest.mark.parametrize("filled", [True, False])
 def test_many_more_answers_are_in_the_document(ready: Running, cluster: SimCluster, filled: bool) -> None:
     assert broken(ready, fill(ready, cluster) if filled else [], examples=300) == {}

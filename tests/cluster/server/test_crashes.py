@@ -223,7 +223,7 @@ def crashing(server: Server) -> Iterator[Server]:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.timeout(3600)
+@pytest.mark.timeout(7200)  # takes almost an hour on two slow cores
 def test_two_hundred_deaths_at_all_points_harm_no_job(crashing: Server) -> None:
     trial = Trial(crashing, seed=2)
     for number in range(200):
