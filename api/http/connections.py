@@ -30,6 +30,8 @@ import uvicorn
 from starlette.types import ASGIApp, Scope
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from api.http.errors import TITLES, problem_response
+
 REQUEST_S = 20.0  # for a request without its body, from the connection or the last response on
 LINGER_S = 5.0  # for a client that still sends after its response
 UNREAD_S = 600  # for a client that reads nothing; someone may read a log in a pager for minutes
@@ -145,9 +147,14 @@ class ClientConnection(H11Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse the data, unless the head is too complex or the client may not send a body."""
+        if self.conn.our_state is h11.MUST_CLOSE:  # we have sent our last response
+            return
         is_reading_head = self.conn.their_state is h11.IDLE
         if is_reading_head and self._exceeds_head_parts(data):
-            self.send_400_response(f"More than {HEAD_PARTS} header lines and query parameters.")
+            self._refuse_head(
+                f"the request has more than {HEAD_PARTS} header lines and query parameters; "
+                "send fewer"
+            )
             return
         # Discard the body of a request that has no token, so that it takes up no memory.
         if self._is_sending_unwanted_body():
@@ -157,6 +164,28 @@ class ClientConnection(H11Protocol):
         self.transport.max_size = BODY_BYTES if self._has_token() else READ_BYTES  # type: ignore[attr-defined]
         if self._is_sending_unwanted_body():
             self.flow.pause_reading()
+
+    def send_400_response(self, msg: str) -> None:
+        """Refuse a request that uvicorn cannot parse."""
+        if self.conn.our_state is not h11.IDLE:  # the error is in the body
+            super().send_400_response(msg)
+            return
+        self._refuse_head(
+            "the request is not valid HTTP, or its URL and headers are longer than "
+            f"{HEAD_BYTES // 1024} KiB"
+        )
+
+    def _refuse_head(self, detail: str) -> None:
+        """Answer with 400, and close the connection once the client has had time to read that.
+
+        Closing with unread data resets the connection, and the client may then lose the answer.
+        """
+        problem = problem_response(400, "refused", detail, headers={"Connection": "close"})
+        head = h11.Response(status_code=400, headers=problem.raw_headers, reason=TITLES[400])
+        for event in (head, h11.Data(data=bytes(problem.body)), h11.EndOfMessage()):
+            self.transport.write(self.conn.send(event))
+        self.flow.pause_reading()
+        self._restart_timeout(LINGER_S)
 
     def _is_sending_unwanted_body(self) -> bool:
         return self.conn.their_state is h11.SEND_BODY and not self._may_send_body()

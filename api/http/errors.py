@@ -100,10 +100,10 @@ def problem_response(
 def error_responses(*statuses: int) -> dict[int | str, dict[str, object]]:
     """Return the ``responses`` of a route for OpenAPI.
 
-    Adds 401, 403, 429, 500 and 503, which any route may return. A route with 413 reads a body, so
-    it also gets 408, the answer to a client that stalls while it sends the body.
+    Adds 400, 401, 403, 429, 500 and 503, which any route may return. A route with 413 reads a body,
+    so it also gets 408, the answer to a client that stalls while it sends the body.
     """
-    all_statuses = {401, 403, 429, 500, 503, *statuses}
+    all_statuses = {400, 401, 403, 429, 500, 503, *statuses}
     if 413 in statuses:
         all_statuses.add(408)
     return {

@@ -227,7 +227,7 @@ IdempotencyKeyHeader = Annotated[
     response_model=schemas.Job,
     responses={
         200: {"model": schemas.Job, "description": "The existing job with this Idempotency-Key"},
-        **error_responses(400, 409, 413, 422),
+        **error_responses(409, 413, 422),
     },
     openapi_extra=describe_body(),
 )
@@ -303,7 +303,7 @@ def fingerprint_spec(spec: JobSpec) -> str:
 @router.post(
     "/plan",
     summary="Plan a job",
-    responses=error_responses(400, 413, 422),
+    responses=error_responses(413, 422),
     openapi_extra=describe_body(),
 )
 def plan(use_cases: InjectedUseCases, submitted: SubmissionBody) -> schemas.Plan:

@@ -8,6 +8,7 @@ from typing import Annotated
 from fastapi import APIRouter, Query, Response
 
 from api.http import threads
+from api.http.connections import HEAD_PARTS
 from api.http.errors import error_responses
 from api.http.pagination import Page
 from api.rest.dependencies import InjectedUseCases, JobRefParam
@@ -24,10 +25,10 @@ router = APIRouter(
 MetricNamesParam = Annotated[
     list[str] | None,
     Query(
-        max_length=500,
         description=(
-            "Only these metrics. Separate names with commas, or repeat this up to 500 times. "
-            "Default: all."
+            "Only these metrics. Separate names with commas, or repeat this. Default: all. "
+            f"A request has at most {HEAD_PARTS} header lines and parameters, so use commas for "
+            "more names."
         ),
     ),
 ]

@@ -182,3 +182,24 @@ def test_header_lines_that_arrive_one_by_one_count_once(server: Running, excess:
             client.sendall(b"a: b\r\n")
         client.sendall(end)
         assert client.recv(12) == b"HTTP/1.1 " + status
+
+
+@pytest.mark.parametrize(
+    ("query", "limit"),
+    [("names=some_metric&" * 400, "more than 200 header lines and query parameters"), ("names=" + "a" * 200_000, "64 KiB")],
+    ids=["many parameters", "a long URL"],
+)
+@pytest.mark.parametrize("is_reused", [False, True])
+def test_a_client_can_read_why_its_large_request_is_refused(
+    server: Running, monkeypatch: pytest.MonkeyPatch, query: str, limit: str, is_reused: bool
+) -> None:
+    monkeypatch.setattr(connections, "LINGER_S", 0.5)
+    with server.connection() as client:
+        for path in ["/healthz"] * is_reused + [f"/api/v1/jobs/any/metrics?{query}"]:
+            client.sendall(f"GET {path} {SHOWN}\r\n".encode())
+            answer = HTTPResponse(client)
+            answer.begin()
+            body = json.loads(answer.read())
+        assert (answer.status, body["code"]) == (400, "refused")
+        assert limit in body["detail"]
+        assert ends_after(client) < 15
