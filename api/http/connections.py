@@ -147,7 +147,7 @@ class ClientConnection(H11Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse the data, unless the head is too complex or the client may not send a body."""
-        if self.conn.our_state is h11.MUST_CLOSE:  # we have sent our last response
+        if self.conn.our_state is h11.MUST_CLOSE:  # after ``_refuse_head``, discard the rest
             return
         is_reading_head = self.conn.their_state is h11.IDLE
         if is_reading_head and self._exceeds_head_parts(data):
@@ -167,13 +167,20 @@ class ClientConnection(H11Protocol):
 
     def send_400_response(self, msg: str) -> None:
         """Refuse a request that uvicorn cannot parse."""
-        if self.conn.our_state is not h11.IDLE:  # the error is in the body
-            super().send_400_response(msg)
+        is_error_in_head = self.conn.our_state is h11.IDLE
+        if is_error_in_head:
+            self._refuse_head(
+                "the request is not valid HTTP, or its URL and headers are longer than "
+                f"{HEAD_BYTES // 1024} KiB"
+            )
             return
-        self._refuse_head(
-            "the request is not valid HTTP, or its URL and headers are longer than "
-            f"{HEAD_BYTES // 1024} KiB"
-        )
+        # The body is broken, and the app already has the request. A second response, or a body in
+        # reply to HEAD, would raise an error, with which anyone could flood the log.
+        self.cycle.disconnected = not self.cycle.response_complete  # drops the app's response
+        if self.conn.our_state is h11.SEND_RESPONSE and self.scope["method"] != "HEAD":
+            super().send_400_response(msg)
+        else:
+            self.transport.close()
 
     def _refuse_head(self, detail: str) -> None:
         """Answer with 400, and close the connection once the client has had time to read that.
@@ -184,7 +191,6 @@ class ClientConnection(H11Protocol):
         head = h11.Response(status_code=400, headers=problem.raw_headers, reason=TITLES[400])
         for event in (head, h11.Data(data=bytes(problem.body)), h11.EndOfMessage()):
             self.transport.write(self.conn.send(event))
-        self.flow.pause_reading()
         self._restart_timeout(LINGER_S)
 
     def _is_sending_unwanted_body(self) -> bool:

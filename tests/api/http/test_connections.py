@@ -7,8 +7,8 @@ import json
 import select
 import socket
 import time
-from contextlib import ExitStack, suppress
-from http.client import HTTPResponse
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection, HTTPResponse
 from pathlib import Path
 
 import httpx
@@ -51,8 +51,17 @@ def ends_after(client: socket.socket, drip: bytes = b"") -> float:
         (f"GET /healthz {HEAD}\r\n", b"G"),
         (f"POST /api/v1/jobs {HEAD}Content-Length: 1000000\r\n\r\n", b"a"),
         (f"POST /api/v1/jobs {HEAD}Transfer-Encoding: chunked\r\n\r\n", b"1\r\na\r\n"),
+        ("nonsense\r\n\r\n", b"a"),
     ],
-    ids=["nothing", "half a request", "a dripping header", "a dripping second request", "a body after a refusal", "chunks after a refusal"],
+    ids=[
+        "nothing",
+        "half a request",
+        "a dripping header",
+        "a dripping second request",
+        "a body after a refusal",
+        "chunks after a refusal",
+        "more after nonsense",
+    ],
 )
 @pytest.mark.usefixtures("prompt_refusals")
 def test_clients_that_keep_the_server_waiting(server: Running, monkeypatch: pytest.MonkeyPatch, begin: str, drip: bytes) -> None:
@@ -193,13 +202,25 @@ def test_header_lines_that_arrive_one_by_one_count_once(server: Running, excess:
 def test_a_client_can_read_why_its_large_request_is_refused(
     server: Running, monkeypatch: pytest.MonkeyPatch, query: str, limit: str, is_reused: bool
 ) -> None:
-    monkeypatch.setattr(connections, "LINGER_S", 0.5)
+    """Like most clients, it sends all before it reads. Its body exceeds the kernel's buffers."""
+    monkeypatch.setattr(connections, "LINGER_S", 60.0)
+    with closing(HTTPConnection("127.0.0.1", server.port, timeout=30)) as client:
+        if is_reused:
+            client.request("GET", "/healthz")
+            client.getresponse().read()
+        client.request("POST", f"/api/v1/jobs?{query}", body=bytes(12_000_000))
+        answer = client.getresponse()
+        problem = json.loads(answer.read())
+    assert (answer.status, problem["code"]) == (400, "refused")
+    assert limit in problem["detail"]
+
+
+@pytest.mark.parametrize("method", ["HEAD", "GET", "POST"])
+@pytest.mark.parametrize("path", ["/healthz", "/api/v1/jobs"])
+@pytest.mark.usefixtures("prompt_refusals")
+def test_a_broken_body_is_not_logged(server: Running, caplog: pytest.LogCaptureFixture, method: str, path: str) -> None:
     with server.connection() as client:
-        for path in ["/healthz"] * is_reused + [f"/api/v1/jobs/any/metrics?{query}"]:
-            client.sendall(f"GET {path} {SHOWN}\r\n".encode())
-            answer = HTTPResponse(client)
-            answer.begin()
-            body = json.loads(answer.read())
-        assert (answer.status, body["code"]) == (400, "refused")
-        assert limit in body["detail"]
+        client.sendall(f"{method} {path} {HEAD}Transfer-Encoding: chunked\r\n\r\nzz\r\n".encode())
         assert ends_after(client) < 15
+    server.http.get("/healthz")  # the first request has ended by then
+    assert {record.name for record in caplog.records} <= {"api.security.credentials", "httpx"}
