@@ -65,7 +65,12 @@ def unpack_images() -> None:
     """Update the containerd folder that outlives clusters. Each node starts with a copy."""
     start("unpacker", "containerd", f"--config={CONFIG}/unpacker.toml", f"--root={UNPACKED}")
     wait_for("ctr", "version")
-    import_images(partial(run, "ctr", "--namespace=k8s.io"))
+    ctr = partial(run, "ctr", "--namespace=k8s.io")
+    try:
+        import_images(ctr)
+    except subprocess.CalledProcessError:
+        # "parent snapshot does not exist": probably containerd collects the old image's layers while the new one unpacks on them.
+        import_images(ctr)
     unpacker = daemons.pop("unpacker")
     unpacker.terminate()
     unpacker.wait()
