@@ -194,15 +194,15 @@ def test_header_lines_that_arrive_one_by_one_count_once(server: Running, excess:
 
 
 @pytest.mark.parametrize(
-    ("query", "limit"),
+    ("query", "reason"),
     [("names=some_metric&" * 400, "more than 200 header lines and query parameters"), ("names=" + "a" * 200_000, "64 KiB")],
     ids=["many parameters", "a long URL"],
 )
 @pytest.mark.parametrize("is_reused", [False, True])
 def test_a_client_can_read_why_its_large_request_is_refused(
-    server: Running, monkeypatch: pytest.MonkeyPatch, query: str, limit: str, is_reused: bool
+    server: Running, monkeypatch: pytest.MonkeyPatch, query: str, reason: str, is_reused: bool
 ) -> None:
-    """Like most clients, it sends all before it reads. Its body exceeds the kernel's buffers."""
+    """This client sends its whole request before it reads, and the body is larger than the kernel's buffers."""
     monkeypatch.setattr(connections, "LINGER_S", 60.0)
     with closing(HTTPConnection("127.0.0.1", server.port, timeout=30)) as client:
         if is_reused:
@@ -212,7 +212,7 @@ def test_a_client_can_read_why_its_large_request_is_refused(
         answer = client.getresponse()
         problem = json.loads(answer.read())
     assert (answer.status, problem["code"]) == (400, "refused")
-    assert limit in problem["detail"]
+    assert reason in problem["detail"]
 
 
 @pytest.mark.parametrize("method", ["HEAD", "GET", "POST"])
@@ -224,3 +224,9 @@ def test_a_broken_body_is_not_logged(server: Running, caplog: pytest.LogCaptureF
         assert ends_after(client) < 15
     server.http.get("/healthz")  # the first request has ended by then
     assert {record.name for record in caplog.records} <= {"api.security.credentials", "httpx"}
+
+
+def test_a_broken_body_gets_400(server: Running) -> None:
+    with server.connection() as client:
+        client.sendall(f"POST /api/v1/jobs {SHOWN}Transfer-Encoding: chunked\r\n\r\nzz\r\n".encode())
+        assert client.recv(12) == b"HTTP/1.1 400"
