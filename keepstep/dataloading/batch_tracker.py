@@ -62,6 +62,7 @@ class BatchTracker:
         self.order_warning: str | None = None  # see ``check_order``
         self.handed_out = 0  # how many batches the source has produced
         self.last_trained_batch = 0  # the last batch that training has used
+        self._surely_trained_batch = 0  # a lower bound for it, while that is an estimate
         self.depth = PrefetchDepth()
 
         self.is_threaded = False  # a thread other than the training thread has fetched
@@ -135,11 +136,17 @@ class BatchTracker:
         """
         return self.may_lag or get_ident() != self._training_thread
 
+    def note_fetching_thread(self) -> None:
+        """Note whether the caller is another thread. Call it before the source moves."""
+        if get_ident() != self._training_thread:
+            self.is_threaded = True
+
     def begin_fetch(self) -> None:
-        """Record the global random state before the first batch.
+        """Note which thread fetches, and record the global random state before the first batch.
 
         Call it before the source prepares a batch, at least the first one.
         """
+        self.note_fetching_thread()
         if not self.handed_out:
             self._initial_rng_states = global_generator_states()
 
@@ -286,7 +293,7 @@ class BatchTracker:
             self._guessed_steps += 1
         elif received:
             self._measure_prefetch_depth(received, is_idle)
-            is_certain = self._advance_trained_batch(received)
+            is_certain = self._advance_trained_batch(received, is_idle)
             self._guessed_steps = 0 if is_certain else self._guessed_steps + 1
             self._warn_about_draws()
         else:
@@ -294,7 +301,10 @@ class BatchTracker:
         self._received_at_last_step = received
 
         if self._guessed_steps > COMPARED_STEPS or self.depth.is_contradicted:
-            self.warn(UNKNOWN_DEPTH_WARNING if received else UNKNOWN_BATCH_WARNING)
+            if not received:
+                self.warn(UNKNOWN_BATCH_WARNING)
+            elif self.depth.stated is None:  # otherwise, only a restart from a guess warns
+                self.warn(UNKNOWN_DEPTH_WARNING)
 
     def _measure_prefetch_depth(self, received: int, is_idle: bool) -> None:
         """Tell ``depth`` how many batches this step has fetched, if the step is a typical one.
@@ -336,29 +346,45 @@ class BatchTracker:
         old_ends = [number for number in list(self._pass_end_batches) if number < received]
         self._pass_end_batches.difference_update(old_ends)
 
-    def _advance_trained_batch(self, received: int) -> bool:
+    def _advance_trained_batch(self, received: int, is_idle: bool) -> bool:
         """Set ``last_trained_batch`` after a step. Return whether it is certain, not a guess.
 
         ``received`` is the newest batch that has reached the training thread.
         """
         depth = self.depth.value
-        step_sizes = self.depth.batches_per_step
         if depth is None:
             # The depth is unknown, so guess that no batch waits in a prefetcher. That is certain
             # only if each step has read whole passes.
             self.last_trained_batch = received
             has_fetched = received > self._received_at_last_step
             return self.only_whole_passes and has_fetched and not self.is_guessed
-        if not self._source_was_exhausted:
-            # The prefetcher is full.
-            self.last_trained_batch = max(0, received - depth)
-            return True
-        # The prefetcher runs empty, so steps use batches without fetching any. Assume that this
-        # step has used as many as the smallest one so far. That is certain if all steps have the
-        # same size, or if no batch is left.
+        if self._source_was_exhausted:
+            return self._estimate_trained_batch(received, depth, is_idle)
+        # The prefetcher is full.
+        self.last_trained_batch = max(0, received - depth)
+        self._surely_trained_batch = self.last_trained_batch
+        return True
+
+    def _estimate_trained_batch(self, received: int, depth: int, is_idle: bool) -> bool:
+        """Like ``_advance_trained_batch``, while the prefetcher may run empty at the end of a pass.
+
+        Steps then use batches without fetching any, so we cannot count them. We assume that this
+        step has used as many as the smallest one so far.
+        """
+        step_sizes = self.depth.batches_per_step
         smallest_step_size = min(step_sizes - {0}, default=1)
         estimate = max(received - depth, self.last_trained_batch + smallest_step_size)
         self.last_trained_batch = min(received, estimate)
+
+        # A step uses at least one batch, unless it has trained on another source instead.
+        may_have_used_none = is_idle and not self.only_whole_passes
+        surely_used = 0 if may_have_used_none else 1
+        lower_bound = max(received - depth, self._surely_trained_batch + surely_used)
+        self._surely_trained_batch = min(received, lower_bound)
+        # With a counted depth, steps of different sizes get a warning. With a stated depth, they
+        # are allowed, so this step may be smaller than all before.
+        if self.depth.stated is not None and self.last_trained_batch > self._surely_trained_batch:
+            return False
         return self.last_trained_batch == received or len(step_sizes) == 1
 
     def _warn_about_draws(self) -> None:

@@ -43,7 +43,7 @@ STATED_DEPTH_ATTRIBUTE = "keepstep_prefetch_depth"
 GUESSED_POSITION_WARNING = (
     "When this state was saved, KeepStep could not tell which batch of {name} training had "
     "reached. A few samples may now be skipped or repeated. "
-    "To avoid that, call keepstep.data.set_prefetch_depth, "
+    "Except at the end of an epoch, you can avoid that: call keepstep.data.set_prefetch_depth, "
     "and let a thread hand each batch over through a queue.Queue"
 )
 INEXACT_STREAM_WARNING = (
@@ -320,6 +320,8 @@ class _LoaderStates(LoaderPosition):
         self._loader = weakref.ref(loader)
         # The loader's state after each batch that training may not have passed yet, by its number.
         self._state_by_batch: dict[int, _StateAfterBatch] = {}
+        # Its state after a thread has ended the newest pass, by the number of the last batch.
+        self._state_after_pass: dict[int, _StateAfterBatch] = {}
         # Remember an iterator that the script created before run.restore, to warn if it is used.
         started = loader._iterator is not None and not loader._initial_iter_for_state_dict
         self._early_iterator: Callable[[], Any] = (
@@ -385,15 +387,18 @@ class _LoaderStates(LoaderPosition):
     def lagging_state(self) -> _StateAfterBatch | None:
         """Return the loader's state after the last batch that training has used.
 
-        Return None if the loader has not moved since. Then its own state is better, because only
-        the loader knows that its pass has ended.
+        Return None if the loader's own state is better: it has not moved since, and no thread can
+        move it while we read it.
         """
-        # A prefetching thread may move the loader at any moment, even while we read its state. That
-        # does not apply to validation data, which is read in whole passes.
-        thread_may_move_it = self.tracker.is_threaded and not self.tracker.only_whole_passes
-        if thread_may_move_it or self.tracker.used() < self.tracker.handed_out:
-            return self._state_by_batch.get(self.tracker.used())
-        return None
+        tracker = self.tracker
+        used = tracker.used()
+        if not tracker.is_threaded and used == tracker.handed_out:
+            return None
+        after_batch = self._state_by_batch.get(used)
+        # Validation data must know that its pass has ended, or a restart would find it empty.
+        if tracker.only_whole_passes:
+            return self._state_after_pass.get(used, after_batch)
+        return after_batch
 
     def _state_dict(self) -> Any:
         """Stand in for ``loader.state_dict``, and return the position of training."""
@@ -421,9 +426,9 @@ class _LoaderStates(LoaderPosition):
         else:
             self.generator.set_state(state)
 
-    def _remember_state(self, batch_number: int, iterator: Any) -> None:
+    def _copy_state(self, iterator: Any) -> _StateAfterBatch:
         loader = self._loader()
-        self._state_by_batch[batch_number] = _StateAfterBatch(
+        return _StateAfterBatch(
             copy_tree(iterator.state_dict()) | _get_epochs_state(loader),
             iterator._num_yielded,
             _generator_state(loader),
@@ -447,18 +452,20 @@ class _LoaderStates(LoaderPosition):
         self._early_iterator = lambda: None
         if not tracker.handed_out:
             # Number 0 is the state before the first batch.
-            self._remember_state(0, iterator)
+            self._state_by_batch[0] = self._copy_state(iterator)
             tracker.order_warning = check_order(loader, self._state_by_batch[0].state)
         tracker.begin_fetch()
         try:
             batch = original_next(iterator)
         except StopIteration:
+            if tracker.is_threaded and tracker.only_whole_passes:
+                self._state_after_pass = {tracker.handed_out: self._copy_state(iterator)}
             tracker.end()
             raise
         # Remember the state before ``hand_out`` counts the batch, so that it is there when another
         # thread asks for that number.
         if tracker.needs_history():
-            self._remember_state(tracker.handed_out + 1, iterator)
+            self._state_by_batch[tracker.handed_out + 1] = self._copy_state(iterator)
         unneeded_batches = [
             number
             for number in list(self._state_by_batch)

@@ -7,6 +7,7 @@ import itertools
 import multiprocessing
 import queue
 import random
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -191,6 +192,101 @@ def test_a_loop_that_fetches_its_next_batch_before_the_step_ends(shm: Path) -> N
         return trained
 
     assert fetching_early(0, 3) + fetching_early(3, 4) + fetching_early(4, 6) == fetching_early(0, 6)
+
+
+def read_ahead(batches: Any) -> Iterator[Any]:
+    """Like ``threaded``, but the thread is far ahead before the first batch is used, so no timing matters."""
+    ready: queue.Queue[Any] = queue.Queue()
+    thread = threading.Thread(target=lambda: [ready.put(batch) for batch in itertools.islice(batches, 30)])
+    thread.start()
+    thread.join()
+    return iter(ready.get, None)
+
+
+def test_the_smallest_step_so_far_skips_no_batch_at_the_end_of_an_epoch(shm: Path) -> None:
+    """After the third step, the epoch's last batch waits in the prefetcher."""
+    sizes = [3, 3, 2, 3]
+
+    def samples(step: int, last: int) -> list[Any]:
+        rows = mark_repeatable(Rows(ROWS[:9]))  # without a length, the end of an epoch delays no snapshot
+        run, data, trained = start(shm, step), StatefulDataLoader(rows, 1), []
+        set_prefetch_depth(data, 1)
+        run.restore(data=data)
+        batches = delayed(read_ahead(epochs(lambda: data)))
+        for size in sizes[step:last]:
+            trained += [batch.item() for batch in itertools.islice(batches, size)]
+            run.step()
+        return trained
+
+    before = samples(0, 3)
+    step = newest(shm)
+    assert before[: sum(sizes[:step])] + samples(step, 4) == [*range(9), 0, 1]
+
+
+def test_steps_on_another_source_do_not_empty_a_prefetcher_in_silence(shm: Path) -> None:
+    def steps(step: int, names: str) -> None:
+        run, first, second = start(shm, step), Batches(5, 1), Batches(99, 1)
+        set_prefetch_depth(first, 2)
+        set_prefetch_depth(second, 0)
+        run.restore(first=first, second=second)
+        batches = {"1": lined_up(first), "2": iter(second)}
+        for name in names:
+            next(batches[name])
+            run.step()
+
+    steps(0, "1111" + "2" * 12)  # the prefetcher still holds the last batch
+    assert warnings(shm) == ""
+    steps(newest(shm), "2")
+    assert "could not tell which batch of first" in warnings(shm)
+
+
+class Gated(torch.utils.data.Dataset[Any]):
+    """Has two samples. After ``free_reads``, it waits until the gate opens."""
+
+    def __init__(self, free_reads: int) -> None:
+        self.free_reads = free_reads
+        self.is_waiting, self.gate = threading.Event(), threading.Event()
+
+    def __len__(self) -> int:
+        return 2
+
+    def __getitem__(self, index: int) -> int:
+        self.free_reads -= 1
+        if self.free_reads < 0:
+            self.is_waiting.set()
+            self.gate.wait(30)
+        return index
+
+
+@pytest.mark.parametrize("used", [0, 2], ids=["the first batch", "the first batch of the second pass"])
+def test_a_batch_that_a_thread_is_still_reading_does_not_count_as_used(shm: Path, used: int) -> None:
+    run, data = start(shm, 0), StatefulDataLoader(rows := Gated(used), 1)
+    run.restore(data=data)
+    batches = epochs(lambda: data)
+    with ThreadPoolExecutor(1) as pool:
+        for fetch in [pool.submit(next, batches) for _ in range(used + 1)][:used]:
+            fetch.result()
+        assert rows.is_waiting.wait(30)
+        run.step()
+        state = data.state_dict()
+        rows.gate.set()
+
+    resumed = StatefulDataLoader([0, 1], 1)
+    resumed.load_state_dict(state)
+    assert next(epochs(lambda: resumed)).item() == 0
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+@pytest.mark.parametrize("workers", [0, 1])
+def test_validation_through_a_thread_is_whole_after_a_restart(shm: Path, workers: int) -> None:
+    def validate(step: int) -> int:
+        run, held_out = start(shm, step), StatefulDataLoader(ROWS, 4, num_workers=workers)
+        run.restore(held_out=held_out)
+        count = len(list(threaded(held_out)))
+        run.step()
+        return count
+
+    assert [validate(0), validate(1)] == [7, 7]
 
 
 def test_the_epoch_is_that_of_training(shm: Path) -> None:

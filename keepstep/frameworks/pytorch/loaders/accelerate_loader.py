@@ -77,6 +77,7 @@ class PreparedPosition(LoaderPosition):
         position = self._position
         # Remember the state before the first batch of this pass.
         self._state_by_batch[tracker.handed_out] = self._current_state()
+        tracker.note_fetching_thread()
         # Unless this pass resumes, it begins a new epoch, even if the script left the last one
         # early.
         if not self._loaded_state:
