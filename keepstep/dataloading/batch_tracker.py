@@ -116,6 +116,16 @@ class BatchTracker:
         return is_running_empty or 0 < self._guessed_steps <= COMPARED_STEPS
 
     @property
+    def _may_overestimate(self) -> bool:
+        """Whether a prefetcher that runs empty may still hold batches that count as trained.
+
+        With a stated depth, a step may be smaller than all before. With a counted depth, steps of
+        different sizes get a warning anyway.
+        """
+        is_above_bound = self.last_trained_batch > self._surely_trained_batch
+        return self._source_was_exhausted and self.depth.stated is not None and is_above_bound
+
+    @property
     def oldest_needed(self) -> int:
         """The first batch whose position a snapshot may still ask for.
 
@@ -270,7 +280,7 @@ class BatchTracker:
         - Nothing prefetches, so training has used all batches that it has received.
         - Another thread fetches, but we have seen no batch reach training. We can only guess.
         - Batches have reached training, but some may wait in a prefetcher. We subtract its depth.
-        - No step has used this source yet.
+        - No step has used this source yet, or it is empty.
         """
         # The thread that reports steps is the one that trains, even if another has created us.
         self._training_thread = get_ident()
@@ -287,7 +297,7 @@ class BatchTracker:
             # counting such steps, which leads to the warning below.
             if self.is_guessed:
                 self._guessed_steps += 1
-        elif self.is_threaded and not received:
+        elif self.is_threaded and self.handed_out and not received:
             # The batches come another way than through a queue. Guess one batch per step.
             self.last_trained_batch = min(self.last_trained_batch + 1, self.handed_out)
             self._guessed_steps += 1
@@ -300,11 +310,10 @@ class BatchTracker:
             self._first_step_fetched_nothing = True
         self._received_at_last_step = received
 
-        if self._guessed_steps > COMPARED_STEPS or self.depth.is_contradicted:
-            if not received:
-                self.warn(UNKNOWN_BATCH_WARNING)
-            elif self.depth.stated is None:  # otherwise, only a restart from a guess warns
-                self.warn(UNKNOWN_DEPTH_WARNING)
+        # The script cannot help an estimate that may be too high, so only a restart from it warns.
+        has_guessed_for_long = self._guessed_steps > COMPARED_STEPS and not self._may_overestimate
+        if has_guessed_for_long or self.depth.is_contradicted:
+            self.warn(UNKNOWN_DEPTH_WARNING if received else UNKNOWN_BATCH_WARNING)
 
     def _measure_prefetch_depth(self, received: int, is_idle: bool) -> None:
         """Tell ``depth`` how many batches this step has fetched, if the step is a typical one.
@@ -381,9 +390,7 @@ class BatchTracker:
         surely_used = 0 if may_have_used_none else 1
         lower_bound = max(received - depth, self._surely_trained_batch + surely_used)
         self._surely_trained_batch = min(received, lower_bound)
-        # With a counted depth, steps of different sizes get a warning. With a stated depth, they
-        # are allowed, so this step may be smaller than all before.
-        if self.depth.stated is not None and self.last_trained_batch > self._surely_trained_batch:
+        if self._may_overestimate:
             return False
         return self.last_trained_batch == received or len(step_sizes) == 1
 

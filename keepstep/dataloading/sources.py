@@ -410,7 +410,10 @@ class _LoaderStates(LoaderPosition):
 
     def generator_state(self) -> torch.Tensor | None:
         lagging = self.lagging_state()
-        return _generator_state(self._loader()) if lagging is None else lagging.generator
+        # After the newest pass, another loader may have drawn from the same generator.
+        if lagging is None or lagging is self._state_after_pass.get(self.tracker.handed_out):
+            return _generator_state(self._loader())
+        return lagging.generator
 
     def restore_generator(self, state: torch.Tensor | None) -> None:
         """Restore the loader's ``generator``.

@@ -240,6 +240,24 @@ def test_steps_on_another_source_do_not_empty_a_prefetcher_in_silence(shm: Path)
     assert "could not tell which batch of first" in warnings(shm)
 
 
+def test_a_stated_depth_that_keeps_snapshots_waiting_is_reported(shm: Path) -> None:
+    run, data = start(shm, 0), Batches(6, 1)
+    set_prefetch_depth(data, 2)
+    run.restore(data=data)
+    for _ in range(STEPS):
+        list(lined_up(data))
+        run.step()
+    assert "set_prefetch_depth" in warnings(shm)
+
+
+def test_an_empty_loader_in_a_thread_delays_no_snapshot(shm: Path) -> None:
+    run, held_out = start(shm, 0), StatefulDataLoader(ROWS[:3], 4, drop_last=True)
+    run.restore(held_out=held_out)
+    list(threaded(held_out))
+    run.step()
+    assert newest(shm) == 1
+
+
 class Gated(torch.utils.data.Dataset[Any]):
     """Has two samples. After ``free_reads``, it waits until the gate opens."""
 
