@@ -34,12 +34,16 @@ class Rank:
         assert self.run._session.snapshots.writer is not None
         self.writer = self.run._session.snapshots.writer
 
-    def train_to(self, last: int, safe: bool) -> list[int]:
-        """Return the steps in its slots. ``safe``: a round confirms each snapshot in time."""
+    def step_to(self, last: int, safe: bool) -> None:
+        """``safe``: a round confirms each snapshot in time."""
         while self.run.steps < last:
             self.run.step()
             if safe and self.writer.newest_step == (step := self.run.steps):
                 self.files.publish(RoundVerdict(step, step, step + 1))
+
+    def train_to(self, last: int, safe: bool) -> list[int]:
+        """Like ``step_to``, but return the steps in its slots."""
+        self.step_to(last, safe)
         return self.steps()
 
     def steps(self) -> list[int]:
@@ -65,8 +69,9 @@ def test_each_step_gets_a_snapshot_during_the_first_round(rank: Rank) -> None:
 def test_a_third_slot_exists_only_around_a_checkpoint(rank: Rank) -> None:
     counts = []
     for step in range(2, 16):
-        assert step in rank.train_to(step, safe=True)
-        counts.append(rank.slots())
+        rank.step_to(step, safe=True)
+        counts.append(rank.slots())  # waits for the thread that frees a slot, so none vanishes while we read it
+        assert step in rank.steps()
         if step == 13:
             assert rank.steps() == [10, 12, 13]
             unpin_snapshots(rank.shm, [0], 10)
