@@ -119,8 +119,8 @@ class BatchTracker:
     def _may_overestimate(self) -> bool:
         """Whether a prefetcher that runs empty may still hold batches that count as trained.
 
-        With a stated depth, a step may be smaller than all before. With a counted depth, steps of
-        different sizes get a warning anyway.
+        With a stated depth, a step may be smaller than all before. With a counted depth, we assume
+        equal steps. We warn if they differ, but cannot see that while the prefetcher runs empty.
         """
         is_above_bound = self.last_trained_batch > self._surely_trained_batch
         return self._source_was_exhausted and self.depth.stated is not None and is_above_bound
@@ -310,7 +310,7 @@ class BatchTracker:
             self._first_step_fetched_nothing = True
         self._received_at_last_step = received
 
-        # The script cannot help an estimate that may be too high, so only a restart from it warns.
+        # The script can do nothing about an overestimate, so only a restart from one warns.
         has_guessed_for_long = self._guessed_steps > COMPARED_STEPS and not self._may_overestimate
         if has_guessed_for_long or self.depth.is_contradicted:
             self.warn(UNKNOWN_DEPTH_WARNING if received else UNKNOWN_BATCH_WARNING)
