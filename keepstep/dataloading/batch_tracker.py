@@ -72,6 +72,7 @@ class BatchTracker:
         self._newest_batch_by_thread: dict[int, int] = {}
         # The newest batch that had reached the training thread when the last step finished.
         self._received_at_last_step = 0
+        self._last_step_had_batches = False  # not all of these counted as trained before it
         self._guessed_steps = 0  # steps in a row with a guessed position
         self._first_step_fetched_nothing = False
 
@@ -113,17 +114,19 @@ class BatchTracker:
         is_running_empty = (
             self._source_was_exhausted and self.last_trained_batch < self._received_at_last_step
         )
-        return is_running_empty or 0 < self._guessed_steps <= COMPARED_STEPS
+        # Only the source's next pass settles an overestimate. If the last step has not begun that
+        # pass although nothing seemed left, the loop has turned to other data.
+        is_set_aside = self._may_overestimate and not self._last_step_had_batches
+        return is_running_empty or (0 < self._guessed_steps <= COMPARED_STEPS and not is_set_aside)
 
     @property
     def _may_overestimate(self) -> bool:
         """Whether a prefetcher that runs empty may still hold batches that count as trained.
 
-        With a stated depth, a step may be smaller than all before. With a counted depth, we assume
-        equal steps. We warn if they differ, but cannot see that while the prefetcher runs empty.
+        We cannot count a step's batches then, and it may have used fewer than all steps before.
         """
-        is_above_bound = self.last_trained_batch > self._surely_trained_batch
-        return self._source_was_exhausted and self.depth.stated is not None and is_above_bound
+        is_estimated = self._source_was_exhausted and self.depth.value is not None
+        return is_estimated and self.last_trained_batch > self._surely_trained_batch
 
     @property
     def oldest_needed(self) -> int:
@@ -290,6 +293,7 @@ class BatchTracker:
             self._initial_rng_states = None
         if received != self._last_pass_end_batch:
             self.only_whole_passes = False
+        self._last_step_had_batches = self.last_trained_batch < received
 
         if not self.may_lag:
             self.last_trained_batch = received

@@ -203,14 +203,16 @@ def read_ahead(batches: Any) -> Iterator[Any]:
     return iter(ready.get, None)
 
 
-def test_the_smallest_step_so_far_skips_no_batch_at_the_end_of_an_epoch(shm: Path) -> None:
-    """After the third step, the epoch's last batch waits in the prefetcher."""
-    sizes = [3, 3, 2, 3]
+@pytest.mark.parametrize("is_stated", [True, False], ids=["stated depth", "counted depth"])
+def test_the_smallest_step_so_far_skips_no_batch_at_the_end_of_an_epoch(shm: Path, is_stated: bool) -> None:
+    """After the fourth step, the epoch's last batch waits in the prefetcher."""
+    sizes = [3, 3, 3, 2, 3]
 
     def samples(step: int, last: int) -> list[Any]:
-        rows = mark_repeatable(Rows(ROWS[:9]))  # without a length, the end of an epoch delays no snapshot
+        rows = mark_repeatable(Rows(ROWS[:12]))  # without a length, the end of an epoch delays no snapshot
         run, data, trained = start(shm, step), StatefulDataLoader(rows, 1), []
-        set_prefetch_depth(data, 1)
+        if is_stated:
+            set_prefetch_depth(data, 1)
         run.restore(data=data)
         batches = delayed(read_ahead(epochs(lambda: data)))
         for size in sizes[step:last]:
@@ -218,9 +220,9 @@ def test_the_smallest_step_so_far_skips_no_batch_at_the_end_of_an_epoch(shm: Pat
             run.step()
         return trained
 
-    before = samples(0, 3)
+    before = samples(0, 4)
     step = newest(shm)
-    assert before[: sum(sizes[:step])] + samples(step, 4) == [*range(9), 0, 1]
+    assert before[: sum(sizes[:step])] + samples(step, 5) == [*range(12), 0, 1]
 
 
 def test_steps_on_another_source_do_not_empty_a_prefetcher_in_silence(shm: Path) -> None:
@@ -238,6 +240,24 @@ def test_steps_on_another_source_do_not_empty_a_prefetcher_in_silence(shm: Path)
     assert warnings(shm) == ""
     steps(newest(shm), "2")
     assert "could not tell which batch of first" in warnings(shm)
+
+
+def test_a_finished_source_delays_no_snapshot_while_another_one_trains(shm: Path) -> None:
+    run, first, second = start(shm, 0), Batches(14, 1), Batches(99, 1)
+    run.restore(first=first, second=second)
+    for batches, steps in ((Preloader(first), 7), (Preloader(second), 4)):
+        for _ in range(steps):
+            list(itertools.islice(batches, 2))
+            run.step()
+    assert (newest(shm), warnings(shm)) == (11, "")
+
+
+def test_a_loop_that_reads_its_whole_epoch_ahead_is_reported(shm: Path) -> None:
+    run, data = start(shm, 0), Batches(STEPS, 1)
+    run.restore(data=data)
+    for _batch in list(data):
+        run.step()
+    assert "set_prefetch_depth" in warnings(shm)
 
 
 def test_a_stated_depth_that_keeps_snapshots_waiting_is_reported(shm: Path) -> None:
