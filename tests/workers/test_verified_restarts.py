@@ -66,7 +66,7 @@ class Job:
         self._until.write_text(str(step))
 
     async def train(self, step: int) -> None:
-        """Return once ``step`` is safe and reported."""
+        """Return once ``step`` is safe and reported, and the recovery is over."""
 
         def is_safe() -> bool:
             nodes, found = len(self.group.spec.nodes), [a.snapshots.redundancy.safe_steps() for a in self.agents if a.ranks.living]
@@ -74,6 +74,8 @@ class Job:
 
         self.allow(step)
         await self.until(lambda: is_safe() and all(rank.step == step for rank in self.group.ranks))
+        # A late report looks like a clock that is behind, so the coordinator may date the step a little into the future.
+        await self.until(lambda: self.group.generation.has_progressed)
 
     async def restored(self, after: int) -> int | None:
         await self.until(lambda: sum(r.generation > after and bool(r.restored_at) for r in self.group.ranks) == self.group.spec.world_size)
