@@ -252,6 +252,24 @@ def test_a_finished_source_delays_no_snapshot_while_another_one_trains(shm: Path
     assert (newest(shm), warnings(shm)) == (11, "")
 
 
+def test_prefetchers_that_take_turns_running_empty_do_not_prevent_snapshots(shm: Path) -> None:
+    def samples(step: int, last: int) -> list[Any]:
+        run, first, second, trained = start(shm, step), Batches(4, 1), Batches(4, 1), []
+        set_prefetch_depth(first, 2)
+        set_prefetch_depth(second, 2)
+        run.restore(first=first, second=second)
+        early, late = epochs(lambda: lined_up(first)), epochs(lambda: lined_up(second))
+        while run.steps < last:
+            trained.append((next(early).item(), next(late).item() if run.steps >= 2 else None))
+            run.step()
+        return trained
+
+    undisturbed = samples(0, 50)
+    step = newest(shm)
+    assert step > 2
+    assert samples(step, 50) == undisturbed[step:]
+
+
 def test_a_loop_that_reads_its_whole_epoch_ahead_is_reported(shm: Path) -> None:
     run, data = start(shm, 0), Batches(STEPS, 1)
     run.restore(data=data)
