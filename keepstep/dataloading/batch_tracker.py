@@ -72,7 +72,8 @@ class BatchTracker:
         self._newest_batch_by_thread: dict[int, int] = {}
         # The newest batch that had reached the training thread when the last step finished.
         self._received_at_last_step = 0
-        self._last_step_had_batches = False  # not all of these counted as trained before it
+        # The last step had batches to train on: it received new ones, or some seemed to be waiting.
+        self._last_step_had_batches = False
         self._guessed_steps = 0  # steps in a row with a guessed position
         self._first_step_fetched_nothing = False
 
@@ -114,8 +115,8 @@ class BatchTracker:
         is_running_empty = (
             self._source_was_exhausted and self.last_trained_batch < self._received_at_last_step
         )
-        # Only the source's next pass settles an overestimate. If the last step has not begun that
-        # pass although nothing seemed left, the loop has turned to other data.
+        # Only the source's next pass settles an overestimate. Don't wait for that pass if the last
+        # step had no batches of this source, because the loop has then turned to other data.
         is_set_aside = self._may_overestimate and not self._last_step_had_batches
         return is_running_empty or (0 < self._guessed_steps <= COMPARED_STEPS and not is_set_aside)
 

@@ -57,7 +57,8 @@ from keepstep.state.rank_local import RankLocalState
 from keepstep.state.tree import StateError, StateUnavailable, flatten_tree
 
 PIN_LEAD = 2  # steps before a checkpoint at which we begin to create its slot
-# How often a snapshot waits for a clear position in the data. Sources may take turns to be unclear.
+# A snapshot waits at most this many steps for the position in the data to become certain. Without a
+# limit, the prefetchers of several sources could take turns and delay it forever.
 MAX_POSITION_WAITS = 16
 INTERVAL = "interval"  # name of the attached state
 NO_SLOT = (
