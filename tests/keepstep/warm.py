@@ -41,7 +41,7 @@ class Warm:
         self.home, self.framework = home, framework
         self._ports = ReservedPorts()
         self.link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.link.settimeout(120)
+        self.link.settimeout(400)  # only a guard against hangs; some programs run a dozen trainings
         config = home / "launcher.json"
         command = ["python", str(PROGRAMS / script)]
         config.write_bytes(encode_message(LauncherConfig(framework, command, str(home), str(home))))
