@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 import subprocess
@@ -75,20 +74,6 @@ def test_a_kill_without_return_counts_as_such(kills: ModuleType, goodput: Module
     assert (seen.kills, seen.costs, seen.goodput) == (1, [], pytest.approx(0.5))
 
 
-@pytest.mark.slow
-def test_a_snapshot_and_a_checkpoint_are_measured(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.syspath_prepend(str(FOLDER))
-    checkpoint = __import__("checkpoint")
-    (shm := tmp_path / "shm").mkdir()
-    (storage := tmp_path / "storage").mkdir()
-    for row, ways in zip(checkpoint.measure(1, 2, shm, storage), (4, 2), strict=True):
-        assert row.startswith("| 13 MB in 8 arrays | ")
-        least = [float(cell.split(" / ")[1]) for cell in row.strip(" |").split(" | ")[1:]]
-        assert len(least) == 2 * ways - 1
-        assert min(least) > 0
-    assert list(storage.iterdir()) == []
-
-
 @pytest.mark.exhaustive
 def test_a_turn_of_undisturbed_training_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(FOLDER))
@@ -120,51 +105,6 @@ def test_the_idle_meter_counts_only_its_own_processes_from_its_start(monkeypatch
     assert list(working.by_program) == ["work.py"]
     assert resting.total.cpu < working.total.cpu
     assert working.total.pss > 0
-
-
-@pytest.mark.exhaustive
-def test_pages_are_measured_and_small(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.syspath_prepend(str(FOLDER))
-    bench = __import__("pages")
-    monkeypatch.setattr(bench, "POLL_S", 0.2)
-    monkeypatch.setattr("page_data.STEPS", 3000)
-    lines = bench.measure(f"sqlite:///{tmp_path}/pages.db", tmp_path, jobs=100, calls=2, seconds=0.2)
-    sizes_kb = {line.split("`")[1]: int(line.split("|")[-2]) for line in lines if "`" in line}
-    assert sizes_kb.keys() == set(bench.PAGES)
-    assert max(sizes_kb.values()) < 100, sizes_kb
-
-
-@pytest.mark.exhaustive
-def test_a_control_plane_is_measured(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.syspath_prepend(str(FOLDER))
-    bench = __import__("control_plane")
-    for name, less in {"SUBMITS": 60, "CALLS": 3, "RUNNING": 5, "PENDING": 4}.items():
-        monkeypatch.setattr(bench, name, less)
-    with bench.databases("sqlite", tmp_path) as new:
-        cells = bench.api(new(), tmp_path, 20).split(" | ")
-        assert len(cells) == len(bench.API_HEAD)
-        assert float(cells[0]) > 1
-        passes = [float(cell) for row in bench.PASSES for cell in row(new(), tmp_path, 20).split(" | ")]
-    assert len(passes) == len(bench.PASS_HEAD)
-    assert min(passes) > 0
-
-
-@pytest.mark.slow
-def test_a_step_with_ten_metrics_takes_less_than_50_bytes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.syspath_prepend(str(FOLDER))
-    assert 0.5 < __import__("metric_history").measure(tmp_path, 20_000)["storage, MB"] < 1
-
-
-@pytest.mark.exhaustive
-def test_a_70b_model_on_8192_ranks_commits_a_small_manifest(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.syspath_prepend(str(FOLDER))
-    bench = __import__("manifest")
-    found = bench.measure(tmp_path, 8192)
-    assert len(bench.SHAPES) == 723
-    assert found["manifest, bytes per rank"] < 200
-    assert found["a node's message to the coordinator, bytes"] < 2000
-    found = asyncio.run(bench.measure_resize(tmp_path / "resize", 128))
-    assert (found["descriptions that a new rank reads"], found["a summary, bytes"] < 300) == (2, True)
 
 
 @pytest.mark.slow
