@@ -7,6 +7,7 @@ every sample once, but drops a last batch with fewer samples than ranks.
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
@@ -242,7 +243,9 @@ class Batches:
 
         from keepstep.frameworks.tensorflow.adapter import MULTI_WORKER
 
-        self._yields_global_batches = read_environment().strategy == MULTI_WORKER
+        config = read_environment()
+        has_workers_outside_job = config.shm is None and "TF_CONFIG" in os.environ
+        self._yields_global_batches = config.strategy == MULTI_WORKER or has_workers_outside_job
         self._advances_per_step = True
         # TensorFlow needs the shapes and types in advance, so take them from the first batch.
         sample = _select_samples(self._data, self.samples(epoch=0, number=0))
