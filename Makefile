@@ -17,27 +17,74 @@ export OMP_NUM_THREADS ?= 1
 # Tests start thousands of processes. Without bytecode, each of them would compile KeepStep again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-all check gpu docs reference bench audit constraints release clean
+.PHONY: help demo test test-promises test-slow test-all soak check gpu docs reference bench audit constraints release clean
 .DELETE_ON_ERROR:
 
 help:  ## list these targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-12s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-16s %s\n", $$1, $$2}' Makefile
 
 demo: $(VENV)/.demo  ## train a model, kill -9 a rank, and prove that the recovery was exact
 	$(BIN)/keepstep demo $(ARGS)
 
-test: $(VENV)/.all  ## run the quick tests; pick some with ARGS="-k hang"
-	$(BIN)/python -m tests.tiers quick $(ARGS)
+PYTEST = $(BIN)/python -m pytest $(ARGS)
+QUICK := -m "not (slow or exhaustive or soak)"
+SLOW := -m "slow and not (exhaustive or soak)"
+EXHAUSTIVE := -m "exhaustive and not soak"
+NEED_CLUSTERS := tests/cluster tests/kubernetes tests/promises
+# These measure time, so nothing may run beside them.
+NEED_ALL_CORES := tests/api/http/test_overload.py tests/keepstep/frameworks/test_bottlenecks.py
+VERSION_MATRIX := tests/cluster/frameworks/test_versions.py
+ignore = $(addprefix --ignore=,$(1))
 
-test-all: $(VENV)/.all $(VENV)-newest/.stacks $(VENV)-oldest/.stacks $(CUDA_VENV)/.all  ## run all tests that .ci/run leaves out; takes hours, and continues where it stopped
-	$(BIN)/python -m tests.tiers exhaustive $(ARGS)
+# One worker more than the two cores that must do, because many tests mostly wait.
+test: $(VENV)/.all  ## run the quick tests, with one real kill; pick some with ARGS="-k hang"
+	$(PYTEST) -n 3 $(QUICK) $(call ignore,tests/cluster tests/kubernetes)
+
+test-promises: $(VENV)/.all $(VENV)-newest/.stacks  ## check the ten promises on two real clusters
+	$(PYTEST) -n 2 tests/promises
+
+test-slow: $(VENV)/.all  ## run the other tests of CI
+	$(PYTEST) -n 3 $(SLOW) $(call ignore,$(NEED_CLUSTERS))
+	$(PYTEST) -n 2 --dist=loadfile $(SLOW) tests/cluster
+
+PARTS := test-processes test-cluster test-hosts test-stacks test-versions test-cuda test-kubernetes
+.PHONY: $(PARTS)
+
+test-all:  ## run the next seven parts, which CI leaves out
+	$(MAKE) --jobs=1 --keep-going $(PARTS)
+
+test-processes: $(VENV)/.all  ## variations without a cluster
+	$(PYTEST) -n 3 $(EXHAUSTIVE) $(call ignore,$(NEED_CLUSTERS) $(NEED_ALL_CORES))
+	$(PYTEST) $(EXHAUSTIVE) $(NEED_ALL_CORES)
+
+test-cluster: $(VENV)/.all  ## variations on local clusters
+	$(PYTEST) -n 2 --dist=loadfile $(EXHAUSTIVE) tests/cluster $(call ignore,tests/cluster/deployment $(VERSION_MATRIX))
+
+test-hosts: $(VENV)/.all  ## several hosts, systemd, Slurm and Unix users; needs root
+	$(PYTEST) $(EXHAUSTIVE) tests/cluster/deployment
+	$(PYTEST) $(SLOW) --unix-users tests/cluster
+
+test-stacks: $(VENV)-newest/.stacks $(VENV)-oldest/.stacks  ## the newest and oldest DeepSpeed, TRL, datasets and trackers
+	$(VENV)-newest/bin/python -m pytest $(ARGS) -n 2 tests/stacks
+	$(VENV)-oldest/bin/python -m pytest $(ARGS) -n 2 tests/stacks
+
+test-versions: $(VENV)/.all  ## old and new releases of each framework; needs micromamba
+	$(PYTEST) $(VERSION_MATRIX)
+
+test-cuda: $(CUDA_VENV)/.all  ## the CUDA build of PyTorch on a stand-in for the driver
+	$(CUDA_VENV)/bin/python -m pytest $(ARGS) tests/accelerators/cuda
+
+test-kubernetes: $(VENV)/.all  ## the images and the chart on a real Kubernetes; needs root
+	$(PYTEST) tests/kubernetes
+
+soak: $(VENV)/.all  ## look for rare races for hours; this blocks no change
+	$(PYTEST) -m soak
 
 check: $(VENV)/.all  ## check lint, format, types and the direction of imports
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 	$(BIN)/lint-imports
-	$(BIN)/python -m pytest tests/test_imports.py
 
 gpu: $(VENV)/.all  ## check a real GPU node, and kill a job of each framework on it
 	$(BIN)/keepstep doctor --gpu; doctor=$$?; $(BIN)/python -m pytest tests/cluster/gpus/test_gpu.py -k cuda -rs $(ARGS) && exit $$doctor

@@ -22,23 +22,21 @@ pytest.register_assert_rewrite(
     "tests.cluster.inspecting",
     "tests.keepstep.frameworks.exact_resume",
     "tests.keepstep.frameworks.sharded_runs",
+    "tests.promises.cluster",
 )  # so that failures show values
-collect_ignore = ["stacks"]  # it needs other environments; see tiers.py
+collect_ignore = ["stacks"]  # it needs other environments; see the Makefile
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Defined here, not in tests/simulation, because pytest needs options before it collects folders."""
     parser.addoption("--sim-seeds", type=int, default=60, help="how many seeds the simulation runs, from 0")
     parser.addoption("--sim-seed", type=int, default=None, help="run the simulation with this seed only")
-    parser.addoption("--disguised", action="store_true", help="rename the identifiers of the test programs, and install them")
     parser.addoption("--unix-users", action="store_true", help="run only the tests of the shared cluster, with a Unix user for its jobs")
 
 
-def pytest_configure(config: pytest.Config) -> None:
+def pytest_configure() -> None:
     """Restore SIGINT. A shell's background job ignores it, and so would the processes that tests need to interrupt."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    if config.getoption("--disguised"):
-        os.environ["DISGUISE_PROGRAMS"] = "1"
 
 
 @pytest.hookimpl(wrapper=True)

@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.tiers import EXHAUSTIVE
-
 ROOT = Path(__file__).parents[1]
 # The bold words of a promise -> its tests, below tests/.
 PROMISES = {
@@ -186,6 +184,6 @@ def test_each_promise_names_a_test() -> None:
 def test_ci_runs_each_named_test() -> None:
     named = {f"tests/{test}" for tests in PROMISES.values() for test in tests}
     files = sorted({test.partition("::")[0] for test in named})
-    command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", "-m", f"not ({EXHAUSTIVE})", *files]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", "-m", "not (exhaustive or soak)", *files]
     collected = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
     assert named - {line.partition("[")[0] for line in collected} == set()

@@ -62,5 +62,5 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: make test ARGS="--cov --cov-append"
+      - run: make test ARGS="--cov"
       - run: .venv/bin/coverage report --format=markdown --skip-covered >> "$GITHUB_STEP_SUMMARY"

@@ -11,7 +11,7 @@ from tests.accelerators.devices import FOUR_GPUS, SIMULATED, skip_without_compil
 from tests.keepstep.conftest import shm  # noqa: F401
 from tests.keepstep.warm import Warm
 
-collect_ignore = ["cuda"]  # it needs another environment; see tests/tiers.py
+collect_ignore = ["cuda"]  # it needs another environment; see the Makefile
 
 
 @pytest.fixture(scope="session")

@@ -17,7 +17,7 @@ import sys
 import tempfile
 import time
 import zipfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from hashlib import sha256
 from pathlib import Path
@@ -27,9 +27,9 @@ import httpx
 import psutil
 import pytest
 
-from tests.machine_speed import stretch_by_load
 from tests.orchestrator.adapters.db.conftest import postgres  # noqa: F401, a fixture for here too
 from tests.users import needs_root, readable_python
+from tests.waiting import wait_for
 from workers.system.processes import AGENT_MARK, SHARED
 
 SCRIPTS = Path(__file__).parent / "scripts"
@@ -40,17 +40,6 @@ KEEPSTEP = str(Path(sys.executable).with_name("keepstep"))
 AS_MODULE = (sys.executable, "-P", "-m", "keepstep.cli.main")  # the environments for stacks and CUDA have no such script
 # Otherwise each restart of a server or node starts monitors, which check their nodes and import all frameworks.
 MONITORS_ON_DEMAND = "start_delay_seconds = 3600\npoll_seconds = 1\n"
-
-
-def wait_for(what: str, check: Callable[[], Any], limit_s: float = 60.0) -> Any:
-    """Return the first true answer of ``check``. Expensive checks run less often, so that jobs get the CPU."""
-    first_check = time.monotonic()
-    while (began := time.monotonic()) < first_check + stretch_by_load(limit_s):
-        answer = check()
-        if answer:
-            return answer
-        time.sleep(min(0.05 + 10 * (time.monotonic() - began), 0.25))
-    raise AssertionError(f"not within {limit_s:.0f} s: {what}; last answer {answer!r}")
 
 
 class Server:

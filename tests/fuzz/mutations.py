@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 input_counts = pytest.mark.parametrize(
-    "count", [pytest.param(300, marks=pytest.mark.slow), pytest.param(100_000, marks=[pytest.mark.exhaustive, pytest.mark.timeout(0)])]
+    "count", [pytest.param(300, marks=pytest.mark.slow), pytest.param(100_000, marks=[pytest.mark.soak, pytest.mark.timeout(0)])]
 )
 
 INTEGERS = [0, 1, -1, 2, 255, 65_536, 2**31 - 1, 2**31, -(2**31) - 1, 2**53, 2**63 - 1, 2**63, -(2**63), 2**64, 10**400]

@@ -1,20 +1,13 @@
-"""Renames the identifiers of a training program, and installs it. Neither may change how it resumes.
-
-With pytest's option ``--disguised``, ``Warm`` and ``Group`` do that to every program that they start.
-"""
+"""Renames the identifiers of a training program, and installs it. Neither may change how it resumes."""
 
 from __future__ import annotations
 
 import ast
 import builtins
-import os
 import re
-import tempfile
-from functools import cache
 from hashlib import sha256
 from pathlib import Path
 
-VARIABLE = "DISGUISE_PROGRAMS"
 _PROTOCOL = re.compile(r"__\w+__|.*state_dict|logs")  # Keras passes ``logs`` by name
 
 
@@ -91,21 +84,3 @@ def disguise(program: Path, home: Path) -> Path:
     copy.parent.mkdir(exist_ok=True)
     copy.write_text(rename_identifiers(program.read_text()))
     return copy
-
-
-def choose_program(program: Path) -> Path:
-    """Return the program itself, or its disguise if the variable asks for that."""
-    if not os.environ.get(VARIABLE) or "pytest.main" in program.read_text():  # pytest finds tests and fixtures by name
-        return program
-    return _disguise_once(program)[0]
-
-
-def choose_name(name: str) -> str:
-    """Return what a class is called in the program from ``choose_program``."""
-    return _scramble(name) if os.environ.get(VARIABLE) else name
-
-
-@cache
-def _disguise_once(program: Path) -> tuple[Path, tempfile.TemporaryDirectory[str]]:
-    home = tempfile.TemporaryDirectory(prefix="keepstep-test-")  # the cache keeps it until the tests end
-    return disguise(program, Path(home.name)), home

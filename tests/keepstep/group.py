@@ -12,7 +12,6 @@ from typing import Any
 
 from keepstep.frameworks.registry import find_strategy
 from keepstep.protocol.status_page import StatusPage
-from tests.keepstep.disguises import choose_program
 from workers.network.tcp_ports import ReservedPorts
 
 PROGRAMS = Path(__file__).parent / "programs"
@@ -23,7 +22,7 @@ QUIET = {"OMP_NUM_THREADS": "1", "TF_CPP_MIN_LOG_LEVEL": "3", "CUDA_VISIBLE_DEVI
 def alone(program: str, *args: str, cwd: Path) -> dict[str, str]:
     """Run the program without any launcher; its lines by step, see ``lines``."""
     done = subprocess.run(
-        [sys.executable, str(choose_program(PROGRAMS / program)), *args],
+        [sys.executable, str(PROGRAMS / program), *args],
         env=CLEAN | QUIET,
         cwd=cwd,
         capture_output=True,
@@ -80,7 +79,7 @@ class Group:
             StatusPage.create(self.shm / f"board-{rank}", self.generation, 0)
             self.processes.append(
                 subprocess.Popen(
-                    [sys.executable, str(choose_program(PROGRAMS / program)), *args],
+                    [sys.executable, str(PROGRAMS / program), *args],
                     env=mine | env, cwd=self.shm, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
                 )
             )  # fmt: skip

@@ -27,7 +27,6 @@ from keepstep.protocol.messages import (
     encode_message,
 )
 from keepstep.protocol.status_page import StatusPage
-from tests.keepstep.disguises import choose_program
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, lines
 from workers.network.tcp_ports import ReservedPorts
 from workers.preparation.runtime import NODE_RUNTIME
@@ -66,7 +65,7 @@ class Warm:
             place = {"RANK": rank, "WORLD_SIZE": world_size, "LOCAL_RANK": rank, "LOCAL_WORLD_SIZE": world_size}
             env = {name: str(value) for name, value in place.items()}
             env |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(self._store.port), "TORCHELASTIC_USE_AGENT_STORE": "True", "ARGS": args}
-            env |= {"TORCHELASTIC_RESTART_COUNT": str(self.generation), "PROGRAM": str(choose_program(PROGRAMS / program))}
+            env |= {"TORCHELASTIC_RESTART_COUNT": str(self.generation), "PROGRAM": str(PROGRAMS / program)}
             if shm is not None:
                 env |= {f"KEEPSTEP_{name}": str(value) for name, value in place.items()}
                 env |= {"KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_SHM": str(shm), "KEEPSTEP_GENERATION": str(self.generation)}

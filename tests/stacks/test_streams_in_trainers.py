@@ -35,7 +35,6 @@ def test_the_same_batches_follow(
     assert reads < 400 if seeks else reads > 500
 
 
-@pytest.mark.promise
 def test_trl_packs_only_the_last_rows_again(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
     """TRL packs 1,000 rows at once. The kills come in the sixth thousand."""
     assert reads_of_exact_restart(warm_trainers, shm, tmp_path, 1, "trl datasets", [57, 59]) < 3500

@@ -19,7 +19,7 @@ def build(folder: Path) -> Path:
     """Compile the library into ``folder`` and return it."""
     torch = Path(find_spec("torch").origin).parent
     headers = [f"-I{path}" for path in torch.parent.glob("nvidia/*/include")]
-    assert headers, "these tests need the CUDA build of torch. Run them with `make test-all`"
+    assert headers, "these tests need the CUDA build of torch. Run them with `make test-cuda`"
     symbols = subprocess.run(["nm", "-D", "-u", *torch.glob("lib/lib*.so")], capture_output=True, text=True, check=True).stdout
     names = sorted(name for name in set(REPLACED.findall(symbols)) if not KEPT.search(name))
     (folder / "rest.c").write_text("".join(f"__attribute__((weak)) int {name}() {{ return 0; }}\n" for name in names))

@@ -191,7 +191,7 @@ def test_every_answer_without_the_token_is_in_the_document(ready: Running, clust
     assert broken(ready, fill(ready, cluster), examples=2, token=None) == {}
 
 
-@pytest.mark.exhaustive
+@pytest.mark.soak
 @pytest.mark.timeout(3600)
 @pytest.mark.usefixtures("prompt_refusals")  # some generated requests leave out the token
 @pytest.mark.parametrize("filled", [True, False])

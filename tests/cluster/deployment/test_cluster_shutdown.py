@@ -12,7 +12,7 @@ from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
 from tests.cluster.conftest import Server, running, wait_for
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def stop(server: Server) -> None:
@@ -36,7 +36,6 @@ print("until", run.steps, "total is right:", total == sum(range(run.steps)))
 """
 
 
-@pytest.mark.exhaustive
 def test_after_down_and_a_bare_up_jobs_go_on_on_the_same_gpus_unless_they_had_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,7 +69,6 @@ def test_after_down_and_a_bare_up_jobs_go_on_on_the_same_gpus_unless_they_had_en
         assert cluster_record.load_last_cluster(server.state_dir).nodes == 2
 
 
-@pytest.mark.exhaustive
 def test_jobs_in_an_existing_ray_go_on_when_the_embedded_one_from_before_is_ended(own_server: Server, tmp_path: Path) -> None:
     stop(own_server)
     existing = embedded_cluster.start_cluster(tmp_path / "existing", nodes=1)

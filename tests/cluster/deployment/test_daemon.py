@@ -25,7 +25,7 @@ from orchestrator.core.model.entities import NodeState
 from orchestrator.errors import Unavailable
 from tests.cluster.conftest import wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def _marked(cluster: cluster_record.ClusterRecord) -> set[psutil.Process]:

@@ -23,12 +23,7 @@ from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 from tests.cluster.moving import assert_replaced, assert_undisturbed, moving, node_of, wait_event
 from tests.cluster.sharding import Kill, assert_exact, kill_at_random, sharded
 
-pytestmark = [
-    pytest.mark.exhaustive,
-    pytest.mark.cluster,
-    pytest.mark.slow,
-    NEEDS_HOSTS,
-]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, NEEDS_HOSTS]
 WORKERS = 3
 
 
@@ -224,6 +219,7 @@ def test_jobs_on_a_lost_machine_are_placed_again_or_cancelled_only_when_their_ra
     assert not (job.home / "work" / "beside").exists(), "no second copy ran beside the first"
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(7200)
 def test_random_kills_of_a_large_job_on_a_slow_network(hosts: Hosts, server: Deployed) -> None:
     off: set[int] = set()

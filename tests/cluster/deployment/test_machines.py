@@ -18,7 +18,7 @@ import pytest
 from tests.cluster.conftest import KEEPSTEP, running, wait_for
 from workers.system.processes import clean_up_groups
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("KEEPSTEP_", "RAY_"))} | {
     "RAY_USE_TLS": "1",
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # or a driver would replace 127.0.0.1 by the address of a network card
@@ -142,7 +142,6 @@ def test_stopping_a_worker_and_then_everything_loses_no_step(machines: Machines)
         assert steps == list(range(1, len(steps) + 1))
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("machines", [1], indirect=True)
 def test_a_copy_holder_saves_the_last_state_before_it_stops(machines: Machines) -> None:
     job, server = machines.job, machines.server
@@ -161,7 +160,6 @@ def test_a_copy_holder_saves_the_last_state_before_it_stops(machines: Machines) 
     assert incident["resumed_step"] >= shown["step"] - shown["node_loss"]["steps"] > 0
 
 
-@pytest.mark.exhaustive
 def test_jobs_save_for_the_head_and_continue_with_the_next_one(machines: Machines) -> None:
     machines.nodes["h"].terminate()
     machines.assert_drained("h")
@@ -171,7 +169,6 @@ def test_jobs_save_for_the_head_and_continue_with_the_next_one(machines: Machine
     assert (machines.job.get()["attempt"], machines.job.items("incidents"), steps) == (2, [], list(range(1, len(steps) + 1)))
 
 
-@pytest.mark.exhaustive
 def test_snapshots_outlast_a_reboot_while_the_head_is_lost(machines: Machines) -> None:
     machines.nodes["h"].kill()
     for name in "ab":

@@ -16,7 +16,7 @@ from tests.cluster.deployed import STATE_DIR, ReadmeCluster, commands
 from tests.cluster.hosts import NEEDS_HOSTS, NETWORK, booted
 from tests.cluster.moving import assert_undisturbed, moving, node_of
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(1200), NEEDS_HOSTS]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(1200), NEEDS_HOSTS]
 ALL, STRANGER = (1, 2, 3), 4
 
 

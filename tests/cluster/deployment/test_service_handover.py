@@ -13,7 +13,7 @@ from tests.cluster.deployed import ReadmeCluster
 from tests.cluster.hosts import NEEDS_HOSTS, booted
 from tests.cluster.moving import finish
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600), NEEDS_HOSTS]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(600), NEEDS_HOSTS]
 
 
 def test_a_users_job_continues_in_the_service() -> None:

@@ -14,9 +14,8 @@ from tests.cluster.deployed import ROOT, open_environment
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts
 
 pytestmark = [
-    pytest.mark.exhaustive,
     pytest.mark.cluster,
-    pytest.mark.slow,
+    pytest.mark.exhaustive,
     NEEDS_HOSTS,
     pytest.mark.skipif(not all(map(shutil.which, ("slurmctld", "slurmd", "munged"))), reason="needs Slurm: apt install slurm-wlm"),
 ]

@@ -22,7 +22,7 @@ from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
 from orchestrator.core.model.states import JobState
 from workers.system.processes import CLUSTER_MARK
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 COMMAND = [sys.executable, "-m", "keepstep.cli.main"]
 
 

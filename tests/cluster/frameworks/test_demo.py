@@ -48,9 +48,7 @@ def test_what_proves_nothing_fails(interrupted: DemoResult, uninterrupted: DemoR
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize(
-    "device", [pytest.param("GPUs (sim)", marks=pytest.mark.exhaustive), pytest.param("CPUs", marks=pytest.mark.promise)]
-)
+@pytest.mark.parametrize("device", [pytest.param("GPUs (sim)", marks=pytest.mark.exhaustive), "CPUs"])
 def test_the_demo_itself(tmp_path: Path, device: str) -> None:
     """The machine has simulated GPUs, and the demo uses them only if asked."""
     skip_without_compiler()

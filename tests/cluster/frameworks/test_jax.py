@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import re
-import signal
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from keepstep import Client
-from tests.cluster.conftest import EXAMPLES, Job, Server, kill, running, wait_for, weights
+from tests.cluster.conftest import EXAMPLES, Job, Server, kill, running, wait_for
 from tests.cluster.disturbing import kill_everything, order
 from tests.cluster.inspecting import LOOPBACK, listening
-from tests.cluster.moving import assert_replaced, node_of, wait_event
+from tests.cluster.moving import node_of, wait_event
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 UNMODIFIED = """
 import time, jax
@@ -26,18 +25,12 @@ time.sleep(3600)
 """
 
 
-def example(server: Server) -> Job:
-    command = ["python", "with_jax/train.py", "--steps", "400", "--layers", "2", "--sample", "1"]
-    return server.example("char_lm", command, framework="jax", checkpoint={"every_steps": 100, "snapshot_every_steps": 1})
-
-
 def sharded(server: Server, **spec: Any) -> Job:
     job = server.script("jax_shards", framework="jax", **spec)
     job.wait_step(5, 120)
     return job
 
 
-@pytest.mark.promise
 def test_shards_survive_a_kill_and_cancel_ends_ranks_that_wait_in_a_collective(server: Server) -> None:
     job = sharded(server, checkpoint={"snapshot_every_steps": 1})  # the script checks its state in each step
     kill(job.pid(0))
@@ -47,28 +40,6 @@ def test_shards_survive_a_kill_and_cancel_ends_ranks_that_wait_in_a_collective(s
     job.assert_cancel_ends_a_sleeper()
 
 
-@pytest.mark.exhaustive
-def test_the_example_survives_three_kills(server: Server) -> None:
-    job = example(server)
-    job.wait_step(1, 120)
-    kill(job.pid(0))  # it runs JAX's coordination service, so JAX aborts rank 1
-    incident = job.recovered(1)
-    assert (incident["blamed_rank"], incident["signal"]) == (0, signal.SIGKILL)
-    server.post(f"/jobs/{job.id}/drills", {"fault": "agent", "rank": 1}).raise_for_status()
-    job.recovered(2, 120)
-    lost = node_of(job, 0)["id"]
-    kill_everything(job, 0)
-    assert_replaced(job, 3, lost)
-    assert job.wait(200)["state"] == "SUCCEEDED"
-    assert max(incident["lost_steps"] for incident in job.items("incidents")) <= 1
-    assert list((job.home / "cache").glob("jit_train_step-*"))
-    undisturbed = example(server)
-    assert (undisturbed.wait(200)["state"], undisturbed.items("incidents")) == ("SUCCEEDED", [])
-    assert weights(job) == weights(undisturbed)
-    job.assert_nothing_left()
-
-
-@pytest.mark.exhaustive
 def test_blame_profile_suspend_and_nan(server: Server) -> None:
     job = sharded(server, timeouts={"hang_s": 6}, restart={"max_user_errors": 3, "stop_on_nan": True})
     ranks = {job.pid(0), job.pid(1)}
@@ -98,8 +69,8 @@ def test_blame_profile_suspend_and_nan(server: Server) -> None:
     "command",
     [
         ["python", "train.py"],
-        pytest.param(["sh", "-c", "python train.py"], marks=pytest.mark.exhaustive),
-        pytest.param(["python", "-B", "train.py"], marks=pytest.mark.exhaustive),
+        ["sh", "-c", "python train.py"],
+        ["python", "-B", "train.py"],
     ],
     ids=["forked", "shell", "new interpreter"],
 )
@@ -111,7 +82,6 @@ def test_an_unmodified_script_finds_its_peers_and_ends_on_sigterm(server: Server
     job.assert_nothing_left()
 
 
-@pytest.mark.exhaustive
 def test_shards_survive_a_lost_node_and_a_change_of_size(tmp_path: Path) -> None:
     with running(tmp_path, nodes=3) as server:
         resources = {"nodes": 3, "min_nodes": 2, "processes_per_node": 1}
@@ -126,7 +96,6 @@ def test_shards_survive_a_lost_node_and_a_change_of_size(tmp_path: Path) -> None
         assert (len(job.items("ranks")), len(job.items("incidents"))) == (3, 1)
 
 
-@pytest.mark.exhaustive
 def test_the_guide(server: Server, tmp_path: Path) -> None:
     blocks = dict(re.findall(r"```(python|yaml)\n(.*?)```", (EXAMPLES.parent / "docs" / "tutorial/jax.md").read_text(), re.S))
     (tmp_path / "train.py").write_text(blocks["python"])

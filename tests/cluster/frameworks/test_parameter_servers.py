@@ -10,11 +10,11 @@ import psutil
 import pytest
 import yaml
 
-from tests.cluster.conftest import EXAMPLES, Job, Server, kill, wait_for, weights
+from tests.cluster.conftest import EXAMPLES, Job, Server, kill, wait_for
 from tests.cluster.inspecting import raylet_of
 from tests.cluster.moving import assert_replaced, node_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 EXAMPLE = EXAMPLES / "digits" / "with_parameter_servers"
 BATCHES = 8
@@ -54,7 +54,6 @@ def assert_learned(job: Job, repeated: int) -> None:
     job.assert_nothing_left()
 
 
-@pytest.mark.exhaustive
 def test_workers_restart_alone_and_other_losses_restore_the_state(server: Server) -> None:
     job = submit(server, success={"steps": 30, "files": ["enough"]})
     job.wait_step(30, 180)
@@ -76,7 +75,6 @@ def test_workers_restart_alone_and_other_losses_restore_the_state(server: Server
     print(*((i["message"], i["lost_steps"], i["recovery_seconds"]) for i in job.items("incidents")), sep="\n")
 
 
-@pytest.mark.exhaustive
 def test_it_survives_its_chief_a_frozen_ps_and_a_suspension(server: Server) -> None:
     job = submit(server, checkpoint={"every_steps": None, "every_seconds": 2, "snapshot_every_steps": 1})
     job.wait_step(30, 180)
@@ -93,19 +91,6 @@ def test_it_survives_its_chief_a_frozen_ps_and_a_suspension(server: Server) -> N
     assert len(job.items("incidents")) == 2
 
 
-@pytest.mark.exhaustive
-def test_two_undisturbed_runs_differ(server: Server) -> None:
-    """Workers apply their gradients in whatever order they finish. So no recovery can be compared bit for bit."""
-    found = set()
-    for _ in range(2):
-        job = submit(server, 50, env={"TF_DETERMINISTIC_OPS": "1"})
-        assert_learned(job, repeated=0)
-        assert job.items("incidents") == []
-        found.add(weights(job))
-    assert len(found) == 2
-
-
-@pytest.mark.exhaustive
 def test_fit_resumes_at_its_epoch_and_a_retry_with_other_roles_starts_before_the_nan(server: Server) -> None:
     spec = FIT | {"restart": {"stop_on_nan": True, "max_user_errors": 0}}
     job = server.script("fits_with_servers", command=["python", "train.py", "tf_keras"], **spec)
@@ -129,7 +114,6 @@ def test_fit_resumes_at_its_epoch_and_a_retry_with_other_roles_starts_before_the
     assert (refused["state"], "import tf_keras as keras" in refused["message"]) == ("FAILED", True)
 
 
-@pytest.mark.exhaustive
 def test_a_worker_that_is_stuck_in_an_operation_ends_as_a_hang_or_by_cancel(server: Server) -> None:
     spec = FIT | {"timeouts": {"hang_s": 15}}
     job = server.script("fits_with_servers", command=["python", "train.py", "tf_keras"], **spec)

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
-from tests.cluster.conftest import EXAMPLES, Job, Server, kill, running, wait_for, weights
-from tests.cluster.inspecting import raylet_of
+from tests.cluster.conftest import EXAMPLES, Job, Server, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 STEPS = 600
 # Runs the example. A file in the working directory makes rank 1 sleep once, or compute NaN from then on.
 FAULTY = """
@@ -40,26 +38,6 @@ def advance(job: Job) -> None:
     job.wait_step((job.get()["best_step"] or 0) + 5, 180)
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("library", ["lightning", "transformers"])
-def test_the_example_survives_three_kills(tmp_path: Path, library: str) -> None:
-    with running(tmp_path, nodes=3) as server:
-        plain = example(server, library)
-        assert plain.wait(240)["state"] == "SUCCEEDED", plain.log(0)
-        job = example(server, library)
-        for count, victim in enumerate([lambda: job.pid(1), lambda: job.actors("Agent")[0], lambda: raylet_of(job.pid(0))], 1):
-            advance(job)
-            kill(victim())
-            incident = job.recovered(count, 180)
-            print(library, {name: incident[name] for name in ("cause", "lost_steps", "recovery_seconds")})
-            assert incident["lost_steps"] <= 1
-        ended = job.wait(240)
-        assert (ended["state"], ended["step"]) == ("SUCCEEDED", STEPS)
-        assert weights(job) == weights(plain)
-        assert not {"ColdStart", "StateNotSaved", "StateChanged"} & set(job.reasons())
-
-
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
 def test_suspend_and_cancel_stop_cleanly(server: Server, library: str) -> None:
     job = example(server, library, 10**6)
@@ -75,7 +53,6 @@ def test_suspend_and_cancel_stop_cleanly(server: Server, library: str) -> None:
     assert "Traceback" not in job.log(0) + job.log(1)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
 def test_a_hang_and_nan_on_one_rank(server: Server, library: str) -> None:
     rules = {"timeouts": {"hang_s": 8}, "restart": {"stop_on_nan": True, "max_user_errors": 1}}
@@ -94,7 +71,6 @@ def test_a_hang_and_nan_on_one_rank(server: Server, library: str) -> None:
     assert loss is None or step == first_nan
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
 def test_cancel_ends_ranks_that_wait_in_a_collective(server: Server, library: str) -> None:
     advance(job := example(server, library, 10**6, FAULTY))
@@ -116,14 +92,12 @@ def accelerate(server: Server, script: str, **spec: Any) -> Job:
         ("test_sync", "Test Distributed `no_sync`"),
     ],
 )
-@pytest.mark.exhaustive
 def test_scripts_of_accelerate(server: Server, script: str, proof_of_two_ranks: str) -> None:
     job = accelerate(server, script)
     assert (job.wait(240)["state"], job.items("incidents")) == ("SUCCEEDED", []), job.log(0)
     assert proof_of_two_ranks in job.log(0)
 
 
-@pytest.mark.exhaustive
 def test_a_deadlock_in_accelerate_ends_as_a_hang(server: Server) -> None:
     job = accelerate(server, "test_distributed_data_loop", timeouts={"silence_s": 10}, restart={"max_infrastructure": 0})
     incident = wait_for("an incident", lambda: job.items("incidents"), 100)[0]

@@ -20,14 +20,12 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("micromamba"), reason="needs micromamba on PATH"),
 ]
 SOURCES = Path(__file__).parents[2] / "versions/programs"
-IN_CI = {("trainer", "oldest"), ("lightning_fit", "oldest")}  # both train with DDP
 STEPS, KILL_AT = 24, 14
 SPECS = {
     "torch": {"framework": "pytorch", "resources": {"nodes": 1, "processes_per_node": 2}},
     "tensorflow": {"framework": "tensorflow", "resources": {"nodes": 1, "devices_per_node": 2}},
     "jax": {"framework": "jax", "resources": {"nodes": 1, "processes_per_node": 2}},
 }
-CASES = [pytest.param(program, age, marks=[pytest.mark.promise] * ((program, age) in IN_CI)) for age in AGES for program in PROGRAMS]
 
 
 def run_job(server: Server, program: str, environment: Path, **variables: str) -> Job:
@@ -50,7 +48,8 @@ def can_shard_on_cpus(environment: Path) -> bool:
     return done.returncode == 0 or "torch/distributed/fsdp" not in done.stderr
 
 
-@pytest.mark.parametrize(("program", "age"), CASES)
+@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("age", AGES)
 def test_a_killed_job_resumes_exactly(server: Server, program: str, age: str) -> None:
     _, family = PROGRAMS[program]
     environment = build_environment(f"{family}-{age}")

@@ -19,7 +19,7 @@ from api.cli.gpu_doctor.machine import cluster_has_gpus
 from tests.accelerators.devices import SIMULATED
 from tests.cluster.conftest import KEEPSTEP
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 @contextmanager
@@ -40,7 +40,6 @@ def doctor(gpus: str, once: str) -> Iterator[subprocess.Popen[str]]:
         assert [*Path(folder).glob("k*"), *filter(os.path.exists, (cluster["temp_dir"], f"/dev/shm/ks-{cluster['id']}"))] == []
 
 
-@pytest.mark.exhaustive
 def test_every_check_passes_on_two_gpus() -> None:
     with doctor("0,1", once="storage/**/*.log") as command:
         assert cluster_has_gpus(), "a second test would take the same GPUs"
@@ -49,7 +48,6 @@ def test_every_check_passes_on_two_gpus() -> None:
         assert (len(checks), command.wait()) == (11, 0)
 
 
-@pytest.mark.exhaustive
 def test_one_gpu_is_enough() -> None:
     with doctor("5", once="cluster.json") as command:
         checks = {check["name"]: check for check in json.load(command.stdout)["items"]}
@@ -57,9 +55,7 @@ def test_one_gpu_is_enough() -> None:
         assert (checks["own GPU"]["detail"], command.wait()) == ("rank 0 on GPU 5", 0)
 
 
-@pytest.mark.parametrize(
-    "once", ["cluster.json", pytest.param("storage/**/*.log", marks=pytest.mark.exhaustive)], ids=["starting", "training"]
-)
+@pytest.mark.parametrize("once", ["cluster.json", "storage/**/*.log"], ids=["starting", "training"])
 def test_ctrl_c_leaves_nothing_behind(once: str) -> None:
     with doctor("0,1", once) as command:
         command.send_signal(signal.SIGINT)

@@ -41,10 +41,9 @@ def test_ddp_on_two_devices_of_a_node_survives_the_loss_of_a_rank(server: Server
 @pytest.mark.parametrize(
     ("script", "wrapper"),
     [
-        pytest.param("with_torch.py", "ddp", id="ddp", marks=pytest.mark.exhaustive),
-        pytest.param("with_torch.py", "fully_shard", id="fully_shard", marks=pytest.mark.promise),
-        pytest.param("with_lightning.py", "", id="lightning", marks=pytest.mark.promise),
-        pytest.param("with_transformers.py", "", id="transformers", marks=pytest.mark.promise),
+        pytest.param("with_torch.py", "fully_shard", id="fully_shard"),
+        pytest.param("with_lightning.py", "", id="lightning", marks=pytest.mark.exhaustive),
+        pytest.param("with_transformers.py", "", id="transformers", marks=pytest.mark.exhaustive),
     ],
 )
 def test_a_job_survives_the_loss_of_a_rank_and_a_node(server: Server, tmp_path: Path, script: str, wrapper: str) -> None:

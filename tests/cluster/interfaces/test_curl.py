@@ -51,7 +51,6 @@ def hash_weights(file: Path) -> str:
     return hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in torch.load(file).values())).hexdigest()
 
 
-@pytest.mark.promise
 def test_the_example_survives_a_kill_and_its_model_comes_home(server: Server, tmp_path: Path) -> None:
     folder = tmp_path / "examples/char_lm"
     copy_example(folder)

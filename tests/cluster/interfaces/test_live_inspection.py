@@ -15,7 +15,7 @@ from keepstep.client.errors import ApiError
 from keepstep.system.process_tree import read_process_state
 from tests.cluster.conftest import KEEPSTEP, Server, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 SECRET = "a-very-secret-value"
 
 

@@ -11,7 +11,7 @@ from tests.api.archives import zipped
 from tests.browser import browser, log_in
 from tests.cluster.conftest import SCRIPTS, Job, Server, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 SPEC = """\
 name: <b>climbs
 framework: plain
@@ -81,7 +81,6 @@ def act_on_node(page: Page, node: str, action: str) -> None:
     press(page, action)
 
 
-@pytest.mark.exhaustive
 def test_a_night_with_a_kill_and_a_server_restart(server: Server) -> None:
     with browser(str(server.http.base_url)) as page:
         job, main = log_in_and_submit(page, server), page.get_by_role("main")

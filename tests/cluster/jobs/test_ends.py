@@ -16,7 +16,7 @@ import pytest
 from tests.cluster.conftest import Job, Server, kill, wait_for
 from workers.logs.parts import PART_BYTES
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def assert_all_free(server: Server, job: Job) -> None:
@@ -70,7 +70,6 @@ def freezer() -> Iterator[Path]:
     folder.rmdir()
 
 
-@pytest.mark.exhaustive  # it waits out more than a minute of time limits
 def test_a_process_that_hangs_in_the_kernel_holds_no_job(server: Server, freezer: Path) -> None:
     job = server.counting(resources={"processes_per_node": 1})
     wait_for("some steps", lambda: "step=8 " in job.log(0))

@@ -12,7 +12,7 @@ from keepstep.client.client import Client
 from tests.cluster.conftest import Job, Server, wait_for
 from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 SCRIPT = "cat inputs/sent/a inputs/bucket/b inputs/path/a; echo; test -e inputs/bucket/c || sleep 300"
 
 

@@ -91,7 +91,7 @@ def cancel(server: Server, job: Job, rng: random.Random) -> None:
         assert answer.status_code == 200, answer.text
 
 
-@pytest.mark.exhaustive
+@pytest.mark.soak
 def test_submits_kills_and_cancels_at_any_moment_leave_nothing(server: Server) -> None:
     before = ray_view(server.state_dir / "cluster.json")
     assert before["free"] == before["total"], "another test has left something"

@@ -9,7 +9,7 @@ from tests.cluster.disturbing import kill_everything, without_copy
 from tests.cluster.moving import curve, expected, wait_event
 from workers.metrics.history import SegmentStore
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def test_a_short_job_has_all_steps_when_it_ends_and_its_retry_continues(server: Server) -> None:
@@ -33,7 +33,6 @@ def test_the_incident_says_that_the_curve_jumped_just_before_the_job_ended(serve
     assert [incident["warnings"] for incident in job.items("incidents")] == [[], [warning]]
 
 
-@pytest.mark.exhaustive
 def test_one_curve_through_kills_of_rank_agent_coordinator_server_and_node(server: Server) -> None:
     checkpoint = {"snapshot_every_steps": 1, "every_steps": 100}
     job = server.script("measures", framework="plain", resources={"processes_per_node": 1}, checkpoint=checkpoint)

@@ -12,7 +12,7 @@ from tests.cluster.disturbing import kill_everything
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from workers.system.processes import USERS_TMP
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 MOVES = """import os, pathlib, time
 saved = pathlib.Path(os.environ["KEEPSTEP_CHECKPOINT_DIR"], "step")
 if os.environ["KEEPSTEP_GENERATION"] == "0":
@@ -24,8 +24,6 @@ print("done")
 """
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
 def test_a_download_of_outputs_survives_a_killed_server(server: Server, tmp_path: Path) -> None:
     job = server.submit({"train.py": "open('w', 'wb').write(b'0123456789' * 5_000_000)"}, framework="plain", outputs={"model": "w"})
     assert job.wait()["state"] == "SUCCEEDED"
@@ -44,7 +42,6 @@ def test_a_download_of_outputs_survives_a_killed_server(server: Server, tmp_path
     assert (tmp_path / "w").read_bytes() == b"0123456789" * 5_000_000
 
 
-@pytest.mark.exhaustive
 def test_with_an_object_store_files_and_logs_outlive_their_node(s3_url: str, tmp_path: Path) -> None:
     with running(tmp_path / "state", KEEPSTEP_STORAGE="s3://bucket/all") as server, Client(state_dir=server.state_dir) as client:
         job = server.submit({"train.py": MOVES}, framework="plain", resources={"nodes": 1}, outputs={"model": "w"})

@@ -12,7 +12,7 @@ import pytest
 
 from tests.cluster.conftest import KEEPSTEP, SCRIPTS, Job, Server
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def keepstep(server: Server, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -32,7 +32,6 @@ def job_file(folder: Path, **fields: Any) -> str:
     return str(path)
 
 
-@pytest.mark.exhaustive
 def test_a_job_continues_from_another_with_other_settings(server: Server, tmp_path: Path) -> None:
     (tmp_path / "code" / "runs").mkdir(parents=True)
     shutil.copy(SCRIPTS / "adds.py", tmp_path / "code" / "train.py")

@@ -12,7 +12,7 @@ from tests.cluster.conftest import Job, Server, running, wait_for
 from tests.cluster.inspecting import ray_view
 from tests.workers.health.metadata import Metadata, metadata
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(900)]
 STEPS = 200
 
 
@@ -50,7 +50,6 @@ def kill_server_once(site: Server, what: str, check: Callable[[], Any]) -> None:
 
 
 @pytest.mark.parametrize("each", [2, 15])
-@pytest.mark.exhaustive
 def test_a_project_gets_its_quota_back_and_its_victims_lose_nothing_although_the_server_dies(site: Server, each: int) -> None:
     borrowers = [submit(site, "vision", 2.0 if number < 4 else 0.02) for number in range(max(4, each))]
     for job in borrowers[:4]:

@@ -12,7 +12,7 @@ import pytest
 
 from tests.cluster.conftest import KEEPSTEP, Job, Server
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 # The gradients are too small for float16, so this learns nothing without a scaler.
 SCRIPT = """
 import sys, torch, keepstep
@@ -54,7 +54,6 @@ def command(server: Server, folder: Path, dtype: str, *options: str) -> list[str
         ("mistyped", "--seed=3", 3, "small-precision-fp32 ended as FAILED"),
     ],
 )
-@pytest.mark.exhaustive
 def test_verdict(server: Server, tmp_path: Path, dtype: str, option: str, code: int, words: str) -> None:
     done = subprocess.run(command(server, tmp_path, dtype, "--steps=40", option), capture_output=True, text=True, check=False)
     assert (done.returncode, words in done.stdout) == (code, True), done.stdout + done.stderr
@@ -69,7 +68,6 @@ def test_a_script_without_steps_is_cancelled(server: Server, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-@pytest.mark.exhaustive
 def test_only_a_closed_terminal_leaves_a_study_running(server: Server, tmp_path: Path, number: int) -> None:
     with subprocess.Popen(
         command(server, tmp_path, "bfloat16", "--steps=100000"),
@@ -114,8 +112,8 @@ while run.steps < 30 and not (run.should_stop and "stops" in sys.argv):
     ("arguments", "code", "words"),
     [
         ("seeded stops", 0, "identical up to step 30, with a kill after step 11 and a suspend after step 19"),
-        pytest.param("unseeded", 1, "At step 12, after the restart from step 11, metrics/loss is", marks=pytest.mark.exhaustive),
-        pytest.param("seeded fails", 1, "fails after a restart", marks=pytest.mark.exhaustive),
+        ("unseeded", 1, "At step 12, after the restart from step 11, metrics/loss is"),
+        ("seeded fails", 1, "fails after a restart"),
     ],
 )
 def test_resume(server: Server, tmp_path: Path, arguments: str, code: int, words: str) -> None:
@@ -131,7 +129,6 @@ def test_resume(server: Server, tmp_path: Path, arguments: str, code: int, words
     assert not list(tmp_path.glob("real/*"))
 
 
-@pytest.mark.exhaustive
 def test_preflight_measures_every_line(server: Server) -> None:
     study = {"kind": "preflight", "steps": 30, "total_steps": 2000, "repeats": 2}
     job = server.example("char_lm", ["python", "train.py", "--layers", "1"], study=study)
@@ -140,7 +137,6 @@ def test_preflight_measures_every_line(server: Server) -> None:
     assert (len(verdicts.keys() - {"waiting for ranks"}), verdicts["resume"], "unknown" in verdicts.values()) == (9, "ok", False), verdicts
 
 
-@pytest.mark.exhaustive
 def test_compare_stops_at_the_target_and_kills_each_job_once(server: Server) -> None:
     def job(rate: float) -> dict[str, object]:
         return {"name": f"rate-{rate}", "framework": "plain", "command": ["python", "-c", FALLING, str(rate)], "resources": {"nodes": 1}}

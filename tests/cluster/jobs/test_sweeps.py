@@ -9,7 +9,7 @@ import pytest
 from keepstep import Client
 from tests.cluster.conftest import Server, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 # It ignores run.should_stop, and its steps take microseconds. So only a pause inside run.step can stop it at an exact step.
 TRAIN = """
 import os, sys, time, numpy as np, keepstep
@@ -49,7 +49,6 @@ def test_prepare_sweep_and_evaluate_with_the_server_killed(server: Server, tmp_p
     assert first.read_text() == second.read_text() == third.read_text()
 
 
-@pytest.mark.exhaustive
 def test_a_job_stops_at_its_cost_limit_and_loses_no_step(server: Server) -> None:
     job = server.submit({"t.py": TRAIN}, command="python t.py 0.1", env={"STEPS": 10**6, "SLEEP": 0.05}, max_cost=12, **ONE)
     stopped = job.wait_state("SUSPENDED")

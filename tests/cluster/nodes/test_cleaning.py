@@ -11,10 +11,9 @@ from orchestrator.adapters.ray import session
 from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
 from tests.cluster.conftest import agent_of, kill, running, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
-@pytest.mark.exhaustive
 def test_a_job_outlives_full_memory_and_cleaned_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setitem(session.LONG_RUN_SETTINGS, "RAY_memory_usage_threshold", "0.001")  # so Ray always finds the memory full

@@ -23,7 +23,7 @@ from workers.contract.health import CheckLevel, CheckStatus, Condition, HealthRe
 from workers.health.config_files import EXAMPLES
 from workers.system.processes import CLUSTER_MARK
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 NODES = ["local-1", "local-2", "local-3"]
 
 
@@ -86,7 +86,6 @@ def wait_until_gone(processes: list[psutil.Process]) -> None:
     wait_for("the processes end", lambda: all(read_process_state(process.pid) in (None, "Z") for process in processes))
 
 
-@pytest.mark.exhaustive
 def test_a_latched_condition_survives_every_kill_until_it_is_cleared(installation: Installation) -> None:
     with installation.serving():
         installation.play("local-2", "xid-79")
@@ -110,7 +109,6 @@ def test_a_latched_condition_survives_every_kill_until_it_is_cleared(installatio
         assert any("'heat' is unknown" in one.message for one in installation.fresh("local-1").conditions)
 
 
-@pytest.mark.exhaustive
 def test_checks_find_the_node_that_gets_results_wrong(installation: Installation) -> None:
     installation.play("local-3", "wrong-results")
     with installation.serving():
@@ -123,7 +121,6 @@ def test_checks_find_the_node_that_gets_results_wrong(installation: Installation
         assert "wrong sum" in results["local-3"].message
 
 
-@pytest.mark.exhaustive
 def test_a_frozen_monitor_is_replaced_and_unwanted_ones_end(installation: Installation, monkeypatch: pytest.MonkeyPatch) -> None:
     def silent() -> list[str]:
         return [one.action for one in installation.reports()["local-1"].conditions if one.type == "MonitorSilent"]

@@ -14,11 +14,10 @@ from tests.cluster.disturbing import kill_everything, order
 from tests.cluster.inspecting import raylet_of
 from tests.cluster.moving import assert_replaced, assert_undisturbed, curve, expected, finish, moving, node_of, wait_event
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 @pytest.mark.parametrize("flaw", ["flaky", "slow"])
-@pytest.mark.exhaustive
 def test_the_only_job_leaves_a_bad_node(server: Server, flaw: str) -> None:
     job = moving(server, {"nodes": 2}, restart={"max_infrastructure": 1000})  # it crashes for as long as the new node warms up
     bad = node_of(job, 1)
@@ -52,7 +51,6 @@ def test_a_free_node_takes_over_also_under_a_new_coordinator(server: Server) -> 
     job.assert_nothing_left()
 
 
-@pytest.mark.promise
 def test_a_spare_takes_over_without_the_server(server: Server) -> None:
     job = moving(server, {"nodes": 2, "spare_nodes": 1})
     wait_for("the spare has an agent", lambda: len(job.actors("Agent")) == 3)
@@ -69,27 +67,6 @@ def test_a_spare_takes_over_without_the_server(server: Server) -> None:
     job.assert_nothing_left()
 
 
-@pytest.mark.exhaustive
-def test_a_job_loses_two_of_three_nodes_goes_on_alone_and_grows_back(server: Server) -> None:
-    job = moving(server, {"nodes": 3, "min_nodes": 1}, env={"ELASTIC": "1"}, timeouts={"shrink_s": 0})
-    names = [node_of(job, rank)["name"] for rank in (0, 1)]
-    for count, name in enumerate(names, 1):
-        order(server, "cordon", name)  # or it would be its own replacement, because the server restarts it
-        kill_everything(job, 0)
-        incident = job.recovered(count, 120)
-        assert (incident["action"], incident["restored_from"]) == ("resize", "peer")
-        assert incident["lost_steps"] <= 1
-        wait_event(job, "NodesChanged", " nodes; ", count)
-    assert "training on 1 of 3 nodes" in job.get()["message"]
-    for name in names:
-        order(server, "uncordon", name)
-    wait_for("three ranks", lambda: len(job.items("ranks")) == 3 and job.get()["state"] == "RUNNING", 180)
-    assert wait_event(job, "Restoring", "training continues after").endswith("from peer; 0 steps lost")
-    finish(job)
-    job.assert_nothing_left()
-
-
-@pytest.mark.exhaustive
 def test_a_size_with_which_the_script_fails_is_skipped(server: Server) -> None:
     job = moving(server, {"nodes": 3, "min_nodes": 1}, env={"ELASTIC": "1", "BAD_SIZE": "2"}, timeouts={"shrink_s": 0})
     order(server, "drain", node_of(job, 1)["name"])
@@ -98,19 +75,6 @@ def test_a_size_with_which_the_script_fails_is_skipped(server: Server) -> None:
     assert [checkpoint["step"] for checkpoint in job.items("checkpoints")] == [incident["resumed_step"]]
     assert wait_event(job, "NodesChanged", " nodes; ", 2).startswith("from 2 to 1 nodes")
     finish(job)
-    job.assert_nothing_left()
-
-
-def test_a_drain_moves_a_job_without_losing_a_step(server: Server) -> None:
-    """The job has no snapshot except the one that it takes for the move, so no other node has a copy."""
-    job = moving(server, {"nodes": 1, "processes_per_node": 2}, checkpoint={"snapshot_every_steps": 10**6})
-    drained = node_of(job, 0)
-    order(server, "drain", drained["name"])
-    assert wait_event(job, "Restoring", "training continues after").endswith("from peer; 0 steps lost")
-    assert (node_of(job, 0)["id"] != drained["id"], job.items("incidents")) == (True, [])
-    wait_for("the node is empty", lambda: not server.get(f"/nodes/{drained['name']}")["jobs"] and len(job.actors("Agent")) == 1)
-    assert_undisturbed(job)
-    assert curve(job) == expected(1, job.get()["step"]), "the curve follows rank 0 to its new node"
     job.assert_nothing_left()
 
 
@@ -128,7 +92,6 @@ def devices(server: Server) -> Iterator[Path]:
     wait_for("all nodes take jobs again", healthy)
 
 
-@pytest.mark.exhaustive
 def test_ranks_that_fail_on_a_broken_gpu_before_its_monitor_knows_move_to_another_node(server: Server, devices: Path) -> None:
     job = moving(server, {"nodes": 2})
     sick = node_of(job, 1)

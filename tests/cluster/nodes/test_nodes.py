@@ -8,10 +8,9 @@ from tests.cluster.conftest import Server, kill, raylet_above, wait_for
 from tests.cluster.disturbing import without_copy
 from tests.cluster.inspecting import raylet_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
-@pytest.mark.slow
 def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_when_it_is_back(server: Server) -> None:
     """The coordinator dies too, so only the server's record of the group is left."""
     job = server.training(resources={"nodes": 1}, checkpoint={"every_steps": 20})

@@ -14,7 +14,7 @@ from tests.cluster.conftest import Server, wait_for
 from tests.cluster.inspecting import assert_no_gap
 from workers.system.processes import SHARED
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def stop_between_checkpoints(pids: list[int], shm: Path) -> bool:
@@ -29,7 +29,6 @@ def stop_between_checkpoints(pids: list[int], shm: Path) -> bool:
     return False
 
 
-@pytest.mark.exhaustive
 def test_a_damaged_checkpoint_is_found_and_the_one_before_taken(server: Server) -> None:
     job = server.training(checkpoint={"every_steps": 50}, resources={"nodes": 1, "processes_per_node": 2})
     wait_for("two checkpoints", lambda: len(job.items("checkpoints")) >= 2)

@@ -13,7 +13,7 @@ from tests.cluster.disturbing import kill_everything, kill_node, order
 from tests.cluster.moving import assert_replaced, assert_undisturbed, moving, node_of
 from workers.system.processes import SHARED
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def start(server: Server, **spec: Any) -> Job:
@@ -54,7 +54,6 @@ def test_a_job_on_one_node_outlives_that_node(server: Server) -> None:
     wait_for("no holder is left", lambda: not job.actors("CopyHolder"))
 
 
-@pytest.mark.exhaustive
 def test_a_copy_moves_gives_way_and_dies_with_both_nodes(server: Server) -> None:
     job = start(server, checkpoint={"every_steps": 15})
     first = wait_copy(job)
@@ -82,7 +81,6 @@ def test_a_copy_moves_gives_way_and_dies_with_both_nodes(server: Server) -> None
     wait_for("no holder is left", lambda: not job.actors("CopyHolder"))
 
 
-@pytest.mark.exhaustive
 def test_a_copy_outlives_server_and_coordinator_and_is_saved_before_its_node_is_drained(server: Server) -> None:
     job = start(server)
     holder, own = wait_copy(job), node_of(job, 0)["name"]

@@ -31,7 +31,7 @@ def undisturbed(shared: Server) -> tuple[str, set[str]]:
     return weights(job), evaluations(job)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 20))])
 def test_no_evaluation_is_lost(server: Server, undisturbed: tuple[str, set[str]], seed: int) -> None:
     rng = random.Random(seed)
     job = evaluating(server)

@@ -9,7 +9,7 @@ import pytest
 from tests.cluster.conftest import Server, wait_for
 from tests.machine_speed import stretch_by_load
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 SLEEPS = """
 import os, threading, time
@@ -71,7 +71,6 @@ def test_a_rank_that_is_stuck_is_ended_on_proof_and_long_before_the_limit(server
 QUIET = "import os, time\nprint('up', flush=True)\ntime.sleep(1000 if os.environ['KEEPSTEP_GENERATION'] < '9' else 0)\n"
 
 
-@pytest.mark.exhaustive
 def test_a_silent_script_without_steps_is_not_restarted_forever(server: Server) -> None:
     job = server.submit({"train.py": QUIET}, framework="plain", resources={"nodes": 1}, checkpoint={}, timeouts={"silence_s": 1})
     ended = job.wait()
@@ -102,7 +101,6 @@ for step in range(11 if resumes else 1, 31):
 """
 
 
-@pytest.mark.exhaustive
 def test_a_deadlock_in_a_script_that_never_calls_keepstep(server: Server) -> None:
     job = server.submit({"train.py": NEVER_CALLS}, timeouts={"deadlock_s": 1}, resources={"nodes": 1}, checkpoint={})
     ended = job.wait()

@@ -155,7 +155,7 @@ def burn(parent: int) -> None:
             pass
 
 
-@pytest.mark.parametrize(("load", "rounds"), [(0, 1), (30, 3)])
+@pytest.mark.parametrize(("load", "rounds"), [(0, 1), pytest.param(30, 3, marks=pytest.mark.soak)])
 def test_work_between_steps_is_done_once_and_no_job_is_harmed(server: Server, load: int, rounds: int) -> None:
     with loaded(load):
         jobs = submit(server, rounds)

@@ -31,7 +31,7 @@ from tests.cluster.sharding import (
 )
 from tests.workers.replication.ports import flip
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(7200)]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(7200)]
 KILLS, SEED = int(os.environ.get("KILLS", "50")), int(os.environ.get("SEED", "0"))
 
 
@@ -60,7 +60,7 @@ def repair(server: Server) -> None:
     server.forgive_nodes()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.soak
 def test_random_kills_on_local_nodes(tmp_path: Path) -> None:
     with running(tmp_path, nodes=6) as server:
         job = sharded(server, 4, 100, checkpoint={"snapshot_every_steps": 1, "every_steps": 8}, resources={"spare_nodes": 1})
@@ -90,7 +90,6 @@ def source_after(job: Job, kill: Callable[[], None]) -> str:
     return str(job.items("incidents")[-1]["restored_from"])
 
 
-@pytest.mark.exhaustive
 def test_flipped_bits_and_two_nodes_of_one_group(tmp_path: Path) -> None:
     def damage_a_slot() -> None:
         flip_bits(job, 1, "snap-*")
@@ -109,7 +108,7 @@ def test_flipped_bits_and_two_nodes_of_one_group(tmp_path: Path) -> None:
         assert_exact(job)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.soak
 def test_a_job_on_16_nodes_survives_the_loss_of_one(tmp_path: Path) -> None:
     with running(tmp_path, nodes=17) as server:
         job = sharded(server, 16, 8, env={"STEP_S": "3"}, resources={"spare_nodes": 1})

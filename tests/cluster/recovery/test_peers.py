@@ -13,7 +13,7 @@ from keepstep.snapshot.formats.slots import read_header
 from tests.cluster.conftest import Job, Server, char_lm, kill, weights
 from workers.system.processes import SHARED
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def memory(job: Job, node: int) -> Path:
@@ -44,7 +44,6 @@ def stop(job: Job) -> list[int]:
     return pids
 
 
-@pytest.mark.exhaustive
 def test_damaged_and_lost_memory_is_made_whole_by_the_other_node(server: Server, uninterrupted: str) -> None:
     job = char_lm(server, checkpoint={"every_steps": 15})
     job.wait_step(10)

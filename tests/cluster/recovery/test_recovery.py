@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 
 import pytest
@@ -11,7 +10,7 @@ import pytest
 from tests.cluster.conftest import Server, kill, wait_for
 from tests.cluster.inspecting import assert_no_gap
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def test_training_outlives_rank_agent_coordinator_all_of_these_and_server(server: Server) -> None:
@@ -55,7 +54,6 @@ def test_training_outlives_rank_agent_coordinator_all_of_these_and_server(server
     job.assert_nothing_left()
 
 
-@pytest.mark.exhaustive
 def test_a_plain_script_with_four_ranks_killed_twice_ends_right(server: Server) -> None:
     job = server.script("toy", resources={"nodes": 2}, env={"STEPS": "100"}, checkpoint={})
     for generation, rank in ((0, 3), (1, 0)):
@@ -70,29 +68,9 @@ def test_a_plain_script_with_four_ranks_killed_twice_ends_right(server: Server) 
     job.assert_nothing_left()
 
 
-@pytest.mark.exhaustive
-def test_keras_goes_on_at_the_next_batch_with_the_weights_of_the_uninterrupted_run(server: Server) -> None:
-    spec = {"framework": "tensorflow", "strategy": "mirrored", "checkpoint": {"every_steps": 40, "snapshot_every_steps": 1}}
-    resources = {"nodes": 1, "devices_per_node": 2}
-    command = ["python", "train.py", "--epochs", "3"]
-    whole = server.example("digits", command, resources=resources, **spec)
-    broken = server.example("digits", command, resources=resources, **spec)
-    pid = broken.pid(0)
-    wait_for("the middle of the second epoch of 29 steps", lambda: 32 <= max(broken.steps(0), default=0) <= 50, 90)
-    kill(pid)
-    assert (whole.wait(120)["state"], broken.wait(120)["state"]) == ("SUCCEEDED", "SUCCEEDED")
-    (incident,) = broken.items("incidents")
-    assert incident["resumed_step"] % 29 != 0
-    assert incident["lost_steps"] in (0, 1)
-    weights = [re.findall(r"^weights=(\w+)", job.log(0), re.M) for job in (whole, broken)]
-    assert weights[0] == weights[1]
-    assert len(weights[0]) == 1
-
-
 INFRASTRUCTURE, KILLED = "infrastructure", int(signal.SIGKILL)
 
 
-@pytest.mark.slow
 def test_drills_inject_real_faults_and_the_job_recovers(server: Server) -> None:
     job = server.training(timeouts={"deadlock_s": 2})
     expected = {

@@ -14,7 +14,7 @@ import pytest
 from tests.cluster.conftest import FINAL, STEPS, Job, Server, char_lm, wait_for, weights
 from tests.cluster.disturbing import Fault, inject, send
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def schedule(seed: int) -> list[Fault]:
@@ -29,7 +29,7 @@ def assert_succeeded(job: Job) -> None:
     assert (ended["state"], ended["attempt"], ended["step"]) == ("SUCCEEDED", 1, STEPS), ended
 
 
-@pytest.mark.exhaustive
+@pytest.mark.soak
 @pytest.mark.parametrize("seed", range(20))
 def test_any_faults_leave_the_weights_of_the_uninterrupted_run(server: Server, uninterrupted: str, seed: int) -> None:
     job = char_lm(server, timeouts={"deadlock_s": 2})
@@ -50,7 +50,6 @@ def test_any_faults_leave_the_weights_of_the_uninterrupted_run(server: Server, u
 OFFSETS_S = (0.0, 0.01, 0.02, 0.03, 0.05, 0.07, 0.09, 0.12, 0.16, 0.25)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("second", ["launcher's children", "coordinator", "stop"])
 def test_a_second_fault_at_any_moment_of_a_recovery(server: Server, uninterrupted: str, second: str) -> None:
     """The first ends a rank, the next comes while ranks are ended, state is looked for, ranks start and restore."""

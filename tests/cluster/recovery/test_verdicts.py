@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from tests.cluster.conftest import FINAL, Server, kill, wait_for
+from tests.cluster.conftest import Server, kill, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 PLAIN = {"framework": "plain", "resources": {"nodes": 1, "processes_per_node": 2}, "checkpoint": {}}
 
@@ -34,29 +34,6 @@ def test_a_rank_that_leaves_early_with_0_is_the_culprit(server: Server) -> None:
     assert (incident["cause"], incident["class"], incident["blamed_rank"], incident["exit_code"]) == ("early_exit", "user_error", 1, 0)
     assert "rank 1 exited with code 0" in incident["message"]
     assert "while rank 0 was still running" in incident["message"]
-
-
-LATE = """
-import os, sys, time
-
-while os.environ["RANK"] == "1":
-    if os.path.exists("enough"):
-        print("last words")
-        sys.exit({code})
-    time.sleep(0.02)
-"""
-
-
-def test_success_needs_all_ranks(server: Server) -> None:
-    for code, state in ((0, "SUCCEEDED"), (3, "FAILED")):
-        job = server.submit({"train.py": LATE.format(code=code)}, **PLAIN)
-        wait_for("rank 0 has ended", lambda j=job: any(r["exit_code"] == 0 for r in j.items("ranks")))
-        assert job.get()["state"] not in FINAL
-        job.let_finish()
-        assert job.wait()["state"] == state
-    (incident,) = job.items("incidents")
-    assert (incident["cause"], incident["blamed_rank"], incident["exit_code"]) == ("exit_code", 1, 3)
-    assert "last words" in incident["excerpt"]
 
 
 CANNOT_START = {
@@ -116,7 +93,6 @@ print(api.WHOSE, state["w"], flush=True)
 """
 
 
-@pytest.mark.exhaustive
 def test_a_project_with_packages_named_like_ours_survives_a_kill(server: Server) -> None:
     """``orchestrator`` has no ``__init__.py``."""
     files = {"api.py": "WHOSE = 'mine'", "orchestrator/plan.py": "STEPS = 300", "workers/__init__.py": "", "workers/net.py": "GAIN = 2"}
@@ -151,7 +127,6 @@ while run.steps < 40:
 """
 
 
-@pytest.mark.exhaustive
 def test_a_program_that_fails_on_nan_goes_back_to_the_state_before(server: Server) -> None:
     spec = {"framework": "plain", "resources": {"nodes": 1}, "restart": {"max_user_errors": 1}}
     job = server.submit({"train.py": POISONED}, checkpoint={"every_steps": 10}, success={"steps": 40}, **spec)

@@ -15,7 +15,7 @@ from tests.cluster.conftest import SCRIPTS, Server, wait_for
 from tests.users import open_to_nobody
 from workers.system.private_files import OTHERS, is_accessible
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 SEES = """import json, os, sys
 print(json.dumps([sys.flags.safe_path, "PYTHONSAFEPATH" in os.environ, sys.path[0] == os.getcwd()]), flush=True)
 """
@@ -42,7 +42,6 @@ def opened(path: Path) -> bool:
         return False
 
 
-@pytest.mark.exhaustive
 def test_another_user_can_neither_read_nor_write_what_a_running_cluster_has(server: Server) -> None:
     """By the permissions of the whole path, and by the kernel's own word where the test can ask as another user."""
     resources = {"nodes": 2, "processes_per_node": 1}

@@ -24,7 +24,7 @@ from tests.cluster.conftest import FINAL, SCRIPTS, Job, Server, kill, wait_for
 from tests.cluster.crashing import POINTS
 from tests.machine_speed import stretch_by_load
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 CRASHING = Path(__file__).parents[1] / "crashing.py"
 AT_ONCE = 3  # jobs that run beside each other
 FOUND_S = 5.0  # tolerance for a job's reported end time, however late a server learns of the end
@@ -222,7 +222,14 @@ def crashing(server: Server) -> Iterator[Server]:
     server.up()
 
 
-@pytest.mark.exhaustive
+def test_one_death_at_each_point_harms_no_job(crashing: Server) -> None:
+    trial = Trial(crashing, seed=1)
+    for point in POINTS:
+        trial.crash_at(*point)
+    trial.settle()
+
+
+@pytest.mark.soak
 @pytest.mark.timeout(7200)  # takes almost an hour on two slow cores
 def test_two_hundred_deaths_at_all_points_harm_no_job(crashing: Server) -> None:
     trial = Trial(crashing, seed=2)

@@ -26,7 +26,7 @@ from tests.cluster.conftest import SCRIPTS, Job, Server, running, wait_for
 from tests.cluster.inspecting import ray_view
 from workers.system.processes import clean_up_groups
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 MARK_S = 4.0  # from the loss to the mark in every answer
 
 
@@ -147,7 +147,6 @@ def joined(existing: ExistingRay, tmp_path: Path) -> Iterator[Server]:
     [("", False), ("", True), ("gcs_server", True)],
     ids=["the whole cluster", "until the relaunch", "its control service only"],
 )
-@pytest.mark.exhaustive
 def test_an_existing_ray_dies_and_is_restarted(existing: ExistingRay, joined: Server, lost: str, until_relaunch: bool) -> None:
     """The relaunch waits 75 s for ranks that may have outlived the old Ray."""
     job = alone(joined, resources={"nodes": 1, "processes_per_node": 2})
@@ -187,8 +186,7 @@ def own_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         yield server
 
 
-@pytest.mark.parametrize("again", [False, pytest.param(True, marks=pytest.mark.exhaustive)], ids=["once", "and again while no server runs"])
-@pytest.mark.slow
+@pytest.mark.parametrize("again", [False, True], ids=["once", "and again while no server runs"])
 def test_the_embedded_head_dies_under_a_job_and_both_come_back_by_themselves(own_server: Server, again: bool) -> None:
     job, cancelled = alone(own_server), own_server.counting(timeouts={"grace_s": 1})
     before = sorted(node["cpus"] for node in own_server.get("/nodes")["items"])
@@ -233,7 +231,6 @@ def test_the_embedded_head_dies_under_a_job_and_both_come_back_by_themselves(own
     assert after["actors"] == after["placement_groups"] == []
 
 
-@pytest.mark.exhaustive
 def test_a_run_that_ended_unseen_before_the_head_was_lost_is_not_restarted(own_server: Server) -> None:
     job = own_server.counting()
     job.wait_state("RUNNING")

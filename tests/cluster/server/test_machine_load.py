@@ -15,7 +15,7 @@ import pytest
 
 from tests.cluster.conftest import Job, Server, wait_for
 
-pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.cluster, pytest.mark.soak, pytest.mark.timeout(1800)]
 
 BURNERS = 40
 LIMIT_S = 900  # after which they end, whatever becomes of the test

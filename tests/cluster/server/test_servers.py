@@ -19,7 +19,7 @@ from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
 from tests.machine_speed import stretch_by_load
 from tests.orchestrator.adapters.db.conftest import PostgresServer
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 TOKEN = "a-token-that-all-servers-share"
 COUNTS = "import time\nfor n in range(10**6): print(n, flush=True); time.sleep(0.05)"
 
@@ -80,7 +80,6 @@ def wait_for(check: Callable[[], Any], limit_s: float = 60.0) -> float:
     return time.monotonic() - began
 
 
-@pytest.mark.slow
 def test_another_server_leads_when_one_sleeps_and_the_one_that_wakes_does_nothing(environment: dict[str, str], tmp_path: Path) -> None:
     first = Server(tmp_path / "first", environment)
     wait_for(first.leads)
@@ -114,7 +113,6 @@ def test_another_server_leads_when_one_sleeps_and_the_one_that_wakes_does_nothin
             server.end()
 
 
-@pytest.mark.exhaustive
 def test_api_and_reconciler_run_apart(environment: dict[str, str], tmp_path: Path) -> None:
     folder = tmp_path / "one"
     early = keepstep(environment, "api", "--port", "0", "--state-dir", str(folder))

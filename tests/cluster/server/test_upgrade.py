@@ -97,7 +97,6 @@ def assert_undisturbed(job: Job, twin: Job, kills: int = 0) -> None:
     assert job.log(0).splitlines()[-1] == twin.log(0).splitlines()[-1]
 
 
-@pytest.mark.promise
 def test_up_moves_the_jobs_of_an_older_built_in_cluster(old: str, tmp_path: Path) -> None:
     with server_in(tmp_path / "state") as server:
         server.up((old,))

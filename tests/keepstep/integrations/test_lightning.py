@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.notes import read_notes
-from tests.keepstep.disguises import VARIABLE, choose_name
 from tests.keepstep.frameworks.exact_resume import newest_complete_step
 from tests.keepstep.warm import Warm
 
@@ -95,10 +94,10 @@ def test_repeated_steps_and_a_restart_that_fails_early_leave_each_row_once(job: 
     ("options", "ranks", "reason"),
     [
         ("iterator new_folder hyperparameters", 1, "cannot resume training_step(dataloader_iter)"),
-        ("odd_state", 1, choose_name("OddState")),
+        ("odd_state", 1, "OddState"),
         pytest.param("finder", 1, "cannot resume LearningRateFinder", marks=exhaustive),
         pytest.param("mismatch", 2, "has no fit_loop.renamed", marks=exhaustive),
-        pytest.param("odd_state", 2, choose_name("OddState"), marks=exhaustive),
+        pytest.param("odd_state", 2, "OddState", marks=exhaustive),
         pytest.param("old_torch", 1, "swa_utils", marks=exhaustive),
     ],
 )
@@ -127,8 +126,7 @@ def test_a_later_fit_resumes_after_one_rank_could_not_save_the_earlier_one(job: 
     assert job.run(args, after=9)[0]["batches="] == "7"
 
 
-def test_a_torn_checkpoint_and_those_of_other_jobs_and_fits_are_passed_over(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(VARIABLE, "1")  # even an installed script's folds stay apart
+def test_a_torn_checkpoint_and_those_of_other_jobs_and_fits_are_passed_over(job: Job) -> None:
     job.run("iterator folds kill:20")
     (torn,) = job.folder.glob("**/fold1/checkpoints/epoch=1*")
     torn.write_bytes(torn.read_bytes()[:500])

@@ -11,5 +11,6 @@ if tf := sys.modules.get("tensorflow"):
     tf.data.Dataset._apply_debug_options = lambda dataset: dataset.with_options(untuned)  # each new iterator calls it
 
 sys.argv[1:] = os.environ["ARGS"].split()
+sys.path.append(os.path.dirname(os.environ["PROGRAM"]))
 os.chdir(os.environ.get("CWD", "."))
 runpy.run_path(os.environ["PROGRAM"], run_name="__main__")

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.keepstep.disguises import choose_name
 from tests.keepstep.frameworks.stream_runs import reads_of_exact_restart
 from tests.keepstep.local_runs import note_texts
 from tests.keepstep.warm import Warm
@@ -34,7 +33,7 @@ def test_a_trainer_goes_on_if_the_iterator_of_torchdata_does_not_fit(warm_traine
 @pytest.mark.parametrize("library", ["accelerate", "transformers", "lightning"])
 def test_a_stream_without_a_saved_position_is_named_at_once(warm_trainers: Warm, shm: Path, tmp_path: Path, library: str) -> None:
     warm_trainers.run(shm, 1, f"train_streams.py 1 {library} stream", [0], CWD=str(tmp_path))
-    assert f"Its dataset ({choose_name('Stream')}) has no saved position" in note_texts(shm, "StateNotSaved")
+    assert "Its dataset (Stream) has no saved position" in note_texts(shm, "StateNotSaved")
 
 
 def test_a_prepared_loader_refuses_a_resize(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:

@@ -1,0 +1,53 @@
+"""Promise 9: a sick node is taken out, repaired if the operator allows it, and returns only after a check."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.promises import faults
+from tests.promises.bare import train_bare
+from tests.promises.cluster import LIMIT_S, WALK, Cluster, run_cluster
+from tests.waiting import wait_for
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+def wait_for_status(cluster: Cluster, node: str, *statuses: str) -> None:
+    wait_for(f"{node} is {' or '.join(statuses)}", lambda: cluster.client.node(node)["status"] in statuses, LIMIT_S)
+
+
+def test_a_node_with_a_dead_gpu_is_drained_and_returns_only_after_a_passed_check(tmp_path: Path) -> None:
+    with run_cluster(tmp_path, size=2) as cluster:
+        cluster.check_node("local-1")
+        cluster.client.cordon("local-2", "so that the job starts on the other node")
+        job = cluster.submit(WALK)
+        job.wait_for_new_steps()
+        cluster.uncordon_all_nodes()
+
+        faults.play_device(cluster, "local-1", faults.XID_79)
+        wait_for_status(cluster, "local-1", "drained")
+        assert "XID 79" in job.wait_for_recovery()["message"]
+        assert job.rank(0)["node_name"] == "local-2"
+        assert job.finish() == train_bare(WALK)
+
+        needs_both_nodes = cluster.submit("true", resources={"nodes": 2})
+        device = faults.play_device(cluster, "local-1", faults.WRONG_RESULTS)
+        cluster.client.clear_node("local-1", "rebooted")
+        wait_for("its check has failed", lambda: "CheckFailed" in [each["type"] for each in cluster.client.node("local-1")["conditions"]])
+        assert needs_both_nodes.get()["state"] == "PENDING"
+
+        device.unlink()
+        cluster.check_node("local-1")
+        assert needs_both_nodes.wait_for_end()["state"] == "SUCCEEDED"
+
+
+@pytest.mark.xfail(raises=AssertionError, reason="nodes have no repair command yet")
+def test_a_drained_node_runs_its_repair_command_and_returns(tmp_path: Path) -> None:
+    with run_cluster(tmp_path, size=1, KEEPSTEP_REPAIR_COMMAND=f"rm {tmp_path}/state/devices/local-1.yaml") as cluster:
+        cluster.check_node("local-1")
+        device = faults.play_device(cluster, "local-1", faults.XID_79)
+
+        wait_for("the repair has run", lambda: not device.exists(), 10)
+        assert cluster.submit("true").wait_for_end()["state"] == "SUCCEEDED"

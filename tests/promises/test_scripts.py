@@ -1,0 +1,72 @@
+"""Promises 1 and 4 for the habits of real scripts, without a cluster: after a kill, equal weights or a named warning."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.keepstep.conftest import shm, warm_trainers  # noqa: F401
+from tests.keepstep.single_rank import SingleRank
+from tests.keepstep.warm import Warm
+
+pytestmark = pytest.mark.slow
+
+# The command, and the step in which it is killed.
+RESUME_EXACTLY = [
+    ("own_loop.py plain", 7),
+    ("own_loop.py plain", 14),
+    ("own_loop.py accumulation", 14),
+    ("own_loop.py loader_workers", 14),
+    ("with_trainer.py plain", 12),
+    ("with_trainer.py accumulation", 9),
+    ("with_trainer.py best_model", 9),
+    ("with_lightning.py weight_averaging", 14),
+    ("with_lightning.py early_stopping", 14),
+    ("with_lightning.py callback_attribute", 14),
+    ("folds.py", 34),
+]
+# The command, and its warning.
+LOSE_STATE = [
+    ("own_loop.py forgets_optimizer", "ResumeDiffers"),
+    ("own_loop.py forgets_schedule", "StateNotSaved"),
+    ("own_loop.py forgets_data", "ResumeDiffers"),
+    ("own_loop.py forgets_average", "StateNotSaved"),
+    ("own_loop.py resets_rate", "ResumeDiffers"),
+]
+
+
+@pytest.fixture
+def rank(warm_trainers: Warm, shm: Path, tmp_path: Path) -> SingleRank:  # noqa: F811
+    return SingleRank(warm_trainers, shm, tmp_path)
+
+
+@pytest.mark.parametrize(("command", "kill_at"), RESUME_EXACTLY)
+def test_a_killed_script_ends_with_the_weights_of_a_bare_run(rank: SingleRank, command: str, kill_at: int) -> None:
+    result = rank.train(command, kill_at)
+
+    assert result.weights == rank.train_bare(command)
+    assert result.steps.count(1) == 1
+    assert result.warnings == set()
+
+
+@pytest.mark.parametrize(("command", "warning"), LOSE_STATE)
+def test_a_killed_script_that_loses_state_gets_a_warning(rank: SingleRank, command: str, warning: str) -> None:
+    result = rank.train(command, kill_at=14)
+
+    assert result.weights != rank.train_bare(command)
+    assert warning in result.warnings
+
+
+def test_a_killed_script_with_its_own_prefetcher_is_exact_or_gets_a_warning(rank: SingleRank) -> None:
+    command = "own_loop.py prefetch_thread"
+    result = rank.train(command, kill_at=14)
+
+    assert result.weights == rank.train_bare(command) or "ResumeDiffers" in result.warnings
+
+
+@pytest.mark.xfail(raises=AssertionError, reason="KeepStep changes the random numbers of a Trainer with persistent workers")
+def test_an_undisturbed_trainer_with_persistent_workers_has_the_weights_of_a_bare_run(rank: SingleRank) -> None:
+    command = "with_trainer.py persistent_workers"
+
+    assert rank.train(command).weights == rank.train_bare(command)
