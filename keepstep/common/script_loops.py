@@ -30,7 +30,6 @@ class StageLoop(NamedTuple):
 
     line: int
     variables: list[str]  # the names of its loop variables
-    attributes: set[str]  # the attributes that the expression after ``in`` reads
 
 
 class CallSurroundings(NamedTuple):
@@ -63,8 +62,7 @@ def read_surroundings(user_frame: UserFrame) -> CallSurroundings:
     for loop in enclosing:
         if isinstance(loop, ast.For) and not reads_steps(loop.iter, user_frame.variables):
             names = [node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)]
-            attributes = {node.attr for node in _uncalled_attributes(loop.iter)}
-            loops.append(StageLoop(loop.lineno, names, attributes))
+            loops.append(StageLoop(loop.lineno, names))
     # A restart may take another branch, so the outermost branching statement stands for the call.
     line = branch_lines[0] if branch_lines else user_frame.line
     return CallSurroundings(source, line, loops)

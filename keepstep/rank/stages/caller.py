@@ -11,7 +11,7 @@ import contextlib
 import os
 import re
 import sys
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from hashlib import blake2b
 from itertools import takewhile
 from numbers import Number
@@ -19,8 +19,7 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from keepstep.common.script_loops import read_surroundings
-from keepstep.common.user_code import UserFrame, find_calls, is_installed
-from keepstep.frameworks.site.sitecustomize import FOLDER_VARIABLE
+from keepstep.common.user_code import UserFrame, find_calls
 from keepstep.protocol.rank_config import LAUNCH_VARIABLE
 from keepstep.rank.stages.arguments import read_arguments, remove_added_arguments
 from keepstep.state.stage_keys import StageKey, stable_words
@@ -32,8 +31,6 @@ _OPTION_OR_NUMBER = re.compile(r"^--|=|^[-+.\de]*\d$")
 # Limits for reading a loop's value, which may be a dataset.
 _MAX_DEPTH = 3
 _MAX_ITEMS = 32
-# Keys that release 0.2 saved lack the values of loops over these attributes.
-_UNKEYED_IN_0_2 = frozenset({"steps", "step", "epoch"})
 
 
 @dataclass(frozen=True)
@@ -43,45 +40,20 @@ class StageCaller:
     After a restart, ``key`` finds the stage's saved state. ``label`` is for messages, such as
     "train.py:31, fold=2". ``loops`` has the (file, line) of each loop over stages. ``hides_loops``:
     the values of such a loop could not be read.
-
-    Two fields serve states that release 0.2 has saved. ``aliases`` maps the hashes that it may have
-    used to those in ``key``. ``key_in_0_2`` has the place, loops and sources as it saw them.
     """
 
     key: StageKey
     label: str
     loops: frozenset[tuple[str, int]]
-    aliases: dict[str, str] = field(default_factory=dict)
-    key_in_0_2: StageKey | None = None
     hides_loops: bool = False
-
-    def update_key(self, saved: StageKey) -> StageKey:
-        """Return a saved key with today's hashes in place of those of an earlier release."""
-        if self.key_in_0_2 and saved.place == self.key_in_0_2.place:
-            # The saved key has this place as release 0.2 hashed it. Convert the key only if it is
-            # from the same iteration of the loops, or if we cannot read our loop values to check.
-            has_no_values = self.hides_loops and not self.key.loops
-            if has_no_values or saved.loops == self.key_in_0_2.loops:
-                saved = replace(saved, place=self.key.place, loops=self.key.loops)
-        return replace(
-            saved,
-            command=self.aliases.get(saved.command, saved.command),
-            details=self.aliases.get(saved.details, saved.details),
-        )
 
     def move_here(self, saved: StageKey) -> StageKey:
         """Return a saved key as if its stage had begun at this caller's place.
 
         That lets us look up a stage from another line than ``run.restore``, even outside its loops.
         """
-        # If release 0.2 has saved the key, use the place as that release saw it.
-        here = (
-            self.key_in_0_2
-            if self.key_in_0_2 and self.key_in_0_2.sources == saved.sources
-            else self.key
-        )
         # A caller outside the loops has no loop values, so drop the saved ones too.
-        return replace(saved, place=here.place, loops=saved.loops if self.key.loops else "")
+        return replace(saved, place=self.key.place, loops=saved.loops if self.key.loops else "")
 
 
 def find_caller() -> StageCaller:
@@ -117,30 +89,22 @@ def find_caller() -> StageCaller:
     )
     short_values = [value for value in loop_values[:4] if len(value) <= 60]
     label = ", ".join(call_lines[-1:] + short_values) or os.path.basename(sys.argv[0])
-    # Also compute the hashes that release 0.2 would have saved, so that its states still resume. It
-    # saw another PYTHONPATH, no frames of installed packages, and fewer loops.
-    aliases = {}
-    for former_variables in _variables_without_hooks(variables):
-        aliases[_hash(stable_words([*former_variables, *argv]))] = key.command
-        aliases[_hash([former_variables, argv, call_lines])] = key.details
-    script_calls = [user_frame for user_frame in user_frames if not is_installed(user_frame.file)]
-    former_place, _, _ = _describe_place(script_calls, _UNKEYED_IN_0_2)
     # We do not read a frame's variables if that could change the script. Its loop values are then
     # missing from the key.
     hides_loops = any(
         user_frame.local_variables is None and read_surroundings(user_frame).loops
         for user_frame in user_frames
     )
-    return StageCaller(key, label, frozenset(loops), aliases, former_place, hides_loops)
+    return StageCaller(key, label, frozenset(loops), hides_loops)
 
 
 def _describe_place(
-    user_frames: list[UserFrame], ignored_attributes: frozenset[str] = frozenset()
+    user_frames: list[UserFrame],
 ) -> tuple[StageKey, list[str], set[tuple[str, int]]]:
     """Describe where in the source a call stack is, and in which iteration of its loops.
 
     Return a key with only place, loops and sources; the loop variables as "name=value"; and each
-    loop's (file, line). Loops over one of ``ignored_attributes`` do not count.
+    loop's (file, line).
     """
     places = []
     values = []
@@ -153,28 +117,11 @@ def _describe_place(
         if surroundings.source is not None:
             sources.append(f"{_hash(name)}:{_hash(surroundings.source)}")
         for loop in surroundings.loops:
-            if ignored_attributes.isdisjoint(loop.attributes):
-                loops.add((user_frame.file, loop.line))
-                values += _describe_loop_values(user_frame.local_variables or {}, loop.variables)
+            loops.add((user_frame.file, loop.line))
+            values += _describe_loop_values(user_frame.local_variables or {}, loop.variables)
     loops_hash = _hash(values) if values else ""
     key = StageKey(job="", place=_hash(places), loops=loops_hash, sources=" ".join(sources))
     return key, values, loops
-
-
-def _variables_without_hooks(variables: list[str]) -> list[list[str]]:
-    """Return the forms that the NAME=value ``variables`` could have had under release 0.2.
-
-    Today, KeepStep adds the folder of its startup hooks to PYTHONPATH. Release 0.2 did not do that
-    for the frameworks `plain` and `tensorflow`.
-    """
-    folder = os.environ.get(FOLDER_VARIABLE)
-    if not folder:
-        return []
-    # `src:$PYTHONPATH` leaves its colon if there is no other path.
-    # So return both forms: with only our folder removed, and with its colon removed too.
-    emptied = [entry.replace(folder, "") for entry in variables]
-    removed = [entry.replace(f"{folder}:", "").replace(f":{folder}", "") for entry in variables]
-    return [emptied, removed]
 
 
 def read_program(pid: int) -> list[str]:

@@ -555,7 +555,6 @@ class StageSequence:
         The index is None for a new stage. ``keys`` are compared with the caller's. They are the
         ``saved_keys``, perhaps moved to the caller's place.
         """
-        keys = [caller.update_key(key) for key in keys]  # release 0.2 has saved other hashes
         index = find_stage(caller.key, keys, self._handover.used)
         if index is not None:
             return index, False

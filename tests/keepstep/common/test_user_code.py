@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import runpy
 import sys
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,7 +17,6 @@ from keepstep.common.user_code import UserFrame, is_user_file
 from keepstep.data import Batches
 from keepstep.protocol.notes import read_notes
 from keepstep.snapshot.formats.slots import list_snapshots
-from keepstep.state.stage_keys import StageKey
 from tests.keepstep.disguises import disguise
 from tests.keepstep.local_runs import plain_run, resumed_run
 
@@ -80,19 +78,6 @@ def test_the_whole_package_that_restores_is_user_code(tmp_path: Path) -> None:
     assert list(map(is_user_file, files)) == [False, False]
     execute(script, plain_run(None), name="vision.training.loop")
     assert list(map(is_user_file, files)) == [True, False]
-
-
-@pytest.mark.parametrize(("folder", "place"), [("work", "3bc7261018516f21"), ("site-packages", "71857576257465c7")])
-def test_a_stage_of_release_0_2_keeps_its_state(shm: Path, tmp_path: Path, folder: str, place: str) -> None:
-    """That release saw neither installed code nor the values of this loop. ``place`` is its hash."""
-    script = tmp_path / folder / "train.py"
-    script.parent.mkdir()
-    script.write_text("class Plan: steps = [5]\nfor length in Plan.steps:\n    RUN.restore()")
-    execute(script, run := plain_run(shm))
-    caller = run._session.stages.caller
-    assert caller.label == "train.py:3, length=5"
-    assert caller.update_key(replace(caller.key, place=place, loops="")) == caller.key
-    assert caller.update_key(StageKey("", place="another")).loops == ""
 
 
 def test_the_result_of_locals_stays_as_it_was(shm: Path) -> None:

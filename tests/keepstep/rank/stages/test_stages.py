@@ -93,7 +93,7 @@ def test_both_ways_to_resume_are_one_place_and_loops_over_steps_make_no_stages(t
     source = "for i, (a, b) in folds:\n for s in range(run.steps, 9):\n  if c:\n   fit(c)\n  else:\n   fit()"
     (script := tmp_path / "train.py").write_text(source)
     for line in (4, 6):
-        assert read_surroundings(UserFrame(str(script), line, {}, {}))[1:] == (3, [(1, ["i", "a", "b"], set())])
+        assert read_surroundings(UserFrame(str(script), line, {}, {}))[1:] == (3, [(1, ["i", "a", "b"])])
 
 
 # -- in this process
