@@ -22,6 +22,7 @@ from typing import Any, NoReturn
 
 from keepstep.common.exit_status import failure_callbacks
 from keepstep.common.protection_reports import STEP_COUNTER_MODULE
+from keepstep.common.training_exit import watch_training
 from keepstep.common.user_code import adopt_calling_package
 from keepstep.compat import call_after_fork
 from keepstep.dataloading.sources import ACCELERATE_LOADERS, PREFETCHING, find_loader_position
@@ -416,6 +417,7 @@ def _start(
         _started = TrialRun(config, adapter.join(config), may_seed)
     else:
         _started = Run(config, adapter.join(config))
+    watch_training(has_snapshots=not no_snapshots_report)
     _started._session.install_handlers()
     # The step counter hooks PyTorch's optimizers, for scripts that report no steps.
     step_counter = sys.modules.get(STEP_COUNTER_MODULE)

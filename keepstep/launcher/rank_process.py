@@ -40,7 +40,7 @@ from keepstep.protocol.rank_config import STOP_VARIABLE
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.claim import has_joined
-from keepstep.rank.reporting.errors import report_error, write_error
+from keepstep.rank.reporting.errors import FACTS_VARIABLE, report_error, write_error
 from keepstep.rank.stages.arguments import RESUME_VARIABLE
 from keepstep.reasons import EventReason
 from keepstep.system.process_tree import list_children
@@ -92,10 +92,6 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     program = parse_python(command)
     # Give KeepStep's hooks for libraries to each interpreter that this rank starts.
     sitecustomize.export_hooks()
-    # Three cases: execute a command that is not Python, execute a new interpreter, or run the
-    # program in this fork.
-    if program is None:
-        return _exec_command(command, error_file)
     # ``report_error`` needs these, perhaps in a new interpreter. "secret" and "doubtful" (possibly
     # secret) name the environment variables whose values it masks.
     error_context = json.dumps(
@@ -107,6 +103,11 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
             "doubtful": order.doubtful,
         }
     )
+    # Three cases: execute a command that is not Python, execute a new interpreter, or run the
+    # program in this fork.
+    if program is None:
+        os.environ[FACTS_VARIABLE] = error_context
+        return _exec_command(command, error_file)
     if cold:
         return _exec_command(cold_command(program, error_context), error_file)
     _prepare_interpreter(order.generation)

@@ -21,6 +21,11 @@ RUN_MODULE = LibraryPatch(
     "run `python -m` in a fork of the launcher",
     {"runpy": "_run_module_as_main"},
 )
+EXIT_CODE = LibraryPatch(
+    "python.exit_code",
+    "see the exit code of a training below a shell script",
+    {"sys": "exit _getframe", "os": "_exit"},
+)
 KNOWN_OBJECTS = LibraryPatch(
     "python.known_objects",
     "tell the script's state and threads from those of Python and its libraries",

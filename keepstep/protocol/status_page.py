@@ -17,9 +17,10 @@ import struct
 import threading
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
+from typing import NamedTuple
 
 from keepstep.protocol.report import RankPhase, StepTimes
 from keepstep.protocol.sanitizing import LATEST_TIME, MAX_INTEGER, MetricValue, parse_json, sanitize
@@ -28,6 +29,7 @@ MAGIC = 0x4B53424F41524431  # "KSBOARD1"
 SIZE = 12288
 RING_STEPS = 64  # number of recent steps kept with their times
 MAX_STEP = MAX_INTEGER
+KILLED = 137  # a shell's exit code for SIGKILL
 unix_time = time.time  # a reference, in case the script replaces time.time
 
 _METRICS_TYPE = tuple[dict[str, MetricValue], dict[str, int]]
@@ -37,6 +39,7 @@ _WORD = struct.Struct("<Q")
 _TIME = struct.Struct("<d")
 _STEP = struct.Struct("<Qdd")  # step, time of its end, seconds in announced phases before it
 _TIMES = struct.Struct("<QQ6d")  # step, then the fields of StepTimes with NaN for None
+_TRAINING = struct.Struct("<QQB7x")  # the fields of TrainingProcess
 # The byte offsets of the fields.
 _AT_MAGIC = 0
 _AT_GENERATION = 8
@@ -69,7 +72,16 @@ _AT_LEFT_TRAINER = SIZE - 8
 _AT_TERMINATED = SIZE - 24
 _AT_FINITE_STEP = SIZE - 32
 _AT_NAN_STEP = SIZE - 40
-_METRICS_CAPACITY = _AT_NAN_STEP - _AT_METRICS_TEXT
+_AT_TRAINING = _AT_NAN_STEP - _TRAINING.size
+_METRICS_CAPACITY = _AT_TRAINING - _AT_METRICS_TEXT
+
+
+class TrainingProcess(NamedTuple):
+    """The process of a rank's last training. ``pid`` is 0 if there was none."""
+
+    pid: int = 0
+    parent_pid: int = 0
+    exit_code: int = 0  # if it ended now
 
 
 @dataclass(frozen=True)
@@ -110,6 +122,7 @@ class StatusView:
     is_terminated: bool = False  # see ``StatusPage.mark_terminated``
     finite_step: int = 0  # see ``StatusPage.mark_weights``
     nan_step: int = 0
+    training: TrainingProcess = field(default_factory=TrainingProcess)
 
 
 def metrics_fit(values: dict[str, float], nonfinite: dict[str, int]) -> bool:
@@ -303,6 +316,15 @@ class StatusPage:
         return min(MAX_STEP, self._get_word(_AT_STEP))
 
     @property
+    def training(self) -> TrainingProcess:
+        return TrainingProcess(*_TRAINING.unpack_from(self._memory, _AT_TRAINING))
+
+    @training.setter
+    def training(self, process: TrainingProcess) -> None:
+        pid, parent_pid, exit_code = process
+        _TRAINING.pack_into(self._memory, _AT_TRAINING, pid, parent_pid, exit_code % 256)
+
+    @property
     def checkpoint_request(self) -> int:
         """The step whose snapshot the agent wants pinned, or 0."""
         return self._get_word(_AT_CHECKPOINT_REQUEST)
@@ -395,6 +417,7 @@ class StatusPage:
             is_terminated=bool(self._get_word(_AT_TERMINATED)),
             finite_step=self._read_step(_AT_FINITE_STEP),
             nan_step=self._read_step(_AT_NAN_STEP),
+            training=self.training,
         )
 
     def _read_recent_steps(self, newest_step: int) -> list[tuple[int, float, float]]:

@@ -23,6 +23,7 @@ from keepstep.common.protection_reports import (
     publish_protection,
     unprotected_thread_ids,
 )
+from keepstep.common.training_exit import watch_training
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig, read_environment
@@ -46,6 +47,7 @@ def step_down(report: ProtectionReport, has_abandoned: bool = False) -> None:
     and has given them up. Raises ProtectionTooLow. Unless ``has_abandoned``, raises StateError if
     the training would ignore a state that KeepStep has saved for it.
     """
+    watch_training()
     config = read_environment()
     session = _find_session()
     # If another process may take this rank's snapshots, leave the status page to that process.

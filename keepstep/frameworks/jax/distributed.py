@@ -18,7 +18,6 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -215,32 +214,6 @@ def _shutdown_unless_failing(shutdown: Any) -> None:
         shutdown()
 
 
-class _RecordedExit(SystemExit):
-    """Records the exit code of a script that our launcher does not run itself, such as one behind a
-    shell.
-    """
-
-    def __getattribute__(self, name: str) -> Any:
-        """Record a failure if this exit really ends the script, with a code other than 0."""
-        value = super().__getattribute__(name)
-        # The interpreter reads ``code`` when the script has not caught the exit. Only that read has
-        # no calling Python frame.
-        if name == "code" and value and sys._getframe().f_back is None:
-            exit_status.mark_failed(value if isinstance(value, int) else 1)
-        return value
-
-
-def _exit_and_record(original_exit: Callable[[Any], None], code: Any = None, /) -> None:
-    """Wrap ``sys.exit``, so that ``_exit_if_failed`` learns of a failing exit code.
-
-    An exit handler cannot read that code. ``_RecordedExit`` records it, unless the script catches
-    the exception. Only an exit in the main thread ends the process.
-    """
-    if code and has_joined() and threading.current_thread() is threading.main_thread():
-        raise _RecordedExit(code)
-    original_exit(code)
-
-
 def _exit_if_failed() -> None:
     """After a failure, end the process at once, before JAX's exit handler runs.
 
@@ -290,7 +263,7 @@ def install_hooks() -> None:
         JOIN.wrap(jax.distributed, initialize=partial(_initialize_unguarded, mismatch))
         return
     JOIN.wrap(_get_global_state(), initialize=_initialize_in_job, shutdown=_shutdown_unless_failing)
-    JOIN.wrap(sys, exit=_exit_and_record)
+    JOIN.wrap(sys, exit=exit_status.exit_and_record)
     atexit.register(_exit_if_failed)  # runs after the script's handlers, and before that of JAX
 
 

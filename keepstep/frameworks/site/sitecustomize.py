@@ -236,17 +236,16 @@ class _KeepStepFinder:
 
 
 def _report_crash() -> None:
-    """Tell the agent if a bug in KeepStep's own code has ended this interpreter. Runs at exit.
+    """Tell the agent if this interpreter's exception ends a training, or is our own bug.
 
     If a shell script started this interpreter, the launcher sees only that script's exit code, so
     it cannot report the exception itself.
     """
     error = getattr(sys, "last_value", None)  # the uncaught exception
-    if (
-        error is not None
-        and "keepstep.protocol" in sys.modules
-        and import_module("keepstep.rank.reporting.crashes").is_crash(error)
-    ):
+    if error is None or "keepstep" not in sys.modules:
+        return
+    import_module("keepstep.common.training_exit").record_uncaught(error)
+    if import_module("keepstep.rank.reporting.crashes").is_crash(error):
         import_module("keepstep.rank.reporting.errors").report_crash(error)
 
 

@@ -21,6 +21,7 @@ from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.reporting.crashes import is_crash
 
+FACTS_VARIABLE = "KEEPSTEP_ERROR_FACTS"  # ``facts`` of ``report_error``, below a shell script
 TRACEBACK_BYTES = 16_384
 MESSAGE_CHARACTERS = 4096
 # These only repeat that a subprocess has failed.
@@ -32,7 +33,15 @@ def write_error(path: Path, report: ErrorReport) -> None:
     write_atomically(path, json.dumps(asdict(report)).encode())
 
 
-def report_error(error: BaseException, facts: str, environment: Mapping[str, str]) -> None:
+def report_error_below_shell(error: BaseException) -> None:
+    """Report the exception that ended a training. The rank's shell script may still go on."""
+    if FACTS_VARIABLE in os.environ:
+        report_error(error, os.environ[FACTS_VARIABLE], os.environ, ends_rank=False)
+
+
+def report_error(
+    error: BaseException, facts: str, environment: Mapping[str, str], ends_rank: bool = True
+) -> None:
     """Report the exception that ended a rank to its agent.
 
     ``facts`` is JSON with the rank's ``shm`` (its folder in shared memory), ``rank`` and ``cwd``.
@@ -41,8 +50,8 @@ def report_error(error: BaseException, facts: str, environment: Mapping[str, str
     """
     context = json.loads(facts)
     mask = SecretMask(
-        [environment[name] for name in context["secret"]],
-        doubtful=[environment[name] for name in context["doubtful"]],
+        [environment[name] for name in context["secret"] if name in environment],
+        doubtful=[environment[name] for name in context["doubtful"] if name in environment],
     )
     files = NodeFiles(Path(context["shm"]))
     # If the folder is gone, the agent still sees the exit code.
@@ -71,7 +80,8 @@ def report_error(error: BaseException, facts: str, environment: Mapping[str, str
         if earlier is not None and earlier.is_internal and report.type.endswith(CHILD_FAILED):
             report = earlier
         write_error(error_file, report)
-        status_page.failed()
+        if ends_rank:
+            status_page.failed()
 
 
 def read_error(path: Path) -> ErrorReport | None:

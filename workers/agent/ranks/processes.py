@@ -252,7 +252,7 @@ class RankProcesses:
         rank.record_exit(at, code, self._log_pump.drain(number))
         # The rank failed on its own. Probe the storage, because an outage may be the cause.
         # ``for_verdict`` makes the coordinator wait for the result before it blames the rank.
-        if code > 0 and not rank.report.signaled_by_us:
+        if rank.report.exit_code and not rank.report.signaled_by_us:
             self._context.storage.writing.start(for_verdict=True)
         # Collect the rank's last notes now, because we poll for notes only while ranks run.
         self._read_notes()

@@ -21,7 +21,7 @@ from typing import Any
 from keepstep.protocol.node_files import NodeFiles, read_rank_file, read_rank_json
 from keepstep.protocol.protection import FirstUpdate, ProtectionReport
 from keepstep.protocol.report import RankPhase, Source
-from keepstep.protocol.status_page import StatusPage, StatusView
+from keepstep.protocol.status_page import KILLED, StatusPage, StatusView
 from keepstep.protocol.verification import read_verdict
 from keepstep.rank.claim import NestedLauncher
 from keepstep.rank.reporting.errors import read_error
@@ -41,6 +41,7 @@ from workers.system.disks import describe_full_disks
 
 REPORT_AGE_S = 1.0  # a report gets at most this old while no coordinator asks for a status
 SUCCESS_TAIL_CHARACTERS = 1000  # of the last output of a rank that exits with code 0
+_SHELL_SIGNAL_CODES = range(129, 129 + signal.SIGRTMAX)
 
 
 @dataclass
@@ -62,6 +63,7 @@ class WatchedRank:
     counted_page: StatusPage | None = None
     problem: str | None = None  # the first invalid value on its status page
     is_terminated: bool = False  # see ``StatusPage.mark_terminated``
+    training_exit_code: int = 0  # see ``TrainingProcess``
     verdict: MergedVerdict | None = None
     # The last full reading sets these.
     _read_at: float = 0.0
@@ -133,6 +135,7 @@ class WatchedRank:
         if status_page is None:
             return
         self.is_terminated = status_page.is_terminated
+        self.training_exit_code = status_page.training.exit_code
         self._read_verdict()
         counted = None if status_page.reports_steps else self._read_counted_steps()
         updates = find_updates(status_page, counted)
@@ -284,6 +287,8 @@ class WatchedRank:
             # In the second, the rank caught a SIGTERM that we did not send, as at a node's
             # shutdown, and ended its loop early.
             code = -signal.SIGTERM
+        if self._hides_end_of_training(code):
+            code = self.training_exit_code
         # If the rank has failed on its own, look for a full disk, unless one is known already.
         disk_full = self.report.disk_full or None
         may_lack_space = disk_full is None and code > 0 and not self.report.signaled_by_us
@@ -305,6 +310,18 @@ class WatchedRank:
             failed_at = self.report.failed_at or (at if code > 0 else self.last_words.printed_at)
             last_words = self.last_words.find_failure_lines(failed_at, self.report.step_at)
             self.report = replace(self.report, last_words=last_words)
+
+    def _hides_end_of_training(self, code: int) -> bool:
+        """Whether the exit code of the rank's last training says more than the rank's ``code``."""
+        report = self.report
+        if report.signaled_by_us:
+            return False
+        if code == 0:
+            return True
+        # The commands after a killed training fail for lack of its results. But a training that
+        # reports no steps may be one of a group, whose launch tool kills it after another's error.
+        is_explained = code < 0 or code in _SHELL_SIGNAL_CODES or report.failed_at or report.drill
+        return self.training_exit_code == KILLED and report.reports_steps and not is_explained
 
 
 def _read_optional(file: Path, kind: type) -> Any:

@@ -36,6 +36,7 @@ from torch.optim.optimizer import (
 )
 
 from keepstep.common.protection_reports import require_protection
+from keepstep.common.training_exit import watch_training
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.pytorch import STEP_COUNTING
 from keepstep.protocol.node_files import NodeFiles, write_atomically
@@ -240,6 +241,7 @@ class _StepCounter:
 
         ``updates`` is how often the optimizer has stepped in this process.
         """
+        watch_training()
         # The replay of a CUDA graph runs no hook, so we would miss its steps.
         may_use_cuda_graph = any(group.get("capturable") for group in optimizer.param_groups)
         status_page = None if may_use_cuda_graph else _claim_status_page()

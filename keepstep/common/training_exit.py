@@ -1,0 +1,100 @@
+"""Records how the process of a rank's last training ends, because a shell script may hide that.
+
+A signal leaves no time to record anything. So the status page says "killed" from the start of the
+training, until the process puts its real exit code there.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import multiprocessing
+import os
+import sys
+from collections.abc import Callable
+from importlib import import_module
+
+from keepstep.common import exit_status
+from keepstep.common.protection_reports import open_status_page
+from keepstep.patches.python import EXIT_CODE
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.status_page import KILLED, StatusPage, TrainingProcess
+from keepstep.system.process_tree import read_process_state
+
+_WORKER_PROGRAMS = ("default_worker.py", "ipykernel_launcher.py")  # of Ray and Jupyter
+
+
+def watch_training(has_snapshots: bool = False) -> None:
+    """Make the training that begins in this process the rank's last one.
+
+    Of concurrent trainings, the one with snapshots counts, or else the first.
+    """
+    config = read_environment()
+    if config.shm is None:
+        return
+    files = NodeFiles(config.shm)
+    with contextlib.suppress(OSError, ValueError):  # the job's files are gone
+        page = StatusPage.open(files.status_page(config.position.rank))
+        status = page.read()
+        is_running = read_process_state(status.training.pid) not in (None, "Z")
+        if status.training.pid == os.getpid() or (is_running and not has_snapshots):
+            return
+        # The launcher sees how the rank's first process ends. A worker's parent may kill it on
+        # purpose, or go on after its failure.
+        is_supervised = status.pid == os.getpid() or _is_worker()
+        page.training = TrainingProcess(os.getpid(), os.getppid(), 0 if is_supervised else KILLED)
+        if not is_supervised:
+            _hook_exits(page)
+        if status.failed_at is None:
+            files.error(config.position.rank).unlink(missing_ok=True)  # of an earlier training
+
+
+def record_uncaught(error: BaseException) -> None:
+    """Count an exception as the training's, although this process has not trained itself.
+
+    That holds for the training's parent, such as the caller of ``mp.spawn``, and for a script that
+    fails on its way back to a saved state.
+    """
+    config = read_environment()
+    if config.shm is None:
+        return
+    with contextlib.suppress(OSError, ValueError), open_status_page(config) as page:
+        training = page.training
+        is_parent = training.parent_pid == os.getpid() and training.exit_code in (0, KILLED)
+        if is_parent or (config.restore and not training.pid):
+            page.training = training._replace(exit_code=1)
+            _report_error(error)
+
+
+def _is_worker() -> bool:
+    program = getattr(sys.modules.get("__main__"), "__file__", None) or ""
+    return multiprocessing.parent_process() is not None or program.endswith(_WORKER_PROGRAMS)
+
+
+def _hook_exits(page: StatusPage) -> None:
+    def record_and_exit(original: Callable[[int], None], status: int) -> None:
+        try:
+            _record_exit(page, status)
+        finally:
+            original(status)
+
+    atexit.register(_record_exit, page)
+    EXIT_CODE.wrap(sys, exit=exit_status.exit_and_record)
+    EXIT_CODE.wrap(os, _exit=record_and_exit)
+
+
+def _record_exit(page: StatusPage, code: int | None = None) -> None:
+    if page.is_truncated or page.training.pid != os.getpid():  # forks inherit the hooks
+        return
+    error = getattr(sys, "last_value", None)  # the uncaught exception
+    if code is None:
+        code = exit_status.exit_code if error is None else 1
+    page.training = page.training._replace(exit_code=code)
+    if code and error is not None:
+        _report_error(error)
+
+
+def _report_error(error: BaseException) -> None:
+    # Only a failure needs that module and all that it imports.
+    import_module("keepstep.rank.reporting.errors").report_error_below_shell(error)
