@@ -46,6 +46,7 @@ class RestoreConfig:
     # The step of a newer state, which is kept while the steps up to it are repeated to verify the
     # resume.
     newest_step: int | None = None
+    is_retry: bool = False  # the job retries another one
 
 
 @dataclass(frozen=True)
@@ -170,7 +171,9 @@ def _parse_restore(text: str) -> RestoreConfig:
     optional = {
         name: value.get(name) for name in ("staged", "world_size", "source_folders", "newest_step")
     }
-    return RestoreConfig(int(value["step"]), str(value["source"]), **optional)
+    return RestoreConfig(
+        int(value["step"]), str(value["source"]), **optional, is_retry=bool(value.get("is_retry"))
+    )
 
 
 class _EnvironmentVariable(NamedTuple):

@@ -18,8 +18,7 @@ from keepstep.state.stage_keys import StageKey
 
 STAGES = "keepstep:stages"
 REPLICA = "keepstep:replica"  # see ``RankLocalState.has_own_replica``
-# The last field of a StageKey is saved as attached state, because release 0.2 cannot read longer
-# keys.
+# Release 0.3 saved this field of a StageKey as attached state.
 HYPERPARAMETERS = "hyperparameters"
 # Attached to the state of ``start_from`` until its stage saves its own: see ``RestoreConfig``.
 SOURCE_FOLDERS = "source_folders"
@@ -71,9 +70,7 @@ def pack_stages(
     for index, stage in enumerate(stages):
         stage_shared, stage_own = (None, None) if index == current else stage.split()
         shared_trees.append(stage_shared)
-        # Leave out the key's last field, the hyperparameters, because release 0.2 cannot read
-        # longer keys. They are saved as attached state instead.
-        *key_fields, _ = vars(stage.key).values()
+        key_fields = list(vars(stage.key).values())
         rows.append((key_fields, stage.steps, stage.generators, stage.finished, stage_own))
     # For a single stage, the list is just [None], which ``unpack_stages`` assumes if it is missing.
     if len(stages) > 1:
@@ -113,13 +110,9 @@ def _join_trees(shared: Any, own: dict[str, Any]) -> tuple[Any, RankLocalState]:
 
 
 def _complete_key(stage: SavedStage) -> SavedStage:
-    """Put the hyperparameters, which are saved as attached state, back into the stage's key."""
-    return replace(
-        stage,
-        key=replace(
-            stage.key, hyperparameters=str(stage.rank_local.attached.get(HYPERPARAMETERS, ""))
-        ),
-    )
+    """Put the hyperparameters that release 0.3 has saved into the stage's key."""
+    hashes = stage.rank_local.attached.get(HYPERPARAMETERS, stage.key.hyperparameters)
+    return replace(stage, key=replace(stage.key, hyperparameters=str(hashes)))
 
 
 def list_local_states(own: dict[str, Any]) -> list[tuple[list[str], RankLocalState]]:

@@ -43,6 +43,7 @@ class StageKey:
     shell: str = ""  # the job's command, if that has started this process
     sources: str = ""  # "file:content" for each file on the way to the place, separated by spaces
     hyperparameters: str = ""  # see ``HyperparameterHashes.hashes``
+    exact_command: str = ""  # ``command`` with its dates and all options. Release 0.3 saved none
 
 
 def stable_words(words: Sequence[str]) -> list[str]:
@@ -103,6 +104,39 @@ def guess_stage(key: StageKey, saved: Sequence[StageKey], used: Collection[int])
     if find_differences(key.hyperparameters, other.hyperparameters):
         return None
     return index
+
+
+def may_take_finished(now: StageKey, saved: StageKey) -> bool:
+    """Return whether a stage may get the state of the finished one that ``find_stage`` has found.
+
+    That state leaves nothing to train, so similar keys are not enough: the script may have skipped
+    the stage that it belongs to.
+    """
+    if saved.exact_command:
+        is_same_command = now.exact_command == saved.exact_command
+    else:
+        is_same_command = now.command == saved.command
+    if now.job == saved.job:
+        return is_same_command
+    # Without a shell script, a job has only one command, which the user has changed on purpose.
+    runs_directly = not now.shell and not saved.shell
+    is_same_call = now.place == saved.place or (bool(now.loops) and now.loops == saved.loops)
+    return is_same_call and (is_same_command or runs_directly)
+
+
+def may_take_newest(now: StageKey, saved: StageKey) -> bool:
+    """Return whether a stage may get the state with which another job has ended.
+
+    A checkpoint does not say whether that training had finished. So settings may differ, but
+    nothing may suggest that this is the training after it.
+    """
+    if may_take_finished(now, saved):
+        return True
+    is_other_call = now.sources == saved.sources and now.place != saved.place
+    is_other_command_of_shell = bool(saved.shell) and (
+        now.program != saved.program or (not now.shell and now.command != saved.command)
+    )
+    return not is_other_call and not is_other_command_of_shell
 
 
 def has_same_origin(key: StageKey, other: StageKey) -> bool:

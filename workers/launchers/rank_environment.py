@@ -199,7 +199,13 @@ def _rank_config(
     folders = _source_folders(spec, restore.step)
     # The rank gets this only if there is a state to restore.
     restore_from = RestoreConfig(
-        restore.step, str(restore.source), staged, restore.world_size, folders, restore.newest_step
+        restore.step,
+        str(restore.source),
+        staged,
+        restore.world_size,
+        folders,
+        restore.newest_step,
+        is_retry=spec.parent_url is not None,
     )
     return RankConfig(
         position=RankPosition(

@@ -8,6 +8,7 @@ led to ``run.restore``), and of the values of the loops around that place.
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import sys
@@ -20,7 +21,7 @@ from typing import Any
 
 from keepstep.common.script_loops import read_surroundings
 from keepstep.common.user_code import UserFrame, find_calls
-from keepstep.protocol.rank_config import LAUNCH_VARIABLE
+from keepstep.protocol.rank_config import LAUNCH_VARIABLE, TORCHRUN_VARIABLE
 from keepstep.rank.stages.arguments import read_arguments, remove_added_arguments
 from keepstep.state.stage_keys import StageKey, stable_words
 
@@ -86,6 +87,7 @@ def find_caller() -> StageCaller:
         details=_hash([variables, argv, call_lines]),
         program=_hash(_words_before_options(argv)),
         shell=shell,
+        exact_command=_hash(_remove_own_values([*variables, *argv], job)),
     )
     short_values = [value for value in loop_values[:4] if len(value) <= 60]
     label = ", ".join(call_lines[-1:] + short_values) or os.path.basename(sys.argv[0])
@@ -122,6 +124,12 @@ def _describe_place(
     loops_hash = _hash(values) if values else ""
     key = StageKey(job="", place=_hash(places), loops=loops_hash, sources=" ".join(sources))
     return key, values, loops
+
+
+def _remove_own_values(words: list[str], job: str) -> list[str]:
+    """Return a command without what KeepStep changes: the job's id, and torchrun's variables."""
+    own_variables = json.loads(os.environ.get(TORCHRUN_VARIABLE, "{}"))
+    return [word.replace(job, "") for word in words if word.partition("=")[0] not in own_variables]
 
 
 def read_program(pid: int) -> list[str]:

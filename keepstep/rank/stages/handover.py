@@ -56,8 +56,8 @@ class StageHandover:
     agreed: int | None = None
     trained_to: int | None = None  # the job's step when the stage that saved it ended
     used: list[int] = field(default_factory=list)  # indices of the stages that have begun
-    # Key and steps of each stage in the restored state, once it has been read.
-    restored: list[tuple[list[str], int]] | None = None
+    # Key, steps and whether it has finished, for each restored stage, once they have been read.
+    restored: list[tuple[list[str], int, bool]] | None = None
     barriers: int = 0  # how often this rank has called ``wait_for_node``
     failed_label: str = ""  # names the newest stage whose process has ended with an error
     # If a stop has interrupted the newest stage: ``step`` when that began.
@@ -141,16 +141,22 @@ def note_finished(shm: Path, key: StageKey) -> None:
 
     Its last snapshot was taken before anyone knew. Raises OSError.
     """
-    _finished_path(shm, key).touch()
+    for path in _finished_paths(shm, key):
+        if path.parent != shm:
+            path.parent.mkdir(exist_ok=True)
+        path.touch()
 
 
 def has_finished(shm: Path, key: StageKey) -> bool:
-    """Return whether ``note_finished`` has recorded the stage with this key on this node."""
-    return _finished_path(shm, key).exists()
+    """Return whether ``note_finished`` has recorded the stage with this key."""
+    return any(map(os.path.exists, _finished_paths(shm, key)))
 
 
-def _finished_path(shm: Path, key: StageKey) -> Path:
-    return NodeFiles(shm).finished_stage(f"{key.details or key.command}-{key.loops}")
+def _finished_paths(shm: Path, key: StageKey) -> list[Path]:
+    path = NodeFiles(shm).finished_stage(f"{key.details or key.command}-{key.loops}")
+    # A shell script may go on with a similar command, so that record must outlive this node.
+    job_cache = os.environ.get("KEEPSTEP_CACHE_DIR")
+    return [path, Path(job_cache, path.name)] if job_cache and key.shell else [path]
 
 
 def hold_checkpoint(shm: Path, staged: str) -> None:

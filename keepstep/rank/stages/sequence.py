@@ -43,7 +43,14 @@ from keepstep.state.parts import is_generator
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_stages import SOURCE_FOLDERS, SavedStage, pack_stages, unpack_stages
 from keepstep.state.stage_hyperparameters import HyperparameterHashes, find_differences
-from keepstep.state.stage_keys import StageKey, find_stage, guess_stage, has_same_origin
+from keepstep.state.stage_keys import (
+    StageKey,
+    find_stage,
+    guess_stage,
+    has_same_origin,
+    may_take_finished,
+    may_take_newest,
+)
 from keepstep.state.tree import StateError, StateUnavailable
 
 PENDING_POLL_S = 0.002
@@ -70,6 +77,11 @@ GUESSED = (
     "KeepStep takes it for the same training, and resumes its step {steps}. "
     "If it is another one, the result is wrong. Give each stage a name with the variable "
     + NAME_VARIABLE
+)
+AMBIGUOUS = (  # an incident shows 300 characters
+    "restore: stage {number} of {job} had another command or place, so its state may belong to "
+    "another training. Keep both as they were, or submit a new job that reads the weights with "
+    f"keepstep.load. To allow such changes, name each stage with {NAME_VARIABLE} from the start"
 )
 TRAINS_AGAIN = (
     "Stage {number} ({label}) had finished at its step {steps}, "
@@ -108,6 +120,10 @@ class TooManyTrainings(StateError):
     """Snapshots would grow without end, and the script has not asked for them."""
 
 
+class AmbiguousStage(StateError):
+    """The state that another job has saved may belong to another training."""
+
+
 def read_pending_keys(config: RankConfig) -> list[StageKey]:
     """Return the keys of the restored stages that no process has begun yet.
 
@@ -125,7 +141,7 @@ def read_pending_keys(config: RankConfig) -> list[StageKey]:
         return stages.read_keys()
     return [
         StageKey(*fields)
-        for index, (fields, _) in enumerate(handover.restored)
+        for index, (fields, _, _) in enumerate(handover.restored)
         if index not in handover.used
     ]
 
@@ -244,7 +260,7 @@ class StageSequence:
         index, _ = self._find_saved_stage(caller, moved_keys, saved_keys)
         if index is None:
             return 0
-        _, steps = handover.restored[index]
+        _, steps, _ = handover.restored[index]
         return steps
 
     def read_unfinished(self) -> list[SavedStage]:
@@ -272,9 +288,8 @@ class StageSequence:
     def read_keys(self) -> list[StageKey]:
         """Return the keys of the restored stages. Raises StateError."""
         if self._handover.restored is None and self._config.restore:
-            stages, _ = self._peek_restored_stages()
-            self._remember_restored(stages)
-        return [StageKey(*fields) for fields, _ in self._handover.restored or ()]
+            self._remember_restored(*self._peek_restored_stages())
+        return [StageKey(*fields) for fields, _, _ in self._handover.restored or ()]
 
     def _peek_restored_stages(self) -> tuple[list[SavedStage], int]:
         """Return the restored stages, not adapted to a resize, and the index of the saving one."""
@@ -319,6 +334,8 @@ class StageSequence:
         stages, saving_index = self._read_newest_stages(elastic)
         keys = [stage.key for stage in stages]
         index, is_guess = self._find_saved_stage(self.caller, keys, keys)
+        if index is not None and self._is_ambiguous(index, keys):
+            raise AmbiguousStage(AMBIGUOUS.format(number=index + 1, job=keys[index].job))
         # What a trainer has announced in ``upcoming`` applies only to this stage.
         self.is_automatic = self.upcoming.is_automatic
         self.upcoming = HyperparameterHashes()
@@ -557,6 +574,10 @@ class StageSequence:
         """
         index = find_stage(caller.key, keys, self._handover.used)
         if index is not None:
+            saved = saved_keys[index]
+            is_own_finished = saved.job == caller.key.job and self._was_finished(index, saved)
+            if is_own_finished and not may_take_finished(caller.key, saved):
+                return None, False
             return index, False
         world_size = self._config.position.world_size
         # No key matches. Unless other hyperparameters rule a state out, try again without them.
@@ -566,9 +587,26 @@ class StageSequence:
         # As a last resort, take the next saved stage if only its command differs.
         index = guess_stage(caller.key, keys, self._handover.used)
         # Accept a guess only for the last stage, and only if that has not finished.
-        if index == len(keys) - 1 and not self._has_finished(saved_keys[-1]):
+        if index == len(keys) - 1 and not self._was_finished(len(keys) - 1, saved_keys[-1]):
             return index, True
         return None, False
+
+    def _is_ambiguous(self, index: int, keys: list[StageKey]) -> bool:
+        """Whether another job has saved the stage ``index``, perhaps for another training."""
+        key = self.caller.key
+        saved = keys[index]
+        restore = self._config.restore
+        if restore is None or saved.job == key.job:
+            return False
+        if len(keys) == 1 and not restore.is_retry:  # ``start_from`` names this very state
+            return False
+        may_take = may_take_finished if self._was_finished(index, saved) else may_take_newest
+        return not may_take(key, saved)
+
+    def _was_finished(self, index: int, key: StageKey) -> bool:
+        """Whether the restored state or a later record says that a saved stage has finished."""
+        finished = [is_finished for _, _, is_finished in self._handover.restored or ()]
+        return (index < len(finished) and finished[index]) or self._has_finished(key)
 
     def _own_tree(self, state: RestoredState) -> Any:
         """Return this rank's rank-local tree, or after a resize that of a matching old rank."""
@@ -625,7 +663,7 @@ class StageSequence:
                 if stage.rank_local.attached.get(SOURCE_FOLDERS) != []:
                     stage.rank_local.attached[SOURCE_FOLDERS] = restore.source_folders
         if handover.restored is None:
-            self._remember_restored(stages)
+            self._remember_restored(stages, saving_index)
         # The saving stage has finished if it has ended at the very step of this state.
         stages[saving_index] = replace(
             stages[saving_index], finished=handover.trained_to == state.step
@@ -655,8 +693,11 @@ class StageSequence:
         self._handover.wait_for_node(shm, position)
         return read_state(self._config, RestoreConfig(step, Source.MEMORY, staged=None))
 
-    def _remember_restored(self, stages: list[SavedStage]) -> None:
-        self._handover.restored = [(list(astuple(stage.key)), stage.steps) for stage in stages]
+    def _remember_restored(self, stages: list[SavedStage], saving_index: int) -> None:
+        self._handover.restored = [
+            (list(astuple(stage.key)), stage.steps, stage.finished or index < saving_index)
+            for index, stage in enumerate(stages)
+        ]
 
     def _announce_stage(self, saved: SavedStage | None) -> None:
         """On rank 0, tell the user about a replayed or a new stage, and about any that it skips."""

@@ -34,7 +34,7 @@ from keepstep.state.model_files import SOURCES, FolderRelocation, current_folder
 from keepstep.state.parts import is_new_state, refill_container
 from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.rank_local import RankLocalState
-from keepstep.state.saved_stages import HYPERPARAMETERS, SOURCE_FOLDERS, SavedStage
+from keepstep.state.saved_stages import SOURCE_FOLDERS, SavedStage
 
 CHANGED = (
     "The state has changed since run.restore: {found}. "
@@ -181,11 +181,6 @@ class TrainingStage:
         parts = self._adapt_to_script(parts)
         parts = originals.put_back(parts, saved.rank_local if saved else None)
         parts = self._refill_containers(script_parts, parts)
-        # A stage's key matches it with its saved state, and includes hashes of hyperparameters.
-        # Save these hashes as attached state, because release 0.2 cannot read a key that has them.
-        hashes = self._stages.caller.key.hyperparameters
-        if hashes:
-            self.attach(HYPERPARAMETERS, lambda: hashes)
         if saved is not None:
             # In a search for hyperparameters, other settings may mean that we have loaded the state
             # of another trial.

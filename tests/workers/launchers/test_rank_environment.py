@@ -185,12 +185,28 @@ def test_devices_of_mirrored() -> None:
         (
             RestoreOrder(Source.MEMORY, 40),
             None,
-            {"step": 40, "source": "memory", "staged": None, "world_size": None, "source_folders": None, "newest_step": None},
+            {
+                "step": 40,
+                "source": "memory",
+                "staged": None,
+                "world_size": None,
+                "source_folders": None,
+                "newest_step": None,
+                "is_retry": False,
+            },
         ),
         (
             RestoreOrder(Source.STORAGE, 30, "/c/30"),
             "staged-30",
-            {"step": 30, "source": "storage", "staged": "staged-30", "world_size": None, "source_folders": None, "newest_step": None},
+            {
+                "step": 30,
+                "source": "storage",
+                "staged": "staged-30",
+                "world_size": None,
+                "source_folders": None,
+                "newest_step": None,
+                "is_retry": False,
+            },
         ),
     ],
 )
