@@ -1,9 +1,8 @@
 """What of a working directory is uploaded, and what is left out by which rule.
 
-Left out are ``.git`` and whatever ``.keepstepignore`` or ``.gitignore`` name (same syntax; the
-first that exists in a folder counts for that folder). Symbolic links are followed within the
-directory, and to the places in LINK_TARGETS. A folder of which nothing is uploaded still exists on
-the nodes, so that scripts can write into it.
+``ignore_rules`` decides about each path. Symbolic links are followed within the directory, and to
+the places in LINK_TARGETS. A folder of which nothing is uploaded still exists on the nodes, so that
+scripts can write into it.
 """
 
 from __future__ import annotations
@@ -15,19 +14,16 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
-
-import pathspec
+from typing import Any
 
 from keepstep.client.errors import BadInput
+from keepstep.client.submission.ignore_rules import IGNORED_BY_GIT, IgnoreRules
 from keepstep.common.validation.limits import MAX_NAME
 
-IGNORE_FILES = (".keepstepignore", ".gitignore")
 # This is an environment variable, because whoever made a link can also edit the files beside it.
 LINK_TARGETS = "KEEPSTEP_LINK_TARGETS"
-ALWAYS_LEFT_OUT = ".git"
 # These are never created as empty folders on the nodes. Python creates __pycache__ by itself.
-NEVER_CREATED_FOLDERS = (ALWAYS_LEFT_OUT, "__pycache__")
+NEVER_CREATED_FOLDERS = (".git", "__pycache__")
 KEEPSTEP_FOLDER = "keepstep/"  # an empty folder of that name would hide KeepStep's own package
 # An ignored folder with more subfolders or entries is made without its subfolders.
 MAX_IGNORED_SUBFOLDERS = 100
@@ -109,36 +105,6 @@ class FolderSurvey:
         }
 
 
-class _RuleMatch(NamedTuple):
-    """The ignore rule that matches a path. A rule that begins with "!" does not exclude it."""
-
-    excludes: bool
-    description: str
-
-
-class _IgnoreFile:
-    """One file of ignore rules.
-
-    ``name`` as in the zip; its rules hold for what lies below ``prefix``.
-    """
-
-    def __init__(self, name: str, prefix: str, text: str) -> None:
-        self._name = name
-        self._prefix = prefix
-        self._lines = [(number, line) for number, line in enumerate(text.splitlines(), 1) if line]
-        self._spec = pathspec.GitIgnoreSpec.from_lines([line for _, line in self._lines])
-
-    def match_rule(self, name: str) -> _RuleMatch | None:
-        """Return the rule that decides about the path ``name``, or None if no rule matches."""
-        result = self._spec.check_file(name.removeprefix(self._prefix))
-        if result.include is None or result.index is None:
-            return None
-        number, line = self._lines[result.index]
-        description = f"{self._name} line {number} ({line.strip()[:100]})"
-        # For pathspec, "include" means that the path belongs to the ignored ones.
-        return _RuleMatch(excludes=result.include, description=description)
-
-
 @dataclass(frozen=True)
 class _PendingFolder:
     """A folder that the walk still has to enter."""
@@ -146,7 +112,7 @@ class _PendingFolder:
     path: Path
     prefix: str  # what the names of its entries begin with in the zip
     ancestors: tuple[Path, ...]  # the resolved folders on the way down, itself included
-    rules: tuple[_IgnoreFile, ...]
+    rule: str | None  # leaves out all that .keepstepignore does not bring back
 
 
 def survey_folder(root: Path) -> FolderSurvey:
@@ -165,7 +131,8 @@ def survey_folder(root: Path) -> FolderSurvey:
     for name, entry, rule in _walk(root):
         if rule is not None:
             size, ran_out_of_time = _measure_size(entry, deadline)
-            left_out.append(ExcludedPath(name, rule, size, at_least=ran_out_of_time))
+            if size or ran_out_of_time or rule != IGNORED_BY_GIT:  # git lists no empty folder
+                left_out.append(ExcludedPath(name, rule, size, at_least=ran_out_of_time))
         if not name.endswith("/"):
             if rule is None:
                 files.append(_describe_file(entry, name))
@@ -250,40 +217,42 @@ def _parents(name: str) -> Iterator[str]:
 def _walk(root: Path) -> Iterator[tuple[str, os.DirEntry[str], str | None]]:
     """Yield the name in the zip, the entry, and the excluding rule or None, for each path.
 
-    The name of a folder ends with a slash. The walk does not enter ignored folders. It follows
-    links, and raises BadInput if they form a loop.
+    The name of a folder ends with a slash. The walk enters an ignored folder only to bring files
+    back. It follows links, and raises BadInput if they form a loop.
     """
-    pending = [_PendingFolder(root, prefix="", ancestors=(root.resolve(),), rules=())]
+    real_root = root.resolve()
+    places = os.environ.get(LINK_TARGETS, "").split(os.pathsep)
+    link_targets = [Path(os.path.realpath(place)) for place in places if place]
+    rules = IgnoreRules(root, link_targets)
+    pending = [_PendingFolder(root, prefix="", ancestors=(real_root,), rule=None)]
     while pending:
         folder = pending.pop()
-        rules = (*folder.rules, *_read_ignore_file(folder.path, folder.prefix))
         for entry in _list_entries(folder.path):
-            is_folder = _is_folder(entry)
+            is_folder = os.path.isdir(entry)
             name = f"{folder.prefix}{entry.name}{'/' if is_folder else ''}"
-            rule = _find_ignore_rule(rules, name, entry.name)
-            if rule is None and entry.is_symlink():
-                _check_link(root, entry.path, name)
-            yield name, entry, rule
-            if is_folder and rule is None:
+            rule = rules.find_rule(name, folder.rule)
+            if rule is not None and not (is_folder and rules.brings_back_from(name)):
+                yield name, entry, rule
+                continue
+            if entry.is_symlink():
+                _check_link(entry.path, name, [real_root, *link_targets])
+            yield name, entry, None
+            if is_folder:
                 target = Path(entry.path).resolve()
                 if target in folder.ancestors:
-                    text = (
+                    raise BadInput(
                         f"working_dir: {name.rstrip('/')} is a link to a folder above it; "
                         "remove it or list it in .keepstepignore"
                     )
-                    raise BadInput(text)
                 pending.append(
-                    _PendingFolder(Path(entry.path), name, (*folder.ancestors, target), rules)
+                    _PendingFolder(Path(entry.path), name, (*folder.ancestors, target), rule)
                 )
 
 
-def _check_link(root: Path, link: str, name: str) -> None:
+def _check_link(link: str, name: str, allowed: list[Path]) -> None:
     """Raise BadInput if a link would upload something from outside, such as a private key."""
     target = Path(os.path.realpath(link))
-    allowed = [str(root), *filter(None, os.environ.get(LINK_TARGETS, "").split(os.pathsep))]
-    if os.path.exists(link) and not any(
-        target.is_relative_to(os.path.realpath(place)) for place in allowed
-    ):
+    if os.path.exists(link) and not any(map(target.is_relative_to, allowed)):
         remedy = (
             f"List it in .keepstepignore, or set {LINK_TARGETS}={shlex.quote(str(target))} to "
             "upload it"
@@ -292,20 +261,6 @@ def _check_link(root: Path, link: str, name: str) -> None:
             f"working_dir: {name.rstrip('/')} is a link to {target}, which is outside the folder. "
             f"{remedy}"
         )
-
-
-def _find_ignore_rule(rules: tuple[_IgnoreFile, ...], name: str, basename: str) -> str | None:
-    """Return a description of the rule that excludes the path ``name``, or None to upload it.
-
-    As in Git, the nearest ignore file with a matching rule decides.
-    """
-    if basename == ALWAYS_LEFT_OUT:
-        return "never uploaded"
-    for ignore_file in reversed(rules):
-        match = ignore_file.match_rule(name)
-        if match is not None:
-            return match.description if match.excludes else None
-    return None
 
 
 def _measure_size(entry: os.DirEntry[str], deadline: float) -> tuple[int, bool]:
@@ -342,18 +297,6 @@ def _list_entries(folder: Path) -> list[os.DirEntry[str]]:
         ) from error
 
 
-def _is_folder(entry: os.DirEntry[str]) -> bool:
-    """Return whether an entry is a folder, or a link to one.
-
-    A link that cannot be followed counts as a file. Unless it is ignored, ``_describe_file`` then
-    reports the error.
-    """
-    try:
-        return entry.is_dir()
-    except OSError:
-        return False
-
-
 def _describe_file(entry: os.DirEntry[str], name: str) -> IncludedFile:
     """Return the bundle's entry for a file. Raises BadInput if the file cannot be packed."""
     remedy = "remove it or list it in .keepstepignore"
@@ -388,17 +331,3 @@ def _describe_file(entry: os.DirEntry[str], name: str) -> IncludedFile:
             "rename it or list it in .keepstepignore"
         )
     return IncludedFile(name, Path(entry.path), info.st_size)
-
-
-def _read_ignore_file(folder: Path, prefix: str) -> list[_IgnoreFile]:
-    """Return the folder's ignore file as a list of one, or an empty list if it has none."""
-    for candidate in IGNORE_FILES:
-        path = folder / candidate
-        if path.is_file():
-            try:
-                return [_IgnoreFile(f"{prefix}{candidate}", prefix, path.read_text("utf-8"))]
-            except (OSError, ValueError) as error:
-                raise BadInput(
-                    f"working_dir: {prefix}{candidate} cannot be used: {error}"
-                ) from error
-    return []

@@ -63,7 +63,7 @@ def test_ignore_rules_are_those_of_git(tmp_path: Path) -> None:
     ours = names(tmp_path)
     assert ours == [".gitignore", "keep.log", "sub/.gitignore", "sub/build/y", "build/", "data/", "deep/"]
     fill(tmp_path, _DOT_keepstepignore="sub/\n")
-    assert names(tmp_path) == [".gitignore", ".keepstepignore", "a.log", "build/x", "data/big", "keep.log", "deep/", "sub/build/"]
+    assert names(tmp_path) == [".gitignore", ".keepstepignore", "keep.log", "build/", "data/", "deep/", "sub/build/"]
 
 
 def test_folders_exist_though_nothing_of_them_is_uploaded(tmp_path: Path) -> None:
