@@ -38,11 +38,10 @@ from workers.policy.model.checkpoint_actions import (
     TaskFailed,
     TaskResult,
 )
-from workers.storage.folders import StorageFull, local_path
+from workers.storage.folders import STALL_S, StorageFull, local_path
 from workers.storage.owner import FolderOwner, NotMounted, claim_ownership, require_mounted
 from workers.system.background import BoundedExecutor
 
-STALL_S = 60.0  # storage that accepts no data for this long hangs
 PROGRESS_CHECK_S = 0.5  # interval of progress checks
 ABANDON_S = 5.0
 DISCARD_S = 10.0

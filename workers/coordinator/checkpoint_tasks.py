@@ -35,7 +35,7 @@ from workers.contract.orders import (
     TryShare,
     VerifyShare,
 )
-from workers.coordinator.checkpoint_commit import STALL_S, CheckpointCommitter, OrderBroadcaster
+from workers.coordinator.checkpoint_commit import CheckpointCommitter, OrderBroadcaster
 from workers.coordinator.checkpoint_listing import to_catalog_entries
 from workers.policy.integrity.replicas import name_arrays
 from workers.policy.model.checkpoint_actions import (
@@ -52,6 +52,7 @@ from workers.policy.model.checkpoint_actions import (
     TryRestore,
     VerifyCheckpoint,
 )
+from workers.storage.folders import STALL_S
 from workers.system.background import BoundedExecutor
 
 MIN_BYTES_PER_S = 10e6  # slowest accepted speed of reading back, per node

@@ -22,7 +22,7 @@ from workers.files.tree import (
     read_unchanged,
     walk_files,
 )
-from workers.storage.folders import CHUNK, LocalFolder, Untrusted
+from workers.storage.folders import CHUNK, LocalFolder, Untrusted, flush_in_pieces
 
 SCRIPT_TOPS = ("work", "saved")
 KEPT = "kept"  # what restarts have replaced, for the user
@@ -123,7 +123,7 @@ class ScriptFiles:
         folder, base = locate_file(*self._split_root(name))
         folder.make()
         with folder.open(base, "xb") as raw, open(raw.fileno(), "wb", closefd=False) as file:
-            file.writelines(chunks)
+            file.writelines(flush_in_pieces(chunks, file.fileno()) if durable else chunks)
             file.flush()
             os.utime(file.fileno(), ns=(written_ns, written_ns))
             if durable:

@@ -35,6 +35,10 @@ from workers.system.memory_budget import MemoryBudget
 from workers.system.private_files import make_storage_folder
 
 CHUNK = 8 << 20  # bytes per read
+# A flush shows no progress, and the page cache can hold a whole checkpoint. With pieces of this
+# size, 128 nodes with 8 files each wait about a minute for storage that takes 1 GB/s.
+FLUSH_BYTES = 64 << 20
+STALL_S = 300.0  # storage that accepts no data for this long hangs; a flush may take minutes
 # Of memory for one of our folders inside a job's; enough for 200,000 entries.
 LISTING_BYTES = 40 << 20
 _STAT_BATCH = 200  # a result takes ten times the memory of its name
@@ -273,7 +277,7 @@ class LocalFolder:
                 self.make()
             with self.entered() as folder:
                 with open(_create_exclusively(part_name, folder), "wb", buffering=0) as file:
-                    for chunk in chunks:
+                    for chunk in flush_in_pieces(chunks, file.fileno()):
                         # Hash first: that pages in a mapped snapshot, whose faults would make the
                         # write much slower.
                         digest.update(chunk)
@@ -479,6 +483,19 @@ def read_small_file(folder: ReadableFolder, name: str, limit: int = 1 << 20) -> 
         if len(data) > limit:
             raise StateError(f"{name} has more than {limit} bytes, so KeepStep did not write it")
     return bytes(data)
+
+
+def flush_in_pieces(
+    chunks: Iterable[bytes | memoryview], descriptor: int
+) -> Iterator[bytes | memoryview]:
+    """Yield the chunks for a file, and flush it every FLUSH_BYTES. The caller flushes last."""
+    unflushed = 0
+    for chunk in chunks:
+        if unflushed >= FLUSH_BYTES:
+            os.fsync(descriptor)
+            unflushed = 0
+        unflushed += len(chunk)
+        yield chunk
 
 
 def _create_exclusively(name: str, folder: int) -> int:

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -99,6 +100,24 @@ def test_an_agent_that_freezes_is_not_mistaken_for_storage_that_hangs(tmp_path: 
     assert asyncio.run(site.run(SAVE)) == (
         TaskFailed(SAVE, "KeepStep's agent on a node stopped responding during the write", agent_died=True),
     )
+
+
+@pytest.mark.parametrize(("flush_s", "expected"), [(240, CheckpointSaved), (360, TaskFailed)])
+def test_a_flush_may_take_minutes_but_not_forever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flush_s: int, expected: type) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0)
+    monkeypatch.setattr(checkpoint_commit, "time", clock)
+    monkeypatch.setattr(checkpoint_commit, "PROGRESS_CHECK_S", 0)
+
+    async def flush() -> list[NodeShare]:
+        clock.monotonic = lambda: flush_s
+        for _ in range(100):  # let the coordinator check the progress
+            await asyncio.sleep(0)
+        return [SHARE]
+
+    site = Site(tmp_path)
+    site.answers[WriteShare] = flush
+    (result,) = asyncio.run(site.run(SAVE))
+    assert isinstance(result, expected)
 
 
 def test_an_abandoned_commit_writes_no_manifest(tmp_path: Path) -> None:

@@ -43,7 +43,7 @@ from workers.files.outputs import BadOutputError, list_outputs, store_outputs
 from workers.files.script_files import SCRIPT_TOPS, format_file_names
 from workers.files.tree import Changed, TickCallback
 from workers.policy.membership.lost_nodes import FILES_LOST
-from workers.storage.folders import StorageFull
+from workers.storage import folders
 from workers.storage.owner import NotMounted
 from workers.system.background import start_thread
 from workers.system.processes import inodes_being_written, list_group_processes
@@ -390,7 +390,7 @@ class JobFileManager:
                 return OutputsResult(generation, problem, FailureClass.USER)
             except Exception as error:  # storage libraries raise many types
                 problem = self._context.mask.text(_describe_error(error))
-                if isinstance(error, StorageFull):
+                if isinstance(error, folders.StorageFull):
                     return OutputsResult(generation, problem, FailureClass.DISK_FULL)
                 return OutputsResult(generation, problem, FailureClass.INFRASTRUCTURE)
             return OutputsResult(generation)
@@ -413,9 +413,10 @@ class JobFileManager:
         """
         pauses = list(STORE_PAUSES_S)
         probe = self._context.storage.writing
+        stall_s = folders.STALL_S if outlasts_outage else PATIENT_STALL_S
         while True:
             try:
-                return await self._run_until_stalled(work, PATIENT_STALL_S)
+                return await self._run_until_stalled(work, stall_s)
             except Exception as error:
                 if outlasts_outage and not await probe.passes():
                     await probe.wait_until_passed()
