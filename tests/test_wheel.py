@@ -112,7 +112,7 @@ def test_the_server_adds_its_commands_and_can_create_the_database(wheels: Path, 
 def test_the_demo_has_its_example(wheels: Path) -> None:
     found = Path(python([wheels / "keepstep_server"], "from api.cli.demo import EXAMPLE; print(EXAMPLE)").strip())
     assert found.is_relative_to(wheels)
-    assert names_below(found.parent) == names_below(ROOT / "examples" / "char_lm")
+    assert names_below(found.parent) == names_below(ROOT / "examples" / "word_spaces")
 
 
 def test_the_pages_have_their_templates_and_static_files(wheels: Path) -> None:

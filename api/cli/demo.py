@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 import select
+import shutil
 import signal
 import subprocess
 import sys
@@ -35,7 +36,7 @@ from keepstep.schemas import Incident
 EXAMPLE = next(
     path
     for up in (0, 2)
-    if (path := Path(__file__).parents[up] / "examples" / "char_lm" / "job.yaml").is_file()
+    if (path := Path(__file__).parents[up] / "examples" / "word_spaces" / "job.yaml").is_file()
 )
 NODES = 2
 TIME_LIMIT_S = 300
@@ -171,7 +172,7 @@ def _find_gpu_problem() -> str | None:
 
 @dataclass(frozen=True)
 class DemoResult:
-    """The result of one training run: the hash of its weights, the text it generated, repeated
+    """The result of one training run: the hash of its weights, the model's answers, repeated
     steps and incidents.
     """
 
@@ -214,10 +215,13 @@ def _run_and_compare(client: Client, console: Console, gpus: bool, steps: int) -
     ).follow()
     require_equal(interrupted, uninterrupted)
     recovery_s = sum(i["recovery_seconds"] or 0.0 for i in interrupted.incidents)
-    console.print("[bold]6.[/] Text from the trained model, and the SHA-256 of its weights:\n")
+    console.print(
+        "[bold]6.[/] The model puts the spaces back into sentences that it has never seen:\n"
+    )
     console.print(escape_controls(interrupted.text), style="cyan", markup=False)
     console.print(
-        f"\n  interrupted    {interrupted.weights}\n  uninterrupted  {uninterrupted.weights}",
+        "\nThe SHA-256 of its weights:\n"
+        f"  interrupted    {interrupted.weights}\n  uninterrupted  {uninterrupted.weights}",
         soft_wrap=True,
     )
     console.print(
@@ -252,7 +256,7 @@ class _DemoTraining:
         self._has_killed = False
         self._recovery_shown = False
         self._weights_hash: str | None = None
-        self._generated_lines: list[str] = []
+        self._result_lines: list[str] = []
 
     def follow(self) -> DemoResult:
         """Submit the job, show its progress until it ends, and return its result."""
@@ -260,7 +264,7 @@ class _DemoTraining:
         # The demo numbers its sections. The kill and the recovery come between these two.
         if self._kill_at:
             section_number = "2"
-            description = "PyTorch DDP on 2 nodes"
+            description = "learns from Python's manual where words end (DDP, 2 nodes)"
         else:
             section_number = "5"
             description = "the same job without a kill"
@@ -297,27 +301,21 @@ class _DemoTraining:
 
     def _submit(self) -> str:
         """Submit the example with this run's name, steps and GPUs, and return the job's id."""
-        example = job_file.read_job_file(EXAMPLE)
-        command = [
-            "python",
-            "train.py",
-            "--steps",
-            str(self._total_steps),
-            # The number of characters that the trained model generates at the end.
-            "--sample",
-            str(self._total_steps * 2 // 3),
-        ]
+        command = ["python", "train.py", "--steps", str(self._total_steps)]
         # The demo compares two runs bit for bit, which on GPUs needs deterministic kernels.
         if self._gpus:
             command.append("--deterministic")
-        resources = example.spec["resources"] | {"gpus_per_node": int(self._gpus)}
-        spec = example.spec | {
-            "name": self._name,
-            "command": command,
-            "resources": resources,
-            "success": {"steps": self._total_steps},
-        }
-        return self._client.submit(replace(example, spec=spec))["id"]
+        # Submit a copy, because git refuses to list a checkout that belongs to another user.
+        with tempfile.TemporaryDirectory(prefix="keepstep-demo-") as folder:
+            shutil.copy(EXAMPLE.with_name("train.py"), folder)
+            example = job_file.read_job_file(Path(shutil.copy(EXAMPLE, folder)))
+            spec = example.spec | {
+                "name": self._name,
+                "command": command,
+                "resources": example.spec["resources"] | {"gpus_per_node": int(self._gpus)},
+                "success": {"steps": self._total_steps},
+            }
+            return self._client.submit(replace(example, spec=spec))["id"]
 
     def _show_device(self, kind: str) -> None:
         if self._gpus and kind == "cpu":
@@ -338,7 +336,7 @@ class _DemoTraining:
         self._logged_steps.append(step)
         # Only the output after the last step is the result.
         self._weights_hash = None
-        self._generated_lines.clear()
+        self._result_lines.clear()
         if step % PRINT_EVERY_STEPS == 0 or step == 1:
             self._console.print(
                 f"   step {step:4d}   loss {loss}   generation {event.data['generation']}"
@@ -349,12 +347,12 @@ class _DemoTraining:
             self._show_recovery()
 
     def _read_result(self, text: str) -> None:
-        """Keep a line that follows the last step: the weights' hash, or generated text."""
+        """Keep a line that follows the last step: the weights' hash, or the model's answers."""
         weights_match = WEIGHTS_LINE.search(text)
         if weights_match:
             self._weights_hash = weights_match[1]
         else:
-            self._generated_lines.append(text)
+            self._result_lines.append(text)
 
     def _kill(self, step: int) -> None:
         victim = next(rank for rank in self._client.ranks(self._job_id) if rank["rank"] == 1)
@@ -401,7 +399,7 @@ class _DemoTraining:
             raise DemoError(f"the job's log lacks steps {missing[:10]}")
         return DemoResult(
             weights=self._weights_hash,
-            text="".join(self._generated_lines).strip(),
+            text="".join(self._result_lines).strip(),
             repeated_steps=len(self._logged_steps) - self._total_steps,
             incidents=self._client.incidents(self._job_id),
         )

@@ -13,7 +13,7 @@ CONTENTS = {  # in the repository -> in the wheel
     "orchestrator": "orchestrator",
     "workers": "workers",
     "migrations": "orchestrator/migrations",
-    "examples/char_lm": "api/cli/examples/char_lm",  # for `keepstep demo`
+    "examples/word_spaces": "api/cli/examples/word_spaces",  # for `keepstep demo`
 }
 
 

@@ -68,6 +68,9 @@ def test_the_demo_itself(tmp_path: Path, device: str) -> None:
             rest, _ = demo.communicate("\n")
     assert demo.returncode == 0, shown + rest
     assert shown.count(f"trains on {device}") == 2
+    before, after = map(int, re.findall(r"(\d+)% (?:before|after)", shown))
+    assert before < 20
+    assert after > 70
     assert not token.parent.exists()
     hashes = re.findall(r"(?:interrupted|uninterrupted) +([0-9a-f]{64})", shown)
     assert len(hashes) == 2
