@@ -396,7 +396,7 @@ class SqlStore(JobQueries):
             ).scalar()
         return sealed
 
-    def ended_before(self, moment: float, limit: int) -> list[str]:
+    def ended_before(self, moment: float) -> list[str]:
         """Return the ids of jobs that ended before the Unix time ``moment``, oldest first.
 
         Jobs with pinned checkpoints are left out. So are jobs with an event since ``moment``,
@@ -411,7 +411,7 @@ class SqlStore(JobQueries):
             ~has_later_event,
         )
         query = query.where(JOBS.c.member_of == "")  # members go with their set
-        return [job.id for job in self._rows(query.order_by(JOBS.c.ended_at).limit(limit))]
+        return [job.id for job in self._rows(query.order_by(JOBS.c.ended_at))]
 
     def being_deleted(self) -> list[str]:
         """Return ids of jobs whose deletion has begun but not finished, oldest first."""

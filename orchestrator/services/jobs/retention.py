@@ -30,7 +30,6 @@ INTERVAL_S = 600.0
 UNUSED_S = 24 * 3600.0
 DAY = 24 * 3600.0
 ABANDONED_S = 7 * DAY  # for an incomplete upload
-BATCH = 500  # jobs deleted per run
 
 
 class RetentionLoop:
@@ -70,7 +69,7 @@ class RetentionLoop:
         now = min(self._clock.now(), time.time())
         self._delete_jobs(self._store.being_deleted(), "its deletion was interrupted")
         if self._keep_days is not None:
-            expired_ids = self._store.ended_before(now - self._keep_days * DAY, BATCH)
+            expired_ids = self._store.ended_before(now - self._keep_days * DAY)
             self._delete_jobs(expired_ids, f"it ended more than {self._keep_days:g} days ago")
         self._remove_unused_bundles(untouched_since=now - UNUSED_S)
         # Remove the abandoned uploads that no job refers to, and then the records of their owners

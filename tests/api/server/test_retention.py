@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from fsspec.implementations.local import LocalFileSystem
-from sqlalchemy import func, select, update
+from sqlalchemy import func, insert, select, update
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import EVENTS, JOBS
@@ -22,6 +22,7 @@ from orchestrator.bootstrap import run_control_loops
 from orchestrator.core.actions import JobUpdate
 from orchestrator.services.jobs import retention
 from orchestrator.services.jobs.retention import RetentionLoop
+from orchestrator.services.jobs.submission import new_job_id
 from tests.api.archives import zip_of
 from tests.api.conftest import Running
 from workers.contract.messages import CheckpointRecord
@@ -110,6 +111,16 @@ def test_an_unreadable_job_is_kept_and_blocks_no_other_deletion(yard: Yard) -> N
         connection.execute(update(JOBS).where(JOBS.c.id == bad).values(spec="{}"))
     yard.look(7)
     assert (yard.folder(bad).exists(), yard.folder(good).exists()) == (True, False)
+
+
+@pytest.mark.slow
+def test_hundreds_of_jobs_that_must_stay_block_no_later_deletion(yard: Yard) -> None:
+    later = yard.ended_job(8)
+    with yard.server.control.store._engine.begin() as connection:
+        unreadable = {**connection.execute(select(JOBS)).mappings().one(), "spec": "{}", "ended_at": 1.0}
+        connection.execute(insert(JOBS), [unreadable | {"id": new_job_id()} for _ in range(501)])
+    yard.look(7)
+    assert not yard.folder(later).exists()
 
 
 def test_a_running_server_applies_retention_on_its_own(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
