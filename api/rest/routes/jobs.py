@@ -444,6 +444,8 @@ def change(
     it resumes by itself. Returns 409 if it has ended, or has spent the new limit too.
     """
     changed = use_cases.jobs.find_unambiguous(ref)
+    # A refused request must change nothing. ``change`` saves first, after its own checks.
+    use_cases.jobs.check_max_cost(changed, asked.max_cost)
     if asked.set:
         changed = use_cases.jobs.change(changed.id, asked.set)
     if "max_cost" in asked.model_fields_set:

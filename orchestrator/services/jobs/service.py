@@ -208,11 +208,10 @@ class JobService(ScopedService):
         """
         for _ in range(_TRIES):
             job = self.find_unambiguous(ref)
-            require_verb_allowed(JobVerb.SUSPEND, job)  # the same states allow both
+            self.check_max_cost(job, amount)
             limit = None
             limit_text = "none"
             if amount is not None:
-                self._check_new_limit(job, amount)
                 limit = CostLimit(amount)
                 limit_text = format_money(amount, self._costs.currency)
             text = f"{self.principal.who} set max_cost to {limit_text}"
@@ -225,8 +224,11 @@ class JobService(ScopedService):
                 return saved
         raise VersionConflictError(f"job {ref} kept changing")
 
-    def _check_new_limit(self, job: Job, amount: float) -> None:
-        """Refuse a cost limit without prices, or one that would not let a stopped job go on."""
+    def check_max_cost(self, job: Job, amount: float | None) -> None:
+        """Raise if ``set_max_cost`` would refuse this limit."""
+        require_verb_allowed(JobVerb.SUSPEND, job)  # the same states allow both
+        if amount is None:
+            return
         self._costs.require_prices()
         costs = self._costs.acting_for(SERVER)  # a limit counts all costs, whoever asks
         spent = costs.sum_by_job([job.id])[job.id].cost() or 0.0

@@ -330,3 +330,11 @@ def _references(node: Any) -> set[str]:
 def test_times_are_utc_with_z() -> None:
     assert format_utc(0.0) == "1970-01-01T00:00:00.000Z"
     assert format_utc(1790000000.1234) == "2026-09-21T14:13:20.123Z"
+
+
+def test_a_refused_change_changes_nothing(server: Running) -> None:
+    job = server.submit()
+    path = f"/api/v1/jobs/{job['id']}"
+    without_prices = server.http.post(path, json={"set": {"priority": 99}, "max_cost": 5, "preemptible": True})
+    assert without_prices.status_code == 422
+    assert server.http.get(path).json() == job
