@@ -166,16 +166,20 @@ class DrillRequest(BaseModel):
 SubmissionBody = Annotated[JobSubmission, Depends(read_submission, scope="function")]
 
 
-async def _store_code_and_get_spec(
-    use_cases: InjectedUseCases, submitted: SubmissionBody
-) -> JobSpec:
-    """Store the code that came with a submission, and return its spec.
+async def _store_submitted_code(
+    use_cases: InjectedUseCases, submitted: SubmissionBody, key: IdempotencyKeyHeader = None
+) -> tuple[JobSpec, str | None]:
+    """Store the code that came with a submission, and return its spec and its idempotency key.
 
     Stored code is called a bundle, and unused bundles are removed after a while. So this also
     renews each bundle that the spec names, including those of the other jobs that a study compares.
     """
     spec = submitted.spec
     if submitted.code is not None:
+        if key and await ADMISSION.run(
+            lambda: use_cases.submission.find_submitted(spec, key, fingerprint_spec(spec))
+        ):
+            return spec, key
         # Check the job first, so that a refused one stores no code.
         await ADMISSION.run(use_cases.validator.check_before_storing, spec, submitted.code.files)
         await store_code(use_cases, submitted.code)
@@ -183,7 +187,7 @@ async def _store_code_and_get_spec(
     if spec.study:
         for other_spec in spec.study.others:
             await _keep_bundle(use_cases, other_spec.get("bundle"))
-    return spec
+    return spec, key
 
 
 async def _keep_bundle(use_cases: UseCases, sha256: object) -> None:
@@ -235,8 +239,7 @@ def submit(
     use_cases: InjectedUseCases,
     request: Request,
     response: Response,
-    spec: Annotated[JobSpec, Depends(_store_code_and_get_spec)],
-    key: IdempotencyKeyHeader = None,
+    submitted: Annotated[tuple[JobSpec, str | None], Depends(_store_submitted_code)],
 ) -> schemas.Job:
     """Send a form with the job file as `spec`, and a zip or tar.gz of your folder's content as
     `code`: `curl -F spec=@job.yaml -F code=@code.zip`. If the job needs no code or names a
@@ -247,6 +250,7 @@ def submit(
     200 with the existing job, or 409 if the body is different. A job that no node can run is
     accepted with the reason `WaitingForNodes`.
     """
+    spec, key = submitted
     job, created = use_cases.submission.submit(
         spec, idempotency_key=key, body_hash=fingerprint_spec(spec)
     )

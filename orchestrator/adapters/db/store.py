@@ -259,13 +259,20 @@ class SqlStore(JobQueries):
             return None
         return self._read_job_of_key(connection, key, body_hash)
 
-    def _read_job_of_key(self, connection: Connection, key: str, body_hash: str) -> Job:
+    def job_of_key(self, key: str, body_hash: str) -> Job | None:
         """Return the job that an idempotency key made. Raises KeyReusedError for another body."""
-        stored_hash, *job_columns = connection.execute(
+        with read_transaction(self._engine) as connection:
+            return self._read_job_of_key(connection, key, body_hash)
+
+    def _read_job_of_key(self, connection: Connection, key: str, body_hash: str) -> Job | None:
+        row = connection.execute(
             select(IDEMPOTENCY_KEYS.c.body_hash, JOBS)
             .join(JOBS, JOBS.c.id == IDEMPOTENCY_KEYS.c.job_id)
             .where(IDEMPOTENCY_KEYS.c.key == key)
-        ).one()
+        ).first()
+        if row is None:
+            return None
+        stored_hash, *job_columns = row
         if stored_hash != body_hash:
             raise KeyReusedError(
                 f"Idempotency-Key: {key!r} was already used with a different body; "

@@ -11,7 +11,7 @@ import hashlib
 import json
 import threading
 from base64 import b32encode
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from secrets import token_bytes
 from typing import Any
@@ -27,7 +27,7 @@ from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.changes import with_changes
 from orchestrator.core.spec.job_spec import JobSpec, dump_spec, split_secret_values
-from orchestrator.core.submission.references import DataReference, with_compared_specs
+from orchestrator.core.submission.references import with_compared_specs
 from orchestrator.core.submission.spec_defaults import list_unset_fields, reopen_resources
 from orchestrator.errors import KeyReusedError, Locked, RefusedError, SourceDeletedError
 from orchestrator.ports import WallClock
@@ -94,6 +94,9 @@ class SubmissionService(ScopedService):
         values. Raises KeyReusedError, InvalidSpecError, RefusedError ``bundle_not_found``,
         ``storage_unusable``, ``secrets_locked``.
         """
+        earlier = self.find_submitted(spec, idempotency_key, body_hash)
+        if earlier is not None:
+            return earlier, False
         # List these first, because ``admit`` fills them in.
         chosen = list_unset_fields(spec)
         spec = self._validator.admit(spec)
@@ -110,6 +113,25 @@ class SubmissionService(ScopedService):
         job = initialize_job(job, original=None)
         sealed = self._secrets.seal(secret_values)
         return self._save_new_job(job, event, idempotency_key, body_hash, sealed, secret_values)
+
+    def find_submitted(self, spec: JobSpec, key: str | None, body_hash: str) -> Job | None:
+        """Return the job that an earlier ``submit`` with these arguments has created.
+
+        Call this before any validation, which may refuse that job by now.
+        """
+        _, secret_values = split_secret_values(spec)
+        return self._find_by_key(key, body_hash, self._secrets.seal(secret_values))
+
+    def _find_by_key(self, key: str | None, request_hash: str, sealed: str | None) -> Job | None:
+        key = self._scope_key(key)
+        job = self._store.job_of_key(key, request_hash) if key else None
+        if job is not None:
+            self._accept_repeat(job, key, sealed)
+        return job
+
+    def _scope_key(self, key: str | None) -> str | None:
+        # Each user has their own keys. Keys have no spaces, so no one can forge this prefix.
+        return f"{self.principal.user} {key}" if key and self.principal.token else key
 
     def _describe_submission(self, job: Job) -> str:
         """Return the message of a new job's first event: its name, its start and any caveat."""
@@ -153,6 +175,17 @@ class SubmissionService(ScopedService):
         new_secrets: Mapping[str, str] = {}
         if changes:
             spec, new_secrets = split_secret_values(with_changes(spec, changes))
+        try:
+            sealed = self._secrets.merge(parent, spec.secrets, new_secrets)
+        except Locked as error:
+            raise RefusedError(
+                "secrets_locked",
+                f"the secrets of job {parent.id} cannot be decrypted: {error}; submit a new job",
+            ) from error
+        request_hash = _hash_retry_request(parent, spec, step)
+        earlier = self._find_by_key(idempotency_key, request_hash, sealed)
+        if earlier is not None:
+            return earlier, False
         chosen = list_unset_fields(spec)
         spec = self._admit_retry(spec, parent)
         origin = self._origins.find_retry_origin(parent, step)
@@ -173,14 +206,6 @@ class SubmissionService(ScopedService):
         if changes:
             message += f"; changed: {', '.join(sorted(changes))[:300]}"
         event = JobEvent(job.id, now, str(Reason.SUBMITTED), message)
-        request_hash = _hash_retry_request(job, step)
-        try:
-            sealed = self._secrets.merge(parent, spec.secrets, new_secrets)
-        except Locked as error:
-            raise RefusedError(
-                "secrets_locked",
-                f"the secrets of job {parent.id} cannot be decrypted: {error}; submit a new job",
-            ) from error
         return self._save_new_job(job, event, idempotency_key, request_hash, sealed, new_secrets)
 
     def _admit_retry(self, spec: JobSpec, parent: Job) -> JobSpec:
@@ -219,9 +244,7 @@ class SubmissionService(ScopedService):
         # not deleted.
         path_references = self._validator.resolve_paths(job)
         job = replace(job, project=job.spec.project or DEFAULT_PROJECT, user=self.principal.user)
-        if key and self.principal.token is not None:
-            # Each user has their own keys. Keys have no spaces, so no one can forge this prefix.
-            key = f"{self.principal.user} {key}"
+        key = self._scope_key(key)
         # The project's other users may now use the job's code and uploads too.
         for spec in with_compared_specs(job.spec):
             self._ownership.add_project_as_owner(spec, job.project)
@@ -230,55 +253,43 @@ class SubmissionService(ScopedService):
             # the parent may soon be deleted.
             self._choose_user(job)
         unfit = self._known_nodes.explain_never_fits(job.spec.resources)
-        saved, created = self._insert_or_find(
-            job, event, key, request_hash, sealed_secrets, path_references
-        )
-        if created:
-            saved = self._add_warnings(saved, event.at, script_warnings, secret_values)
-        self.principal.audit(
-            target=saved.id,
-            project=saved.project,
-            detail=event.message if created else "it exists already",
-        )
-        if created:
-            log_events(event)
-        self._wake.set()
-        # If no node fits, say so in the answer. The reconciler saves that reason in its next pass,
-        # but the submitter may not look again.
-        if created and unfit is not None:
-            saved = replace(saved, reason=str(unfit.reason), message=unfit.message)
-        return saved, created
-
-    def _insert_or_find(
-        self,
-        job: Job,
-        event: JobEvent,
-        key: str | None,
-        request_hash: str,
-        sealed_secrets: str | None,
-        path_references: Collection[DataReference],
-    ) -> tuple[Job, bool]:
-        """Insert a job unless an earlier request has. Return the stored one and whether it is new.
-
-        Raises KeyReusedError or RefusedError if that request had other secrets.
-        """
         limits = None if self.principal.is_admin else self.user_limits
         try:
             saved, created = self._store.add_job(
                 job, event, key, request_hash, sealed_secrets, path_references, limits
             )
-            # The user may have left the project since the key's first use.
-            self.principal.require(saved.project)
-            if created or self._secrets.has_same_secrets(saved.id, sealed_secrets):
-                return saved, created
+        except SourceDeletedError as error:
+            raise RefusedError("parent_deleted", f"{error}; submit a new job") from error
+        if not created:
+            self._accept_repeat(saved, key, sealed_secrets)
+            return saved, False
+        saved = self._add_warnings(saved, event.at, script_warnings, secret_values)
+        self.principal.audit(target=saved.id, project=saved.project, detail=event.message)
+        log_events(event)
+        self._wake.set()
+        # If no node fits, say so in the answer. The reconciler saves that reason in its next pass,
+        # but the submitter may not look again.
+        if unfit is not None:
+            saved = replace(saved, reason=str(unfit.reason), message=unfit.message)
+        return saved, True
+
+    def _accept_repeat(self, saved: Job, key: str | None, sealed_secrets: str | None) -> None:
+        """Check and audit a request that repeats the one which created ``saved``.
+
+        Raises KeyReusedError or RefusedError if that request had other secrets.
+        """
+        # The user may have left the project since the key's first use.
+        self.principal.require(saved.project)
+        self.principal.audit(target=saved.id, project=saved.project, detail="it exists already")
+        try:
+            if self._secrets.has_same_secrets(saved.id, sealed_secrets):
+                return
         except Locked as error:
             text = (
                 "an earlier request created this job, but its secrets cannot be compared with "
                 f"yours: {error}"
             )
             raise RefusedError("secrets_locked", text) from error
-        except SourceDeletedError as error:
-            raise RefusedError("parent_deleted", f"{error}; submit a new job") from error
         # An earlier request has made this job, but with other secrets. It matched either by the
         # idempotency key, or as an active retry.
         if key is not None:
@@ -326,13 +337,12 @@ def _describe_retry_start(job: Job) -> str:
     return "from zero"
 
 
-def _hash_retry_request(job: Job, step: int | None) -> str:
+def _hash_retry_request(parent: Job, spec: JobSpec, step: int | None) -> str:
     """Return a hash by which we recognize a repeated request for this retry."""
-    request = dump_spec(job.spec)
-    # Blank the resources that the server chose, because they change with the nodes.
-    left_open = reopen_resources(job.spec, job.chosen).resources.left_open
-    request["resources"] |= dict.fromkeys(left_open)
-    text = json.dumps(["retry", job.parent, step, request], sort_keys=True)
+    request = dump_spec(spec)
+    # Leaving a resource to the server is another request than naming its default.
+    request["resources"] |= dict.fromkeys(spec.resources.left_open)
+    text = json.dumps(["retry", parent.id, step, request], sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()
 
 

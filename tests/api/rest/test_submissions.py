@@ -8,6 +8,7 @@ import subprocess
 import tarfile
 import tempfile
 import zipfile
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -229,3 +230,20 @@ def test_the_line_of_the_guide_starts_a_study(server: Running) -> None:
     study = post(server, SPEC + line).json()
     report = server.http.get(f"{JOBS}/{study['id']}/report").json()
     assert (report["kind"], report["verdict"]) == ("preflight", "running")
+
+
+@pytest.mark.parametrize("how", ["spec", "form", "retry"])
+def test_a_repeated_request_finds_its_job_although_it_would_be_refused_now(server: Running, how: str) -> None:
+    resources = {"gpus_per_node": 4}
+    parent = server.submit(resources=resources)["id"]
+    change_job(server, parent, state=JobState.CANCELLED)
+    send = {
+        "spec": partial(server.http.post, JOBS, json=server.spec(resources=resources)),
+        "form": partial(post, server, f"{SPEC}resources: {resources}"),
+        "retry": partial(server.http.post, f"{JOBS}/{parent}/retry"),
+    }[how]
+    first = send(headers={"Idempotency-Key": "k"}).raise_for_status()
+    server.http.post("/api/v1/projects/default", json={"limit": 2}).raise_for_status()
+    again = send(headers={"Idempotency-Key": "k"})
+    assert again.status_code == 200
+    assert again.json()["id"] == first.json()["id"]
