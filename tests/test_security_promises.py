@@ -117,9 +117,9 @@ PROMISES = {
         "workers/system/test_unix_users.py::test_the_programs_that_it_starts_cannot_reach_the_terminal_of_root",
     ],
     "The server, from people whose rights have ended": [
-        "api/security/test_ending_rights.py::test_rights_end_together",
+        "api/security/test_ending_rights.py::test_a_removed_user_loses_all_tokens",
         "api/security/test_ending_rights.py::test_a_body_that_ends_after_the_rights_changes_nothing",
-        "api/security/test_users.py::test_a_token_ends_with_its_sessions_links_and_tokens",
+        "api/security/test_users.py::test_a_token_ends_with_its_sessions_and_links",
     ],
     "An operator's suspension, from the job's owner": [
         "orchestrator/core/experiments/test_operator_suspension.py::test_only_an_operator_resumes",

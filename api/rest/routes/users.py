@@ -160,11 +160,7 @@ def change_user(
     name: UserNameParam,
     asked: Annotated[UserChange, Depends(json_body(UserChange))],
 ) -> schemas.ChangedUser:
-    """The change applies at once to all their tokens and sessions.
-
-    A former admin loses the tokens that they created for others, and
-    a former operator or admin their targets.
-    """
+    """The change applies at once to all their tokens and sessions."""
     role = UserRole(asked.role) if asked.role else None
     user = use_cases.users.change(name, role, asked.projects)
     return {**serialize_user(user), "warning": use_cases.projects.isolate_member(user)}
@@ -174,7 +170,7 @@ def change_user(
     "/users/{name}", summary="Remove a user", status_code=204, responses=error_responses(404)
 )
 def remove_user(use_cases: InjectedUseCases, name: UserNameParam) -> None:
-    """Revokes all their tokens, and the tokens and targets that came from these.
+    """Revokes all their tokens. The users and targets that they added stay.
     Their jobs go on, and their entries stay in the audit log."""
     use_cases.users.remove(name)
 
@@ -217,8 +213,5 @@ def revoke_token(
         str, Path(min_length=1, max_length=20, description="The token's id, 1 to 20 characters.")
     ],
 ) -> None:
-    """The token ends at once, with all sessions, login links, tokens and targets that came from it.
-
-    The audit log names the last two.
-    """
+    """The token ends at once, with its sessions and login links."""
     use_cases.users.revoke(token_id)

@@ -202,9 +202,7 @@ def remove_user(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Remove a user, with their tokens and all tokens and targets that came from these. Their jobs
-    go on.
-    """
+    """Remove a user with their tokens. Their jobs go on, and the targets that they added stay."""
     connect(state_dir, reason).remove_user(name)
     _print_result(f"User {name} is removed.", as_json)
 
@@ -265,11 +263,9 @@ def revoke_token(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """End a token at once, with all sessions, tokens and targets that came from it."""
+    """End a token at once, with its sessions and login links."""
     connect(state_dir, reason).revoke_token(token_id)
-    _print_result(
-        f"Token {token_id} is revoked, with all tokens and targets that came from it.", as_json
-    )
+    _print_result(f"Token {token_id} is revoked.", as_json)
 
 
 def audit(

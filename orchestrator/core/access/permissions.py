@@ -85,8 +85,6 @@ class TokenRecord:
     created_at: float
     expires_at: float
     last_used_at: float | None = None
-    # Id of the token with which it ends; None: the server's own, or single sign-on.
-    created_with: str | None = None
 
 
 @dataclass(frozen=True)

@@ -163,7 +163,6 @@ class NotificationReceiver:
     created_at: float
     health: DeliveryHealth = field(default_factory=DeliveryHealth)
     id: int | None = None  # assigned by the store, never used twice
-    created_with: str | None = None  # id of the token with which it ends; None: the server's own
 
     def wants(self, notification: Notification) -> bool:
         """Return whether a notification concerns this target's project and its chosen events."""

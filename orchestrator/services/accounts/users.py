@@ -111,7 +111,7 @@ class UserService(ScopedService):
     ) -> UserRecord:
         """Change a user's role, or replace their projects.
 
-        Raises ForbiddenError, NotFoundError ``user_not_found``.
+        Raises NotFoundError ``user_not_found``.
         """
         old_user = self._require_user(name)
         user = replace(
@@ -119,10 +119,8 @@ class UserService(ScopedService):
             role=role or old_user.role,
             projects=tuple(sorted(set(projects))) if projects else old_user.projects,
         )
-        # The store checks that the asking token is still an admin's. It also revokes the user's
-        # tokens and notification targets that the new role could not create, and lists them.
-        ended_credentials = self._store.save_user(user, self.principal.token_id)
-        self._audit(user, ended=ended_credentials)
+        self._store.save_user(user)
+        self._audit(user)
         return user
 
     def remove(self, name: str) -> None:
@@ -130,8 +128,7 @@ class UserService(ScopedService):
 
         Their jobs go on. Raises NotFoundError.
         """
-        ended = self._store.remove_user(self._require_user(name).name)
-        self.principal.audit(detail=f"ended {', '.join(ended) or 'no token'}")
+        self._store.remove_user(self._require_user(name).name)
 
     def _require_user(self, name: str) -> UserRecord:
         """Return the user with this name. Raises NotFoundError ``user_not_found``."""
@@ -144,12 +141,9 @@ class UserService(ScopedService):
             text = f"there is no user {name!r}; `keepstep user list` lists them"
         raise NotFoundError("user_not_found", text)
 
-    def _audit(self, user: UserRecord, ended: Sequence[str] = ()) -> None:
-        """Note a user's role and projects for the audit log, and what the change has ``ended``."""
+    def _audit(self, user: UserRecord) -> None:
         detail = f"role {user.role}, projects {', '.join(user.projects)}"
-        self.principal.audit(
-            target=user.name, detail=f"{detail}; ended {', '.join(ended)}" if ended else detail
-        )
+        self.principal.audit(target=user.name, detail=detail)
 
     # tokens
 
@@ -181,18 +175,11 @@ class UserService(ScopedService):
             expires_at = min(expires_at, asking_token.expires_at)
         token, secret = self._new_token(user, name, expires_at)
         self.principal.audit(target=token.id, detail=f"token {name!r} of user {user}")
-        # The store also forgets long expired tokens. It checks again that the asking token has the
-        # permission that we have relied on, because it may have been revoked meanwhile.
-        self._store.add_token(
-            token,
-            _hash_secret(secret),
-            now - KEEP_EXPIRED_S,
-            Permission.ADMINISTER if self._is_admin else Permission.VIEW,
-        )
+        self._store.add_token(token, _hash_secret(secret), expired_before=now - KEEP_EXPIRED_S)
         return token, secret
 
     def revoke(self, token_id: str) -> None:
-        """End a token, with the sessions, login links, tokens and targets that came from it.
+        """End a token, with its sessions and login links.
 
         Raises NotFoundError ``token_not_found``.
         """
@@ -204,8 +191,8 @@ class UserService(ScopedService):
                 "token_not_found",
                 f"there is no token with the id {token_id!r}; `keepstep token list` lists them",
             )
-        ended = self._store.remove_token(token_id)
-        self.principal.audit(detail=", ".join(ended))
+        self._store.remove_token(token_id)
+        self.principal.audit(detail=f"token {token.name!r} of user {token.user}")
 
     @property
     def _is_admin(self) -> bool:
@@ -213,14 +200,7 @@ class UserService(ScopedService):
 
     def _new_token(self, user: str, name: str, expires_at: float) -> tuple[TokenRecord, str]:
         """Return a token that is not stored yet, and its secret."""
-        token = TokenRecord(
-            secrets.token_hex(6),
-            user,
-            name,
-            self._clock.now(),
-            expires_at,
-            created_with=self.principal.token_id,
-        )
+        token = TokenRecord(secrets.token_hex(6), user, name, self._clock.now(), expires_at)
         return token, f"ks_{secrets.token_urlsafe(32)}"
 
 

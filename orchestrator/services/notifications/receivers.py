@@ -100,7 +100,6 @@ class ReceiverService(ScopedService):
             service=url_scheme(url),
             sealed=sealed,
             created_at=self._clock.now(),
-            created_with=self.principal.token_id,
         )
         receiver = self._with_events(receiver, events)
         self._outbox.add_target(receiver)

@@ -1,67 +1,35 @@
-"""What came from a token or a user ends with them."""
+"""What ends with a token or a user, and what stays."""
 
 from __future__ import annotations
 
-import runpy
 from collections.abc import Iterator
-from pathlib import Path
 
-import httpx
 import pytest
-from alembic.migration import MigrationContext
-from alembic.operations import Operations
 
-from orchestrator.adapters.db.engine import write_transaction
 from tests.api.security.conftest import Team
 
 pytestmark = pytest.mark.slow
 
 
-def add_token(team: Team, creator: httpx.Client, **fields: str) -> httpx.Client:
-    return team.client(creator.post("/tokens", json={"name": "child", **fields}).raise_for_status().json()["token"])
+def test_a_removed_user_loses_all_tokens(team: Team) -> None:
+    ada = team.add("ada", "admin")
+    second = team.client(ada.post("/tokens", json={"name": "ci"}).json()["token"])
+    team.server.http.delete("/api/v1/users/ada").raise_for_status()
+    assert ada.get("/me").status_code == 401
+    assert second.get("/me").status_code == 401
 
 
-def add_target(creator: httpx.Client, name: str) -> None:
-    creator.post("/targets", json={"name": name, "project": "*", "url": "https://example.com/hook"}).raise_for_status()
-
-
-def migrate_again(team: Team) -> None:
-    """Forget the creators, as in a database of release 0.2, and let the migration find them."""
-    (file,) = (Path(__file__).parents[3] / "migrations/versions").glob("*_creators.py")
-    migration = runpy.run_path(str(file))
-    with (
-        write_transaction(team.server.control.store.outbox._engine) as connection,
-        Operations.context(MigrationContext.configure(connection)),
-    ):
-        migration["downgrade"]()
-        migration["upgrade"]()
-
-
-@pytest.mark.parametrize("how", ["revoke", "remove", "demote", "remove after an upgrade"])
-def test_rights_end_together(team: Team, how: str) -> None:
-    ada, olga = team.add("ada", "admin"), team.add("olga", "admin")
-    first_id = ada.get("/tokens").json()["items"][0]["id"]
-    child = add_token(team, ada)
-    as_olga = add_token(team, child, user="olga")
-    team.tokens["eve"] = as_olga.post("/users", json={"name": "eve", "role": "operator"}).json()["token"]
-    eve, session = team.client(team.tokens["eve"]), team.browser("eve")
-    link = eve.post("/login-links").json()["path"]
-    for name, creator in {"of-ada": child, "of-eve": eve, "of-olga": olga}.items():
-        add_target(creator, name)
-    if how == "remove after an upgrade":
-        migrate_again(team)
-
-    if how == "demote":
-        olga.post("/users/ada", json={"role": "submitter"}).raise_for_status()
+@pytest.mark.parametrize("how", ["remove", "demote"])
+def test_users_and_targets_outlast_the_admin_who_added_them(team: Team, how: str) -> None:
+    ada, admin = team.add("ada", "admin"), team.server.http
+    bob = team.client(ada.post("/users", json={"name": "bob", "role": "viewer"}).json()["token"])
+    ada.post("/targets", json={"name": "pager", "project": "*", "url": "https://example.com/hook"}).raise_for_status()
+    if how == "remove":
+        admin.delete("/api/v1/users/ada").raise_for_status()
     else:
-        olga.delete(f"/tokens/{first_id}" if how == "revoke" else "/users/ada").raise_for_status()
-
-    assert [target["name"] for target in olga.get("/targets").json()["items"]] == ["of-olga"]
-    assert "target of-eve" in str(team.audit()[-1]["detail"])
-    assert [client.get("/me").status_code for client in (child, as_olga, eve)] == [200 if how == "demote" else 401, 401, 401]
-    late = team.browser()
-    late.get(link)
-    assert [browser.get("/api/v1/me").status_code for browser in (session, late)] == [401, 401]
+        admin.post("/api/v1/users/ada", json={"role": "viewer"}).raise_for_status()
+    assert bob.get("/me").status_code == 200
+    assert [target["name"] for target in admin.get("/api/v1/targets").json()["items"]] == ["pager"]
 
 
 @pytest.mark.parametrize("how", ["remove", "demote"])

@@ -2,32 +2,26 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
 from sqlalchemy import Connection, Engine, bindparam, delete, insert, select, update
 
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
-from orchestrator.adapters.db.repositories.revocation import (
-    forget_expired,
-    lock_creator,
-    revoke_beyond_role,
-    revoke_tokens,
-)
 from orchestrator.adapters.db.results import name_columns
 from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_for_text_column
 from orchestrator.adapters.db.statements import insert_new
 from orchestrator.adapters.db.tables import OWNERS, PROJECTS, STORED_ITEMS, TOKENS, USERS
 from orchestrator.core.access.permissions import (
     ALL_PROJECTS,
-    Permission,
     TokenRecord,
     UserRecord,
     UserRole,
 )
 from orchestrator.core.model.projects import Project
 
-_TOKEN_COLUMNS = [column for column in TOKENS.columns if column.name != "sha256"]
+_TOKEN_COLUMNS = [TOKENS.c[field.name] for field in dataclasses.fields(TokenRecord)]
 _TOKEN_WITH_USER = select(*_TOKEN_COLUMNS, USERS).join(USERS, USERS.c.name == TOKENS.c.user)
 _FIND_TOKEN_BY = {
     name: _TOKEN_WITH_USER.where(TOKENS.c[name] == bindparam("given")) for name in ("id", "sha256")
@@ -37,7 +31,7 @@ _FIND_TOKEN_BY = {
 class SqlAccounts:
     """Stores users and their tokens. Every method is one transaction.
 
-    Thread-safe. Raises Unavailable. Methods that end tokens return like ``revoke_tokens``.
+    Thread-safe. Raises Unavailable.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -63,32 +57,23 @@ class SqlAccounts:
         Return False if the name is taken.
         """
         with write_transaction(self._engine) as connection:
-            # The token that asks must still be an admin's, and must stay so until we commit.
-            lock_creator(connection, token.created_with, Permission.ADMINISTER)
             if not insert_new(connection, USERS, [encode_row(USERS, user)], ("name",)):
                 return False
             _add_projects(connection, user)
             connection.execute(insert(TOKENS), encode_row(TOKENS, token) | {"sha256": sha256})
         return True
 
-    def save_user(self, user: UserRecord, token_id: str | None) -> list[str]:
-        """Change a user, and revoke what they have created but could not create in the new role.
-
-        That concerns tokens and notification targets. Return a description of each revoked one.
-        ``token_id`` is the token that asks for the change. Raises ForbiddenError unless that token
-        is still an admin's.
-        """
+    def save_user(self, user: UserRecord) -> None:
+        """Change a user's role and projects."""
         with write_transaction(self._engine) as connection:
-            lock_creator(connection, token_id, Permission.ADMINISTER)
             _add_projects(connection, user)
             connection.execute(
                 update(USERS).where(USERS.c.name == user.name),
                 encode_row(USERS, user, ("role", "projects")),
             )
-            return revoke_beyond_role(connection, user)
 
-    def remove_user(self, name: str) -> list[str]:
-        """Remove a user with all tokens, and return a description of each revoked credential.
+    def remove_user(self, name: str) -> None:
+        """Remove a user with all tokens.
 
         Also forget which bundles and uploads the user owns or has begun to send, so that a later
         user of that name does not inherit them.
@@ -98,9 +83,8 @@ class SqlAccounts:
                 delete(OWNERS).where(OWNERS.c.owner.in_([f"user:{name}", f"sender:{name}"]))
             )
             connection.execute(delete(STORED_ITEMS).where(STORED_ITEMS.c.user == name))
-            ended = revoke_tokens(connection, TOKENS.c.user == name)
+            connection.execute(delete(TOKENS).where(TOKENS.c.user == name))
             connection.execute(delete(USERS).where(USERS.c.name == name))
-        return ended
 
     def tokens(self, user: str | None) -> list[TokenRecord]:
         """Return the tokens of a user, or (None) of all, oldest first."""
@@ -110,26 +94,15 @@ class SqlAccounts:
         with read_transaction(self._engine) as connection:
             return [TokenRecord(**row) for row in connection.execute(query).mappings()]
 
-    def add_token(
-        self,
-        token: TokenRecord,
-        sha256: str,
-        expired_before: float,
-        needs: Permission = Permission.VIEW,
-    ) -> None:
-        """Add a token, and forget those that expired before the Unix time ``expired_before``.
-
-        Raises ForbiddenError if the token that asks, ``token.created_with``, has been revoked or
-        has lost the permission ``needs``.
-        """
+    def add_token(self, token: TokenRecord, sha256: str, expired_before: float) -> None:
+        """Add a token, and forget those that expired before the Unix time ``expired_before``."""
         with write_transaction(self._engine) as connection:
-            lock_creator(connection, token.created_with, needs)
-            forget_expired(connection, expired_before)
+            connection.execute(delete(TOKENS).where(TOKENS.c.expires_at < expired_before))
             connection.execute(insert(TOKENS), encode_row(TOKENS, token) | {"sha256": sha256})
 
-    def remove_token(self, token_id: str) -> list[str]:
+    def remove_token(self, token_id: str) -> None:
         with write_transaction(self._engine) as connection:
-            return revoke_tokens(connection, TOKENS.c.id == token_id)
+            connection.execute(delete(TOKENS).where(TOKENS.c.id == token_id))
 
     def find_token(self, by: str, given: str) -> tuple[TokenRecord, UserRecord] | None:
         """Return a token, even if it has expired, and its user.

@@ -19,7 +19,6 @@ from sqlalchemy import Connection, Engine, delete, func, insert, or_, select, up
 
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories.leases import guard_lease
-from orchestrator.adapters.db.repositories.revocation import lock_creator
 from orchestrator.adapters.db.results import name_columns
 from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_for_text_column
 from orchestrator.adapters.db.statements import insert_new
@@ -32,7 +31,7 @@ from orchestrator.adapters.db.tables import (
     PROJECTS,
     TARGETS,
 )
-from orchestrator.core.access.permissions import ALL_PROJECTS, Permission
+from orchestrator.core.access.permissions import ALL_PROJECTS
 from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.notifications.digests import NotificationDigest
 from orchestrator.core.notifications.messages import AFFECTED_S, Notification
@@ -120,10 +119,8 @@ class SqlOutbox:
             return {target_id: count for target_id, count in connection.execute(_WAITING)}  # noqa: C416
 
     def add_target(self, receiver: NotificationReceiver) -> None:
-        """Save a new target. Raises RefusedError, ForbiddenError."""
+        """Save a new target. Raises RefusedError."""
         with write_transaction(self._engine) as connection:
-            # The token that asks must still be an operator's, and must stay so until we commit.
-            lock_creator(connection, receiver.created_with, Permission.OPERATE)
             # Lock the project, so that it is not removed meanwhile. Otherwise a later project of
             # that name would inherit the target. "*" and the default project need no row.
             lock_project = (
