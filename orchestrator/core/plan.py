@@ -1,7 +1,7 @@
 """Makes one plan for all jobs: decides about each job, then shares out the nodes. PURE.
 
-Invariants: each job gets at most one ``JobUpdate``. An error in one job's lifecycle rules or in its
-booking does not affect the others.
+Invariants: each job gets at most one ``JobUpdate``. An error in a rule costs only that rule's
+result, and the job can still be cancelled.
 
 ``resting`` remembers unchanged jobs between plans. A resting job holds no nodes and is skipped, and
 all others are awake. A steady job trains without news, so its last update is reused. A stray group
@@ -17,7 +17,7 @@ from operator import attrgetter
 
 from orchestrator.core.actions import JobUpdate, ReconcilePlan, RemoveGroup
 from orchestrator.core.ledger.booking import book_time
-from orchestrator.core.lifecycle import chains, inactive_jobs, transitions
+from orchestrator.core.lifecycle import broken_jobs, chains, inactive_jobs, transitions
 from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.lifecycle.inactive_jobs import is_waiting_for_nodes
 from orchestrator.core.lifecycle.kept_snapshots import keep_needed_snapshots, update_snapshot_site
@@ -26,6 +26,7 @@ from orchestrator.core.lifecycle.preemptibility import has_overstayed
 from orchestrator.core.model.claims import EvictionKind
 from orchestrator.core.model.entities import ClusterView, Job
 from orchestrator.core.model.holds import find_hold
+from orchestrator.core.model.rule_errors import NO_JOB, guard_rule
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.placement.copy_holders import assign_holders
 from orchestrator.core.placement.grants import grant_nodes, with_claim_event
@@ -59,9 +60,12 @@ def plan_jobs(
         for update in updates.values()
         if not update.changed and is_waiting_for_nodes(update.job)
     ]
-    queue_decision = decide_queue(
-        _apply_updates(cluster, awake, updates, broken), waiting, now, resting
-    )
+    queue_decision = QueueDecision({})
+    with guard_rule(broken, NO_JOB, "schedule the queue"):
+        queue_decision = decide_queue(
+            _apply_updates(cluster, awake, updates, broken), waiting, now, resting
+        )
+    broken |= queue_decision.broken
     # A resting job needs an update after all if the scheduler has news for it.
     woken = [resting.jobs[job_id] for job_id in queue_decision.answers if job_id in resting.jobs]
     if woken:
@@ -70,19 +74,22 @@ def plan_jobs(
             job.id: JobUpdate(job, cluster.attempts.get(job.id), changed=False) for job in woken
         }
     # Add the scheduler's results, the ledger's bookings and long pauses to the updates.
-    broken |= _add_copy_holders(updates, cluster, queue_decision, now)
-    updates |= _share_nodes(updates, cluster, queue_decision, now, layout)
+    with guard_rule(broken, NO_JOB, "choose copy holders"):
+        placed = queue_decision.schedule.placed if queue_decision.schedule else {}
+        updates |= assign_holders(updates, cluster, placed, now)
+    updates |= _share_nodes(updates, broken, cluster, queue_decision, now, layout)
     decided_jobs = [job for job in awake if job.id in updates]
-    broken |= _add_bookings(decided_jobs, updates, cluster, now, book_all)
-    updates = {job.id: watch_pause(updates[job.id], now) for job in decided_jobs}
-    # Let the next plan skip the jobs that this one has left unchanged.
+    _add_bookings(decided_jobs, updates, broken, cluster, now, book_all)
     for job in decided_jobs:
-        if job.id not in resting.steady and job.id not in orphaned and job.id not in broken:
-            resting.add(job, updates[job.id], cluster, now)
+        with guard_rule(broken, job.id, "watch this job for changes and pauses"):
+            updates[job.id] = watch_pause(updates[job.id], now)
+            # Let the next plan skip the job if this one has left it unchanged.
+            if job.id not in resting.steady and job.id not in orphaned and job.id not in broken:
+                resting.add(job, updates[job.id], cluster, now)
     orphan_owners = {job.id: job for job in awake if job.id in orphaned}
     deadlines = (update.job.look_again_at for update in updates.values())
     return ReconcilePlan(
-        updates=tuple(updates.values()),
+        updates=tuple(updates[job.id] for job in decided_jobs),
         look_again_at=min((at for at in deadlines if at is not None), default=None),
         stray_removals=tuple(
             keep_needed_snapshots(RemoveGroup(job_id, number), orphan_owners.get(job_id))
@@ -115,24 +122,26 @@ def _decide_each(
         if job.id in orphaned and key not in cluster.groups:
             problem = _find_removal_problem(job, cluster)
             if problem is not None and job.state is JobState.PENDING:
-                updates[job.id] = inactive_jobs.wait_for_stray_group(
-                    job, cluster.attempts.get(job.id), problem, now
-                )
+                with guard_rule(broken, job.id, "explain why this job waits"):
+                    updates[job.id] = inactive_jobs.wait_for_stray_group(
+                        job, cluster.attempts.get(job.id), problem, now
+                    )
         elif job.id in resting.steady:  # it trains without news, so its last update still holds
             updates[job.id] = resting.steady[job.id].update
         else:
-            try:
+            with guard_rule(broken, job.id, "decide what to do with this job"):
                 # A victim is an attempt that must give its nodes to a waiting job. It normally
                 # saves and ends by itself. The server ends it only if it has been unable to save
                 # for too long.
                 must_leave = key in victims and has_overstayed(job, now)
                 update = _decide_one_job(job, cluster, now, layout, must_leave)
                 updates[job.id] = update_snapshot_site(update, cluster.nodes, now)
-            except Exception as error:
-                broken[job.id] = (
-                    "KeepStep cannot decide what to do with this job and leaves it alone: "
-                    f"{type(error).__name__}: {error}"
-                )
+        if job.id in broken and job.desired is DesiredJobState.CANCEL:
+            # A report may be the cause. Then the next pass ignores it, and the job can still save.
+            view = cluster.groups.get(key)
+            if view is None or view.report is None:
+                with guard_rule(broken, job.id, "cancel this job"):
+                    updates[job.id] = broken_jobs.cancel_by_removal(job, cluster, now)
     return updates, broken
 
 
@@ -144,42 +153,21 @@ def _find_removal_problem(job: Job, cluster: ClusterView) -> str | None:
     return None
 
 
-def _add_copy_holders(
-    updates: dict[str, JobUpdate], cluster: ClusterView, queue_decision: QueueDecision, now: float
-) -> dict[str, str]:
-    """Decide which jobs get or lose a copy holder, and add those changes to ``updates``.
-
-    A copy holder keeps a one-node job's snapshots on a second node. Return the errors by job id.
-    An error here belongs to no job and stops none, so its id is empty.
-    """
-    try:
-        placed = queue_decision.schedule.placed if queue_decision.schedule else {}
-        updates.update(assign_holders(updates, cluster, placed, now))
-    except Exception as error:
-        return {
-            "": (
-                "KeepStep cannot choose copy holders and leaves them as they are: "
-                f"{type(error).__name__}: {error}"
-            )
-        }
-    return {}
-
-
 def _add_bookings(
     jobs: Iterable[Job],
     updates: dict[str, JobUpdate],
+    broken: dict[str, str],
     cluster: ClusterView,
     now: float,
     at_once: bool,
-) -> dict[str, str]:
-    """Add each job's new ledger time to its update in ``updates``, and return errors by job id.
+) -> None:
+    """Add each job's new ledger time to its update in ``updates``, and errors to ``broken``.
 
     ``at_once``: also book the time of jobs without news. An update whose booking fails stays valid.
     """
     nodes = {node.id: node for node in cluster.nodes or ()}
-    errors = {}
     for job in jobs:
-        try:
+        with guard_rule(broken, job.id, "update this job's ledger"):
             view = cluster.groups.get((job.id, job.attempt))
             updates[job.id] = book_time(
                 updates[job.id],
@@ -191,12 +179,6 @@ def _add_bookings(
                 at_once,
                 cluster.idle_gpus.get(job.id, {}),
             )
-        except Exception as error:
-            errors[job.id] = (
-                "KeepStep still manages this job, but cannot update its ledger: "
-                f"{type(error).__name__}: {error}"
-            )
-    return errors
 
 
 def _decide_one_job(
@@ -287,19 +269,23 @@ def _apply_updates(
 
 def _share_nodes(
     updates: Mapping[str, JobUpdate],
+    broken: dict[str, str],
     cluster: ClusterView,
     queue_decision: QueueDecision,
     now: float,
     layout: StorageLayout,
 ) -> dict[str, JobUpdate]:
     """Return the scheduler's updates for waiting jobs, and for those that get or give up nodes."""
-    changed = grant_nodes(updates, cluster, queue_decision, now, layout)
+    changed = grant_nodes(updates, broken, cluster, queue_decision, now, layout)
     for job_id, answer in queue_decision.answers.items():
         job = updates[job_id].job
         attempt = cluster.attempts.get(job_id)
-        if isinstance(answer, JobPlacement):
-            changed[job_id] = inactive_jobs.place_job(job, attempt, answer, now, layout)
-        else:
-            update = inactive_jobs.keep_waiting(job, attempt, answer, now)
-            changed[job_id] = with_claim_event(update, job, queue_decision, now)
+        with guard_rule(broken, job_id, "schedule this job"):
+            if isinstance(answer, JobPlacement):
+                changed[job_id] = inactive_jobs.place_job(job, attempt, answer, now, layout)
+            else:
+                update = inactive_jobs.keep_waiting(job, attempt, answer, now)
+                changed[job_id] = with_claim_event(update, job, queue_decision, now)
+        if job_id not in changed:
+            changed[job_id] = broken_jobs.leave_queue(job, attempt, now)
     return changed

@@ -112,7 +112,7 @@ class SchedulingStatus:
     # The first and the last time that it has said so, without a long break.
     unable_to_save: tuple[float, float] | None = None
     held_since: float | None = None  # since when it has had a hold, while it still runs
-    retry_at: float | None = None  # it keeps losing attempts, and stays out of the queue until then
+    retry_at: float | None = None  # it fails to start or run, and stays out of the queue until then
     # Counts the changes of its spec and secrets, so that a running group gets each.
     revision: int = 0
     node_history: NodeHistory = field(default_factory=NodeHistory)

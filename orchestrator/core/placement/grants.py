@@ -31,6 +31,7 @@ from orchestrator.core.lifecycle.trial_moves import find_unwanted_node
 from orchestrator.core.model.claims import EvictionKind, PlannedEviction
 from orchestrator.core.model.entities import Attempt, ClusterView, Job, JobEvent, Node, Wish
 from orchestrator.core.model.holds import JobHold, find_hold
+from orchestrator.core.model.rule_errors import guard_rule
 from orchestrator.core.placement.queue import QueueDecision
 from orchestrator.core.placement.requests import can_vacate, node_report, unacknowledged_nodes
 from orchestrator.core.scheduling.explanations import describe_victims
@@ -44,6 +45,7 @@ HOPELESS_S = 150.0
 
 def grant_nodes(
     updates: Mapping[str, JobUpdate],
+    broken: dict[str, str],
     cluster: ClusterView,
     queue_decision: QueueDecision,
     now: float,
@@ -52,6 +54,7 @@ def grant_nodes(
     """Apply the schedule to the running jobs, and return by job id the updates that change.
 
     Such an update saves new nodes or a claim, or sends a new grant to the job's coordinator.
+    Errors go into ``broken``.
     """
     if cluster.nodes is None:
         return {}
@@ -67,41 +70,44 @@ def grant_nodes(
     if queue_decision.schedule:
         scheduled_job_ids.update(queue_decision.schedule.placed)
     for job_id, update in updates.items():
-        # Only a job whose coordinator has a current report can take a grant.
-        report = node_report(update.job, update.attempt, cluster)
-        if report is None:
-            continue
-        if job_id in scheduled_job_ids or update.job.turn.claim is not None:
-            update = _with_claim(_with_new_nodes(update, queue_decision, now), queue_decision, now)
-            changed_updates[job_id] = update
-        job = update.job
-        attempt = update.attempt
-        assert attempt is not None
-        hold = find_hold(job, cluster.experiments, cluster.scheduler_config.projects, now)
-        must_leave = hold or job_id in evictions
-        if not must_leave and _is_undisturbed(job, attempt, report, closing_node_ids):
-            continue
-        grant = replace(
-            _build_base_grant(attempt, report, nodes, cluster.fault_by_node),
-            # The job may want to try another node in place of one that is slow or keeps failing.
-            unwanted=find_unwanted_node(job, attempt, now),
-            # The node on which a single-node job keeps a copy of its snapshot.
-            copy_holder=job.copy_site.holder if job.copy_site else None,
-        )
-        if job_id in evictions:
-            eviction, claimant = evictions[job_id]
-            grant = _apply_eviction(grant, attempt, eviction, claimant, now)
-        # Older coordinators ignore ``Vacate``. A grant has room for one, so a hold replaces that of
-        # an eviction, and a node's deadline replaces both.
-        if can_vacate(job, cluster):
-            if hold:
-                grant = replace(grant, vacate=_vacate_for_hold(job, hold, now))
-            for_deadline = _vacate_before_deadline(job, attempt, report, nodes, now)
-            if for_deadline is not None:
-                grant = replace(grant, vacate=for_deadline)
-        if grant != _acknowledged_grant(report):
-            action = GrantNodes(build_group_spec(job, attempt, layout), grant)
-            changed_updates[job_id] = replace(update, actions=(*update.actions, action))
+        with guard_rule(broken, job_id, "change this job's nodes"):
+            # Only a job whose coordinator has a current report can take a grant.
+            report = node_report(update.job, update.attempt, cluster)
+            if report is None:
+                continue
+            if job_id in scheduled_job_ids or update.job.turn.claim is not None:
+                update = _with_claim(
+                    _with_new_nodes(update, queue_decision, now), queue_decision, now
+                )
+                changed_updates[job_id] = update
+            job = update.job
+            attempt = update.attempt
+            assert attempt is not None
+            hold = find_hold(job, cluster.experiments, cluster.scheduler_config.projects, now)
+            must_leave = hold or job_id in evictions
+            if not must_leave and _is_undisturbed(job, attempt, report, closing_node_ids):
+                continue
+            grant = replace(
+                _build_base_grant(attempt, report, nodes, cluster.fault_by_node),
+                # The job may want another node in place of one that is slow or keeps failing.
+                unwanted=find_unwanted_node(job, attempt, now),
+                # The node on which a single-node job keeps a copy of its snapshot.
+                copy_holder=job.copy_site.holder if job.copy_site else None,
+            )
+            if job_id in evictions:
+                eviction, claimant = evictions[job_id]
+                grant = _apply_eviction(grant, attempt, eviction, claimant, now)
+            # Older coordinators ignore ``Vacate``. A grant has room for one, so a hold replaces
+            # that of an eviction, and a node's deadline replaces both.
+            if can_vacate(job, cluster):
+                if hold:
+                    grant = replace(grant, vacate=_vacate_for_hold(job, hold, now))
+                for_deadline = _vacate_before_deadline(job, attempt, report, nodes, now)
+                if for_deadline is not None:
+                    grant = replace(grant, vacate=for_deadline)
+            if grant != _acknowledged_grant(report):
+                action = GrantNodes(build_group_spec(job, attempt, layout), grant)
+                changed_updates[job_id] = replace(update, actions=(*update.actions, action))
     return changed_updates
 
 

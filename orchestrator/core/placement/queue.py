@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from keepstep.reasons import Reason
 from orchestrator.core.model.claims import CapacityClaim
 from orchestrator.core.model.entities import Attempt, ClusterView, Job
+from orchestrator.core.model.rule_errors import guard_rule
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.model.workloads import PlacementRequest
 from orchestrator.core.nodes.availability import name_closed_nodes
@@ -46,13 +47,14 @@ class QueueDecision:
     """The result of one scheduling pass over the queue.
 
     ``answers``: for waiting jobs by id, except those without news. ``schedule``: None if the
-    scheduler did not run.
+    scheduler did not run. ``broken``: the errors of the jobs that it had to leave out.
     """
 
     answers: dict[str, JobPlacement | WaitExplanation]
     schedule: SchedulingResult | None = None
     jobs: dict[str, Job] = field(default_factory=dict)
     demand: ClusterDemand = ()
+    broken: dict[str, str] = field(default_factory=dict)
 
     @property
     def claims(self) -> dict[str, CapacityClaim]:
@@ -104,14 +106,14 @@ def decide_queue(
     # A job whose snapshots are on nodes that may rejoin waits for them, without asking for others.
     affinity = SnapshotAffinity(cluster, now)
     answers |= affinity.await_nodes(queue)
-    requests |= {
-        job.id: build_waiting_request(
-            job, cluster.attempts.get(job.id), cluster.scheduler_config, now
-        )
-        for job in queue
-        if job.id not in answers
-    }
-    queue_decision = _run_scheduler(cluster, jobs, requests, affinity, resting, now)
+    broken: dict[str, str] = {}
+    for job in queue:
+        if job.id not in answers:
+            with guard_rule(broken, job.id, "schedule this job"):
+                requests[job.id] = build_waiting_request(
+                    job, cluster.attempts.get(job.id), cluster.scheduler_config, now
+                )
+    queue_decision = _run_scheduler(cluster, jobs, requests, affinity, resting, broken, now)
     news = _keep_changed_answers(answers, resting) | _keep_changed_answers(
         queue_decision.answers, resting
     )
@@ -121,7 +123,7 @@ def decide_queue(
         for job_id, answer in news.items()
         if isinstance(answer, JobPlacement)
     }
-    return replace(queue_decision, answers=news)
+    return replace(queue_decision, answers=news, broken=broken)
 
 
 def _run_scheduler(
@@ -130,6 +132,7 @@ def _run_scheduler(
     pending: dict[str, PlacementRequest],
     affinity: SnapshotAffinity,
     resting: RestingJobs,
+    broken: dict[str, str],
     now: float,
 ) -> QueueDecision:
     """Build the scheduler's input, run it, and turn its result into answers.
@@ -143,11 +146,11 @@ def _run_scheduler(
         for job in cluster.jobs
         if job.id in cluster.attempts and cluster.attempts[job.id].state is not AttemptState.ENDED
     ]
-    growing = [
-        request
-        for job, attempt in running
-        if (request := build_running_request(job, attempt, cluster, nodes, now))
-    ]
+    growing = []
+    for job, attempt in running:
+        with guard_rule(broken, job.id, "schedule this job"):
+            if request := build_running_request(job, attempt, cluster, nodes, now):
+                growing.append(request)
     if not pending and not growing:
         return QueueDecision({}, jobs=jobs)
     # A node in a health check counts as full, not as missing, so that a large job keeps its
@@ -165,10 +168,16 @@ def _run_scheduler(
     # A steady job is one that trains and has reported no news. Reuse the scheduler's view of it
     # from an earlier pass. That is None if the view changes with time.
     cached_jobs = {job_id: one.running_job for job_id, one in resting.steady.items()}
-    running_jobs = [
-        cached_jobs.get(job.id) or build_running_job(job, attempt, cluster, nodes, now)
-        for job, attempt in running
-    ]
+    running_jobs = []
+    with_known_end = []
+    for job, attempt in running:
+        with guard_rule(broken, job.id, "schedule this job"):
+            running_job = cached_jobs.get(job.id) or build_running_job(
+                job, attempt, cluster, nodes, now
+            )
+            running_jobs.append(running_job)
+            if running_job.ends_at < math.inf:
+                with_known_end.append((job, attempt))
     gpu_types = {node.id: node.gpu_type or "" for node in nodes.values() if node.gpus}
     schedule = schedule_jobs(
         requests + growing,
@@ -180,11 +189,6 @@ def _run_scheduler(
         cluster.warm_nodes,
     )
     answers = explain_schedule(schedule, jobs, pending, any_grows=bool(growing))
-    with_known_end = [
-        job_and_attempt
-        for job_and_attempt, running_job in zip(running, running_jobs, strict=True)
-        if running_job.ends_at < math.inf
-    ]
     answers |= _estimate_starts_for_answers(answers, schedule, jobs, with_known_end, now)
     return QueueDecision(
         answers=name_closed_nodes(answers, requests, cluster),

@@ -152,14 +152,13 @@ class RestingJobs:
         if is_waiting_for_nodes(job):
             if now < waiting_since(job, attempt):  # another server's clock is ahead
                 return
-            self.requests[job.id] = build_waiting_request(
-                job, attempt, cluster.scheduler_config, now
-            )
+            # Apply the rules first, so that an error leaves no half entry.
+            request = build_waiting_request(job, attempt, cluster.scheduler_config, now)
+            deadline = standing_changes_at(job, attempt, cluster.scheduler_config, now)
+            self.requests[job.id] = request
             self.answers[job.id] = saved_explanation(job)
-            self._deadlines[job.id] = standing_changes_at(
-                job, attempt, cluster.scheduler_config, now
-            )
-            self._first_deadline = min(self._first_deadline, self._deadlines[job.id])
+            self._deadlines[job.id] = deadline
+            self._first_deadline = min(self._first_deadline, deadline)
         if attempt is not None:
             self._attempts[job.id] = attempt
         self.jobs[job.id] = job
