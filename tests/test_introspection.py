@@ -9,7 +9,7 @@ ROOT = Path(__file__).parents[1]
 READS = re.compile(
     r"\._getframe\(|\._current_frames\(|\bcurrentframe\(|\binspect\.(stack|trace|getsource\w*|getclosurevars)\("
     r"|\b(f_(back|code|globals|locals|lasti|lineno)|(tb|gi|cr)_frame|__code__|co_(code|consts|names))\b"
-    r"|\bgc\.get_(objects|referents|referrers)\b"
+    r"|\bgc\.get_(objects|referents|referrers)\b|\bread_job_text\(.*source"
     r"|^ *(import|from) (ast|dis|linecache|symtable|tokenize|traceback)\b",
     re.MULTILINE,
 )

@@ -4,7 +4,9 @@ memory.
 
 from __future__ import annotations
 
+import errno
 import os
+import stat
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -13,6 +15,7 @@ from typing import Any
 from keepstep.protocol.sanitizing import parse_json, sanitize
 
 MAX_FILE_BYTES = 1 << 20
+_PROC_DEVICE = os.stat("/proc/self").st_dev if os.path.exists("/proc/self") else None
 
 
 @dataclass(frozen=True)
@@ -172,12 +175,33 @@ class NodeFiles:
         return self.shm / f"held-{staged}"
 
 
+def open_job_file(file: Path | str, flags: int = os.O_RDONLY) -> int:
+    """Like ``os.open``, for a file that a job can replace. Raises OSError unless it is plain.
+
+    An agent runs as its job's user. Only through /proc does it reach more than the job, such as
+    its TLS key. So the folders above the file may be links, as on many sites, but not into /proc.
+    Where the file itself may be a link, pass its ``os.path.realpath``: that key has no real path.
+    """
+    opened = os.open(file, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+    info = os.fstat(opened)
+    if not stat.S_ISREG(info.st_mode) or info.st_dev == _PROC_DEVICE:
+        os.close(opened)
+        raise PermissionError(errno.EACCES, "Not a plain file", str(file))
+    return opened
+
+
+def read_job_text(file: Path | str) -> str:
+    """Return the text of a file that a job can replace. Raises like ``open_job_file``."""
+    with open(file, encoding="utf-8", errors="replace", opener=open_job_file) as opened:
+        return opened.read()
+
+
 def read_rank_file(file: Path, limit: int = MAX_FILE_BYTES) -> bytes:
     """Return the first ``limit`` bytes of a file that a rank can replace.
 
     Raises OSError, also for a link or a pipe.
     """
-    opened = os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    opened = open_job_file(file)
     try:
         return os.pread(opened, limit, 0)
     finally:
@@ -192,11 +216,11 @@ def read_rank_json(file: Path, kind: Any) -> Any:
 
 
 def open_owned_file(file: Path | str, flags: int) -> int:
-    """Like ``os.open``, but refuse a link or another user's file.
+    """Like ``open_job_file``, but also refuse another user's file.
 
     Once a cleanup has removed our folder, another user can create one with its name.
     """
-    opened = os.open(file, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+    opened = open_job_file(file, flags)
     if os.fstat(opened).st_uid != os.geteuid():
         os.close(opened)
         raise PermissionError(f"{file} belongs to another user")

@@ -10,7 +10,11 @@ import os
 from dataclasses import astuple, dataclass
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles, write_atomically
+from keepstep.protocol.node_files import (
+    NodeFiles,
+    open_job_file,
+    write_atomically,
+)
 
 
 @dataclass(frozen=True)
@@ -48,7 +52,7 @@ class RoundFiles:
             return None
         try:
             # Each snapshot reads this several times, and the built-in ``open`` is far slower.
-            file = os.open(self._encoded_verdict_path, os.O_RDONLY)
+            file = open_job_file(self._verdict_path)
         except FileNotFoundError:  # a cleaner of shared memory has just removed it
             return None
         try:

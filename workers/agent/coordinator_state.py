@@ -14,7 +14,11 @@ from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
 
-from keepstep.protocol.node_files import NodeFiles, write_atomically
+from keepstep.protocol.node_files import (
+    NodeFiles,
+    open_job_file,
+    write_atomically,
+)
 from workers.contract.messages import NodePlace
 from workers.policy.model.saved_group import SavedGroup, StateStamp
 
@@ -84,7 +88,8 @@ class StateKeeper:
     def _read(self) -> CoordinatorBackup:
         """Return the backup in the file, or an empty one if that is missing, damaged or forged."""
         try:
-            signed = self._file.read_bytes()
+            with open(self._file, "rb", opener=open_job_file) as file:
+                signed = file.read()
             # The file begins with the signature. Without a signing key, that is empty.
             signature_size = len(self._sign(b""))
             data = signed[signature_size:]

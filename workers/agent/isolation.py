@@ -120,7 +120,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     OSError.
     """
     # Change the certificate before anything can raise. A process that fails here gives up root too,
-    # and must then hold only a certificate that a job may see.
+    # and must then hold only a client certificate.
     has_tls = _switch_to_client_certificate()
     if user.refusal is not None:  # the server has no user for this project
         raise UserSwitchError(user.refusal)
@@ -172,7 +172,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
 
 
 def _switch_to_client_certificate() -> bool:
-    """Change to a certificate that a job may see.
+    """Change to a certificate that cannot accept connections.
 
     Return False if Ray does not use KeepStep's certificates. Raises OSError.
     """

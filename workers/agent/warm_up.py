@@ -17,6 +17,7 @@ import psutil
 from keepstep.accelerators.vendors import NVIDIA, detect_vendor
 from keepstep.common.validation.secret_masking import SecretMask
 from keepstep.launcher.warm.rules import AMPLE_MEMORY_PERCENT
+from keepstep.protocol.node_files import read_job_text
 from keepstep.system.free_memory import cgroup_percent
 from workers.agent.isolation import isolate_process
 from workers.agent.node_context import NodeContext
@@ -149,7 +150,7 @@ def _copy_job(spec: GroupSpec, home: Path) -> None:
         data = read_small_file(open_folder(spec.storage_url), name, resolver.LARGEST_LOCK)
         (home / name).write_bytes(data)
     external_packages = lock.list_external_packages(
-        lock.PackageLock.parse((home / lock.NAME).read_text())
+        lock.PackageLock.parse(read_job_text(home / lock.NAME))
     )
     if external_packages:
         raise CannotPrepare(

@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import linecache
 import os
 import re
 import subprocess
@@ -27,6 +26,7 @@ from typing import Any
 
 from keepstep.frameworks.pytorch.distributed.flight_recorder import ANSWER_S, ask_ranks
 from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.protocol.node_files import read_job_text
 from keepstep.system.process_tree import list_descendants, read_process_state
 from workers.contract.agent_messages import CollectiveWait, KernelWait, ProcessStack, RankStacks
 from workers.evidence.activity import (
@@ -328,7 +328,11 @@ def _may_be_in_extension(pid: int, main: dict[str, Any] | None) -> bool:
         return False
     # A relative file name starts at the working directory of that process, not at ours.
     source_path = os.path.join(f"/proc/{pid}/cwd", innermost["filename"])
-    return not TAKES_LOCK.search(linecache.getline(source_path, innermost["line"]))
+    try:
+        line = read_job_text(os.path.realpath(source_path)).split("\n")[innermost["line"] - 1]
+    except (OSError, IndexError, ValueError):
+        return True
+    return not TAKES_LOCK.search(line)
 
 
 def _find_busy_place(pid: int, thread: dict[str, Any]) -> str | None:

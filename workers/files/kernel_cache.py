@@ -16,6 +16,7 @@ from collections.abc import Iterable
 from os import stat_result
 from pathlib import Path
 
+from keepstep.protocol.node_files import read_job_text
 from keepstep.state.tree import StateError
 from workers.files.tree import TickCallback, read_unchanged, walk_files
 from workers.storage.folders import CHUNK, LocalFolder, open_folder
@@ -110,7 +111,7 @@ def fetch_kernels(tmp: Path, storage_url: str, name: str) -> None:
             )
         # In these files, Triton lists the parts of a kernel with absolute paths of the old node.
         for group in Path(unpacked).rglob("__grp__*"):
-            group.write_text(group.read_text().replace(f'"{old_tmp}/', f'"{tmp}/'))
+            group.write_text(read_job_text(group).replace(f'"{old_tmp}/', f'"{tmp}/'))
         for top in Path(unpacked).glob(f"{_CACHE_PREFIX}*"):
             top.rename(tmp / top.name)
 

@@ -30,6 +30,7 @@ from keepstep.launcher.warm.warm_launcher import (
     UNUSABLE,
     framework_of_home,
 )
+from keepstep.protocol.node_files import read_rank_file
 from workers.contract.health import WarmUsage
 from workers.system.descriptors import closing_fd
 from workers.system.file_rights import FileUser, file_rights_of
@@ -155,9 +156,9 @@ def _read_state(home: Path, process: psutil.Process) -> WarmLauncherState:
 
 
 def _read_libraries(home: Path) -> tuple[str, ...]:
-    with contextlib.suppress(OSError), closing_fd(os.open(home / LIBRARIES, _READ_FLAGS)) as file:
+    with contextlib.suppress(OSError):
         # A job can write this file, so we read little, and accept only names that we know.
-        words = os.read(file, 1000).decode(errors="replace").split()
+        words = read_rank_file(home / LIBRARIES, 1000).decode(errors="replace").split()
         return tuple(sorted(_KNOWN_LIBRARIES.intersection(words)))
     return ()
 

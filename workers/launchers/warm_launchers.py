@@ -54,6 +54,7 @@ from keepstep.protocol.messages import (
     decode_untrusted,
     encode_message,
 )
+from keepstep.protocol.node_files import read_job_text
 from keepstep.system.process_tree import suspend_adoption
 from workers.contract.group_spec import GroupSpec
 from workers.launchers.rank_environment import node_environment
@@ -181,9 +182,9 @@ class WarmLauncher:
     @property
     def why_unusable(self) -> str | None:
         """Why no job can use it, as its last start found out."""
-        with contextlib.suppress(FileNotFoundError):
+        with contextlib.suppress(OSError):
             return (
-                f"{(self.home / UNUSABLE).read_text()}; "
+                f"{read_job_text(self.home / UNUSABLE)}; "
                 f"after you fix that, delete {self.home / UNUSABLE} on the node"
             )
         return None
@@ -210,7 +211,7 @@ class WarmLauncher:
                 # This reserves space in /proc/PID/environ, where each fork writes its job's marks.
                 env=env | {MARKS_VARIABLE: " " * MARKS_CAPACITY},
                 cwd=job.cwd if job else self.home / "work",
-                input=Path(job.config).read_bytes() if job else b"",
+                input=read_job_text(job.config).encode() if job else b"",
                 stdout=log,
                 stderr=log,
                 start_new_session=True,

@@ -25,7 +25,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, open_job_file
 from keepstep.rank.reporting.metric_buffer import (
     CAPACITY,
     FIRST_STEP,
@@ -64,8 +64,7 @@ class _MetricBufferReader:
         self.is_last_rank = is_last_rank
         self.rise_watch: LossRiseWatch | None = None
         self.path = path
-        # The script could replace the file, so follow no link, and don't block on a named pipe.
-        self.descriptor = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK)
+        self.descriptor = open_job_file(path, os.O_RDWR)
         self.stored_count = -1  # how many of its values are in storage; -1 before the first flush
 
     def read_header(self) -> tuple[int, ...]:

@@ -46,13 +46,13 @@ def _open_entries(
         return
     try:
         with contextlib.ExitStack() as stack:
-            source = local_path(url)
+            source: Path | IO[bytes] | None = local_path(url)
             if source is None:
                 import fsspec
 
-                source = Path(stack.enter_context(tempfile.TemporaryDirectory()), "bundle.zip")
-                with fsspec.open(url, "rb") as remote, source.open("wb") as copy:
-                    shutil.copyfileobj(remote, copy)
+                source = stack.enter_context(tempfile.TemporaryFile())
+                with fsspec.open(url, "rb") as remote:
+                    shutil.copyfileobj(remote, source)
             bundle = stack.enter_context(open_bundle(source))
             folders = tuple(f"{path}/" for path in paths)
             yield [

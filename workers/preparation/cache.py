@@ -25,7 +25,10 @@ from concurrent import futures
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from keepstep.protocol.node_files import write_atomically
+from keepstep.protocol.node_files import (
+    read_job_text,
+    write_atomically,
+)
 from workers.system.background import start_thread
 from workers.system.private_files import is_own_folder, make_private
 
@@ -104,7 +107,7 @@ class NodeCache:
             # Eviction goes by this time of the last use.
             os.utime(f"{entry.path}.complete")
             # Lock the folder itself too, so that systemd-tmpfiles leaves it alone.
-            entry = replace(entry, folder=os.open(entry.path, os.O_RDONLY | os.O_CLOEXEC))
+            entry = replace(entry, folder=os.open(entry.path, os.O_RDONLY | os.O_DIRECTORY))
             fcntl.flock(entry.folder, fcntl.LOCK_SH)
         except BaseException:
             os.close(entry.lock)
@@ -231,7 +234,7 @@ class NodeCache:
     def _read_mark(self, name: str) -> dict[str, object] | None:
         """Return the mark of a complete folder; None for any other."""
         with contextlib.suppress(FileNotFoundError, ValueError):
-            mark: dict[str, object] = json.loads((self.root / f"{name}.complete").read_text())
+            mark: dict[str, object] = json.loads(read_job_text(self.root / f"{name}.complete"))
             # The mark gets its size only after the flush. Without that, a power failure may have
             # lost files, so the mark counts only during the boot that wrote it.
             is_on_disk = mark["bytes"] is not None

@@ -30,6 +30,7 @@ from packaging.version import Version
 
 import keepstep
 from keepstep.frameworks.site.sitecustomize import PATH_LINE
+from keepstep.protocol.node_files import read_job_text
 from keepstep.protocol.sanitizing import cut_text
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import bundle, lock
@@ -81,7 +82,7 @@ def prepare_runtime(
     folder = preparation.keep(entry)
     # The lock does not cover what ``setup`` installs, so compare the result with other nodes.
     if runtime.setup:
-        _require_same_packages(preparation, (folder / PACKAGES).read_text())
+        _require_same_packages(preparation, read_job_text(folder / PACKAGES))
     # Only one node warns the user about conflicts with the inherited packages.
     if runtime.inherits and is_first:
         replaced = _describe_replaced(
@@ -171,7 +172,7 @@ def _is_intact(folder: Path) -> bool:
     """
     record = folder / PACKAGES
     with contextlib.suppress(FileNotFoundError):
-        if record.read_text() == _list_packages(folder):
+        if read_job_text(record) == _list_packages(folder):
             return time.time() - record.stat().st_mtime < LIFE_S
     return False
 

@@ -26,6 +26,7 @@ from uv import find_uv_bin
 import keepstep
 from keepstep.accelerators.vendors import AMD, detect_vendor
 from keepstep.launcher.container import NOT_STARTED, ContainerCommand
+from keepstep.protocol.node_files import read_job_text
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import container_engines
 from workers.preparation.container_engines import (
@@ -171,7 +172,7 @@ def _inspect_python(
     )
     description_folder = preparation.keep(entry)
     path, version, sites, frameworks, scripts, search_path, variables = json.loads(
-        (description_folder / "python.json").read_text()
+        read_job_text(description_folder / "python.json")
     )
     python = ImagePython(
         path,

@@ -9,11 +9,13 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from keepstep.protocol.node_files import open_job_file
 from workers.preparation.container_engines import (
     APPTAINER,
     ContainerEngine,
@@ -225,9 +227,9 @@ def _identify_sif_file(path: str) -> str:
     Hashing its header is enough, because the header has a random id for each build.
     """
     try:
-        with open(path, "rb") as file:
+        with open(os.path.realpath(path), "rb", opener=open_job_file) as file:
             return f"sif:{hashlib.sha256(file.read(SIF_HEADER_BYTES)).hexdigest()}"
-    except (FileNotFoundError, IsADirectoryError, PermissionError) as error:
+    except (FileNotFoundError, PermissionError) as error:
         raise UnusableJob(
             f"runtime.image: cannot read {path} on this node: {error.strerror}; "
             "name a file that all nodes see"

@@ -20,6 +20,7 @@ import xxhash
 
 from keepstep.client.transfer import upload_manifest
 from keepstep.client.transfer.folder_walk import walk_files
+from keepstep.protocol.node_files import open_job_file
 from keepstep.state.tree import StateError
 from workers.contract.group_spec import InputSpec
 from workers.files.outputs import read_manifest
@@ -203,7 +204,7 @@ class _OutputSource(_PathSource):
 
     def _verify(self, path: str, file: Path, expected: str) -> None:
         digest = xxhash.xxh3_64()
-        with file.open("rb") as content:
+        with open(os.path.realpath(file), "rb", opener=open_job_file) as content:
             while chunk := content.read(CHUNK):
                 digest.update(chunk)
         if digest.hexdigest() != expected:

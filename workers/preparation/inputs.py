@@ -33,6 +33,7 @@ from typing import TypeVar
 from keepstep.client.transfer.folder_walk import walk_files
 from keepstep.client.transfer.upload_manifest import check_paths
 from keepstep.common.formatting.units import format_mib_or_gib
+from keepstep.protocol.node_files import read_job_text
 from workers.contract.group_spec import InputSpec
 from workers.preparation.cache import ROOT, set_writable
 from workers.preparation.context import (
@@ -240,7 +241,7 @@ def _is_copy_intact(folder: Path) -> bool:
     """Return whether no program has changed a copy in the cache. File modes do not stop root."""
     stamp = folder / "stamp"
     files = folder / "files"
-    return stamp.is_file() and files.is_dir() and stamp.read_text() == _hash_file_stamps(files)
+    return stamp.is_file() and files.is_dir() and read_job_text(stamp) == _hash_file_stamps(files)
 
 
 def _hash_file_stamps(folder: Path) -> str:

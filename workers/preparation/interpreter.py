@@ -10,13 +10,14 @@ import sys
 import zipfile
 from collections.abc import Iterable
 from dataclasses import dataclass
-from importlib.metadata import Distribution, distributions
+from importlib.metadata import Distribution, PathDistribution
 from pathlib import Path
 
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion, Version
 
+from keepstep.protocol.node_files import open_job_file, read_job_text
 from workers.preparation.context import CannotPrepare, PreparationContext, UnusableJob
 from workers.preparation.uv import UvRunner, end_search_at
 
@@ -97,7 +98,7 @@ class BaseInterpreter:
         tensorflow-cpu does.
         """
         by_name: dict[str, Distribution] = {}
-        for package in distributions(path=list(self.sites)):
+        for package in list_distributions(self.sites):
             metadata = package.metadata
             try:
                 Version(metadata["Version"])  # raises if it is invalid or missing
@@ -119,6 +120,30 @@ class BaseInterpreter:
         ]
 
 
+class _JobDistribution(PathDistribution):
+    """A package whose metadata a job can replace."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder)
+        self._folder = folder
+
+    def read_text(self, filename: str | os.PathLike[str]) -> str | None:
+        try:
+            return read_job_text(os.path.realpath(self._folder / filename))
+        except (FileNotFoundError, NotADirectoryError, PermissionError):
+            return None
+
+
+def list_distributions(sites: Iterable[str]) -> list[Distribution]:
+    """Return the packages that are installed in these folders."""
+    return [
+        _JobDistribution(folder)
+        for site in sites
+        for pattern in ("*.dist-info", "*.egg-info", "EGG-INFO")
+        for folder in Path(site).glob(pattern)
+    ]
+
+
 def _find_provider(module: str, packages: Iterable[Distribution]) -> Distribution | None:
     """Return the package that has installed the top-level ``module``, if any."""
     for package in packages:
@@ -132,7 +157,7 @@ def _is_python_script(file: Path, folder: Path) -> bool:
     """Return whether a file is a program that starts with the Python in ``folder``."""
     if not (file.is_file() and os.access(file, os.R_OK | os.X_OK)):
         return False
-    with file.open("rb") as content:
+    with open(os.path.realpath(file), "rb", opener=open_job_file) as content:
         head = content.read(512)
     # If the path is too long for the "#!" line, installers put it into the second line.
     first_lines = b"\n".join(head.split(b"\n")[:2])

@@ -12,6 +12,7 @@ from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
+from keepstep.protocol.node_files import read_job_text
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation.context import UnusableJob
 from workers.preparation.interpreter import BaseInterpreter
@@ -88,7 +89,7 @@ def _note_file(requirements: JobRequirements, file: Path, visited: set[Path]) ->
     if not file.is_file() or file.resolve() in visited:
         return
     visited.add(file.resolve())
-    text = re.sub(r"\\\r?\n", " ", file.read_text(errors="replace"))  # join continued lines
+    text = re.sub(r"\\\r?\n", " ", read_job_text(file.resolve()))  # join continued lines
     for line in text.splitlines():
         include = re.match(r"\s*(?:-r|--requirement)[= ]?\s*(\S+)", line)
         if include:
@@ -129,7 +130,7 @@ def _export_project(uv: UvRunner, code: Path, project: str) -> list[str]:
     # The exported paths are relative to the project, but uv will read them in the root of the code.
     return [
         re.sub(r"^(-e )?\.", rf"\1./{project}/.", line)
-        for line in (code / ".keepstep.txt").read_text().splitlines()
+        for line in read_job_text(code / ".keepstep.txt").splitlines()
     ]
 
 
@@ -137,7 +138,7 @@ def _add_project(
     requirements: JobRequirements, project: Path, interpreter: BaseInterpreter
 ) -> None:
     """Check a uv project's lock, and take over its hashes and its indexes."""
-    locked = tomllib.loads((project / "uv.lock").read_text())
+    locked = tomllib.loads(read_job_text(project / "uv.lock"))
     needed = locked.get("requires-python", "")
     if ".".join(map(str, interpreter.version)) not in SpecifierSet(needed):
         raise UnusableJob(
@@ -145,7 +146,7 @@ def _add_project(
             "set runtime.python"
         )
     packages = locked.get("package", ())
-    _check_lock_is_current(tomllib.loads((project / "pyproject.toml").read_text()), packages)
+    _check_lock_is_current(tomllib.loads(read_job_text(project / "pyproject.toml")), packages)
     for package in packages:
         files = [*package.get("wheels", ()), package.get("sdist", {})]
         hashes = {

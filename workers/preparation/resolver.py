@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from importlib.metadata import Distribution, distributions
+from importlib.metadata import Distribution
 from pathlib import Path
 
 from packaging.utils import canonicalize_name
@@ -26,10 +26,16 @@ from packaging.version import Version
 
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.frameworks.versions import TESTED
+from keepstep.protocol.node_files import read_job_text
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import bundle, conflicts, lock
 from workers.preparation.context import PreparationContext, UnusableJob
-from workers.preparation.interpreter import BaseInterpreter, find_interpreter, write_stand_ins
+from workers.preparation.interpreter import (
+    BaseInterpreter,
+    find_interpreter,
+    list_distributions,
+    write_stand_ins,
+)
 from workers.preparation.lock import PackageLock
 from workers.preparation.requirements import JobRequirements, collect_requirements
 from workers.preparation.uv import UvRunner, end_search_at
@@ -151,7 +157,7 @@ def _reuse_or_resolve(
     with contextlib.closing(
         preparation.use_cache_entry(name, "the versions of its packages", make)
     ) as entry:
-        return PackageLock.parse((entry.path / lock.NAME).read_text())
+        return PackageLock.parse(read_job_text(entry.path / lock.NAME))
 
 
 def _resolve(
@@ -326,7 +332,7 @@ def _fit_leftovers(
     uv.install(
         replace(job_lock, packages=replacements), options, code, {"UV_COMPILE_BYTECODE": "0"}
     )
-    return conflicts.fit_leftovers(distributions(path=[str(target)]), leftovers)
+    return conflicts.fit_leftovers(list_distributions([str(target)]), leftovers)
 
 
 def _compile_lock(
@@ -381,7 +387,7 @@ def _compile_lock(
         env=env,
     )
     return lock.parse_uv_lock(
-        (code / lock.NAME).read_text(), interpreter.minor, available, str(code)
+        read_job_text(code / lock.NAME), interpreter.minor, available, str(code)
     )
 
 

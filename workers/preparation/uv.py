@@ -13,6 +13,7 @@ from pathlib import Path
 from uv import find_uv_bin
 
 from keepstep.launcher.container import NOT_STARTED
+from keepstep.protocol.node_files import read_job_text
 from workers.preparation import lock
 from workers.preparation.context import CannotPrepare, PreparationContext, UnusableJob
 
@@ -92,7 +93,9 @@ def _read_pip_files(env: Mapping[str, str]) -> dict[str, str]:
     parser = configparser.RawConfigParser(strict=False)
     try:
         if chosen_file != os.devnull:  # that tells pip to read no file at all
-            parser.read([*system_files, "/etc/pip.conf", *user_files, chosen_file])
+            for file in (*system_files, "/etc/pip.conf", *user_files, chosen_file):
+                with contextlib.suppress(OSError):
+                    parser.read_string(read_job_text(os.path.realpath(file)), file)
     except configparser.Error as error:
         raise CannotPrepare(
             f"cannot read pip's settings on this node: {type(error).__name__} in "

@@ -30,6 +30,7 @@ from typing import TypeVar
 
 import xxhash
 
+from keepstep.protocol.node_files import open_job_file
 from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES, matches_checksums
 from keepstep.snapshot.formats.slots import (
     COMPLETE,
@@ -277,7 +278,7 @@ class _CancellableFile:
         """Open or create the file for the snapshot with ``header``, until the block ends."""
         with self._unless_cancelled():
             path.parent.mkdir(mode=0o700, exist_ok=True)
-            self._fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+            self._fd = open_job_file(path, os.O_RDWR | os.O_CREAT)
         try:
             if header.state == WRITING:  # invalidate whatever the file held before
                 self.write(header.pack(), 0)

@@ -26,7 +26,7 @@ from pathlib import Path
 
 import xxhash
 
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, open_job_file
 from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES
 from keepstep.snapshot.formats.slots import COMPLETE, SectionKind, SlotHeader
 from keepstep.state.tree import StateError
@@ -125,7 +125,10 @@ class ParityWriter:
         self._files = [[copy.copy(file) for file in pair] for pair in before._files]
         for path, _, head in iter_parity_files(self._shm):
             if head and head.step > restored:
-                with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
+                with (
+                    contextlib.suppress(FileNotFoundError),
+                    open(path, "r+b", opener=open_job_file) as file,
+                ):
                     file.write(bytes(CHECKSUM_BYTES))  # without its checksum, the head is invalid
 
     def keep(self, steps: Collection[int]) -> None:

@@ -15,12 +15,13 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from io import FileIO
 from pathlib import Path
 
 import xxhash
 from pydantic import TypeAdapter
 
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, open_job_file
 from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES
 from keepstep.snapshot.formats.slots import SlotHeader
 from keepstep.snapshot.writing.memory_reclaim import reclaim_memory
@@ -119,7 +120,7 @@ def iter_parity_files(shm: Path) -> Iterator[tuple[Path, int, ParityHeader | Non
     """Yield (path, open file, head). Each file is open until the next one is asked for."""
     for path in sorted(shm.glob(NodeFiles(shm).parity("*", "*").name)):
         try:
-            file = path.open("rb", buffering=0)
+            file = FileIO(path, opener=open_job_file)
         except FileNotFoundError:
             continue
         with file:
@@ -160,12 +161,15 @@ class ParityFile:
         self._inode = 0
 
     def head(self) -> ParityHeader | None:
-        with contextlib.suppress(FileNotFoundError), self.path.open("rb", buffering=0) as file:
+        with (
+            contextlib.suppress(FileNotFoundError),
+            FileIO(self.path, opener=open_job_file) as file,
+        ):
             return read_parity_header(file.fileno())
         return None
 
     def open(self) -> int:
-        return os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
+        return open_job_file(self.path, os.O_RDWR | os.O_CREAT)
 
     def reserve(self, file: int, size: int) -> None:
         """Give the open ``file`` at least ``size`` bytes, and map all of it as ``memory``.

@@ -16,9 +16,11 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
+from io import FileIO
 from pathlib import Path
 from typing import Protocol
 
+from keepstep.protocol.node_files import open_job_file
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.snapshot.formats.slots import (
     COMPLETE,
@@ -138,7 +140,7 @@ class MemorySource:
         slots = [slot_path(self.shm, address.rank, slot) for slot in range(SLOTS)]
         for path in (*slots, copy_path(self.shm, address.rank, address.step)):
             try:
-                file = path.open("rb", buffering=0)
+                file = FileIO(path, opener=open_job_file)
             except FileNotFoundError:
                 continue
             with file:

@@ -4,9 +4,9 @@ Without TLS, Ray sends its token to whoever listens on the port of a process tha
 of the certificate authority is derived from the token, so machines need to share nothing else, and
 only a process that has the token can pass for one of Ray.
 
-Ray reads the files again for each connection that it opens. A job could lead its agent to any file
-that the agent can read. So agents and coordinators change to a client certificate before they give
-up root. It cannot accept connections, and is useless without the token.
+Ray reads the files again for each connection that it opens. So agents and coordinators change to a
+client certificate before they give up root. It cannot accept connections, and runs no code without
+the token. But it is enough to crash Ray, so they read a job's files through ``open_job_file``.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ from typing import Any
 import xxhash
 
 from keepstep.compat import StrEnum
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, open_job_file
 from keepstep.snapshot.formats.blocks import BLOCK, checksums_size, matches_checksums
 from keepstep.snapshot.formats.checkpoint_format import SavedTree
 from keepstep.snapshot.formats.layout import read_extents
@@ -290,7 +290,7 @@ def view_slot(header: SlotHeader, data: memoryview) -> SlotView:
 def read_header(path: Path) -> SlotHeader | None:
     """Return a slot's header, or None if the slot does not exist or has another format."""
     try:
-        fd = os.open(path, os.O_RDONLY)
+        fd = open_job_file(path)
     except FileNotFoundError:
         return None
     try:
@@ -483,7 +483,7 @@ def map_slot(
     path: Path, header: SlotHeader, access: int = mmap.ACCESS_READ
 ) -> Iterator[memoryview]:
     """Map the bytes that ``header`` says are in use. Raises StateError if the file is shorter."""
-    with open(path, "rb") as file:
+    with open(path, "rb", opener=open_job_file) as file:
         size = os.fstat(file.fileno()).st_size
         if size < header.end:
             raise StateError(
@@ -494,7 +494,7 @@ def map_slot(
 
 
 def _write_word(path: Path, at: int, value: int) -> None:
-    fd = os.open(path, os.O_WRONLY)
+    fd = open_job_file(path, os.O_WRONLY)
     try:
         os.pwrite(fd, _WORD.pack(value), at)
     finally:

@@ -15,6 +15,7 @@ from typing import Protocol
 from keepstep.command.program import parse_python
 from keepstep.command.translation import rank_command
 from keepstep.protocol import messages
+from keepstep.protocol.node_files import read_job_text
 from keepstep.protocol.report import ErrorReport
 from keepstep.rank.reporting.errors import read_error
 from keepstep.reasons import EventReason
@@ -269,7 +270,7 @@ class LauncherClient:
         if self._early_exits >= MAX_EARLY_EXITS and self.problem is None:
             output = ""
             with contextlib.suppress(OSError):  # a cleaner of /dev/shm may have deleted the file
-                output = self._context.shm_files.launcher_output().read_text(errors="replace")
+                output = read_job_text(self._context.shm_files.launcher_output())
             last_output = output.strip()[-OUTPUT_CHARACTERS:] or "no output"
             exits = f"its launcher exited {self._early_exits} times before it was ready"
             self.problem = f"{exits}, at last with {code}: {last_output}"
