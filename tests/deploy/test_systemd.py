@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from api.cli.commands.server import DOWN_SIGNAL, choose_exit_code
-from api.cli.service import units
+from api.cli.service import systemd, units
 from api.cli.service.systemd import PROGRAM
 from api.joining import membership
 from orchestrator.adapters.ray.cluster.network_node import MachineOptions
@@ -175,3 +175,11 @@ def test_doctor_on_a_node_opens_the_bucket_with_the_variables_of_its_service(hos
 def test_only_down_ends_the_service_with_success() -> None:
     assert choose_exit_code(True, signal.SIGTERM) != 0
     assert choose_exit_code(True, DOWN_SIGNAL) == choose_exit_code(False, signal.SIGTERM) == 0
+
+
+def test_a_service_gets_no_credentials_that_it_does_not_need(monkeypatch: pytest.MonkeyPatch) -> None:
+    installed = {"ADDED_BY_HAND": "x"}
+    monkeypatch.setattr(systemd, "read_environment", lambda _: installed)
+    needed = dict.fromkeys(("KEEPSTEP_TOKEN", "AWS_SECRET_ACCESS_KEY", "PGPASSWORD", "NCCL_DEBUG"), "x")
+    shell = installed | needed | {"GITHUB_PAT": "x", "HF_TOKEN": "x"}
+    assert systemd.choose_variables(units.SERVER, shell, print) == installed | needed

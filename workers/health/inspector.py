@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Mapping
 from contextlib import ExitStack, closing
@@ -11,8 +12,11 @@ from workers.health import admission, storage_proof
 from workers.health.admission import AdmissionError, Finding, run_check
 from workers.health.coverage import list_unavailable_checks, misses_gpu_faults
 from workers.health.probes.devices import RealDevice
+from workers.system.inherited_variables import INHERIT_ENV, list_withheld, matches_any
 
 PROBE_S = 20.0
+# Jobs have their own values for these, or no use for them.
+_NOT_MISSED = ("KEEPSTEP_*", "RAY_*", "HOME", "USER", "LOGNAME", "PWD", "OLDPWD", "SHLVL", "_")
 
 
 def examine_machine(gpus: int | None) -> list[Finding]:
@@ -24,7 +28,19 @@ def examine_machine(gpus: int | None) -> list[Finding]:
         run_check("shared memory", admission.check_shared_memory),
         run_check("GPUs", admission.check_gpus, gpus),
         run_check("monitoring", check_monitoring, gpus),
+        run_check("variables", describe_withheld, os.environ),
     ]
+
+
+def describe_withheld(variables: Mapping[str, str]) -> str:
+    """Name the variables that jobs do not inherit. Their values may be secret."""
+    names = [name for name in list_withheld(variables) if not matches_any(name, _NOT_MISSED)]
+    if not names:
+        return "none is withheld from jobs"
+    return (
+        f"jobs with a Unix user do not inherit {', '.join(names)}. "
+        f"To pass one on, add it to {INHERIT_ENV} on the node"
+    )
 
 
 def check_monitoring(gpus: int | None) -> str:

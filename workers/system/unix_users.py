@@ -20,9 +20,9 @@ import termios
 from collections.abc import Iterable
 from pathlib import Path
 
-from keepstep.common.validation.secret_detection import find_secrets
 from workers.system.descriptors import FOLDER_HANDLE, change_owner, closing_fd
-from workers.system.ray_token import TOKEN, TOKEN_FILE, find_token_file, is_token_required
+from workers.system.inherited_variables import list_withheld
+from workers.system.ray_token import TOKEN, find_token_file, is_token_required
 
 PR_SET_DUMPABLE = 4
 NO_GROUP = 65534
@@ -30,27 +30,6 @@ NO_GROUP = 65534
 RESERVED_GROUP = 65535
 REMOVE_S = 10.0
 JOBS_HOME = "KEEPSTEP_JOBS_HOME"  # HOME of the job's processes
-ROOT_LOGIN_PREFIXES = (
-    TOKEN_FILE,
-    "MAIL",
-    "XDG_",
-    "SUDO_",
-    "SSH_",
-    "KRB5",
-    "KUBECONFIG",
-    "NETRC",
-    "FSSPEC_",
-    "AZURE_",
-    "GOOGLE_APPLICATION_CREDENTIALS",
-    "AWS_ACCESS_KEY_ID",
-    "AWS_PROFILE",
-    "AWS_ROLE_",
-    "AWS_WEB_IDENTITY",
-    "AWS_CONTAINER_",
-    "HF_HOME",
-)
-# They stay, or builds would take packages of the same names from the public index.
-INDEX_PREFIXES = ("UV_", "PIP_")
 LOGINS = {
     "AWS_CONFIG_FILE": ".aws/config",
     "AWS_SHARED_CREDENTIALS_FILE": ".aws/credentials",
@@ -283,14 +262,12 @@ def _close_descriptors_on_exec() -> None:
 
 
 def _replace_logins(account: pwd.struct_passwd) -> None:
-    """Remove root's credentials from the environment, and point it to the user's.
+    """Keep only the variables that jobs inherit, and point them to the user's credentials.
 
     Libraries run code from files in the home folder, such as the pickle of gcsfs. So this process
     gets no home. Only the job's processes get the user's.
     """
-    # Keep the credentials for pip's and uv's package indexes, or builds would use the public index.
-    secrets = (name for name in find_secrets(os.environ) if not name.startswith(INDEX_PREFIXES))
-    for name in {*secrets, *(name for name in os.environ if name.startswith(ROOT_LOGIN_PREFIXES))}:
+    for name in list_withheld(os.environ):
         del os.environ[name]  # the job can read the environment of all that we start
     # ``LOGINS`` has the variables that lead the AWS and Google libraries to their credential files.
     os.environ.update({name: os.path.join(account.pw_dir, path) for name, path in LOGINS.items()})

@@ -52,4 +52,5 @@ def install_node_service(
     # The service has stopped, so a node that still runs is a `keepstep join` outside of it.
     membership.require_no_node(state_dir)
     say(f"starting {units.NODE}, which waits for the cluster at {head} ...")
+    variables = systemd.choose_variables(units.NODE, variables, say)
     return systemd.install_unit(units.NODE, unit, {**variables, systemd.STATE_DIR: str(state_dir)})

@@ -113,7 +113,7 @@ def install_server_service(
     systemd.install_unit(
         units.SERVER,
         unit,
-        _collect_variables(settings),
+        systemd.choose_variables(units.SERVER, _collect_variables(settings), say),
         may_go_back=lambda: load_storage(settings.state_dir) == storage_before,
     )
     _link_as_default(settings.state_dir, say)

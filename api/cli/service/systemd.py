@@ -15,6 +15,7 @@ from pathlib import Path
 from api.cli.service import units
 from keepstep.client.errors import SettingsError
 from orchestrator.errors import Unavailable
+from workers.system.inherited_variables import INHERIT_ENV
 
 PROGRAM = (sys.executable, "-P", "-m", "keepstep.cli.main")
 UNITS = Path("/etc/systemd/system")
@@ -73,6 +74,19 @@ def adopt_environment(name: str, state_dir: Path) -> None:
     variables = read_environment(name)
     if STATE_DIR in variables and Path(variables[STATE_DIR]).resolve() == state_dir.resolve():
         os.environ.update(variables | dict(os.environ))  # our own values win
+
+
+def choose_variables(
+    name: str, variables: Mapping[str, str], say: Callable[[str], None]
+) -> dict[str, str]:
+    """Return those of a shell's variables that the service needs, or has already."""
+    left_out = set(units.list_unneeded(variables)) - read_environment(name).keys()
+    if left_out:
+        say(
+            f"{name} does not get {', '.join(sorted(left_out))}. "
+            f"To give one to it and to all jobs, add it to {INHERIT_ENV}"
+        )
+    return {key: value for key, value in variables.items() if key not in left_out}
 
 
 def is_running(name: str) -> bool:

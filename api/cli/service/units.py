@@ -6,6 +6,8 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 
+from workers.system.inherited_variables import list_withheld, matches_any
+
 SERVER = "keepstep-server"
 NODE = "keepstep-node"
 SAVE_S = 1500  # systemd forces a reboot after 1800 s
@@ -16,6 +18,13 @@ STOP_SCRIPT = 'test -z "$MAINPID" || until "$@"; do kill "$MAINPID" || exec "$@"
 _SESSION_VARIABLES = re.compile(
     r"(SSH|SUDO|DBUS|XDG_SESSION|SYSTEMD)_.*|XDG_RUNTIME_DIR|DISPLAY|TERM|COLUMNS|LINES|PWD|OLDPWD|SHLVL|_"
     r"|INVOCATION_ID|JOURNAL_STREAM|NOTIFY_SOCKET|MAINPID"
+)
+# What a service needs beyond the variables that jobs inherit.
+_SERVICE_VARIABLES = (
+    *("KEEPSTEP_*", "RAY_*", "FORWARDED_ALLOW_IPS", "PG*", "*_PROXY", "*_proxy"),
+    *("HOME", "USER", "LOGNAME", "XDG_*", "HF_HOME"),
+    *("AWS_*", "AZURE_STORAGE_*", "AZURE_CLIENT_*", "AZURE_TENANT_ID", "FSSPEC_*", "GCSFS_*"),
+    *("GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_CLOUD_PROJECT", "CLOUDSDK_CONFIG"),
 )
 
 _UNIT = """\
@@ -134,6 +143,15 @@ def _quote_command(words: Sequence[str]) -> str:
 
 def _quote(text: str) -> str:
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+
+
+def list_unneeded(variables: Mapping[str, str]) -> list[str]:
+    """Return the names of the variables that neither a service nor its jobs need."""
+    return [
+        name
+        for name in list_withheld(variables)
+        if not matches_any(name, _SERVICE_VARIABLES) and not _SESSION_VARIABLES.fullmatch(name)
+    ]
 
 
 def render_environment(variables: Mapping[str, str]) -> str:

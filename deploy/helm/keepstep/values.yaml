@@ -7,7 +7,7 @@ podSecurity: baseline
 existingSecret: "" # with KEEPSTEP_TOKEN, KEEPSTEP_SECRETS_KEY, PGPASSWORD and auth_token; default: Helm generates one
 drainSeconds: 300 # for jobs to save their state before a pod stops
 rayAddress: "" # host:port of an existing Ray cluster
-env: {} # for all of KeepStep's containers, and so for jobs
+env: {} # for all of KeepStep's containers. Jobs with a Unix user inherit a list, which KEEPSTEP_INHERIT_ENV extends
 volumes: [] # such as your data sets, for the server and the workers
 volumeMounts: []
 

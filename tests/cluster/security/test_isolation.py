@@ -36,7 +36,7 @@ print(os.getuid(), getpass.getuser(), os.access(os.environ["FILE"], os.R_OK), os
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """The project vision has an automatic user, and speech one that every Linux has."""
-    with running_for_users(tmp_path_factory.mktemp("isolated"), HF_TOKEN=OF_ROOT) as server:
+    with running_for_users(tmp_path_factory.mktemp("isolated"), GITHUB_PAT=OF_ROOT) as server:
         server.add_submitter("ann", "vision")
         server.add_submitter("bob", "speech")
         server.post("/projects/speech", {"unix_user": "bin"}).raise_for_status()

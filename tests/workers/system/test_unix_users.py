@@ -28,7 +28,7 @@ print(json.dumps([os.getresuid(), os.path.expanduser("~"), env["HOME"], env["NCC
 
 @needs_root
 def test_it_has_no_login_of_root_and_reads_nothing_from_the_jobs_home() -> None:
-    logins = dict.fromkeys(("RAY_AUTH_TOKEN", "AWS_SECRET_ACCESS_KEY", "AWS_ACCESS_KEY_ID", "PGPASSWORD", "FSSPEC_S3_KEY"), "of-root")
+    logins = dict.fromkeys(("RAY_AUTH_TOKEN", "AWS_SECRET_ACCESS_KEY", "AWS_ACCESS_KEY_ID", "GITHUB_PAT", "FSSPEC_S3_KEY"), "of-root")
     printed = subprocess.check_output([sys.executable, "-c", SWITCHES], env=os.environ | logins | {"NCCL_DEBUG": "INFO"})
     assert json.loads(printed) == [[1, 1, 1], "/nonexistent", "/home/of-the-job", "INFO", [], {}]
 

@@ -19,6 +19,7 @@ from keepstep.common.network.untrusted_peers import TRUSTED_NETWORKS
 from orchestrator.adapters.ray.cluster.capacity import usable_cpus, usable_memory
 from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord, folder_variables
 from workers.preparation import cache, container_engines
+from workers.system.inherited_variables import INHERIT_ENV
 from workers.system.private_files import private_opener
 from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK, SEPARATE_MARK
 
@@ -125,6 +126,7 @@ def _build_environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str
         container_engines.ENGINE,
         container_engines.OPTIONS,
         TRUSTED_NETWORKS,
+        INHERIT_ENV,
     ):
         added[name] = os.environ.get(name, "")
     # Other machines can join a cluster that has a host.
