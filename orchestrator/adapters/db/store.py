@@ -259,13 +259,20 @@ class SqlStore(JobQueries):
             return None
         return self._read_job_of_key(connection, key, body_hash)
 
-    def _read_job_of_key(self, connection: Connection, key: str, body_hash: str) -> Job:
+    def job_of_key(self, key: str, body_hash: str) -> Job | None:
         """Return the job that an idempotency key made. Raises KeyReusedError for another body."""
-        stored_hash, *job_columns = connection.execute(
+        with read_transaction(self._engine) as connection:
+            return self._read_job_of_key(connection, key, body_hash)
+
+    def _read_job_of_key(self, connection: Connection, key: str, body_hash: str) -> Job | None:
+        row = connection.execute(
             select(IDEMPOTENCY_KEYS.c.body_hash, JOBS)
             .join(JOBS, JOBS.c.id == IDEMPOTENCY_KEYS.c.job_id)
             .where(IDEMPOTENCY_KEYS.c.key == key)
-        ).one()
+        ).first()
+        if row is None:
+            return None
+        stored_hash, *job_columns = row
         if stored_hash != body_hash:
             raise KeyReusedError(
                 f"Idempotency-Key: {key!r} was already used with a different body; "
@@ -396,7 +403,7 @@ class SqlStore(JobQueries):
             ).scalar()
         return sealed
 
-    def ended_before(self, moment: float, limit: int) -> list[str]:
+    def ended_before(self, moment: float) -> list[str]:
         """Return the ids of jobs that ended before the Unix time ``moment``, oldest first.
 
         Jobs with pinned checkpoints are left out. So are jobs with an event since ``moment``,
@@ -411,7 +418,7 @@ class SqlStore(JobQueries):
             ~has_later_event,
         )
         query = query.where(JOBS.c.member_of == "")  # members go with their set
-        return [job.id for job in self._rows(query.order_by(JOBS.c.ended_at).limit(limit))]
+        return [job.id for job in self._rows(query.order_by(JOBS.c.ended_at))]
 
     def being_deleted(self) -> list[str]:
         """Return ids of jobs whose deletion has begun but not finished, oldest first."""
