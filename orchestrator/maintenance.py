@@ -158,7 +158,7 @@ def try_secrets(settings: ServerSettings, keys: Sequence[str]) -> int:
     if not database_exists(settings):
         return 0
     with open_database(settings.database_url) as engine, read_transaction(engine) as connection:
-        if not inspect(connection).has_table(SECRETS.name):  # older schema
+        if not inspect(connection).has_table(SECRETS.name):  # no tables yet
             return 0
         rows = connection.execute(select(SECRETS.c.job_id, SECRETS.c.sealed)).all()
     vault = FernetVault(lambda _: keys)

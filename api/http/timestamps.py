@@ -9,7 +9,7 @@ from keepstep.protocol.sanitizing import LATEST_TIME
 
 def format_utc(at: float) -> str:
     """Format Unix seconds as ISO 8601 in UTC, with milliseconds and Z."""
-    at = min(at, LATEST_TIME)  # release 0.2 stored any time that a job reported
+    at = min(at, LATEST_TIME)  # a stored time may be older than this limit
     return datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 

@@ -284,10 +284,6 @@ def _find_record(records: Sequence[NodeRecord], ref: str) -> NodeRecord:
         for record in records:
             if any(node_id.startswith(ref) for node_id in record.ids):
                 return record
-    # Release 0.2 named a node by its address.
-    at_address = [record for record in records if record.is_worker and record.seen.address == ref]
-    if len(at_address) == 1:
-        return at_address[0]
     raise NotFoundError(
         "node_not_found", f"no node has the id or name {ref!r}; `keepstep node list` lists them"
     )

@@ -1,4 +1,4 @@
-"""Records what this version leaves on disk, for all later versions to open: ``python -m tests.releases.record 0.2``.
+"""Records what this version leaves on disk, for all later versions to open: ``python -m tests.releases.record X.Y``.
 
 Run it once for each release. Never change the files of an earlier one.
 """

@@ -289,7 +289,7 @@ def fingerprint_spec(spec: JobSpec) -> str:
     """
     public_spec, _ = split_secret_values(spec)
     fields = public_spec.model_dump(mode="json", exclude_defaults=True)
-    # This field had no default in release 0.2, so the hashes stored back then always include it.
+    # The stored hashes include this field even if it has its default.
     fields["framework"] = spec.framework
     # With GPUs, KeepStep chooses the resources in ``FOLLOW_GPUS`` that a spec leaves out. So
     # setting one to its default value makes another job than leaving it out.

@@ -32,8 +32,7 @@ _ADAPTERS: dict[type, TypeAdapter[Any]] = {
 }
 _RANKS = TypeAdapter(tuple[RankReport, ...])
 MANY_RANKS_CHARS = 250_000  # characters; about 256 ranks
-# Release 0.2 stored these columns as a job reported them. Their empty values stand in for
-# unreadable ones.
+# The columns that come from a job's reports. Their empty values stand in for unreadable ones.
 _EMPTY_REPORTED_COLUMNS = {
     "metrics": "{}",
     "failures": "[]",
@@ -65,9 +64,8 @@ def encode_row(table: Table, value: Any, names: Collection[str] | None = None) -
 def decode_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
     """Return the ``cls`` that is stored in ``columns``.
 
-    Release 0.2 stored some columns, such as the metrics, just as the job had reported them. An
-    invalid one of those is read as empty. Raises UnreadableRecordError if another column does not
-    fit.
+    An invalid column from the job's reports, such as the metrics, is read as empty. Raises
+    UnreadableRecordError if another column does not fit.
     """
     try:
         return _parse_row(cls, table, columns)

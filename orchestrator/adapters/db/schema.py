@@ -38,16 +38,19 @@ class SchemaTooOldError(SchemaMismatchError):
 
 
 def list_pending_revisions(engine: Engine) -> list[str]:
-    """Return the revisions that ``upgrade_schema`` would run, oldest first. Raises Unavailable."""
+    """Return the revisions that ``upgrade_schema`` would run, oldest first.
+
+    Raises SchemaMismatchError, Unavailable.
+    """
     with read_transaction(engine) as connection:
-        current = MigrationContext.configure(connection).get_current_revision()
+        current = _read_known_revision(connection)
     return [script.revision for script in _load_scripts().iterate_revisions("head", current)][::-1]
 
 
 def upgrade_schema(engine: Engine) -> str | None:
     """Run the missing revisions.
 
-    Return the new revision, or None if there was nothing to do. Raises SchemaTooNewError,
+    Return the new revision, or None if there was nothing to do. Raises SchemaMismatchError,
     Unavailable.
     """
     head = _load_scripts().get_current_head()
@@ -144,11 +147,17 @@ def _find_missing_triggers(connection: Connection) -> list[str]:
 
 
 def _read_known_revision(connection: Connection) -> str | None:
-    """Return the database's revision; None if it has no tables. Raises SchemaTooNewError."""
+    """Return the database's revision; None if it has no tables. Raises SchemaMismatchError."""
     current = MigrationContext.configure(connection).get_current_revision()
-    if current is not None and current not in {
-        script.revision for script in _load_scripts().walk_revisions()
-    }:
+    if current is None:
+        return None
+    known = {script.revision for script in _load_scripts().walk_revisions()}
+    if current < min(known):
+        raise SchemaTooOldError(
+            f"database: its schema {current} is from before KeepStep 0.3, so this version cannot "
+            "read it; first run `keepstep up` and `keepstep down` on it with KeepStep 0.3"
+        )
+    if current not in known:
         raise SchemaTooNewError(
             f"database: KeepStep {_read_upgrading_version(connection)} upgraded it to "
             f"schema {current}, which this version, {version('keepstep')}, cannot read; "

@@ -76,8 +76,7 @@ def insert_job(
 
     ``references`` are the checkpoints, outputs, uploads and bundles that the job needs.
     """
-    # The flag tells this job from those that an older version has stored without references.
-    connection.execute(insert(JOBS), encode_row(JOBS, job) | {"references_recorded": True})
+    connection.execute(insert(JOBS), encode_row(JOBS, job))
     insert_references(connection, job.id, references)
     if sealed is not None:
         connection.execute(insert(SECRETS), {"job_id": job.id, "sealed": sealed})

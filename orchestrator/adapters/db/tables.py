@@ -73,7 +73,6 @@ def _job_id(*, primary_key: bool = False) -> Column[Any]:
 
 
 def _project() -> Column[Any]:
-    # It has a default, because servers of 0.1 do not write it.
     return Column("project", Text, nullable=False, server_default=DEFAULT_PROJECT)
 
 
@@ -82,8 +81,8 @@ def _member_of() -> Column[Any]:
     return Column("member_of", Text, nullable=False, server_default=text("''"))
 
 
-def _added_json(name: str, default: str) -> Column[Any]:
-    """Return a JSON column that a later release added, with a default for older writers."""
+def _json_with_default(name: str, default: str) -> Column[Any]:
+    """Return a JSON column whose ``default`` is JSON text."""
     return Column(name, Text, nullable=False, server_default=default, info={"json": True})
 
 
@@ -134,18 +133,18 @@ JOBS = Table(
     Column("pause", Text, nullable=False, server_default="{}", info={"json": True}),
     _project(),
     Column("user", Text, nullable=False, server_default="admin"),
-    _added_json("turn", "{}"),
+    _json_with_default("turn", "{}"),
     Column("kind", Text, nullable=False, server_default="job"),
     _member_of(),
-    _added_json("set_state", "null"),
-    _added_json("chain", "{}"),
-    _added_json("cost_limit", "null"),
+    _json_with_default("set_state", "null"),
+    _json_with_default("chain", "{}"),
+    _json_with_default("cost_limit", "null"),
     _number("stop_at", null=True),
-    _added_json("chosen", "[]"),
-    # Servers of 0.2 record none.
+    _json_with_default("chosen", "[]"),
+    # Unused. The next migration can drop it.
     Column("references_recorded", Boolean, nullable=False, server_default=false(), index=True),
     Column("message_source", Text, nullable=False, server_default="control"),
-    _added_json("protection", "{}"),
+    _json_with_default("protection", "{}"),
     _number("paused_attempt", null=True),
     Column("backlog", Text, nullable=False, server_default="{}", info={"json": True}),
     Index(None, "kind", "state"),
@@ -236,7 +235,7 @@ ATTEMPTS = Table(
     _number("prior_best_step", null=True),
     _json("ranks"),
     _json("meter"),
-    _added_json("intake", "{}"),
+    _json_with_default("intake", "{}"),
     _text("outcome", null=True),
     _text("reason"),
     _text("message"),
@@ -298,7 +297,6 @@ INCIDENTS = Table(
     _double("recovery_seconds", null=True),
     _instant("recovered_at", null=True),
     _number("number"),
-    # Servers of 0.2 write none of these three.
     Column("verification", Text, nullable=True, server_default="unverified"),
     Column(
         "verification_detail",
@@ -347,7 +345,7 @@ NODES = Table(
     _text("wish"),  # follows from the next three
     _json("manual"),
     _json("automatic"),
-    _added_json("notice", "null"),
+    _json_with_default("notice", "null"),
     _instant("uncordoned_at", null=True),
     _json("reported"),
     _json("found"),
@@ -473,9 +471,7 @@ PERIODS = Table(
         for bucket in TIMED_BUCKETS
         if bucket not in (Bucket.PREPARING, Bucket.VERIFICATION)
     ),
-    # Servers of 0.1 do not write it.
     Column("preparing", Double, nullable=False, server_default=text("0")),
-    # Servers of 0.2 do not write it.
     Column("verification", Double, nullable=False, server_default=text("0")),
     _project(),
     _member_of(),
@@ -548,7 +544,7 @@ PROJECTS = Table(
     _double("weight"),
     _json("paths"),
     _text("unix_user", null=True),
-    _added_json("cost_limit", "null"),
+    _json_with_default("cost_limit", "null"),
     _number("uid", null=True),
 )
 

@@ -1,7 +1,6 @@
 """Finds the records that a machine had under another name. PURE.
 
-Release 0.2 named a node by its address. The built-in cluster calls its node local-1 unless other
-machines can join.
+The built-in cluster calls its node local-1 unless other machines can join.
 
 A record is what KeepStep stores about a machine, by its name. The built-in cluster is open if other
 machines can join it, and closed if it listens only on loopback. A node with ``is_server`` runs no
@@ -35,7 +34,7 @@ def find_former_records(
     for node in living:
         if node.is_server or node.name in records:
             continue
-        possible_names = [node.address]  # as in release 0.2
+        possible_names: list[str] = []
         # The node on the head's machine is local-1 in a closed cluster, and has another name in an
         # open one. So look for the name that it had in the other mode.
         if node.name == BUILT_IN:

@@ -41,7 +41,7 @@ def name_of_raylet(raw: Mapping[str, Any]) -> str:
     # Ray gives its head this resource. A head without cores runs no jobs.
     if "node:__internal_head__" in raw["Resources"] and not raw["Resources"].get("CPU"):
         return HEAD
-    # No name was chosen: this is the default of `ray start`, and of KeepStep 0.2.
+    # No name was chosen: this is the default of `ray start`.
     if given in ("", address):
         return name_of_host(raw["NodeManagerHostname"]) or address
     return _avoid_head(given)

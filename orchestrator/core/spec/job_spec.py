@@ -366,7 +366,7 @@ class JobSpec(SpecSection):
         if any("\0" in text for text in value.values()):
             raise make_spec_error("values must not contain NUL (\\u0000)")
         size = sum(len(name) + len(text.encode()) + 2 for name, text in value.items())  # = and NUL
-        # A stored spec may be larger, because the upgrade from 0.2 doubles each dollar sign.
+        # A stored spec may be larger, and must still load.
         if size > MAX_TEXT_BYTES and info.context != STORED:
             raise make_spec_error(
                 f"has {size} bytes; at most {MAX_TEXT_BYTES} are possible, "

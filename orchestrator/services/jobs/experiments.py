@@ -61,7 +61,7 @@ class ReportService:
         findings = findings or build_findings(
             "unknown" if job.state.final else "running", f"{job.message.rstrip('.')}."
         )
-        findings.setdefault("bars", [])  # release 0.2 stored none
+        findings.setdefault("bars", [])  # a stored report may have none
         return Report(
             **findings,
             job_id=job.id,

@@ -2,22 +2,17 @@
 
 A "reference" records that a job needs some data. Its source is another job's folder, an upload or a
 bundle of code. The jobs that still need some data are its "dependents".
-
-Servers of release 0.2 store jobs without references. So each question about dependents first calls
-``_backfill``, which records the missing ones.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from keepstep.client.transfer.upload_manifest import SCHEME
 from keepstep.snapshot.formats.checkpoint_format import FOLDER, parse_folder_name
-from orchestrator.adapters.db.repositories.references import JobDefinition
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.access.permissions import Permission
 from orchestrator.core.lifecycle.group_spec import StorageLayout, storage_url
@@ -29,18 +24,16 @@ from orchestrator.core.submission.references import (
     DataReference,
     DependentJob,
     ReferenceKind,
-    list_named_references,
     list_paths,
 )
 from orchestrator.errors import RefusedError, Unavailable
-from orchestrator.principal import SERVER, ScopedService
+from orchestrator.principal import ScopedService
 from orchestrator.services.jobs.admission import normalize_bucket_url
 from workers.storage.folders import local_path
 from workers.system.background import BoundedExecutor
 
 _log = logging.getLogger(__name__)
 STORAGE_TIMEOUT_S = 10.0
-BACKFILL_BATCH = 200  # jobs recorded per transaction
 MAX_LINKS = 40  # Linux follows no more in one path
 MAX_OTHERS_NAMED = 3  # further jobs in a refusal
 
@@ -129,12 +122,10 @@ class DataReferences(ScopedService):
 
         Also raises RefusedError ``checkpoint_pinned``, ``member_in_use``.
         """
-        self._backfill()
         self._refuse_if_needed(f"delete job {job_id}", self._store.begin_delete(job_id, now))
 
     def begin_upload_deletion(self, upload_id: str) -> None:
         """Close an upload to new jobs, until ``reopen_upload``."""
-        self._backfill()
         self._refuse_if_needed(
             f"delete upload {upload_id}", self._store.references.begin_upload_deletion(upload_id)
         )
@@ -145,13 +136,11 @@ class DataReferences(ScopedService):
 
     def begin_unpin(self, checkpoint: TrackedCheckpoint) -> None:
         """Mark a checkpoint as unpinned. Only then may its pin leave storage."""
-        self._backfill()
         dependents = self._store.references.begin_unpin(checkpoint.job_id, checkpoint.url)
         self._refuse_if_needed(f"unpin the checkpoint of step {checkpoint.step}", dependents)
 
     def refuse_damage(self, checkpoint: TrackedCheckpoint) -> None:
         """Refuse a drill (a fault injected on purpose) on a checkpoint that a job needs."""
-        self._backfill()
         dependents = self._store.references.find_checkpoint_dependents(
             checkpoint.job_id, checkpoint.url
         )
@@ -159,52 +148,7 @@ class DataReferences(ScopedService):
 
     def list_needed_sources(self) -> set[str]:
         """Return the ``source`` of every reference that still holds."""
-        self._backfill()
         return self._store.references.list_needed_sources()
-
-    def _backfill(self) -> None:
-        """Record the references of the jobs that a server of an older version has stored.
-
-        Such servers may still add jobs after the database is upgraded, so this cannot be a
-        migration.
-        """
-        table = self._store.references
-        job_ids = table.list_unrecorded()
-        resolve_storage = cache(self._resolve_old_storage)  # many jobs share one, and it may hang
-        for first in range(0, len(job_ids), BACKFILL_BATCH):
-            jobs = table.read_definitions(job_ids[first : first + BACKFILL_BATCH])
-            table.record({job.id: self._find_references(job, resolve_storage) for job in jobs})
-
-    def _find_references(
-        self, job: JobDefinition, resolve_storage: Callable[[str], set[DataReference]]
-    ) -> set[DataReference]:
-        """Return the data that a job from an older version refers to.
-
-        That is what it names by id, and what its paths lead to. An ended job reads no inputs
-        anymore, so only two of its paths still matter: its own storage, and a checkpoint inside a
-        bundle. ``resolve_storage`` caches its results, and tolerates storage that hangs.
-        """
-        references = set(list_named_references(job.spec, job.origin))
-        # Resolve as SERVER, so that the result does not depend on the current user's permissions.
-        for kind, url in list_paths(job.spec, job.origin):
-            if job.ended_at is None or url.startswith(self._layout.bundles):
-                references |= self.acting_for(SERVER).resolve_paths([(kind, url)])
-            elif kind is ReferenceKind.STORAGE:
-                references |= resolve_storage(url)
-        return references
-
-    def _resolve_old_storage(self, url: str) -> set[DataReference]:
-        """Return the references of an ended job's storage.
-
-        If that storage hangs, protect the jobs whose ids are in its path. A mount that is gone must
-        not block all deletions.
-        """
-        try:
-            return self.acting_for(SERVER).resolve_paths([(ReferenceKind.STORAGE, url)])
-        except Unavailable as error:
-            if not isinstance(error.__cause__, TimeoutError):
-                raise
-            return {DataReference(ReferenceKind.STORAGE, job_id) for job_id in JOB_ID.findall(url)}
 
     def _refuse_if_needed(self, action: str, dependents: Sequence[DependentJob]) -> None:
         """Raise RefusedError if there are dependents.

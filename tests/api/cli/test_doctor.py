@@ -113,7 +113,7 @@ def test_a_file_that_is_not_a_database(settings: ServerSettings) -> None:
 def test_an_old_schema(settings: ServerSettings) -> None:
     (settings.state_dir / "keepstep.db").unlink()
     (settings.state_dir / "keepstep.db").touch()
-    assert "lacks revisions 0001" in problems(settings)["database"]
+    assert "lacks revisions 0017" in problems(settings)["database"]
 
 
 def test_a_cluster_that_does_not_answer(settings: ServerSettings, busy: int) -> None:

@@ -35,7 +35,7 @@ def swept(server: Running, text: str = "tune") -> str:
 
 
 def studied(server: Running, kind: str, text: str = "llama", has_bars: bool = True) -> str:
-    """Return the id of a study of the kind scaling, compare or preflight. Release 0.2 stored no bars."""
+    """Return the id of a study of the kind scaling, compare or preflight. A stored report may have no bars."""
 
     def figures(trial: JobSpec) -> Figures:
         nodes = trial.resources.nodes

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-import runpy
 from collections.abc import Iterator
-from pathlib import Path
 
 import httpx
 import pytest
-from alembic.migration import MigrationContext
-from alembic.operations import Operations
 
-from orchestrator.adapters.db.engine import write_transaction
 from tests.api.security.conftest import Team
 
 pytestmark = pytest.mark.slow
@@ -25,19 +20,7 @@ def add_target(creator: httpx.Client, name: str) -> None:
     creator.post("/targets", json={"name": name, "project": "*", "url": "https://example.com/hook"}).raise_for_status()
 
 
-def migrate_again(team: Team) -> None:
-    """Forget the creators, as in a database of release 0.2, and let the migration find them."""
-    (file,) = (Path(__file__).parents[3] / "migrations/versions").glob("*_creators.py")
-    migration = runpy.run_path(str(file))
-    with (
-        write_transaction(team.server.control.store.outbox._engine) as connection,
-        Operations.context(MigrationContext.configure(connection)),
-    ):
-        migration["downgrade"]()
-        migration["upgrade"]()
-
-
-@pytest.mark.parametrize("how", ["revoke", "remove", "demote", "remove after an upgrade"])
+@pytest.mark.parametrize("how", ["revoke", "remove", "demote"])
 def test_rights_end_together(team: Team, how: str) -> None:
     ada, olga = team.add("ada", "admin"), team.add("olga", "admin")
     first_id = ada.get("/tokens").json()["items"][0]["id"]
@@ -48,8 +31,6 @@ def test_rights_end_together(team: Team, how: str) -> None:
     link = eve.post("/login-links").json()["path"]
     for name, creator in {"of-ada": child, "of-eve": eve, "of-olga": olga}.items():
         add_target(creator, name)
-    if how == "remove after an upgrade":
-        migrate_again(team)
 
     if how == "demote":
         olga.post("/users/ada", json={"role": "submitter"}).raise_for_status()

@@ -10,19 +10,20 @@ from typing import Any
 
 import httpx
 import pytest
-from sqlalchemy import insert, update
+from sqlalchemy import update
 
 from keepstep.client import Client
-from orchestrator.adapters.db.rows import encode_row
-from orchestrator.adapters.db.tables import EVENTS, JOBS
+from orchestrator.adapters.db.statements import insert_job
+from orchestrator.adapters.db.tables import EVENTS
 from orchestrator.adapters.storage.uploads import UploadStore
 from orchestrator.core.model.states import JobState
+from orchestrator.core.submission.references import list_named_references, list_paths
 from orchestrator.services.jobs.retention import RetentionLoop
 from orchestrator.services.jobs.submission import new_job_id
 from tests.api.conftest import Running
 from tests.api.security.conftest import Team
 from tests.api.server_state import change_job, store_checkpoints
-from tests.orchestrator.adapters.db.values import new_job
+from tests.orchestrator.adapters.db.values import new_job, submitted
 from tests.orchestrator.make import spec
 from workers.checkpoint import catalog
 from workers.checkpoint.damage import corrupt_byte
@@ -79,11 +80,12 @@ def expire(server: Running) -> None:
     ).once()
 
 
-def add_old_job(server: Running, origin: Origin | None = None, **fields: Any) -> str:
-    """Store a job as a server of 0.2 does."""
+def store_job(server: Running, origin: Origin | None = None, **fields: Any) -> str:
+    """Store a job without the checks of a submission."""
     job = replace(new_job(1), id=new_job_id(), spec=spec(**fields), origin=origin)
+    references = server.control.references.resolve_paths(list_paths(job.spec, origin))
     with server.control.store._engine.begin() as connection:
-        connection.execute(insert(JOBS), encode_row(JOBS, job))
+        insert_job(connection, job, submitted(job), None, {*references, *list_named_references(job.spec, origin)})
     return job.id
 
 
@@ -133,28 +135,10 @@ def test_storage_inside_a_job_is_refused(server: Running, source: SourceJob, tmp
         assert f"inside the folder of {source.id}" in refusal(server, **fields)
 
 
-def test_jobs_of_an_older_server_keep_their_data(server: Running, source: SourceJob) -> None:
-    end(server, source.id)
-    for fields in (
-        {"inputs": {"data": {"job": source.id, "output": "model"}}},
-        {"origin": Origin(source.id, source.newest, 20)},
-        {"origin": Origin("", source.newest, 20)},
-        {"inputs": {"data": str(source.folder)}},
-    ):
-        reader = add_old_job(server, **fields)
-        assert reader in conflict(source.delete())
-        end(server, reader)
-    nested = add_old_job(server, checkpoint={"storage": str(source.folder / "own")})
-    end(server, nested)
-    assert nested in conflict(source.delete())
-    Client().delete(nested)
-    assert source.delete().status_code == 204
-
-
 def test_a_url_into_a_job_in_a_bucket_keeps_it(server: Running) -> None:
-    owner = add_old_job(server, checkpoint={"storage": "s3://bucket/runs/"})
+    owner = store_job(server, checkpoint={"storage": "s3://bucket/runs/"})
     end(server, owner)
-    reader = add_old_job(server, inputs={"data": f"s3a://bucket/runs//{owner}/outputs"})
+    reader = store_job(server, inputs={"data": f"s3a://bucket/runs//{owner}/outputs"})
     assert reader in conflict(server.http.delete(f"/api/v1/jobs/{owner}"))
 
 
@@ -164,7 +148,7 @@ def test_a_bundle_stays_for_its_code_and_for_a_checkpoint_in_it(server: Running)
     for bundle in (code, checkpoint, unused):
         bundle.touch()
         os.utime(bundle, (1, 1))
-    add_old_job(server, Origin("", f"{checkpoint}/a.tar", 5), bundle=code.stem)  # a retry with new code
+    store_job(server, Origin("", f"{checkpoint}/a.tar", 5), bundle=code.stem)  # a retry with new code
     expire(server)
     assert sorted(code.parent.iterdir()) == [code, checkpoint]
 
@@ -211,8 +195,8 @@ def test_hanging_paths_of_ended_jobs_block_no_deletion(server: Running, source: 
 
     monkeypatch.setattr(os.path, "isdir", time_out)
     end(server, source.id)
-    old = [add_old_job(server, Origin("", f"/nfs/{n}", 1), checkpoint={"storage": f"{source.folder}/nfs/runs"}) for n in range(2)]
-    unrelated = add_old_job(server)
+    old = [store_job(server, Origin("", f"/nfs/{n}", 1), checkpoint={"storage": f"{source.folder}/nfs/runs"}) for n in range(2)]
+    unrelated = store_job(server)
     end(server, unrelated)
     assert server.http.delete(f"/api/v1/jobs/{unrelated}").status_code == 503, "an active job may need any data"
     for job_id in old:
@@ -242,7 +226,7 @@ def test_the_drill_spares_a_pinned_or_needed_checkpoint(server: Running, source:
     assert catalog.verify_checkpoint(source.newest) is None
     assert "is pinned" in conflict(source.post("drills", fault="corrupt_checkpoint"))
     source.post("checkpoints/20/unpin").raise_for_status()
-    reader = add_old_job(server, Origin("", source.newest, 20))
+    reader = store_job(server, Origin("", source.newest, 20))
     assert reader in conflict(source.post("drills", fault="corrupt_checkpoint"))
 
 

@@ -25,7 +25,7 @@ from keepstep.snapshot.formats.checkpoint_format import parse_folder_name
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories.queries import FINAL_STATES
 from orchestrator.adapters.db.rows import decode_columns, escape_for_text_column
-from orchestrator.adapters.db.statements import insert_new, insert_references
+from orchestrator.adapters.db.statements import insert_new
 from orchestrator.adapters.db.tables import CHECKPOINTS, DELETED_UPLOADS, JOBS, MEMBERS, REFERENCES
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.experiment_state import ExperimentState
@@ -40,7 +40,6 @@ from orchestrator.core.submission.references import (
     explain_pruned_folder,
 )
 from orchestrator.errors import SourceDeletedError
-from workers.contract.messages import Origin
 
 _ACTIVE = JOBS.c.state.not_in(FINAL_STATES)
 _STILL_HOLDS = or_(
@@ -62,8 +61,6 @@ class JobDefinition:
     id: str
     project: str
     spec: JobSpec
-    origin: Origin | None
-    ended_at: float | None
 
 
 _DEFINITION = TypeAdapter(JobDefinition)
@@ -79,39 +76,14 @@ class SqlReferences:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
-    def list_unrecorded(self) -> list[str]:
-        """Return the ids of jobs that an older version has stored without their references."""
-        with read_transaction(self._engine) as connection:
-            return list(connection.scalars(select(JOBS.c.id).filter_by(references_recorded=False)))
-
     def read_definitions(self, job_ids: Collection[str]) -> list[JobDefinition]:
         """Return those of the jobs that exist and have a readable spec."""
         if not job_ids:
             return []
-        query = select(*JOBS.c["id", "project", "spec", "origin", "ended_at"]).where(
-            JOBS.c.id.in_(job_ids)
-        )
+        query = select(*JOBS.c["id", "project", "spec"]).where(JOBS.c.id.in_(job_ids))
         with read_transaction(self._engine) as connection:
             rows = connection.execute(query).mappings().all()
         return [job for columns in rows if (job := _parse_definition(dict(columns)))]
-
-    def record(self, references: Mapping[str, Collection[DataReference]]) -> None:
-        """Save the references of jobs that an older version has stored without them, by job id.
-
-        Skips jobs that another server has recorded or deleted meanwhile.
-        """
-        unrecorded = (
-            select(JOBS.c.id).filter_by(references_recorded=False).where(JOBS.c.id.in_(references))
-        )
-        with write_transaction(self._engine) as connection:
-            # Lock sets before their members. Saving the reconciler's decision about a set locks
-            # them in that order too, so the two cannot deadlock.
-            job_ids = connection.scalars(unrecorded.order_by(*_SETS_FIRST).with_for_update()).all()
-            for job_id in job_ids:
-                insert_references(connection, job_id, references[job_id])
-            connection.execute(
-                update(JOBS).where(JOBS.c.id.in_(job_ids)).values(references_recorded=True)
-            )
 
     def list_needed_sources(self) -> set[str]:
         with read_transaction(self._engine) as connection:

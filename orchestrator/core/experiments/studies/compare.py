@@ -56,7 +56,6 @@ from orchestrator.core.experiments.trials import (
     trial_spec,
 )
 from orchestrator.core.model.periods import HOUR
-from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.core.spec.experiments import Study
 from orchestrator.core.spec.job_spec import JobSpec
@@ -162,11 +161,6 @@ def conclude_study(context: StudyContext) -> Findings:
     study = context.study
     specs = build_compared_specs(context.spec, study)
     length = equal_work.find_length(specs, study)
-    if length is None and study.until is None:  # release 0.2 accepted such a study
-        raise UnusableTrialError(
-            "No job has success.steps, so the full run has no length. "
-            f"Run {_retry_command(context, 'total_steps=N')}."
-        )
     jobs, failures = _run_trials(context, specs, length)
     ranking = _choose_ranking(context, jobs, length)
     verdict, message = _write_verdict(context, jobs, ranking)
@@ -240,10 +234,6 @@ def _add_trial(job: ComparedJob, trial: TrialResult, study: Study) -> ComparedJo
                 )
             )
         distances.append(equal_work.measure_distance(trial, study.metric, study.until))
-        # Release 0.2 cancelled a trial at its target without setting ``stop_at``. Set it here, or
-        # the trial would count as failed.
-        if distances[-1].has_reached and trial.job.state is JobState.CANCELLED:
-            trial = replace(trial, job=replace(trial.job, stop_at=trial.curve[-1].step))
     measure_timing(trial)  # raises if the trial has not measured its speed
     return ComparedJob(job.name, job.spec, [*job.runs, trial], distances)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -13,7 +14,14 @@ from sqlalchemy import Engine, inspect, text
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance
 from orchestrator.adapters.db.engine import open_engine, read_transaction, write_transaction
-from orchestrator.adapters.db.schema import SchemaTooNewError, SchemaTooOldError, find_schema_drift, require_current, upgrade_schema
+from orchestrator.adapters.db.schema import (
+    SchemaTooNewError,
+    SchemaTooOldError,
+    find_schema_drift,
+    list_pending_revisions,
+    require_current,
+    upgrade_schema,
+)
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import METADATA
 from orchestrator.errors import Unavailable
@@ -70,6 +78,14 @@ def test_a_newer_database_is_refused_and_left_alone(engine: Engine) -> None:
         upgrade_schema(engine)
     with read_transaction(engine) as connection:
         assert connection.execute(text("SELECT version_num FROM alembic_version")).scalar() == "9999"
+
+
+@pytest.mark.parametrize("use", [upgrade_schema, require_current, list_pending_revisions])
+def test_a_database_from_before_the_first_migration_is_refused(engine: Engine, use: Callable[[Engine], object]) -> None:
+    with write_transaction(engine) as connection:
+        connection.execute(text("UPDATE alembic_version SET version_num = '0006'"))
+    with pytest.raises(SchemaTooOldError, match=r"with KeepStep 0\.3"):
+        use(engine)
 
 
 def test_parts_that_run_apart_need_a_database_of_their_version(empty_url: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine
 
 from orchestrator.adapters.db.engine import write_transaction
 from orchestrator.adapters.db.repositories.notifications import add_notifications
@@ -67,13 +67,12 @@ def test_a_node_concerns_the_projects_that_used_it(store: SqlStore) -> None:
     assert lose(T0 + 2 * DAY).keys() == {"*"}
 
 
-def test_a_project_takes_its_targets_along_and_an_old_server_is_heard(store: SqlStore, engine: Engine) -> None:
+def test_a_project_takes_its_targets_along(store: SqlStore, engine: Engine) -> None:
     add_targets(store, "*", "a")
     with write_transaction(engine) as connection:
         add_notifications(connection, [Notification(T0, "CostWarning", "", project="a")])
-        connection.execute(text("INSERT INTO notices (at, event, text) VALUES (1, 'JobFailed', '')"))
     store.outbox.distribute(FENCE)
-    assert sorted(store.outbox.waiting().values()) == [1, 2]
+    assert sorted(store.outbox.waiting().values()) == [1, 1]
     store.projects.remove("a")
-    assert received(store) == {"*": ["CostWarning", "JobFailed"]}
+    assert received(store) == {"*": ["CostWarning"]}
     assert store.outbox.waiting() == {}

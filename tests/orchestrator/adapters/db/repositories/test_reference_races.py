@@ -9,19 +9,14 @@ from functools import partial
 from threading import Barrier
 
 import pytest
-from sqlalchemy import Engine, insert
 
 from keepstep.snapshot.formats.checkpoint_format import folder_name
-from orchestrator.adapters.db.rows import encode_row
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import JOBS
 from orchestrator.core.spec.errors import InvalidSpecError
 from orchestrator.core.submission.references import DataReference, ReferenceKind
 from orchestrator.errors import SourceDeletedError
-from orchestrator.services.jobs.references import DataReferences
 from orchestrator.services.jobs.submission import new_job_id
 from tests.orchestrator.adapters.db.values import T0, new_job, submitted
-from tests.orchestrator.make import ROOTS, spec
 from workers.contract.messages import CheckpointRecord
 
 CHECKPOINT = folder_name(5, 1, 0)
@@ -76,13 +71,3 @@ def test_a_pin_that_comes_after_the_deletion_began_fails(store: SqlStore) -> Non
     job_id = add_job(store)
     store.begin_delete(job_id, T0)
     assert not store.save_pin(job_id, f"/{job_id}/checkpoints/{CHECKPOINT}", T0)
-
-
-def test_several_servers_record_old_jobs_at_once(engine: Engine, store: SqlStore) -> None:
-    old = encode_row(JOBS, replace(new_job(1), spec=spec(bundle="a" * 64))) | {"metrics": "garbage"}
-    with engine.begin() as connection:
-        connection.execute(insert(JOBS), [old, encode_row(JOBS, new_job(2)) | {"spec": "{}"}])
-    with ThreadPoolExecutor(4) as pool:
-        answers = [pool.submit(DataReferences(store, ROOTS).list_needed_sources) for _ in range(4)]
-    assert [answer.result() for answer in answers] == [{"a" * 64}] * 4
-    assert store.references.list_unrecorded() == [new_job(2).id]
