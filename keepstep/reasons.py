@@ -128,7 +128,7 @@ class Reason(StrEnum):
     NO_VALID_CHECKPOINT = "NoValidCheckpoint"
     """checkpoints exist, but none can be restored"""
     UNSUITED_CHECKPOINT = "UnsuitedCheckpoint"
-    """the newest one needs another number of ranks or a newer KeepStep"""
+    """the newest one needs another number of ranks or another version of KeepStep"""
     STORAGE_REFUSED = "StorageRefused"
     """the storage folder belongs to another job, or the job may not write it"""
     RUN_TIMEOUT = "RunTimeout"

@@ -18,8 +18,7 @@ from keepstep.state.stage_keys import StageKey
 
 STAGES = "keepstep:stages"
 REPLICA = "keepstep:replica"  # see ``RankLocalState.has_own_replica``
-# The last field of a StageKey is saved as attached state, because release 0.2 cannot read longer
-# keys.
+# The last field of a StageKey is saved as attached state.
 HYPERPARAMETERS = "hyperparameters"
 # Attached to the state of ``start_from`` until its stage saves its own: see ``RestoreConfig``.
 SOURCE_FOLDERS = "source_folders"
@@ -71,8 +70,7 @@ def pack_stages(
     for index, stage in enumerate(stages):
         stage_shared, stage_own = (None, None) if index == current else stage.split()
         shared_trees.append(stage_shared)
-        # Leave out the key's last field, the hyperparameters, because release 0.2 cannot read
-        # longer keys. They are saved as attached state instead.
+        # Leave out the key's last field, the hyperparameters. They are saved as attached state.
         *key_fields, _ = vars(stage.key).values()
         rows.append((key_fields, stage.steps, stage.generators, stage.finished, stage_own))
     # For a single stage, the list is just [None], which ``unpack_stages`` assumes if it is missing.

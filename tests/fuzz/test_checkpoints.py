@@ -4,7 +4,6 @@ import contextlib
 import io
 import json
 import random
-import shutil
 import tarfile
 import zlib
 from collections import Counter, defaultdict, deque
@@ -39,7 +38,6 @@ from workers.checkpoint.archive import stream_archive
 from workers.contract.agent_messages import RestoreRejection
 
 pytestmark = pytest.mark.filterwarnings("ignore")
-FORMAT_1 = Path(__file__).parents[1] / "releases/0.1/storage/jobs/job-sabxcbtsk2jm/checkpoints/step-000000000020.a1.g0"
 TYPE_NAMES = ["|O", "O8", "|V4", "<U1", "(9999,9999)f8", "<f8", "<i4", "load", "_dynamo", "qint32", "ml_dtypes.finfo", "bfloat16", "bits32"]
 GADGETS = [["os", "system"], ["builtins", "eval"], ["subprocess", "Popen"], ["tarfile", "_Stream"], ["torch", "load"], ["torch", "onnx"]]
 
@@ -83,25 +81,23 @@ def overwrite(path: Path, data: bytes) -> None:
 
 @input_counts
 def test_manifests(count: int, checkpoint: Path, tmp_path: Path) -> None:
-    old = shutil.copytree(FORMAT_1, tmp_path / "old/checkpoints" / FORMAT_1.name)
-    bodies = {folder: read_body(folder) for folder in (checkpoint, old)}
+    body = read_body(checkpoint)
 
     def is_accepted(rng: random.Random) -> bool:
-        folder = old if rng.random() < 0.1 else checkpoint
-        data = sign_manifest(mutate_value(bodies[folder], rng))
-        overwrite(folder / MANIFEST, mutate_bytes(data, rng) if rng.random() < 0.1 else data)
-        (found,) = catalog.list_checkpoints(str(folder.parents[1]))
+        data = sign_manifest(mutate_value(body, rng))
+        overwrite(checkpoint / MANIFEST, mutate_bytes(data, rng) if rng.random() < 0.1 else data)
+        (found,) = catalog.list_checkpoints(str(checkpoint.parents[1]))
         text = json.dumps(asdict(found), ensure_ascii=False, allow_nan=False).encode()  # as a database would take it
         assert len(text) < 2000
         assert b'\\u0000"' not in text
         if found.record is None or rng.random() < 0.7:  # the other readers parse it in the same way
             return found.record is not None
         with contextlib.suppress(StateError):
-            catalog.inspect_checkpoint(str(folder), rng.choice([2, 3]))
+            catalog.inspect_checkpoint(str(checkpoint), rng.choice([2, 3]))
         with contextlib.suppress(StateError):
-            size, chunks = stream_archive(str(folder))
+            size, chunks = stream_archive(str(checkpoint))
             assert sum(map(len, chunks)) == size
-        problem = catalog.verify_checkpoint(str(folder))
+        problem = catalog.verify_checkpoint(str(checkpoint))
         assert problem is None or problem.why is not RestoreRejection.UNREADABLE
         return True
 

@@ -46,8 +46,7 @@ def parse(data: bytes) -> CheckpointManifest | None:
     except StateError:
         return None
     files = [FileEntry(file.name, file.bytes, file.xxh3) for file in manifest.files]
-    elastic = json.loads(data)["manifest"].get("elastic", True)
-    return replace(manifest, nodes=[], files=files, inline=None, elastic=elastic)
+    return replace(manifest, nodes=[], files=files)
 
 
 @input_counts

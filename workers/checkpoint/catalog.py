@@ -423,7 +423,7 @@ def stage_checkpoint(
 
 def check_ranks(manifest: CheckpointManifest, world_size: int) -> None:
     """Raise IncompatibleCheckpoint unless ``world_size`` ranks can use the checkpoint."""
-    if manifest.world_size != world_size and not manifest.allows_elastic():
+    if manifest.world_size != world_size and not manifest.elastic:
         raise IncompatibleCheckpoint(
             f"it was written by {manifest.world_size} ranks, but this job has {world_size}; "
             f"use {manifest.world_size} ranks, or call run.restore(..., elastic=True) in the script"

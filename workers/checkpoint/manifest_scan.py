@@ -1,8 +1,7 @@
 """How the server reads a manifest.
 
 Parsing can take 50 times its size, so a large one is only scanned for what the server needs. The
-scan relies on the form that every release has written: sorted keys, no spaces, and no user's name
-as a key.
+scan relies on the form that KeepStep writes: sorted keys, no spaces, and no user's name as a key.
 """
 
 from __future__ import annotations
@@ -41,15 +40,15 @@ _FIELD_OR_FILE = re.compile(
     rb'"(?<=[{,]")(?:'
     rb'(?P<field>attempt|committed_at|elastic|finite|format|generation|job_id|ruined|started_at|step|world_size)":'
     rb'(?P<value>[\w".+-]{1,66})(?=[,}])'
-    rb'|bytes":(?P<bytes>\d{1,19}),(?:"index_bytes":\d{1,19},"index_xxh3":"\w{0,16}",)?'
-    rb'"name":"(?P<name>[\w.-]{1,51})",(?:"node":\d{1,19},)?"xxh3":"(?P<xxh3>\w{16})"\})'
+    rb'|bytes":(?P<bytes>\d{1,19}),"index_bytes":\d{1,19},"index_xxh3":"\w{0,16}",'
+    rb'"name":"(?P<name>[\w.-]{1,51})","node":\d{1,19},"xxh3":"(?P<xxh3>\w{16})"\})'
 )
 
 
 def scan_manifest(folder: CheckpointFolder) -> tuple[CheckpointManifest, int]:
     """Read a manifest with little memory, and return it with its size in bytes.
 
-    A large one is only scanned, so the result lacks its nodes, its trees and the places of the
+    A large one is only scanned, so the result lacks its nodes and the places of the
     files' indexes. Raises StateError, OSError.
     """
     with folder.open(MANIFEST) as file:
@@ -127,9 +126,6 @@ def _build_manifest(matches: Iterable[re.Match[bytes]]) -> CheckpointManifest:
             raise ValueError(f"it has {name} twice")
         fields[name] = json.loads(match["value"])
     check_format(fields["format"])
-    # "elastic" says whether another number of ranks can restore the checkpoint. Format 1 has that
-    # only in its trees, which the scan skips. So assume True, and let the nodes check.
-    fields.setdefault("elastic", True)
     manifest = CheckpointManifest(**fields, nodes=[], files=files)
     check_plausible(manifest)
     return manifest

@@ -404,7 +404,7 @@ class RestoreRejection(StrEnum):
     """
 
     DAMAGED = "damaged"  # an older one is used
-    UNSUITED = "unsuited"  # intact, but from another number of ranks or a newer KeepStep
+    UNSUITED = "unsuited"  # intact, but from another number of ranks or version of KeepStep
     NO_ROOM = "no_room"  # intact, but too large for a node's shared memory
     UNREADABLE = "unreadable"  # storage cannot read it now
 

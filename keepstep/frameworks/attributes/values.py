@@ -69,10 +69,8 @@ _SIMPLE_CODECS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = 
     ),
     range: (lambda value: [value.start, value.stop, value.step], lambda saved: range(*saved)),
 }
-# Rebuilds a simple value, by the kind of its node. Only older checkpoints have "bytes".
-_REBUILD = {kind.__name__: rebuild for kind, (_, rebuild) in _SIMPLE_CODECS.items()} | {
-    "bytes": bytes.fromhex
-}
+# Rebuilds a simple value, by the kind of its node.
+_REBUILD = {kind.__name__: rebuild for kind, (_, rebuild) in _SIMPLE_CODECS.items()}
 
 
 class UnsavableValueError(Exception):

@@ -304,26 +304,19 @@ class KeepStep(legacy_keras.DualKerasCallback):
 
         It describes the interrupted fit. For each earlier fit of the stage, ``past`` has the final
         state of its callbacks, and ``ends`` has its final position. A fit after the interrupted one
-        starts normally. Release 0.2 saved no positions and no seed.
+        starts normally.
         """
         fits = _fits_of(self._run)
-        fits.seed = saved.get("seed", fits.seed)
+        fits.seed = saved["seed"]
         fit_index = self._earlier_fits
         interrupted_fit_index = len(saved["past"])
         if fit_index < interrupted_fit_index:  # this fit had finished before the restart
-            if "ends" in saved:
-                self._position = FitPosition(*saved["ends"][fit_index])
-            else:
-                first_epoch = self._position.first_epoch
-                self._position = FitPosition(first_epoch, epoch=first_epoch + 1)
+            self._position = FitPosition(*saved["ends"][fit_index])
             self._whole_fit_tracker.load_state_dict(saved["past"][fit_index])
             self._skip()
         elif fit_index == interrupted_fit_index:
             self._position = FitPosition(
-                saved.get("first_epoch", 0),
-                saved["epoch"],
-                saved["batch"],
-                saved.get("epoch_length"),
+                saved["first_epoch"], saved["epoch"], saved["batch"], saved["epoch_length"]
             )
             self._saved = saved
             self._epoch_logs = saved["logs"]

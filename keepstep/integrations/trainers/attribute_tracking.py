@@ -505,8 +505,7 @@ def _find_flags_to_withhold(
     withheld: dict[Any, Any] = {}
     for key, node in changes.items():
         if "lost" in node and fields.get(key) is None:
-            setup_flags = node.get("guards", flags)  # release 0.2 saved no guards
-            withheld |= {flag: key for flag in flags if flag in setup_flags}
+            withheld |= {flag: key for flag in flags if flag in node["guards"]}
     return withheld
 
 

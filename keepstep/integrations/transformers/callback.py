@@ -299,8 +299,6 @@ class _TransformersStage(TrainerStage):
         self.data.taken = self._loop.position.batches
         self._until_train_returns.enter_context(isolate_worker_seeds())
         self.restore(self._save_progress, self._load_progress, **self._find_parts(), **self._parts)
-        # Release 0.2 saved the count of batches only in the data's position.
-        self._loop.position.batches = self._loop.position.batches or self.data.taken
         # An earlier training of this job may have its best checkpoint in the same folder. Copy that
         # before we overwrite it, because a restart loads it again.
         follows_other_training = not self._resumed and self.run.job_steps
@@ -453,9 +451,7 @@ class _TransformersStage(TrainerStage):
         """
         trainer = self.trainer
         self._resumed = True
-        self._loop.position = LoopPosition(
-            saved["epoch"], saved.get("batches", 0), saved.get("inherited", 0)
-        )
+        self._loop.position = LoopPosition(saved["epoch"], saved["batches"], saved["inherited"])
         vars(trainer.state).update(_pick_fields(saved["state"], _STATE_FIELDS))
         # The trainer puts this step into a path, and a checkpoint may come from anyone.
         if not isinstance(trainer.state.best_global_step, int | None):

@@ -1,8 +1,7 @@
-"""What a checkpoint holds and where, for every format and every place: the one way to read it.
+"""What a checkpoint holds and where, in every place: the one way to read it.
 
-It reads only what is asked for, and returns only verified bytes. Format 1 has no block checksums,
-so the first use of such a file reads all of it. This module loads no NumPy, because servers and
-coordinators use it too.
+It reads only what is asked for, and returns only verified bytes. This module loads no NumPy, because
+servers and coordinators use it too.
 
 A checkpoint has two kinds of *parts*: the shared one, which is equal on all ranks, and each rank's
 own. Each file ends with an *index*, which has the checksums of its blocks and the places of its
@@ -16,9 +15,7 @@ from dataclasses import dataclass
 from io import RawIOBase
 from typing import BinaryIO
 
-import xxhash
-
-from keepstep.snapshot.formats.blocks import BLOCK, block_checksums, matches_checksums
+from keepstep.snapshot.formats.blocks import BLOCK, matches_checksums
 from keepstep.snapshot.formats.checkpoint_format import (
     CheckpointManifest,
     FileEntry,
@@ -27,7 +24,7 @@ from keepstep.snapshot.formats.checkpoint_format import (
     shared_file,
 )
 from keepstep.snapshot.formats.file_index import CheckpointFileIndex, checksum_error, parse_index
-from keepstep.snapshot.formats.layout import read_extents, specs_from_json
+from keepstep.snapshot.formats.layout import specs_from_json
 from keepstep.snapshot.formats.slots import SectionKind
 from keepstep.state.tree import LeafSpec, StateError, check_spec
 
@@ -59,14 +56,8 @@ class CheckpointContents:
 
     def tree(self, rank: int, section_kind: SectionKind) -> SavedTree:
         """Return the description of a part, without reading an array."""
-        inline = self.manifest.inline  # only format 1 has the trees in its manifest
-        if inline is not None:
-            tree = (
-                inline.shared if section_kind is SectionKind.SHARED else inline.own.get(str(rank))
-            )
-        else:
-            first_file = shared_file(0) if section_kind is SectionKind.SHARED else rank_file(rank)
-            tree = self._index(first_file).tree
+        first_file = shared_file(0) if section_kind is SectionKind.SHARED else rank_file(rank)
+        tree = self._index(first_file).tree
         if tree is None:
             raise StateError(
                 f"the checkpoint of step {self.manifest.step} has no {section_kind} state "
@@ -88,16 +79,12 @@ class CheckpointContents:
 
     def files(self, rank: int, section_kind: SectionKind) -> list[FileEntry]:
         """Return the files that a part needs."""
-        is_format_1 = self.manifest.inline is not None
         if section_kind is SectionKind.SHARED:
             names = [name for name in self._files if name.startswith("shared-")]
-        elif is_format_1 and not self.tree(rank, section_kind).leaves:
-            names = []  # there, a rank without arrays needs no file
         else:
             names = [rank_file(rank)]
-        if not is_format_1:
-            # An index may name further files, such as that of the frozen arrays.
-            names += [other for name in names for other in self._index(name).files]
+        # An index may name further files, such as that of the frozen arrays.
+        names += [other for name in names for other in self._index(name).files]
         return [self._file(name) for name in dict.fromkeys(names)]
 
     def extents(self, rank: int, section_kind: SectionKind) -> dict[str, FileExtent]:
@@ -132,10 +119,7 @@ class CheckpointContents:
 
         It reads only the blocks that the range touches.
         """
-        return self._read_verified(extent, self.sums(extent.file))
-
-    def _read_verified(self, extent: FileExtent, sums: bytes) -> Iterator[memoryview]:
-        """Yield the bytes of ``extent`` block by block, each after it has matched ``sums``."""
+        sums = self.sums(extent.file)
         file = self._file(extent.file)
         data_end = file.bytes - file.index_bytes
         position = extent.start
@@ -174,36 +158,11 @@ class CheckpointContents:
     def _index(self, name: str) -> CheckpointFileIndex:
         if name not in self._indexes:
             file = self._file(name)
-            if self.manifest.inline is not None:  # format 1 stores no index
-                self._indexes[name] = self._index_by_reading(file)
-            else:
-                with self._open_at(file, file.bytes - file.index_bytes) as opened:
-                    self._indexes[name] = parse_index(
-                        file, _read_exactly(opened, file.index_bytes, name)
-                    )
+            with self._open_at(file, file.bytes - file.index_bytes) as opened:
+                self._indexes[name] = parse_index(
+                    file, _read_exactly(opened, file.index_bytes, name)
+                )
         return self._indexes[name]
-
-    def _index_by_reading(self, file: FileEntry) -> CheckpointFileIndex:
-        """Verify a whole file of format 1, and return the index that it would have in format 2."""
-        digest = xxhash.xxh3_64()
-        sums = bytearray()
-        with self._open_at(file, 0) as opened:
-            for start in range(0, file.bytes, BLOCK):
-                data = _read_exactly(opened, min(BLOCK, file.bytes - start), file.name)
-                digest.update(data)
-                sums += block_checksums(memoryview(data))
-        if digest.hexdigest() != file.xxh3:
-            raise checksum_error(file.name)
-        block_sums = bytes(sums)
-
-        # Find the arrays from the safetensors header. That reads the file again, so verify those
-        # bytes against the checksums that we have just computed.
-        def read(start: int, size: int) -> memoryview:
-            return _join_chunks(self._read_verified(FileExtent(file.name, start, size), block_sums))
-
-        extents = read_extents(read, file.bytes)
-        arrays = {path: (start, end - start) for path, (start, end) in extents.items()}
-        return CheckpointFileIndex(block_sums, arrays)
 
 
 def _read_exactly(file: RawIOBase | BinaryIO, size: int, name: str) -> bytes:

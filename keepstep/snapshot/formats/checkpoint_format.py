@@ -60,7 +60,7 @@ class IncompatibleCheckpoint(StateError):
 class FileEntry:
     """One file in a manifest. Checksums have 16 hex digits.
 
-    The index is the end of the file. Format 1 has only the first three fields.
+    The index is the end of the file.
     """
 
     name: str
@@ -101,18 +101,6 @@ class NodeShare:
 
 
 @dataclass(frozen=True)
-class InlineTrees:
-    """The descriptions in a manifest of format 1.
-
-    Keys of ``own`` are ranks as strings. ``where`` maps shared arrays to file names.
-    """
-
-    shared: SavedTree
-    own: dict[str, SavedTree]
-    where: dict[str, str]
-
-
-@dataclass(frozen=True)
 class CheckpointManifest:
     """Says who saved a checkpoint, and which files it has. Times are in Unix seconds."""
 
@@ -127,13 +115,8 @@ class CheckpointManifest:
     files: list[FileEntry]
     finite: bool = True  # False if a rank's metrics had stayed NaN or infinite
     ruined: bool = False  # True if NaN has spread through the arrays
-    elastic: bool = False  # in format 1, only ``inline`` has this fact
+    elastic: bool = False  # True if the scripts of all ranks passed elastic=True
     format: int = USUAL_FORMAT
-    inline: InlineTrees | None = None
-
-    def allows_elastic(self) -> bool:
-        """Whether the scripts of all ranks passed elastic=True. Raises StateError."""
-        return self.elastic if self.inline is None else allows_elastic(self.inline.own.values())
 
 
 def folder_name(step: int, attempt: int, generation: int, is_base: bool = False) -> str:
@@ -238,8 +221,7 @@ def strip_arrays(own: SavedTree) -> RankLocalState:
 
 def encode_manifest(manifest: CheckpointManifest) -> bytes:
     """Return the bytes of the manifest's file: its JSON, inside an object with its checksum."""
-    fields = {name: value for name, value in vars(manifest).items() if name != "inline"}
-    body = _canonical_json(fields | {"files": [vars(file) for file in manifest.files]})
+    body = _canonical_json(vars(manifest) | {"files": [vars(file) for file in manifest.files]})
     checksum = xxhash.xxh3_64_hexdigest(body).encode()
     return b'{"xxh3":"' + checksum + b'","manifest":' + body + b"}\n"
 
@@ -248,7 +230,7 @@ def parse_manifest(data: bytes) -> CheckpointManifest:
     """Parse a manifest.
 
     Do not trust it, because a job can write there. Raises StateError if it is damaged, forged or
-    too new.
+    of an unknown format.
     """
     try:
         outer = json.loads(data.decode())
@@ -259,12 +241,7 @@ def parse_manifest(data: bytes) -> CheckpointManifest:
             raise StateError(CHANGED_MANIFEST)
         fields = dict(body)
         fields["files"] = [FileEntry(**entry) for entry in body["files"]]
-        # Format 1 has the descriptions of its trees in the manifest, and later ones in their files.
-        inline = None
-        if body["format"] == 1:
-            own = {rank: SavedTree(**tree) for rank, tree in fields.pop("own").items()}
-            inline = InlineTrees(SavedTree(**fields.pop("shared")), own, fields.pop("where"))
-        manifest = CheckpointManifest(**fields, inline=inline)
+        manifest = CheckpointManifest(**fields)
         check_plausible(manifest)
         return manifest
     except (
@@ -279,6 +256,11 @@ def parse_manifest(data: bytes) -> CheckpointManifest:
 
 
 def check_format(number: int) -> None:
+    if number < USUAL_FORMAT:
+        raise IncompatibleCheckpoint(
+            f"the manifest has format {number}, which this version no longer reads. "
+            "Resume or export it with KeepStep 0.3"
+        )
     if number > FORMAT:
         raise IncompatibleCheckpoint(
             f"the manifest has format {number}, but this version reads only up to {FORMAT}. "
@@ -314,14 +296,13 @@ def _is_plausible(manifest: CheckpointManifest) -> bool:
         numbers += [file.bytes, file.node, file.index_bytes]
     flags = (manifest.finite, manifest.ruined, manifest.elastic)
     return (
-        manifest.format in (1, USUAL_FORMAT, FORMAT)
+        manifest.format in (USUAL_FORMAT, FORMAT)
         and _JOB_ID.fullmatch(manifest.job_id) is not None
         and max(manifest.attempt, manifest.generation) < 10**9  # as in a folder's name
         and sum(file.bytes for file in files) < 1 << 62  # the sum must fit the database too
         and len(names) == len(files)
         and all(type(file.xxh3) is str and type(file.index_xxh3) is str for file in files)
         and all(_FILE.fullmatch(name) for name in names)
-        and (manifest.inline is None or _are_trees_plausible(manifest.inline, names))
         and all(type(number) is int and 0 <= number < _LARGEST_FILE for number in numbers)
         and all(file.index_bytes <= min(file.bytes, LARGEST_MANIFEST) for file in files)
         and type(manifest.world_size) is int
@@ -330,13 +311,6 @@ def _is_plausible(manifest: CheckpointManifest) -> bool:
         and 0 <= manifest.committed_at <= _LATEST_TIME
         and all(isinstance(flag, bool) for flag in flags)
     )
-
-
-def _are_trees_plausible(inline: InlineTrees, file_names: set[str]) -> bool:
-    """Whether the trees of format 1 name only the manifest's files, and have lists of arrays."""
-    if not file_names.issuperset(inline.where.values()):
-        return False
-    return all(type(tree.leaves) is list for tree in inline.own.values())
 
 
 def _canonical_json(body: Any) -> bytes:

@@ -156,12 +156,6 @@ def test_unchanged_fits_share_a_dataset(package):
     assert_exact("dataset", [2, 8, 13], package=package, is_automatic=True, fits=((0, 2), (2, 4)))
 
 
-def test_a_state_of_release_0_2_resumes(monkeypatch):
-    state, newer = keepstep.keras.KeepStep._state, ("ends", "seed", "first_epoch", "epoch_length")
-    monkeypatch.setattr(keepstep.keras.KeepStep, "_state", lambda self: {k: v for k, v in state(self).items() if k not in newer})
-    assert_exact("arrays", [10], is_automatic=True, fits=((0, 2), (2, 3)))
-
-
 @both
 def test_mirrored_dataset(package):
     assert_exact("dataset", [9], package=package, is_mirrored=True)

@@ -57,7 +57,7 @@ def test_unexpected_state_is_refused() -> None:
         adapt([saved({}, window={"gradients": {}, "unsynced": ["model"]})], 0, [])
 
 
-# The keys that release 0.1 saves, in their order.
+# The keys in stored checkpoints, in their order.
 SAVED = {
     "parts": {"data": 3},
     "random": {"python": 7},

@@ -20,7 +20,7 @@ from orchestrator.services.jobs.results.files import JobFileReader
 from workers.checkpoint import catalog
 from workers.storage.folders import open_folder
 
-JOB = "job-sabxcbtsk2jm"
+JOB = "job-yvmfvz3wmti2"
 CHECKPOINT = f"{JOB}/checkpoints/step-000000000020.a1.g0"
 DENSE = b"[[[[[[[[]]]]]]]]," * 100_000
 
@@ -37,17 +37,16 @@ def little_memory(limit: float = 20e6) -> Iterator[None]:
 
 @pytest.fixture
 def large(tmp_path: Path) -> Path:
-    """A checkpoint of release 0.1 with large trees."""
+    """A checkpoint whose manifest has a long list of nodes."""
     folder = tmp_path / CHECKPOINT
-    shutil.copytree(Path(__file__).parents[2] / "releases/0.1/storage/jobs" / CHECKPOINT, folder)
-    parts = b'["step",%b],["lists",[%b0]],' % (json.dumps('{"step":7,"format":9}').encode(), DENSE)
-    body = (folder / MANIFEST).read_bytes()[38:-2].replace(b'["schedule",', parts + b'["schedule",', 1)
+    shutil.copytree(Path(__file__).parents[2] / "releases/0.3/storage/jobs" / CHECKPOINT, folder)
+    body = (folder / MANIFEST).read_bytes()[38:-2].replace(b'"nodes":[', b'"nodes":[' + DENSE, 1)
     (folder / MANIFEST).write_bytes(b'{"xxh3":"%b","manifest":%b}\n' % (xxhash.xxh3_64_hexdigest(body).encode(), body))
     return folder
 
 
 @pytest.mark.slow
-def test_a_large_manifest_of_format_1_opens_with_little_memory(large: Path, tmp_path: Path) -> None:
+def test_a_large_manifest_opens_with_little_memory(large: Path, tmp_path: Path) -> None:
     stored = StoredCheckpoints()
     (parsed,) = catalog.list_checkpoints(str(tmp_path / JOB))
     with little_memory():
@@ -59,7 +58,7 @@ def test_a_large_manifest_of_format_1_opens_with_little_memory(large: Path, tmp_
 
 def test_a_large_manifest_is_damaged_if_changed_but_not_if_reformatted(large: Path) -> None:
     text = (large / MANIFEST).read_bytes()
-    (large / MANIFEST).write_bytes(text.replace(b"lists", b"lusts"))
+    (large / MANIFEST).write_bytes(text.replace(b"nodes", b"notes"))
     assert "checksum" in str(StoredCheckpoints().verify(str(large)))
     (large / MANIFEST).write_bytes(text.replace(b":", b": ", 1))
     with pytest.raises(Unavailable, match="original file"):

@@ -1,9 +1,8 @@
-"""What a checkpoint's files promise: any range is verified alone, a damaged slot never gets in, and format 1 stays readable."""
+"""What a checkpoint's files promise: any range is verified alone, and a damaged slot never gets in."""
 
 from __future__ import annotations
 
 import json
-import shutil
 import zlib
 from dataclasses import replace
 from pathlib import Path
@@ -18,24 +17,18 @@ import keepstep
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
 from keepstep.snapshot.formats.blocks import BLOCK
-from keepstep.snapshot.formats.checkpoint_format import FileEntry
+from keepstep.snapshot.formats.checkpoint_format import FileEntry, IncompatibleCheckpoint, parse_manifest
 from keepstep.snapshot.formats.file_index import parse_index
 from keepstep.snapshot.formats.slots import SectionKind, list_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
-from tests.keepstep.local_runs import flip_in_slot, staged, store_checkpoint
-from tests.keepstep.warm import Warm
+from tests.keepstep.local_runs import flip_in_slot, store_checkpoint
 from workers.checkpoint import pinned_snapshots, writer
-from workers.checkpoint.archive import stream_archive
-from workers.checkpoint.catalog import inspect_checkpoint, list_checkpoints, open_contents, read_manifest, verify_checkpoint
-from workers.checkpoint.damage import corrupt_byte
+from workers.checkpoint.catalog import list_checkpoints, open_contents, read_manifest
 from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.storage.folders import open_folder
 
 WEIGHTS = np.arange(4 * BLOCK // 8, dtype=np.float64)
-# Release 0.1 wrote it from `train_sharded.py 3 fsdp elastic` on three ranks, which printed this hash of its state.
-OLD = Path(__file__).parents[1] / "format_1/step-000000000003.a1.g0"
-OLD_STATE = "94025b9b7bd487f33e22435a4faeb338d242ed5efb8efdfefc595ca2255cc557"
 
 
 def snapshot(shm: Path, ranks: int = 1) -> None:
@@ -130,21 +123,6 @@ def test_a_forged_index_is_refused(text: bytes) -> None:
         parse_index(FileEntry("rank-0.safetensors", 100 + len(index), "", 0, len(index), xxhash.xxh3_64_hexdigest(index)), index)
 
 
-def test_format_1_is_verified_downloaded_and_loaded(tmp_path: Path) -> None:
-    (tar := tmp_path / "old.tar").write_bytes(b"".join(stream_archive(str(OLD))[1]))
-    assert (verify_checkpoint(str(tar)), inspect_checkpoint(str(tar), 2)) == (None, 3)
-    rows = [load_file(OLD / f"rank-{rank}.safetensors")["own/parts/model/0.weight/pieces/0/1"] for rank in range(3)]
-    np.testing.assert_equal(load_file(keepstep.load(tar).export(tmp_path))["0.weight"], np.concatenate(rows))
-    damaged = str(shutil.copytree(OLD, tmp_path / OLD.name))
-    corrupt_byte(damaged)
-    assert "does not match its checksum" in str(verify_checkpoint(damaged))
-    with pytest.raises(StateError, match="does not match its checksum"):
-        keepstep.load(damaged).read()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("ranks", [3, 2])
-def test_format_1_is_restored_and_resized(warm: Warm, shm: Path, ranks: int) -> None:
-    folder, restore = staged(shm, str(OLD), 3, ranks)
-    outputs = warm.run(folder, ranks, "train_sharded.py 3 fsdp elastic", [0] * ranks, restore)
-    assert outputs[0]["restored=3"] == f"found={OLD_STATE}"
+def test_an_older_format_is_incompatible_and_not_damaged() -> None:
+    with pytest.raises(IncompatibleCheckpoint):
+        parse_manifest(b'{"manifest": {"format": 1}}')
