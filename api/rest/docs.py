@@ -21,7 +21,7 @@ from pydantic import TypeAdapter
 
 from api.http import threads
 from api.rest import examples
-from api.rest.openapi import apply_public_names, describe_fields
+from api.rest.openapi import describe_fields, name_enums
 from api.rest.routes import jobs, join, live_inspection, nodes, profiles, projects, receivers, users
 from keepstep.schemas import Problem
 
@@ -88,7 +88,7 @@ def build_openapi(app: FastAPI) -> dict[str, Any]:
     This adds what FastAPI cannot see: the token, and the models of bodies that routes read
     themselves.
     """
-    schema = apply_public_names(
+    schema = name_enums(
         get_openapi(
             title=app.title, version=app.version, description=app.description, routes=app.routes
         )

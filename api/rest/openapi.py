@@ -1,12 +1,9 @@
-"""Completes what FastAPI says about the answers in OpenAPI: descriptions of fields, and names of
-schemas and enums.
-"""
+"""Completes what FastAPI says about the answers in OpenAPI: descriptions of fields, and enums."""
 
 from __future__ import annotations
 
 import ast
 import inspect
-import re
 from collections.abc import Iterator
 from functools import cache
 from itertools import pairwise
@@ -51,37 +48,15 @@ ENUMS = (
 )
 _ENUM_NAMES = {frozenset(enum): enum.__name__ for enum in ENUMS}
 _ANSWER_TYPES = {name: kind for name, kind in vars(schemas).items() if is_typeddict(kind)}
-# Most answers get the suffix Out, because a section of the job spec may have the same name.
-_NAMES_WITHOUT_SUFFIX = {
-    "CheckpointProgress",
-    "CheckResult",
-    "FieldProblem",
-    "GpuUsage",
-    "NodeRef",
-    "Problem",
-    "StepShares",
-    "Usage",
-    "WarmUsage",
-}
-_SUFFIXED = re.compile(
-    rf"(?<![A-Za-z])({'|'.join(_ANSWER_TYPES.keys() - _NAMES_WITHOUT_SUFFIX)})(?![A-Za-z])"
-)
 
 
-def apply_public_names(document: dict[str, Any]) -> dict[str, Any]:
-    """Return FastAPI's OpenAPI document with the public names of schemas, such as "JobOut".
-
-    Each inline list of literals becomes a reference to the enum with those values.
-    """
-    schemas = document["components"]["schemas"]
-    named = {
-        _public_name(name): _link_schemas(schema) | {"title": _public_name(schema["title"])}
-        for name, schema in schemas.items()
-    }
+def name_enums(document: dict[str, Any]) -> dict[str, Any]:
+    """Return FastAPI's OpenAPI document with references to enums in place of their literals."""
+    named = _link_enums(document["components"]["schemas"])
     # Add the schemas of the enums, which those references point to.
     named |= {enum.__name__: TypeAdapter(enum).json_schema() for enum in ENUMS}
     return document | {
-        "paths": _link_schemas(document["paths"]),
+        "paths": _link_enums(document["paths"]),
         "components": {"schemas": dict(sorted(named.items()))},
     }
 
@@ -92,31 +67,24 @@ def describe_fields(schemas: dict[str, Any]) -> None:
     pydantic could do that, but it skips inherited fields, and would parse at every start.
     """
     for name, answer_type in _ANSWER_TYPES.items():
-        schema = schemas.get(_public_name(name))
+        schema = schemas.get(name)
         if schema is None:  # this type is only a base of others
             continue
         for field, text in _list_field_docstrings(answer_type):
             schema["properties"][field]["description"] = text
 
 
-def _public_name(name: str) -> str:
-    return _SUFFIXED.sub(r"\1Out", name)
-
-
-def _link_schemas(part: Any) -> Any:
-    """Copy a part of the OpenAPI document, so that it refers to enums and to public names."""
+def _link_enums(part: Any) -> Any:
+    """Copy a part of the OpenAPI document, so that it refers to enums."""
     if isinstance(part, list):
-        return [_link_schemas(each) for each in part]
+        return [_link_enums(each) for each in part]
     if not isinstance(part, dict):
         return part
     enum_name = _ENUM_NAMES.get(frozenset(part.get("enum", ())))
     if enum_name:  # these literals are exactly the values of that enum
         other_keywords = {key: part[key] for key in part.keys() - {"enum", "type", "title"}}
         return other_keywords | {"$ref": f"#/components/schemas/{enum_name}"}
-    return {
-        key: _public_name(value) if key == "$ref" else _link_schemas(value)
-        for key, value in part.items()
-    }
+    return {key: _link_enums(value) for key, value in part.items()}
 
 
 def _list_field_docstrings(typed_dict: Any) -> Iterator[tuple[str, str]]:

@@ -93,7 +93,7 @@ def _bind_guard(guard: socket.socket, address: tuple[str, int]) -> None:
         # kernel may let later ones bind without checking for a conflict.
         guard.bind(address)
     except OSError:
-        # Closed connections of an older release may still hold the port. Use the option just for
+        # Closed connections of another program may still hold the port. Use the option just for
         # this bind, because it would also let other users bind there.
         guard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, True)
         guard.bind(address)

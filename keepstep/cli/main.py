@@ -236,8 +236,6 @@ COMMANDS: list[Callable[..., None]] = [
     accounts.audit,
     reports.report,
 ]
-# Their names in release 0.2.
-HIDDEN_ALIASES: list[Callable[..., None]] = [costs.ledger, watch.attempts, watch.ranks, nodes.nodes]
 SERVER_COMMANDS = (
     "up",
     "down",
@@ -254,8 +252,6 @@ SERVER_COMMANDS = (
 
 for command in COMMANDS:
     app.command(command.__name__)(command)
-for command in HIDDEN_ALIASES:
-    app.command(command.__name__, hidden=True)(command)
 app.command("run", cls=ProgramCommand)(run.run)
 app.command("exec", cls=ProgramCommand)(live.exec_command)
 app.command("set")(jobs.set_job)

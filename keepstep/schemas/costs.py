@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from typing_extensions import TypedDict
 
-from keepstep.schemas.formats import SchemaKeywords, Time
+from keepstep.schemas.formats import Time
 from keepstep.schemas.jobs import Outcome
 
 
@@ -81,8 +79,6 @@ class Ledger(Totals):
     """Time spent waiting for nodes. It costs nothing."""
     suspended_seconds: float
     """Time spent suspended. It costs nothing."""
-    ettr: Annotated[float | None, SchemaKeywords(deprecated=True)]
-    """Deprecated: use `goodput` and `queued_seconds`."""
     verdict: Verdict
     """What limits the speed of the job's steps."""
     attempts: list[AttemptTotals]

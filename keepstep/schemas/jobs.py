@@ -161,7 +161,7 @@ class Job(TypedDict):
     """A limit of the job's strategy or resources that your script must respect. May be empty."""
     project: str
     user: str
-    """Who submitted it. Empty for jobs of version 0.1."""
+    """Who submitted it."""
     preemptible: bool
     """Whether KeepStep may stop it for another job now. With `preemptible: auto`, it must first
     show that it can resume.

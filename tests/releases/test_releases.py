@@ -1,4 +1,4 @@
-"""This version opens what each release left on disk, and gives the same answers. tests/cluster/server/test_restore.py resumes a job."""
+"""This version opens what each release left on disk, and gives the same answers. tests/cluster/server/test_upgrade.py resumes a job."""
 
 from __future__ import annotations
 
@@ -22,13 +22,14 @@ from workers.checkpoint import catalog
 
 pytestmark = pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
 CLOCK_FIELDS = {"suspended_seconds", "used"}  # of answers; they change while a job waits, as its restarts leave the window of a budget
+REMOVED_FIELDS = {"ettr"}  # the changelog names what replaces each
 ADVICE = ("largest_waste.message", ".next_step")  # each release words these itself
 
 
 def lost(old: Any, new: Any, path: str = "") -> Iterator[str]:
     """Yield the values of an old answer that the new one lacks or has changed. It may have more fields."""
     if isinstance(old, dict) and isinstance(new, dict):
-        for key in old.keys() - CLOCK_FIELDS:
+        for key in old.keys() - CLOCK_FIELDS - REMOVED_FIELDS:
             yield from lost(old[key], new.get(key, "<missing>"), f"{path}.{key}")
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         for index, pair in enumerate(zip(old, new, strict=True)):

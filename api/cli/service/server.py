@@ -28,8 +28,6 @@ from orchestrator.settings import ServerSettings
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import describe_owner, is_own
 
-FOLDER_OF_OLD_UNITS = Path("/var/lib/keepstep/server")  # release 0.2
-
 
 def choose_state_dir(state_dir_option: Path | None) -> Path:
     """Return the service's state folder.
@@ -44,18 +42,17 @@ def choose_state_dir(state_dir_option: Path | None) -> Path:
             f"{describe_owner(folder.resolve())}; {_explain_takeover(folder)}"
         )
     # The service would start empty in root's default folder. Look for an earlier installation in
-    # the home of the user who ran sudo, and where release 0.2 kept it.
+    # the home of the user who ran sudo.
     if explicit_dir is None and not _had_server(folder):
         sudo_user_dir = Path(
             os.path.expanduser(f"~{os.environ.get('SUDO_USER', '')}/.local/state/keepstep")
         )
-        for other in (sudo_user_dir, FOLDER_OF_OLD_UNITS):
-            if _had_server(other):
-                raise SettingsError(
-                    f"--service: would start without the jobs and history in {other}. "
-                    f"To keep them, {_explain_takeover(other)}. "
-                    f"To start empty, add `--state-dir {folder}`"
-                )
+        if _had_server(sudo_user_dir):
+            raise SettingsError(
+                f"--service: would start without the jobs and history in {sudo_user_dir}. "
+                f"To keep them, {_explain_takeover(sudo_user_dir)}. "
+                f"To start empty, add `--state-dir {folder}`"
+            )
     return folder
 
 
@@ -65,8 +62,6 @@ def _had_server(folder: Path) -> bool:
 
 def _explain_takeover(folder: Path) -> str:
     """Return the steps that hand an existing state folder over to the service."""
-    if folder == FOLDER_OF_OLD_UNITS:
-        return "see 'Coming from release 0.2' in docs/how-to/several-machines.md"
     path = shlex.quote(str(folder))
     return (
         f"run `keepstep down` without sudo, then `sudo chown -R root: {path}`, "

@@ -54,7 +54,6 @@ def serialize_ledger(ledger: JobLedger, currency: str | None) -> schemas.Ledger:
         "largest_waste": None if waste is None else _serialize_verdict(waste),
         "queued_seconds": round(ledger.waits.queued_s, DIGITS),
         "suspended_seconds": round(ledger.waits.suspended_s, DIGITS),
-        "ettr": _goodput_with_queue(ledger),
         "verdict": _serialize_verdict(ledger.verdict),
         "attempts": [
             _serialize_attempt(attempt, serialize_totals(totals, currency))
@@ -76,15 +75,6 @@ def serialize_idle_report(report: IdleGpuReport) -> schemas.IdleReport:
         "unknown_seconds": round(report.unknown_s, DIGITS),
         "days": days,
     }
-
-
-def _goodput_with_queue(ledger: JobLedger) -> float | None:
-    """Return the job's goodput if its time in the queue counts as lost too (the ETTR)."""
-    goodput = ledger.totals.goodput()
-    if not goodput:  # it is unknown or 0
-        return goodput
-    held_s = ledger.totals.held_s
-    return goodput * held_s / (held_s + ledger.waits.queued_s)
 
 
 def _serialize_idle(idle: IdleGpuTime) -> schemas.Idle:

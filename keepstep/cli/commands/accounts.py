@@ -112,8 +112,8 @@ def _describe_user(account: User) -> str:
 
 
 def _show_warning(changed: ChangedUser) -> None:
-    warning = changed.get("warning")
-    if warning:  # older servers send none
+    warning = changed["warning"]
+    if warning:
         show.print_remark(f"warning: {warning}")
 
 

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TextIO
 
 import typer
 
-from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
+from keepstep.cli.commands.options import AsJson, StateDir, connect
 from keepstep.cli.output import show
 from keepstep.client.errors import BadInput
 from keepstep.common.formatting.ledger_buckets import BUCKETS, FAILURES, OVERHEAD, TIMED, ShareBasis
@@ -37,7 +38,7 @@ CSV_FIELDS = (
 )
 
 
-def ledger(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def _show_ledger(job: str, as_json: bool, state_dir: Path | None) -> None:
     """Show what a job cost, what was wasted, and what to change."""
     with connect(state_dir) as client:
         job_ledger = client.ledger(job)
@@ -106,7 +107,7 @@ def usage(
                 "--group-by, --from, --to, --limit and --csv work only for all jobs; "
                 "leave them out, or leave out JOB"
             )
-        ledger(job, as_json, state_dir)
+        _show_ledger(job, as_json, state_dir)
         return
     if as_csv and as_json:
         raise BadInput("--csv: cannot be combined with --json; choose one")
@@ -141,8 +142,8 @@ def usage(
 
 def _print_idle_days(report: UsageReport) -> None:
     """Print each day's idle GPU time, if the cluster had GPUs."""
-    idle = report.get("idle")  # older servers do not send it
-    if not idle or not idle["capacity_gpu_hours"]:
+    idle = report["idle"]
+    if not idle["capacity_gpu_hours"]:
         return
     print()
     rows = [
@@ -158,9 +159,7 @@ def _print_idle_days(report: UsageReport) -> None:
 
 def _idle_facts(report: UsageReport) -> Iterator[tuple[str, str]]:
     """Yield the line about idle GPUs as (label, text), or nothing for a cluster without GPUs."""
-    idle = report.get("idle")
-    if not idle:  # older servers do not send it
-        return
+    idle = report["idle"]
     # Jobs have used GPUs, so the cluster had some, but the server has not recorded them.
     if not idle["recorded_seconds"] and report["total"]["gpu_hours"]:
         yield "idle GPUs", "unknown, because the server has no record of the nodes for this time"

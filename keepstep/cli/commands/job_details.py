@@ -101,8 +101,8 @@ def _describe_times(job: Job) -> FactRows:
     for label, at in past_times.items():
         if at:
             yield label, f"{show.format_time(at)} ({show.format_age(at)} ago)"
-    # This is set if a cost limit will stop the job before its goal. An older server lacks it.
-    cost_stop = job.get("cost_stop")
+    # This is set if a cost limit will stop the job before its goal.
+    cost_stop = job["cost_stop"]
     end_label = "will stop" if cost_stop else "will end"
     future_times = {"will start": job["estimated_start_at"], end_label: job["estimated_end_at"]}
     for label, at in future_times.items():
@@ -134,10 +134,9 @@ def _describe_recovery(job: Job) -> FactRows:
     if saving:
         percent = 100 * saving["bytes"] // max(1, saving["total_bytes"])
         yield "saving", f"step {saving['step']:,}, {percent} % written"
-    # An older server sends neither of these.
-    losses = {"if a rank fails": job.get("rank_loss"), "if a node fails": job.get("node_loss")}
+    losses = {"if a rank fails": job["rank_loss"], "if a node fails": job["node_loss"]}
     # For a job without protection, the line "protection" already says what a failure costs.
-    if job.get("protection") != "none":
+    if job["protection"] != "none":
         for label, loss in losses.items():
             if loss:
                 shares_machine = loss.get("shares_machine", False)

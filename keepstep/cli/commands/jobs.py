@@ -224,7 +224,7 @@ def retry(
 
 def show_plan_warnings(job_plan: Plan, loaded: LoadedJobSpec) -> None:
     """Print the server's warnings, and then advice on the job file."""
-    for warning in job_plan.get("warnings", []):  # an older server sends none
+    for warning in job_plan["warnings"]:
         show.print_remark(f"warning: {warning}")
     _print_spec_advice(loaded)
 
@@ -233,9 +233,9 @@ def _show_choices(answer: Job | Plan, as_json: bool, guessed: dict[str, str] | N
     """Print the values that KeepStep chose for fields that the spec left out, and its caveat.
 
     A caveat is a limit that the user's script must respect. ``guessed``: the values that this
-    client chose. An older server sends neither values nor a caveat.
+    client chose.
     """
-    chosen = (guessed or {}) | answer.get("chosen", {})
+    chosen = (guessed or {}) | answer["chosen"]
     if chosen and not as_json:
         show.print_remark(f"chose {format_settings(chosen)}; change that with --set FIELD=VALUE")
         if chosen.get("resources.processes_per_node", 1) != 1:
@@ -243,7 +243,7 @@ def _show_choices(answer: Job | Plan, as_json: bool, guessed: dict[str, str] | N
                 "each rank runs your script. If it starts its own processes or uses all GPUs, "
                 "set resources.processes_per_node=1"
             )
-    if answer.get("caveat"):
+    if answer["caveat"]:
         show.print_remark(answer["caveat"])
 
 
@@ -331,7 +331,7 @@ def _print_and_follow(
     if wait_for:
         _wait_and_exit(client, job, timeout=None, as_json=as_json, quiet=True)
     elif not detach:
-        if job.get("members"):  # it is a sweep or a study
+        if job["members"]:  # it is a sweep or a study
             final_state: str = reports.follow_experiment(client, job, as_json)["state"]
         else:
             final_state = follow_logs(client, job, as_json=as_json)
@@ -442,8 +442,8 @@ def _print_job_table(jobs: Sequence[Job]) -> None:
 
 def _format_step(job: Job) -> int | str | None:
     """Return the job's step. For a sweep or a study, return how many members have ended."""
-    members = job.get("members")
-    if not members:  # an older server has no such field
+    members = job["members"]
+    if not members:
         return job["step"]
     active = sum(count for state, count in members["states"].items() if state not in FINAL)
     return f"{members['started'] - active}/{members['total']} jobs"
@@ -453,9 +453,8 @@ def _format_eta(job: Job) -> str | None:
     """Return the time until the job's cost limit stops it, until it starts, or until it ends."""
     start = job["estimated_start_at"]
     end = job["estimated_end_at"]
-    # ``cost_stop`` is set if a cost limit will stop the job before its last step. An older server
-    # has no such field.
-    if end and job.get("cost_stop"):
+    # ``cost_stop`` is set if a cost limit will stop the job before its last step.
+    if end and job["cost_stop"]:
         return f"max_cost in {show.format_time_until(end)}"
     if start:
         return f"starts in {show.format_time_until(start)}"
@@ -480,7 +479,7 @@ def get(
     if ranks and attempts:
         raise BadInput("--ranks: cannot be combined with --attempts; choose one")
     if ranks or attempts:
-        print_list = watch.ranks if ranks else watch.attempts
+        print_list = watch.show_ranks if ranks else watch.show_attempts
         print_list(job, as_json, state_dir)
         return
     client = connect(state_dir)

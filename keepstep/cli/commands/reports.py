@@ -52,7 +52,7 @@ def print_report(client: Client, findings: Report, html: Path | None, as_json: b
         show.print_json({**findings["data"], **findings})
     else:
         _print_tables(findings)
-        _print_bars(findings.get("bars", []))  # a server of release 0.2 sends none
+        _print_bars(findings["bars"])
         _print_conclusion(findings)
     if html is not None:
         try:

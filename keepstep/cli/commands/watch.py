@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -231,7 +232,7 @@ def _print_incident_remarks(items: Sequence[Incident]) -> None:
     verified = [incident for incident in items if incident.get("verification")]
     if verified:
         show.print_line(_describe_verification(verified[-1]))
-    advised = [incident for incident in items if incident.get("advice")]  # older servers give none
+    advised = [incident for incident in items if incident["advice"]]
     if advised:
         newest = advised[-1]
         show.print_line(
@@ -242,7 +243,7 @@ def _print_incident_remarks(items: Sequence[Incident]) -> None:
         show.print_line(text)
 
 
-def attempts(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def show_attempts(job: str, as_json: bool, state_dir: Path | None) -> None:
     """Show a job's attempts: where each ran and how it ended."""
     items = connect(state_dir).attempts(job)
     if as_json:
@@ -265,7 +266,7 @@ def attempts(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -
         )
 
 
-def ranks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
+def show_ranks(job: str, as_json: bool, state_dir: Path | None) -> None:
     """Show a job's training processes."""
     items = connect(state_dir).ranks(job)
     if as_json:
@@ -375,7 +376,7 @@ def _format_lost_time(items: Sequence[Incident]) -> str | None:
 
 def _lower_bound_prefix(items: Sequence[Incident], summed_count: int) -> str:
     """Return "at least " if a sum covers only some incidents, or a figure is a lower bound."""
-    has_lower_bound = any(i.get("at_least") for i in items)  # an older server has no such field
+    has_lower_bound = any(i["at_least"] for i in items)
     return "at least " if summed_count < len(items) or has_lower_bound else ""
 
 

@@ -24,7 +24,7 @@ from keepstep.cli.output.layout import (
 )
 from keepstep.cli.output.terminal import RESET, escape_controls, raw_stream
 from keepstep.common.formatting.units import format_bytes, format_duration
-from keepstep.reasons import CONTROL, RECURRING, mark_if_from_job
+from keepstep.reasons import RECURRING, mark_if_from_job
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -234,7 +234,7 @@ def print_closing_remarks(job: Job) -> None:
     """Print the warnings of an ended job to stderr, and then what to do next."""
     for text in format_warnings(job["warnings"]):
         print_remark(f"warning: {text}")
-    if job.get("next_step"):  # an older server gives none
+    if job["next_step"]:
         print_remark(f"next step: {job['next_step']}")
 
 
@@ -279,17 +279,16 @@ def format_warnings(warnings: Sequence[Mapping[str, Any]]) -> list[str]:
 
 def format_message(job: Mapping[str, Any]) -> str:
     """Return the job's message, marked with its source unless KeepStep itself wrote it."""
-    # An older server sends no source.
-    return mark_if_from_job(job["message"], job.get("message_source", CONTROL))
+    return mark_if_from_job(job["message"], job["message_source"])
 
 
 def format_protection(job: Mapping[str, Any]) -> str:
     """Return the job's level of protection, such as "snapshots".
 
     A lower level also gets its cost, reason and remedy. The text is empty until the level is
-    known, and from an older server.
+    known.
     """
-    level: str = job.get("protection") or ""
+    level: str = job["protection"] or ""
     if level in ("", "snapshots"):
         return level
     explanation = ". ".join(filter(None, (job["protection_reason"], job["protection_remedy"])))

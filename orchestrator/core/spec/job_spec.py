@@ -37,7 +37,7 @@ from orchestrator.core.spec.experiments import After, Study, Sweep
 from orchestrator.core.spec.inputs import InputLocation, InputName
 from orchestrator.core.spec.runtime import Runtime
 from orchestrator.core.spec.sections import (
-    Checkpoint,
+    CheckpointSettings,
     Hidden,
     Resources,
     Restart,
@@ -219,8 +219,8 @@ class JobSpec(SpecSection):
         validate_default=True,
         description="Nodes, processes, GPUs, CPU cores and memory.",
     )
-    checkpoint: Checkpoint = Field(
-        default_factory=Checkpoint, description="Snapshots and checkpoints."
+    checkpoint: CheckpointSettings = Field(
+        default_factory=CheckpointSettings, description="Snapshots and checkpoints."
     )
     restart: Restart = Field(
         default_factory=Restart,

@@ -227,7 +227,7 @@ class Roles(SpecSection):
         return tuple(role for role, count in self for _ in range(count))
 
 
-class Checkpoint(SpecSection):
+class CheckpointSettings(SpecSection):
     storage: str | None = Field(
         default=None,
         min_length=1,

@@ -69,7 +69,7 @@ def explain_missing(spec: JobSpec, script: str, files: Collection[str]) -> Missi
         return None
     # Keep the message short.
     script = script[:300]
-    if spec.bundle is None:  # programs and older clients plan a job without its code
+    if spec.bundle is None:  # a program may plan a job without its code
         return MissingScript(
             f"the job has no code, so it will not find {script}; {SEND_CODE}", refuses=False
         )

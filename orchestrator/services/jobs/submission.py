@@ -100,7 +100,7 @@ class SubmissionService(ScopedService):
         # Unlike a plan, a submission fails if the checkpoint is in code that is not uploaded yet.
         origin = self._validator.starts_from(spec, planning=False)
         now = self._clock.now()
-        # Check this last, because older clients upload the code when nothing else is wrong.
+        # Check this last, so that a client need upload the code only if nothing else is wrong.
         self._validator.check_bundle(spec)
         # The stored spec keeps only the names of its secrets.
         spec, secret_values = split_secret_values(spec)

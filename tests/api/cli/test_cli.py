@@ -228,7 +228,7 @@ def test_errors_say_what_to_do(server: Running, tmp_path: Path) -> None:
         assert (done.returncode, done.stderr) == (2, f"error: no job has the id or name {name!r}; `keepstep ls` lists them\n")
     down = keepstep("ls", KEEPSTEP_SERVER="http://127.0.0.1:9")
     assert (down.returncode, "keepstep up" in down.stderr) == (2, True)
-    assert "cluster" in keepstep("nodes").stderr or "ray" in keepstep("nodes").stderr
+    assert "cluster" in keepstep("node", "list").stderr or "ray" in keepstep("node", "list").stderr
     assert keepstep("logs", "x", "--tail", "many").returncode == 2
     assert keepstep("submit", "-f", str(tmp_path / "none.yaml")).returncode == 2
 

@@ -126,13 +126,6 @@ def test_a_study_shows_the_choices_and_warnings_of_its_plan(tmp_path: Path) -> N
     assert "will not find a.py" in said
 
 
-def test_plan_reads_the_answer_of_an_older_server(server: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    file = job_file(tmp_path)
-    older = {name: value for name, value in Client().plan(file).items() if name not in ("chosen", "warnings")}
-    monkeypatch.setattr(Client, "plan", lambda *_: older)
-    assert keepstep("plan", str(file)).returncode == 0
-
-
 @pytest.mark.parametrize("command", ["", "run", "exec", "node", "node drain"])
 def test_short_help(command: str) -> None:
     assert keepstep(*command.split(), "-h").stdout.startswith("Usage:")
@@ -145,13 +138,6 @@ def test_short_help(command: str) -> None:
 def test_an_unknown_command_gets_one_suggestion(word: str, suggested: str) -> None:
     done = keepstep(word)
     assert (done.returncode, re.findall(r"`keepstep (.+?)`", done.stderr)) == (2, [suggested])
-
-
-@pytest.mark.parametrize(("old", "new"), [("ranks", "get --ranks"), ("attempts", "get --attempts"), ("ledger", "usage")])
-def test_old_commands_are_hidden_aliases(failed: str, old: str, new: str) -> None:
-    done = keepstep(old, failed)
-    assert (done.returncode, done.stdout) == (0, keepstep(*new.split(), failed).stdout)
-    assert f"\n  {old} " not in keepstep("--help").stdout
 
 
 @pytest.mark.usefixtures("server")

@@ -39,7 +39,7 @@ def see_nodes(server: Running, cluster: SimCluster) -> None:
 def test_nodes_show_their_type(server: Running, cluster: SimCluster, visitor: Visitor) -> None:
     see_nodes(server, cluster)
     assert [node["gpu_type"] for node in Client().nodes()] == ["NVIDIA H100 80GB HBM3", None]
-    for text in (keepstep("nodes").stdout, keepstep("node", "get", "node0").stdout, visitor.get("/nodes/node0").text):
+    for text in (keepstep("node", "list").stdout, keepstep("node", "get", "node0").stdout, visitor.get("/nodes/node0").text):
         assert "NVIDIA H100 80GB HBM3" in text
         assert "rack=r1" in text
     assert "NVIDIA H100 80GB HBM3" in visitor.get("/nodes").text
@@ -122,7 +122,7 @@ def test_a_dead_gpu_is_not_free_and_the_head_is_not_counted(server: Running, clu
     nodes = [*cluster.nodes(), make.node("head", cpus=0, head=True)]
     reports = {"node0": HealthReport((replace(fault(), subject="GPU 1"),), "", now)}
     store.save(plan_nodes(NodePlanInput(store.records(), nodes, reports=reports), now), None)
-    assert "0/4 (1 faulty)" in keepstep("nodes").stdout
+    assert "0/4 (1 faulty)" in keepstep("node", "list").stdout
     page = visitor.get("/nodes").text
     assert "1 of 2 nodes needs you" in page
     assert "1 node is fine" in page

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from typing_extensions import is_typeddict
+
 from api.rest.serializers.jobs import serialize_rank
 from api.rest.serializers.nodes import MAX_HISTORY_EVENTS
+from keepstep import schemas as answers
 from keepstep.protocol.report import ErrorReport
 from orchestrator.adapters.storage.log_search import MAX_CHARACTERS
 from orchestrator.core.spec.errors import MAX_PROBLEMS
+from orchestrator.core.spec.job_spec import JobSpec
 from tests.api.conftest import Running
 from workers.contract.messages import RankReport, RankState
 from workers.contract.timesheet import Bucket
@@ -21,20 +25,27 @@ def test_a_ranks_exception_is_shown_as_text() -> None:
 def test_openapi_has_the_docstrings_of_fields_and_their_figures_are_true(server: Running) -> None:
     schemas = server.http.get("/openapi.json").json()["components"]["schemas"]
     for name, field, words in (
-        ("LedgerOut", "buckets", ", ".join(Bucket)),
-        ("NodeOut", "history", f"newest {MAX_HISTORY_EVENTS} events"),
-        ("ClusterOut", "history", f"newest {MAX_HISTORY_EVENTS} alarms"),
-        ("LogLineOut", "text", f"{MAX_CHARACTERS} characters"),
+        ("Ledger", "buckets", ", ".join(Bucket)),
+        ("Node", "history", f"newest {MAX_HISTORY_EVENTS} events"),
+        ("Cluster", "history", f"newest {MAX_HISTORY_EVENTS} alarms"),
+        ("LogLine", "text", f"{MAX_CHARACTERS} characters"),
         ("Problem", "errors", f"at most {MAX_PROBLEMS}."),
-        ("IncidentCostOut", "class", "restart budget"),
+        ("IncidentCost", "class", "restart budget"),
     ):
         assert words in schemas[name]["properties"][field]["description"], name
-    assert schemas["JobOut"]["properties"]["created_at"]["format"] == "date-time"
-    assert "every_steps" in schemas["Checkpoint"]["properties"]
+    assert schemas["Job"]["properties"]["created_at"]["format"] == "date-time"
+    assert "every_steps" in schemas["CheckpointSettings"]["properties"]
 
 
 def test_every_literal_of_an_answer_has_the_values_of_its_enum(server: Running) -> None:
     """A literal that matches no enum stays inline."""
     schemas = server.http.get("/openapi.json").json()["components"]["schemas"]
-    fields = {(name, field): of for name in schemas if name.endswith("Out") for field, of in schemas[name]["properties"].items()}
-    assert [key for key, schema in fields.items() if "'enum'" in str(schema)] == [("ConditionOut", "owner"), ("JobOut", "kind")]
+    fields = {
+        (name, field): of for name in schemas if is_typeddict(vars(answers).get(name)) for field, of in schemas[name]["properties"].items()
+    }
+    assert [key for key, schema in fields.items() if "'enum'" in str(schema)] == [("Condition", "owner"), ("Job", "kind")]
+
+
+def test_no_section_of_the_job_spec_has_the_name_of_an_answer() -> None:
+    """OpenAPI has one namespace for both."""
+    assert JobSpec.model_json_schema()["$defs"].keys() & vars(answers).keys() == set()

@@ -129,7 +129,7 @@ def test_server_whose_cluster_cannot_be_had_back_says_so_and_still_ends(environm
     headers = {"Authorization": f"Bearer {(tmp_path / 'state' / 'token').read_text().strip()}"}
     while "2 tries, last error" not in str(httpx.get(f"{address}/readyz", headers=headers, trust_env=False).json()["cluster_problem"]):
         time.sleep(0.1)
-    nodes = keepstep(environment, "nodes")
+    nodes = keepstep(environment, "node", "list")
     assert "cannot reach Ray" in nodes.stdout or "the processes of its head have ended (" in nodes.stderr  # if no pass saw the nodes
     assert httpx.get(f"{address}/readyz", trust_env=False).status_code == 200
     server.send_signal(signal.SIGINT)

@@ -35,7 +35,7 @@ def test_the_figures_of_a_job(used: Running) -> None:
     for figures in (found, *found["attempts"], client.Client().usage()["items"][0]):
         assert {name: figures[name] for name in expected} == pytest.approx(expected)
         assert (sum(figures["buckets"].values()), figures["largest_waste"]["kind"]) == (36000, "data_wait")
-    assert (found["queued_seconds"], found["ettr"]) == (600, pytest.approx(25200 / 36600))
+    assert found["queued_seconds"] == 600
     assert 'keepstep_cost{bucket="unmeasured",currency="USD"} 6.0' in used.http.get("/metrics").text
 
 
@@ -50,7 +50,7 @@ def test_the_guide_shows_what_the_commands_print(used: Running) -> None:
 
 def test_missing_prices_are_named(used: Running) -> None:
     found = client.Client().ledger("plain")
-    assert [found[name] for name in ("cost", "cost_of_failures", "currency", "goodput", "ettr")] == [None] * 5
+    assert [found[name] for name in ("cost", "cost_of_failures", "currency", "goodput")] == [None] * 4
     assert "1.00 GPU hours (5.0 %)" in keepstep("ledger", "resnet").stdout
     set_prices(used, Price(gpu_hour=3, valid_from="2027-01-16"))
     text = keepstep("usage", "--group-by", "day").stdout
