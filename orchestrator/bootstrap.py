@@ -40,7 +40,7 @@ from orchestrator.loop.leadership import LeaderElector
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler, ReconcilerStats
 from orchestrator.loop.warm_up_pass import WarmUpPass
-from orchestrator.maintenance import replace_old_cluster, require_schema, upgrade_database
+from orchestrator.maintenance import end_cluster_at_other_host, require_schema, upgrade_database
 from orchestrator.ports import (
     GroupBackend,
     LeaseStore,
@@ -359,8 +359,7 @@ def run_control_plane(
         if role is ServerRole.UP:
             upgrade_database(settings)
             if settings.ray_address is None:
-                # A running embedded cluster with another version or address must restart.
-                replace_old_cluster(settings, say)
+                end_cluster_at_other_host(settings, say)
         else:
             require_schema(settings)
         engine = open_engine(settings.database_url)

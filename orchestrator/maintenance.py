@@ -35,22 +35,52 @@ if TYPE_CHECKING:
     from sqlalchemy import URL, Engine
 
     from orchestrator.adapters.db.store import SqlStore
+    from orchestrator.adapters.ray.connection import RayCluster
     from orchestrator.core.nodes.records import NodeRecord
 
 log = logging.getLogger(__name__)
 
 
 def upgrade_database(settings: ServerSettings) -> str | None:
-    """Upgrade the schema.
+    """Upgrade the schema, unless a cluster of another version still needs it to save its jobs.
 
     Return the new revision, or None if there was nothing to do. Raises SettingsError, Unavailable.
     """
     from orchestrator.adapters.db import schema
 
+    require_same_version(settings)
     with open_database(settings.database_url) as engine:
+        if settings.ray_address and schema.is_outdated(engine):
+            _check_existing_cluster(settings, settings.ray_address, engine)
         revision = schema.upgrade_schema(engine)
         schema.require_columns(engine)
     return revision
+
+
+def require_same_version(settings: ServerSettings) -> None:
+    """Raise SettingsError if another version of KeepStep started the running embedded cluster."""
+    from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
+
+    other = embedded_cluster.find_other_version(settings.state_dir)
+    if other is not None:
+        raise SettingsError(
+            f"the built-in cluster runs KeepStep {other}, but this is "
+            f"{cluster_record.own_version()}. Its jobs are untouched. To save them, run "
+            "`keepstep down` with the cluster's version; install that again if you have replaced "
+            "it. Or run `keepstep down --force`, and lose the steps since their checkpoints"
+        )
+
+
+def _check_existing_cluster(settings: ServerSettings, address: str, engine: Engine) -> None:
+    """Connect once if the cluster is reachable. Raises Unavailable if it has another version."""
+    from orchestrator.adapters.db.store import SqlStore
+    from orchestrator.adapters.ray.existing_cluster import check_reachable
+
+    try:
+        check_reachable(address)
+    except Unavailable:
+        return
+    _connect(settings, SqlStore(engine)).stop()
 
 
 def require_schema(settings: ServerSettings) -> None:
@@ -245,7 +275,13 @@ def end_cluster(
 
     # Other machines may have joined a cluster that has a saved host.
     is_joinable = bool(saved_options.load_host(settings.state_dir))
-    is_running = embedded_cluster.find_cluster(settings.state_dir) is not None
+    if save:
+        require_same_version(settings)
+    # We cannot talk to a cluster of another version, so it ends like a lost one.
+    is_running = (
+        embedded_cluster.find_cluster(settings.state_dir) is not None
+        and embedded_cluster.find_other_version(settings.state_dir) is None
+    )
     # A lost cluster may have left processes and a record. ``stop_cluster`` removes those, and
     # returns False if there was no cluster at all.
     if not is_running and not embedded_cluster.stop_cluster(
@@ -320,12 +356,12 @@ def _wait_for_remote_ranks(store: SqlStore, say: Callable[[str], None]) -> None:
         time.sleep(RANKS_END_S)
 
 
-def replace_old_cluster(settings: ServerSettings, say: Callable[[str], None]) -> None:
-    """End an embedded cluster that has another version or address than this server needs.
+def end_cluster_at_other_host(settings: ServerSettings, say: Callable[[str], None]) -> None:
+    """End an embedded cluster that has another address than this server needs.
 
     Raises SettingsError, Unavailable.
     """
-    from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
+    from orchestrator.adapters.ray.cluster import embedded_cluster
     from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
 
     # Empty unless the cluster is open to other machines, which have stored this address.
@@ -338,34 +374,23 @@ def replace_old_cluster(settings: ServerSettings, say: Callable[[str], None]) ->
         )
     address = resolve_host(settings.cluster_host) if settings.cluster_host else ""
     cluster = embedded_cluster.find_cluster(settings.state_dir)
-    if cluster is None:
-        return
-    if cluster.version != cluster_record.own_version():
-        save_and_end_cluster(
-            settings, "runs another version of KeepStep", say, "`keepstep down` of the old version"
-        )
-    elif cluster.host != address:
+    if cluster is not None and cluster.host != address:
         save_and_end_cluster(settings, f"must restart to listen at {settings.host}", say)
 
 
-def save_and_end_cluster(
-    settings: ServerSettings,
-    why: str,
-    say: Callable[[str], None],
-    other_way: str = "`keepstep down`",
-) -> None:
+def save_and_end_cluster(settings: ServerSettings, why: str, say: Callable[[str], None]) -> None:
     """End the running embedded cluster, but only if all its jobs have saved their state.
 
-    ``why`` completes "the built-in cluster ...". ``other_way`` is the command to suggest if jobs
-    are not saved. Raises SettingsError, Unavailable.
+    ``why`` completes "the built-in cluster ...". Raises SettingsError, Unavailable.
     """
+    require_same_version(settings)
     log.warning("the built-in cluster %s; its jobs save their state and continue in a new one", why)
     with open_database(settings.database_url) as engine:
         # Save first, because ``end_cluster`` would go on even if a job could not save.
         _, problem = _save_all(settings, engine, say)
         if problem is not None:
             remedy = (
-                f"try again, use {other_way}, or accept lost steps with `keepstep down --force`"
+                "try again, use `keepstep down`, or accept lost steps with `keepstep down --force`"
             )
             raise SettingsError(
                 f"the built-in cluster {why}, and its jobs are not saved: {problem}; {remedy}"
@@ -449,10 +474,6 @@ def _stop_jobs(
 
     Return why that was incomplete, or None.
     """
-    from orchestrator.adapters.ray.cluster.embedded_cluster import EmbeddedCluster
-    from orchestrator.adapters.ray.connection import RayCluster
-    from orchestrator.adapters.ray.existing_cluster import ExistingCluster
-
     live_jobs, _ = cluster_shutdown.list_live_jobs(store)
     if not live_jobs:  # connecting to the cluster takes seconds
         return None
@@ -462,20 +483,11 @@ def _stop_jobs(
             f"saving {len(live_jobs)} running {noun} ... "
             "To skip that, press Ctrl-C and run `keepstep down --force`"
         )
-    provider = (
-        ExistingCluster(settings.ray_address)
-        if settings.ray_address
-        else EmbeddedCluster(settings.state_dir)
-    )
-    # Use the server's Ray namespace, to find its actors. Nothing waits for the wake-up event.
-    cluster = RayCluster(
-        provider,
-        f"ks-{store.installation()}",
-        settings.state_dir / "driver-down.log",
-        threading.Event(),
-    )
     try:
-        cluster.open()
+        cluster = _connect(settings, store)
+    except Unavailable as error:
+        return str(error)
+    try:
         is_complete = cluster_shutdown.stop_jobs(
             store,
             cluster,
@@ -491,6 +503,28 @@ def _stop_jobs(
         return str(error)
     finally:
         cluster.stop()
+
+
+def _connect(settings: ServerSettings, store: SqlStore) -> RayCluster:
+    """Connect to the cluster. The caller must ``stop`` the connection. Raises Unavailable."""
+    from orchestrator.adapters.ray.cluster.embedded_cluster import EmbeddedCluster
+    from orchestrator.adapters.ray.connection import RayCluster
+    from orchestrator.adapters.ray.existing_cluster import ExistingCluster
+
+    provider = (
+        ExistingCluster(settings.ray_address)
+        if settings.ray_address
+        else EmbeddedCluster(settings.state_dir)
+    )
+    # Use the server's Ray namespace, to find its actors. Nothing waits for the wake-up event.
+    cluster = RayCluster(
+        provider,
+        f"ks-{store.installation()}",
+        settings.state_dir / "driver-down.log",
+        threading.Event(),
+    )
+    cluster.open()
+    return cluster
 
 
 def database_exists(settings: ServerSettings) -> bool:

@@ -24,8 +24,6 @@ jobs:
     timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     steps:
       - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0  # the test of upgrades builds the last release
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
 
@@ -28,11 +27,6 @@ STILL_HALF = (
     "and pick float32 when `run.force_fp32` is true"
 )
 switches: set[str] = set()  # what has had a chance to turn off mixed precision in this process
-
-
-@dataclass(frozen=True)
-class Trial(TrialConfig):
-    """The ``TrialConfig`` in a group's spec. Older releases unpickle it by this path and name."""
 
 
 def _force_torch_fp32(torch: ModuleType) -> None:

@@ -108,7 +108,6 @@ def combine_probes(logs: Mapping[tuple[int, int], str], nodes: int) -> Preflight
     unless all nodes have reported.
     """
     by_rank = {rank: probe for (_, rank), log in sorted(logs.items()) if (probe := read_probe(log))}
-    # Each result stands for one node, except in release 0.2, where rank 0 reports for all.
     reported_nodes = sum(probe.nodes or 0 for probe in by_rank.values())
     free_bytes = (
         probe.shared_memory_free_bytes

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, fields
 from functools import cached_property
 from typing import Literal
 
-from keepstep.frameworks.trials import Trial
+from keepstep.protocol.rank_config import TrialConfig
 from keepstep.protocol.roles import is_serving_role
 from workers.contract.machines import order_ring
 from workers.contract.messages import SCHEMA, Failure, NodePlace, Origin, RankReport
@@ -169,7 +169,7 @@ class GroupSpec:
     timeouts: Timeouts
     success: Success = Success()
     outputs: dict[str, str] = field(default_factory=dict)  # name -> path in the working directory
-    trial: Trial | None = None
+    trial: TrialConfig | None = None
     stop_at: int | None = None  # the ranks pause after this step; the group then saves and ends
     first_generation: int = 0  # generations are numbered across all attempts of a job
     # Failures of earlier attempts, which count towards budgets.
@@ -292,9 +292,9 @@ class GroupSpec:
 
 
 def check_schema(message: GroupSpec) -> None:
-    """Raise ValueError for messages of a newer KeepStep."""
-    if message.schema > SCHEMA:
+    """Raise ValueError for messages of another version of KeepStep."""
+    if message.schema != SCHEMA:
         raise ValueError(
-            f"the message has schema {message.schema}, but this version only reads up to "
-            f"{SCHEMA}. Upgrade KeepStep on this node"
+            f"the message has schema {message.schema}, but this node needs {SCHEMA}. "
+            "Install the server's version of KeepStep on it"
         )

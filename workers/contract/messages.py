@@ -1,8 +1,8 @@
 """Messages between server, coordinator and agents: frozen dataclasses of JSON values, so that Ray,
 files and SQL can hold them.
 
-Increase ``SCHEMA`` when a field changes its meaning, or when a reader must not ignore a new one.
-Readers refuse newer schemas.
+Server and actors run the same version. Between releases, increase ``SCHEMA`` when a message
+changes, so that a server refuses a cluster that still runs the earlier code.
 """
 
 from __future__ import annotations
@@ -21,8 +21,7 @@ from workers.contract.names import short_id
 from workers.contract.protection import CountedUpdates, ProtectionState
 from workers.contract.timesheet import Timesheet
 
-SCHEMA = 4  # a node of schema 3 would ignore a project's uid, and fail its jobs
-VACATES_SINCE = 3  # older coordinators ignore ``Vacate``
+SCHEMA = 5
 
 # The server holds each field of a report to its type. ``sanitizing`` has the limits of those that
 # declare none.
@@ -152,11 +151,10 @@ class Grant:
 class NodeReport:
     """For the server: which nodes a group holds, and how many more it wants.
 
-    A copy holder is in none of the sets of indexes, but ``next_index`` counts it. Older
-    coordinators never set ``copy_bytes``, so they get no holder. If a holder gives way or fails,
-    the coordinator ends it and lists its node in ``failed_holders`` for a while. It never uses an
-    index twice: it sets ``copy_bytes`` to 0 until a holder that it has ended for another reason is
-    withdrawn. Only ``SafeSteps.on_peers`` says whether the holder has a step.
+    A copy holder is in none of the sets of indexes, but ``next_index`` counts it. If a holder gives
+    way or fails, the coordinator ends it and lists its node in ``failed_holders`` for a while. It
+    never uses an index twice: it sets ``copy_bytes`` to 0 until a holder that it has ended for
+    another reason is withdrawn. Only ``SafeSteps.on_peers`` says whether the holder has a step.
     """
 
     held: frozenset[int]  # indexes; the group has released all others below ``next_index``
@@ -171,7 +169,7 @@ class NodeReport:
     gone: frozenset[int] = frozenset()
     vacate: Vacate | None = None  # as in the last grant
     refusal: str = ""  # why it keeps running instead
-    lineup: frozenset[int] | None = None  # the nodes that train; None from coordinators of 0.2
+    lineup: frozenset[int] = frozenset()  # the nodes that train
     unwanted: int | None = None  # as in the last grant
     copy_holder: NodePlace | None = None  # likewise
     # Of shared memory on a holder, for one step and the next. 0: it wants none, as in its first
@@ -280,7 +278,6 @@ class RankReport:
     nonfinite: tuple[tuple[str, int], ...] = ()
     # First step of the current series of at least 3 such reports.
     nonfinite_since: int | None = None
-    unrepeated: Identifier | None = None  # only agents of release 0.2 and earlier set it
     oom_killed: str | None = None  # evidence that the kernel killed it for its memory, for messages
     disk_full: str | None = None  # the full disk when it failed, for messages
     tail: str = ""  # last log lines, unless it exited with code 0
@@ -557,16 +554,14 @@ class GroupReport:
     nodes: NodeReport | None = None  # None until the coordinator has found its agents
     timesheet: Timesheet | None = None  # likewise; it grows without a new ``version``
     run_ended: RunEnded | None = None  # the outcome that an earlier attempt left in storage
-    protection: ProtectionState | None = None  # None from coordinators of 0.2
-    # Of its budgets and secrets; None: a coordinator of 0.2, which takes no changes.
-    revision: int | None = None
+    protection: ProtectionState | None = None  # None while the coordinator does not know it
+    revision: int = 0  # of its budgets and secrets
     # Of this attempt, oldest first.
     resumes: Annotated[tuple[ResumeResult, ...], ValueLimits(200)] = ()
     first_restore: FirstRestore | None = None
     # Of the saved state that this coordinator began with, if any.
     takeover_generation: int | None = None
     all_ranks_ended: bool = False  # it has ended, and each node has confirmed that no rank is left
-    schema: int = SCHEMA
 
     def without_history(self) -> GroupReport:
         """Return the report without steps, checkpoints, checks, incidents and protection.

@@ -545,14 +545,6 @@ class Coordinator:
         """
         return await self._ask_agent_of(order.rank, OpenExec(order))
 
-    async def open_member_exec(self, order: ExecOrder) -> tuple[int, str]:
-        """Like ``open_exec``.
-
-        Groups of 0.2 would ignore ``by_admin``, and the server knows them by the lack of this
-        method.
-        """
-        return await self.open_exec(order)
-
     async def _ask_agent_of(self, rank: int, order: AgentOrder[ResponseT]) -> tuple[int, ResponseT]:
         """Return the index of the rank's node and its agent's answer. Raises ValueError."""
         spec = self.group.spec

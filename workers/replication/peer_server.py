@@ -145,12 +145,6 @@ async def _challenge_caller(connection: socket.socket, token: str) -> bytes:
         proof = await _read_exactly(connection, PROOF)
         if hmac.compare_digest(proof, sign_nonces(token, CALLER_ROLES[greeting], nonces)):
             return greeting
-    else:
-        sent_token = greeting + await _read_exactly(connection, len(token) - len(greeting))
-        if hmac.compare_digest(sent_token, token.encode()):
-            # A rank of release 0.2 sends the token itself. Refusing it would not make the token
-            # secret again.
-            return RANK_GREETING
     raise PermissionError("the caller does not belong to this job")
 
 

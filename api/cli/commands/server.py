@@ -371,6 +371,7 @@ def down(
         # With a state folder on a shared disk, the cluster may run on another machine. Refuse then:
         # from here that cluster looks lost, and we would delete its record.
         maintenance.require_own_cluster(settings)
+        maintenance.require_same_version(settings)  # before we stop its server
     stopped_processes = [name for name in server_record.NAMES if _stop_process(settings, name)]
     # Hold the lock, so that no server starts on this cluster while it is being stopped.
     with (

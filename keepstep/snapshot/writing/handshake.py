@@ -5,9 +5,6 @@ Both ends prove that they know the port's token, without sending it.
 1. The caller sends its greeting and a nonce.
 2. The listener sends a nonce and its proof.
 3. The caller sends its proof.
-
-In release 0.2, a rank sends the token instead. The length of a token shows whether its port expects
-that.
 """
 
 from __future__ import annotations
@@ -22,7 +19,6 @@ RANK_GREETING = b"KEEPRANK"  # of the same length
 CALLER_ROLES = {AGENT_GREETING: b"caller", RANK_GREETING: b"rank"}
 LISTENER_ROLE = b"listener"
 TOKEN_DIGITS = 48
-LEGACY_TOKEN_DIGITS = 32  # of release 0.2
 NONCE = 24  # bytes
 PROOF = 32  # bytes
 
@@ -39,11 +35,6 @@ def open_connection(
     with contextlib.ExitStack() as close_on_error:
         connection = close_on_error.enter_context(socket.create_connection((host, port), timeout_s))
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if greeting == RANK_GREETING and len(token) == LEGACY_TOKEN_DIGITS:
-            # An agent of release 0.2 expects the token itself.
-            connection.sendall(token.encode(), socket.MSG_NOSIGNAL)
-            close_on_error.pop_all()
-            return connection
         our_nonce = secrets.token_bytes(NONCE)
         connection.sendall(greeting + our_nonce, socket.MSG_NOSIGNAL)
         with connection.makefile("rb") as stream:

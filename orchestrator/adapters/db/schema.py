@@ -47,6 +47,15 @@ def list_pending_revisions(engine: Engine) -> list[str]:
     return [script.revision for script in _load_scripts().iterate_revisions("head", current)][::-1]
 
 
+def is_outdated(engine: Engine) -> bool:
+    """Return whether the database has the tables of an earlier revision.
+
+    Raises SchemaMismatchError, Unavailable.
+    """
+    with read_transaction(engine) as connection:
+        return _read_known_revision(connection) not in (None, _load_scripts().get_current_head())
+
+
 def upgrade_schema(engine: Engine) -> str | None:
     """Run the missing revisions.
 

@@ -173,10 +173,7 @@ def _survey(address: str, variables: Mapping[str, str], storage: str) -> list[tu
     # Imports Ray, which needs the settings of ``connect``.
     from orchestrator.adapters.ray.driver.nodes import RayNodes
 
-    # ``here=True`` skips the test of whether the head has an older KeepStep than the server.
-    nodes = [
-        node for node in RayNodes(SteadyClock(), here=True).nodes() if node.state is NodeState.READY
-    ]
+    nodes = [node for node in RayNodes(SteadyClock()).nodes() if node.state is NodeState.READY]
     return NodeSurvey([node for node in nodes if node.cpus > 0 or node.head], storage).run()
 
 

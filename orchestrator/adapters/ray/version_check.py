@@ -1,7 +1,4 @@
-"""Finds out whether a cluster runs our versions of Ray and Python.
-
-A process can connect only once, so a new one does it.
-"""
+"""Finds out whether a cluster runs our versions of KeepStep, Ray and Python."""
 
 from __future__ import annotations
 
@@ -10,11 +7,53 @@ import re
 import subprocess
 import sys
 
-from orchestrator.adapters.ray.session import connect
+from orchestrator.adapters.ray.cluster.cluster_record import own_version
+from orchestrator.adapters.ray.session import CONNECT_S, call_with_timeout, connect
 from orchestrator.errors import Unavailable
+from workers.system.node_tasks import start_on_node
 
 LIMIT_S = 60.0
+_VERSION_KEY = b"version"  # in Ray's store: of the KeepStep that has made a namespace's actors
 _VERSIONS = re.compile(r"Ray: (\S+)\s+Python: (\S+)")  # in Ray's error: the cluster's, then ours
+
+
+def require_same_keepstep(namespace: str) -> None:
+    """Raise Unavailable if the actors in ``namespace`` or the head run another version of KeepStep.
+
+    Needs ``connect``. It calls no actor.
+    """
+    if not call_with_timeout(lambda: _claim_namespace(namespace), CONNECT_S):
+        raise Unavailable(
+            f"ray: the cluster runs another version of KeepStep than this one, {own_version()}. "
+            "Its jobs are untouched. Run `keepstep down --save-jobs` with the cluster's version, "
+            "then restart Ray with this version on every machine"
+        )
+
+
+def _claim_namespace(namespace: str) -> bool:
+    """Record our version for the namespace's actors. Return False if another version is there."""
+    import ray
+    from ray.experimental import internal_kv
+
+    ours = own_version()
+    # List first: another server of our version records it before it makes an actor.
+    actors = ray.util.list_named_actors()
+    if internal_kv._internal_kv_get(_VERSION_KEY, namespace=namespace) == ours.encode():
+        return True
+    if actors or _read_head_version() != ours:
+        return False
+    internal_kv._internal_kv_put(_VERSION_KEY, ours, namespace=namespace)
+    return True
+
+
+def _read_head_version() -> str:
+    import ray
+
+    for node in ray.nodes():
+        if node["Alive"] and "node:__internal_head__" in node["Resources"]:
+            # Ray would send the code of ``own_version`` with our values. The lambda only names it.
+            return str(ray.get(start_on_node(node["NodeID"], lambda: own_version())))  # noqa: PLW0108
+    raise Unavailable("ray: the cluster's head is not ready; try again")
 
 
 def find_version_mismatch(address: str) -> str | None:
@@ -22,7 +61,7 @@ def find_version_mismatch(address: str) -> str | None:
 
     Raises Unavailable.
     """
-    # This module, as a program, tries to connect and prints Ray's error.
+    # A process can connect only once. So this module, as a program, tries and prints Ray's error.
     command = [sys.executable, "-P", "-m", __name__, address]
     try:
         process = subprocess.run(

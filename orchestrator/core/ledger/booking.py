@@ -241,8 +241,6 @@ def classify_extra_nodes(indexes: set[int], report: NodeReport) -> dict[int, Buc
     # New nodes first fill the places that are missing. The rest will be spares.
     spares = billed & report.idle.union(just_granted[report.missing :])
     buckets = dict.fromkeys(spares, Bucket.SPARE)
-    if report.lineup is None:  # a coordinator of release 0.2
-        return buckets
     changing = billed - spares - report.lineup  # they warm up, or hand over their state
     sick = set(report.sick)
     # Count as a recovery: a sick node, and one arriving node for each training node that is sick or

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from keepstep.client.transfer.upload_manifest import SCHEME
-from keepstep.frameworks.trials import Trial
+from keepstep.protocol.rank_config import TrialConfig
 from orchestrator.core.actions import CreateGroup
 from orchestrator.core.model.entities import Attempt, Job, JobDependencies
 from orchestrator.core.spec.inputs import JobOutput
@@ -141,12 +141,12 @@ def _build_input_spec(
     return InputSpec(name, source)
 
 
-def _build_trial(spec: JobSpec, first_step: int) -> Trial | None:
+def _build_trial(spec: JobSpec, first_step: int) -> TrialConfig | None:
     """Return the job's settings as a study's trial, with its steps counted from ``first_step``."""
     trial = spec.trial
     if trial is None:
         return None
-    return Trial(
+    return TrialConfig(
         first_step + trial.steps,
         trial.seed,
         trial.fp32,

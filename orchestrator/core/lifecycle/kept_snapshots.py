@@ -41,12 +41,6 @@ def update_snapshot_site(update: JobUpdate, nodes: Sequence[Node] | None, now: f
     if attempt is None:
         return update
     site = _next_site(job, attempt, now)
-    if (
-        site
-        and attempt.state is AttemptState.REMOVING
-        and any(node.outdated for node in nodes or ())
-    ):
-        site = None  # an older KeepStep cannot keep snapshots
     if site and site.is_kept and attempt.state is AttemptState.ENDED and nodes is not None:
         # The job waits without an attempt. Follow a renamed node, then check the wait's time limit.
         site = replace(site, nodes=update_names(site.nodes, nodes))

@@ -242,7 +242,7 @@ def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None)
     # Only lost nodes that trained count. ``lineup`` has the indexes of the training nodes.
     lost_indexes: frozenset[int] = frozenset()
     if report and report.nodes:
-        lost_indexes = report.nodes.gone & (report.nodes.lineup or frozenset())
+        lost_indexes = report.nodes.gone & report.nodes.lineup
     has_lost_nodes = report is None or bool(lost_indexes)
     if not has_lost_nodes or not unsaved_steps(decision.job, decision.attempt):
         return

@@ -190,11 +190,8 @@ class _ReportValidator:
                 report.checkpoints, "committed_at", self._attempt.checkpoints_seen
             ),
             "checks": _skip_saved(report.checks, "at", self._attempt.checks_seen),
+            "events": _skip_saved(report.events, "seq", self._attempt.events_seen),
         }
-        # Skip the saved events only once ``can_resume`` is decided. The server decides it from the
-        # warnings among these events, and must also see the warnings that release 0.1 has saved.
-        if self._job.turn.can_resume is not None:
-            news["events"] = _skip_saved(report.events, "seq", self._attempt.events_seen)
         return vars(report) | news
 
     def _drop_invalid_parts(self, report: GroupReport) -> GroupReport:
@@ -202,11 +199,7 @@ class _ReportValidator:
         if report.nodes is not None and not self._fits_spec(report.nodes, report.phase):
             self._problems.append("its number of nodes does not fit the job's resources")
             report = replace(report, nodes=None)
-        if (
-            report.nodes is not None
-            and report.nodes.copy_bytes
-            and len(report.nodes.lineup or ()) != 1
-        ):
+        if report.nodes is not None and report.nodes.copy_bytes and len(report.nodes.lineup) != 1:
             # ``copy_bytes`` asks for memory on another machine, for a copy of the snapshot. Only a
             # job that trains on one node may ask, and ``lineup`` has the nodes that train. The size
             # of an allowed request is limited later, in ``copy_holders``.

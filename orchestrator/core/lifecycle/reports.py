@@ -439,7 +439,7 @@ def _close_earlier_incident(
     """Close an incident of an earlier attempt, with the lost steps that this report shows."""
     if report.counted_step is not None:  # the script reports no steps, so KeepStep counts them
         return _with_counted_steps(close_incident(incident, recovered_at), report)
-    if incident.resumed_step is None:  # coordinators of 0.2 report no first restore
+    if incident.resumed_step is None:  # no report has had a first restore
         incident = with_lost_steps(incident, report.resumed_step, report.restored_from)
     # The script may have gone on to a later training without snapshots, whose lost steps add to it.
     return with_later_loss(close_incident(incident, recovered_at), job.protection.later_stage)

@@ -622,9 +622,8 @@ def _follow_report(decision: JobDecision, group: ObservedGroup) -> bool:
     if report is None:
         return False
     phase_state = STATE_OF_PHASE[report.phase]  # None while the group ends
-    # ``revision`` counts the changes of the job's spec and secrets. A coordinator of version 0.2
-    # reports none, and accepts no changes.
-    has_old_spec = report.revision is not None and report.revision < decision.job.turn.revision
+    # ``revision`` counts the changes of the job's spec and secrets.
+    has_old_spec = report.revision < decision.job.turn.revision
     if phase_state is not None and has_old_spec:
         spec = build_group_spec(decision.job, decision.attempt, group.layout)
         decision.add_action(ReviseGroup(spec, tuple(decision.job.spec.secrets)))

@@ -118,10 +118,7 @@ def watch_nodes(decision: JobDecision, report: GroupReport, has_new_stage: bool)
 
 
 def _has_all_ranks(attempt: Attempt, report: GroupReport) -> bool:
-    """Return whether each active node, and no other, has reported ranks of this generation.
-
-    That is never true for coordinators of 0.2, which cannot make a trial move.
-    """
+    """Return whether each active node, and no other, has reported ranks of this generation."""
     reporting = {rank.node_index for rank in attempt.ranks if rank.generation == report.generation}
     return report.nodes is not None and report.nodes.lineup == frozenset(reporting)
 

@@ -93,8 +93,6 @@ def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
         return incident
     if incident.action == FollowUp.RESTART_RANK:
         return mark_unverified(incident, "Only one rank restarted, so no step was repeated")
-    if report.protection is None:  # only coordinators of release 0.2 leave it out
-        return mark_unverified(incident, "An earlier release of KeepStep ran this attempt")
     if incident.attempt == report.attempt:  # the coordinator completes its own incidents
         return incident
     # The incident is of an earlier attempt, so this attempt's first resume gives its verdict.

@@ -376,7 +376,6 @@ class Node:
     labels: dict[str, str] = field(default_factory=dict)
     wish: Wish = Wish.SCHEDULABLE
     deadline: float | None = None  # of a drain: the machine goes away then, Unix seconds
-    outdated: bool = False  # its KeepStep is too old for this server's jobs. Only known of the head
     shuts_down: bool = False  # its main process has got SIGTERM
     stopped_ids: tuple[str, ...] = ()  # of the earlier nodes of its name that shut down in this way
     # Only in a node's record:

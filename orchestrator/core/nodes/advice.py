@@ -32,10 +32,6 @@ NO_NODE_LEFT = (
     "`keepstep node list` says what to do about each."
 )
 HEAD_UNHEALTHY = "HeadUnhealthy"
-HEAD_OUTDATED = (
-    "The cluster's head runs an older KeepStep, so no job can start. "
-    "Run `keepstep down --save-jobs`, and upgrade all machines."
-)
 
 
 class NodeStatus(StrEnum):
@@ -83,8 +79,6 @@ def _head_problems(head: NodeRecord) -> Iterator[tuple[str, float]]:
 
     A head without jobs is in no list of nodes, but all jobs depend on it.
     """
-    if head.seen.outdated:
-        yield HEAD_OUTDATED, head.seen_since
     problems = _list_problems(head)
     # A head that also runs jobs shows its problems in the list of nodes instead.
     if head.seen.is_server and problems:

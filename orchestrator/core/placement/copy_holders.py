@@ -101,7 +101,7 @@ class _CopyAssignment:
     @property
     def active_nodes(self) -> list[NodePlace]:
         """The job's active nodes; empty if its report does not name them."""
-        indexes = (self.report.lineup if self.report else None) or ()
+        indexes = self.report.lineup if self.report else ()
         return [place for place in self.attempt.nodes if place.index in indexes]
 
     def withdraw(self, why: str) -> None:
@@ -320,11 +320,7 @@ class _HolderCandidates:
         self, cluster: ClusterView, copies: Sequence[_CopyAssignment], spare_gb: Mapping[str, float]
     ) -> None:
         # Leave out nodes whose KeepStep is too old, and those that go away at a drain's deadline.
-        usable = {
-            node.id: node
-            for node in cluster.nodes or ()
-            if not node.outdated and node.deadline is None
-        }
+        usable = {node.id: node for node in cluster.nodes or () if node.deadline is None}
         self._cluster = cluster
         self._addresses = {node.id: node.address for node in cluster.nodes or ()}
         # The pool's free capacity serves only to prefer a holder that could run the job. Ray's

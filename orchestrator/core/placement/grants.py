@@ -32,7 +32,7 @@ from orchestrator.core.model.claims import EvictionKind, PlannedEviction
 from orchestrator.core.model.entities import Attempt, ClusterView, Job, JobEvent, Node, Wish
 from orchestrator.core.model.holds import JobHold, find_hold
 from orchestrator.core.placement.queue import QueueDecision
-from orchestrator.core.placement.requests import can_vacate, node_report, unacknowledged_nodes
+from orchestrator.core.placement.requests import node_report, unacknowledged_nodes
 from orchestrator.core.scheduling.explanations import describe_victims
 from workers.contract.messages import Grant, NodeReport, Vacate
 
@@ -91,14 +91,13 @@ def grant_nodes(
         if job_id in evictions:
             eviction, claimant = evictions[job_id]
             grant = _apply_eviction(grant, attempt, eviction, claimant, now)
-        # Older coordinators ignore ``Vacate``. A grant has room for one, so a hold replaces that of
-        # an eviction, and a node's deadline replaces both.
-        if can_vacate(job, cluster):
-            if hold:
-                grant = replace(grant, vacate=_vacate_for_hold(job, hold, now))
-            for_deadline = _vacate_before_deadline(job, attempt, report, nodes, now)
-            if for_deadline is not None:
-                grant = replace(grant, vacate=for_deadline)
+        # A grant has room for one ``Vacate``, so a hold replaces that of an eviction, and a node's
+        # deadline replaces both.
+        if hold:
+            grant = replace(grant, vacate=_vacate_for_hold(job, hold, now))
+        for_deadline = _vacate_before_deadline(job, attempt, report, nodes, now)
+        if for_deadline is not None:
+            grant = replace(grant, vacate=for_deadline)
         if grant != _acknowledged_grant(report):
             action = GrantNodes(build_group_spec(job, attempt, layout), grant)
             changed_updates[job_id] = replace(update, actions=(*update.actions, action))

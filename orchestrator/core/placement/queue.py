@@ -33,10 +33,6 @@ from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from orchestrator.core.scheduling.pool import NodePool
 from orchestrator.core.scheduling.scheduler import SchedulingResult, schedule_jobs
 
-OUTDATED = (
-    "the cluster runs an older KeepStep than the server; "
-    "an operator must run `keepstep down --save-jobs`, and upgrade its nodes"
-)
 SCHEDULER_REASONS = (Reason.WAITING_FOR_ROOM, Reason.WAITING_FOR_NODES, Reason.WAITING_FOR_QUOTA)
 QueueResponses = dict[str, JobPlacement | WaitExplanation]  # by job id
 
@@ -79,14 +75,6 @@ def decide_queue(
         if job.id in cluster.secret_problems
     }
     requests = dict(resting.requests)
-    # A cluster whose KeepStep is too old for this server takes no new jobs. Running jobs still get
-    # more nodes, because those jobs run the same old version as the nodes.
-    if any(node.outdated for node in cluster.nodes or ()):
-        answers |= dict.fromkeys(
-            (*requests, *(job.id for job in queue)),
-            WaitExplanation(Reason.WAITING_FOR_NODES, OUTDATED),
-        )
-        requests = {}
     queue = [job for job in queue if job.id not in answers]
     # Ray does not answer, so nothing can be scheduled. A job that has a reason from the scheduler
     # keeps it, because that says more.

@@ -22,7 +22,7 @@ from orchestrator.core.model.resources import node_requirements
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
 from orchestrator.core.placement.estimates import expected_end
-from workers.contract.messages import VACATES_SINCE, NodePlace, NodeReport, Outcome
+from workers.contract.messages import NodePlace, NodeReport, Outcome
 from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
 
 NodesById = Mapping[str, Node]
@@ -110,12 +110,6 @@ def node_report(job: Job, attempt: Attempt | None, cluster: ClusterView) -> Node
     ):
         return None
     return view.report.nodes if view.report.version == attempt.report_version else None
-
-
-def can_vacate(job: Job, cluster: ClusterView) -> bool:
-    """Return whether the job's coordinator is new enough to understand a ``Vacate`` request."""
-    view = cluster.groups.get((job.id, job.attempt))
-    return view is not None and view.report is not None and view.report.schema >= VACATES_SINCE
 
 
 def unacknowledged_nodes(attempt: Attempt, report: NodeReport) -> tuple[NodePlace, ...]:
@@ -262,9 +256,7 @@ def build_running_job(
         labels=_list_node_labels(attempt, nodes),
         leaving=attempt.state in (AttemptState.ENDING, AttemptState.REMOVING) and not is_stuck,
         # It can make room for another job only while it reports, trains and is able to save.
-        cannot_yield=(
-            report is None or is_unable_to_save or not (trains and can_vacate(job, cluster))
-        ),
+        cannot_yield=report is None or is_unable_to_save or not trains,
         failed_to_yield=is_unable_to_save,
         # It cannot be preempted during its minimum run, which grows with its time to save and
         # restore.

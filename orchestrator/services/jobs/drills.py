@@ -93,8 +93,7 @@ class DrillService(ScopedService):
     def _protect_newest_checkpoint(self, job: Job) -> None:
         """Raise RefusedError if the newest intact checkpoint is pinned, or another job needs it.
 
-        The drill ``corrupt_checkpoint`` would damage that one. Coordinators check the pin too,
-        except those of release 0.2.
+        The drill ``corrupt_checkpoint`` would damage that one. Coordinators check the pin too.
         """
         checkpoints, _ = self._queries.checkpoints(job.id, CHECKPOINTS_SEARCHED, None)
         newest = next(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import secrets
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -50,7 +50,7 @@ def head(tmp_path: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
     """A head whose processes run, but do not listen at its address."""
     cluster_id = secrets.token_hex(8)  # tests that run at the same time must not find, and end, each other's processes
     record = {"id": cluster_id, "address": "127.0.0.1:1", "token": "t", "temp_dir": str(tmp_path / "ray"), "nodes": 1}
-    (tmp_path / "cluster.json").write_text(json.dumps(record))
+    (tmp_path / "cluster.json").write_text(json.dumps(record | {"version": cluster_record.own_version()}))
     living = like_a_head(cluster_id)
     yield living
     for process in living:
@@ -136,6 +136,34 @@ def test_down_keeps_unsaved_snapshots(head: list[subprocess.Popen[bytes]], tmp_p
         assert all(process.poll() is not None for process in head)
     finally:
         embedded_cluster.stop_cluster(tmp_path)
+
+
+@pytest.fixture
+def old_head(head: list[subprocess.Popen[bytes]], tmp_path: Path) -> list[subprocess.Popen[bytes]]:
+    cluster_record.save_cluster(tmp_path, replace(embedded_cluster.start_cluster(tmp_path), version="0.0.7"))
+    return head
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        pytest.param(lambda settings: run_control_plane(settings, ServerRole.UP).__enter__(), id="up"),
+        pytest.param(lambda settings: maintenance.save_and_end_cluster(settings, "must restart", print), id="up --service"),
+        maintenance.end_cluster,
+        maintenance.upgrade_database,
+    ],
+)
+def test_a_cluster_of_another_version_is_left_alone(
+    old_head: list[subprocess.Popen[bytes]], tmp_path: Path, operation: Callable[[ServerSettings], object]
+) -> None:
+    with pytest.raises(SettingsError, match=r"0\.0\.7"):
+        operation(load_server_settings(tmp_path))
+    assert [process.poll() for process in old_head] == [None, None]
+
+
+def test_a_forced_down_ends_a_cluster_of_another_version(old_head: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
+    assert CliRunner().invoke(app, ["down", "--force", "--state-dir", str(tmp_path)]).exit_code == 0
+    assert None not in [process.poll() for process in old_head]
 
 
 def test_down_says_nothing_of_jobs_that_run_in_another_cluster(head: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:

@@ -134,7 +134,7 @@ def test_a_job_that_lies_stops_at_its_cost_limit(hostile: HostileJob, lie: str) 
 def test_a_job_cannot_put_off_its_cost_limit_forever(hostile: HostileJob) -> None:
     finished = tuple(replace(rank, exit_code=0) for rank in hostile.store.attempt(hostile.id, 1).ranks)
     slow_save = CheckpointRecord(hostile.id, 1, 0, 1, f"/storage/jobs/{hostile.id}/checkpoints/x", 1, 1, 1, hostile.clock.at, 1e9)
-    hostile.report(ranks=finished, checkpoints=(slow_save,), schema=1)
+    hostile.report(ranks=finished, checkpoints=(slow_save,))
     hostile.look(1, 300)
     hostile.ignore_orders(130, 300)
     assert (hostile.job.state, hostile.job.reason) == (JobState.SUSPENDED, "CostLimitReached")

@@ -64,7 +64,7 @@ def disturb(world: ClusterView, dice: Random, now: float) -> dict[str, Any]:
         {"jobs": tuple(replace(one, desired=DesiredJobState.SUSPEND) if other is one else other for other in world.jobs)},
         {"secret_problems": {one.id: "no key"}},
         {"orphaned_groups": frozenset({(one.id, 7)})},
-        {"nodes": dice.choice([None, tuple(others), (replace(first, outdated=True), *others)])},
+        {"nodes": dice.choice([None, tuple(others)])},
         {"nodes": (replace(first, wish=Wish.DRAINING), *others)},
         {"nodes": (first, *others, replace(first, id=f"new{now}", free_gpus=2))},
         {"fault_by_node": {first.id: "hot"}, "barred_nodes_by_project": {one.project: {first.id}}},

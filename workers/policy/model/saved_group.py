@@ -1,8 +1,4 @@
-"""PURE: the state that a coordinator saves with its agents, so that a successor can continue.
-
-It never leaves its attempt, whose coordinators and agents all run one release. So its layout may
-change between releases.
-"""
+"""PURE: the state that a coordinator saves with its agents, so that a successor can continue."""
 
 from __future__ import annotations
 

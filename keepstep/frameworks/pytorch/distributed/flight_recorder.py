@@ -207,7 +207,7 @@ def ask_ranks(shm: Path, ranks: Collection[int]) -> dict[int, Json]:
     while len(answers) < len(listening_ranks) and time.monotonic() < deadline:
         time.sleep(0.01)
         for rank in listening_ranks - answers.keys():
-            # The file may not exist yet, or be invalid: a rank of release 0.1 answers with a list.
+            # The file may not exist yet, or be invalid.
             with contextlib.suppress(OSError, ValueError):
                 answer = asdict(
                     read_rank_json(NodeFiles(shm).collective_answer(rank), CollectiveAnswer)

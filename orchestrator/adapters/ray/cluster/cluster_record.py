@@ -33,8 +33,8 @@ class ClusterRecord:
     gpus_per_node: int | None = 0  # None: the nodes divide all GPUs
     cpus_per_node: int | None = None  # None: all cores, at least 2
     labels: LabelsByNode = field(default_factory=dict)  # by node name
-    version: str = ""  # of the KeepStep that started it; 0.1 has left that out
-    certificate: str = ""  # the path of its PEM file; 0.2 has none
+    version: str = ""  # of the KeepStep that started it
+    certificate: str = ""  # the path of its PEM file
     # The IP address and port at which other machines join. Without them, it stays on loopback.
     host: str = ""
     port: int = 0
@@ -42,11 +42,7 @@ class ClusterRecord:
     @property
     def ray_variables(self) -> dict[str, str]:
         """The environment that its processes and drivers must share."""
-        tls = (
-            ray_tls.tls_variables(Path(self.certificate))
-            if self.certificate
-            else {ray_tls.USE_TLS: "0"}
-        )
+        tls = ray_tls.tls_variables(Path(self.certificate))
         return ray_environment(self.token, loopback=not self.host) | tls
 
 

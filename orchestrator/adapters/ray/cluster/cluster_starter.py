@@ -24,8 +24,6 @@ from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK, SEPARATE_MARK
 
 HEALTH_TIMEOUT = "RAY_health_check_timeout_ms"  # how soon a silent machine counts as lost
 STARTER = "orchestrator.adapters.ray.cluster.local_nodes"
-# A starter can outlive its server, so after an upgrade one of release 0.2 may still run.
-KNOWN_STARTERS = frozenset({STARTER, "orchestrator.adapters.ray.local_nodes"})
 _OBJECT_STORE_BYTES = 200 * 1024**2  # shared by all nodes
 _OBJECT_STORE_MIN_BYTES = 80 * 1024**2  # per node; Ray requires 75 MiB
 

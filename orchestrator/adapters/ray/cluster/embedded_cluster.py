@@ -63,7 +63,7 @@ from orchestrator.adapters.ray.cluster.cluster_record import (
     save_cluster,
 )
 from orchestrator.adapters.ray.cluster.cluster_starter import (
-    KNOWN_STARTERS,
+    STARTER,
     ClusterStartError,
     begin_nodes,
     launch_cluster,
@@ -192,6 +192,14 @@ def find_cluster(state_dir: Path) -> ClusterRecord | None:
     return cluster if is_head_complete else None
 
 
+def find_other_version(state_dir: Path) -> str | None:
+    """Return the version of KeepStep that started the running cluster, unless it is ours."""
+    cluster = load_cluster(state_dir)
+    if cluster is None or cluster.version == own_version() or find_cluster(state_dir) is None:
+        return None
+    return cluster.version
+
+
 class EmbeddedCluster:
     """Implements connection.ClusterProvider with the cluster of a state folder.
 
@@ -285,10 +293,7 @@ class EmbeddedCluster:
         if cluster is None:
             return
         # The program that starts nodes can outlive the server that ran it.
-        if any(
-            KNOWN_STARTERS.intersection(read_command_line(process))
-            for process in list_own_processes(cluster)
-        ):
+        if any(STARTER in read_command_line(process) for process in list_own_processes(cluster)):
             return  # a previous server already restarts them
         # The first check used the raylets that we knew. A finished restart has started new ones.
         self._raylets = find_raylets(cluster)

@@ -14,7 +14,7 @@ from workers.health.admission import check_versions, local_versions, run_check
 if TYPE_CHECKING:
     from ray._private.node import Node
 
-# In the embedded cluster's head, so that a machine can rejoin without the server.
+# In the cluster's head, so that a machine can rejoin without the server.
 VERSIONS_KEY = b"versions"
 NAMESPACE = b"keepstep"
 # A raylet starts two Python helpers, for metrics and runtime environments. We need neither, and the
@@ -60,8 +60,8 @@ def start_ray_node(outlives_us: bool, **parameters: Any) -> Node:
 
             Ray itself waits 30 s, too short for a slow one and too long for a dead one.
             """
-            # The embedded cluster's head publishes its versions for machines that join it.
-            if self.head and outlives_us:
+            # The head publishes its versions for machines that join it.
+            if self.head:
                 self.get_gcs_client().internal_kv_put(
                     VERSIONS_KEY, json.dumps(local_versions()).encode(), True, NAMESPACE
                 )

@@ -66,12 +66,6 @@ LISTED_PER_S = 200  # reservations, on average, in the search for orphans
 REPORT_S = 2.0
 DRILL_S = 20.0  # one kind of drill reads and writes storage
 EXEC_S = 5.0
-# We pass arguments by name. If Ray cannot load the class of an older agent, it accepts no others.
-EXEC_PARAMETERS = {
-    "write_exec": ("token", "given"),
-    "read_exec": ("token", "number"),
-    "end_exec": ("token",),
-}
 NODE_S = 0.02  # to reserve one more node
 AGENTS_STARTED_BY_SERVER = 16  # agents that the server creates itself
 CLOSE_S = 15.0
@@ -317,18 +311,10 @@ class RayGroups:
             coordinator = _find_coordinator(group_key(job_id, attempt))
             if coordinator is not None:
                 with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
-                    try:
-                        ray.get(
-                            coordinator.end.remote(
-                                grace_s=grace_s, save=save, fence=fence, will_resume=will_resume
-                            ),
-                            timeout=REPORT_S,
-                        )
-                    except TypeError:  # a coordinator of 0.2 lacks ``will_resume``
-                        ray.get(
-                            coordinator.end.remote(grace_s=grace_s, save=save, fence=fence),
-                            timeout=REPORT_S,
-                        )
+                    call = coordinator.end.remote(
+                        grace_s=grace_s, save=save, fence=fence, will_resume=will_resume
+                    )
+                    ray.get(call, timeout=REPORT_S)
 
         call_with_timeout(ask, REPORT_S + 2.0)
 
@@ -343,21 +329,17 @@ class RayGroups:
 
     def open_exec(self, job_id: str, attempt: int, order: ExecOrder) -> tuple[int, str]:
         """Prepare a command beside a rank. Return its node's index and the masked command."""
-        method = "open_exec" if order.by_admin else "open_member_exec"
-        node, command = self._ask_coordinator(job_id, attempt, method, order=order)
+        node, command = self._ask_coordinator(job_id, attempt, "open_exec", order=order)
         return node, command
 
     def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> Any:
         """Call ``method`` on the agent that runs a command. Raises ValueError if that has ended."""
-        # Pass the arguments by name, because Ray accepts no others for the agent of an older
-        # release.
-        arguments = dict(zip(EXEC_PARAMETERS[method], args, strict=True))
 
         def ask() -> Any:
             try:
                 agent = _find_actor(agent_name(group_key(job_id, attempt), node))
                 if agent is not None:
-                    return ray.get(getattr(agent, method).remote(**arguments), timeout=EXEC_S)
+                    return ray.get(getattr(agent, method).remote(*args), timeout=EXEC_S)
             except ray.exceptions.RayTaskError as error:
                 raise ValueError(str(error.cause)) from None
             except ray.exceptions.ActorDiedError:
@@ -381,8 +363,6 @@ class RayGroups:
                 raise ValueError(
                     "the job has no running processes at the moment; try again when it trains"
                 )
-            if not hasattr(coordinator, method):
-                raise ValueError("the job still runs an older KeepStep, which cannot do this")
             try:
                 return ray.get(getattr(coordinator, method).remote(**arguments), timeout=DRILL_S)
             except ray.exceptions.RayTaskError as error:
@@ -479,11 +459,8 @@ def _close_coordinator(coordinator: ActorHandle, fence: int, keep_snapshots: boo
     has_cleaned_up = False
     if _has_started(coordinator):
         with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
-            try:
-                call = coordinator.close.remote(fence=fence, keep_snapshots=keep_snapshots)
-                has_cleaned_up = ray.get(call, timeout=CLOSE_S)
-            except TypeError:  # a coordinator of 0.2 lacks ``keep_snapshots``
-                has_cleaned_up = ray.get(coordinator.close.remote(fence=fence), timeout=CLOSE_S)
+            call = coordinator.close.remote(fence=fence, keep_snapshots=keep_snapshots)
+            has_cleaned_up = ray.get(call, timeout=CLOSE_S)
     return has_cleaned_up
 
 
@@ -535,9 +512,7 @@ def _begin_cleanup(keep_snapshots: bool, site: str, keys: list[str]) -> Any:
     node = list_cleanup_sites().get(site)
     if node is None:
         raise Unavailable(f"node {site} has just left the cluster")
-    if keep_snapshots:
-        return start_on_node(node, clean_up_groups, keys, keep_snapshots)
-    return start_on_node(node, clean_up_groups, keys)  # nodes of 0.2 take only the keys
+    return start_on_node(node, clean_up_groups, keys, keep_snapshots)
 
 
 def _poll_cleanup(task: Any) -> dict[str, list[int]] | None:

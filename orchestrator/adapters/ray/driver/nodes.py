@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import threading
 import time
 from dataclasses import replace
 from functools import lru_cache
@@ -20,12 +18,8 @@ from orchestrator.core.model.resources import CPUS, GPUS, MEMORY, NodeRequiremen
 from orchestrator.core.nodes.names import name_of_raylet
 from orchestrator.core.scheduling.demand import ClusterDemand
 from orchestrator.ports import WallClock
-from workers.contract.messages import SCHEMA
-from workers.system.node_tasks import start_on_node
 from workers.system.shutdown_notices import connected_notices
 
-FIRST_WAIT_S = 2.0  # so that the first pass does not start jobs that would fail
-ASK_AGAIN_S = 30.0  # an operator may replace the code without restarting Ray
 SHOW_LOST_S = 600.0
 _GIB = 1024**3
 _RAY_NAMES = {CPUS: "CPU", GPUS: "GPU", MEMORY: "memory"}
@@ -37,12 +31,9 @@ class RayNodes:
     ``listing``: the monotonic time at which ``nodes`` last asked Ray, and Ray's answer.
     """
 
-    def __init__(self, clock: WallClock, here: bool) -> None:
-        """``here``: the cluster is embedded, so it has this server's version."""
+    def __init__(self, clock: WallClock) -> None:
         self._clock = clock
-        self._here = here
         self._lost_at: dict[str, float] = {}
-        self._head_version = HeadVersion()
         self.listing: tuple[float, list[dict[str, Any]]] = 0.0, []
 
     def nodes(self) -> tuple[Node, ...]:
@@ -72,9 +63,6 @@ class RayNodes:
                     shuts_down=node.id in announced_ids,
                     stopped_ids=tuple(stopped_ids_by_name.get(node.name, ())),
                 )
-            # Coordinators run on the head, so it must not have an older KeepStep than this server.
-            if node.head and raw["Alive"] and not self._here and self._head_version.is_old(node.id):
-                node = replace(node, outdated=True)
             nodes.append(node)
         return tuple(sorted(nodes, key=lambda node: (not node.head, node.name, node.id)))
 
@@ -163,50 +151,3 @@ def _convert_node(raw: dict[str, Any], free: dict[str, float]) -> Node:
         # This label of Ray only repeats the node's id.
         labels={name: value for name, value in raw["Labels"].items() if name != "ray.io/node-id"},
     )
-
-
-class HeadVersion:
-    """Finds out whether the head, where coordinators run, has an older KeepStep than we do.
-
-    Needs ``session.connect``. Until the head answers, it counts as new: an old one would still
-    refuse a job, and say why.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._schema: int | None = None
-        self._call: Any = None
-        self._asked_at: float | None = None
-
-    def is_old(self, head_id: str) -> bool:
-        """Return whether the head has reported an older schema of messages than ours.
-
-        A Ray task asks the head in the background, and only the first call waits for it. Until the
-        head is known to be current, we ask again every ASK_AGAIN_S, because an operator may upgrade
-        it without restarting Ray.
-        """
-        with self._lock:
-            wait_s = FIRST_WAIT_S if self._asked_at is None else 0.0
-            is_known_current = self._schema is not None and self._schema >= SCHEMA
-            may_ask = self._asked_at is None or time.monotonic() - self._asked_at > ASK_AGAIN_S
-            if self._call is None and not is_known_current and may_ask:
-                self._call = _request_schema(head_id)
-                self._asked_at = time.monotonic()
-            if self._call is not None:
-                finished, _ = ray.wait([self._call], timeout=wait_s)
-                if finished:
-                    with contextlib.suppress(ray.exceptions.RayError):
-                        self._schema = ray.get(self._call)
-                    self._call = None
-            return self._schema is not None and self._schema < SCHEMA
-
-
-def _request_schema(node_id: str) -> Any:
-    """Start a Ray task that returns the version of a node's messages."""
-
-    def schema() -> int:  # nested, so that Ray sends its code: an old node cannot import it
-        from workers.contract import messages
-
-        return messages.SCHEMA
-
-    return start_on_node(node_id, schema)

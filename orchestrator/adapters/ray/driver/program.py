@@ -28,6 +28,7 @@ from orchestrator.adapters.ray.driver.requests import (
     RayAdapters,
     RemoveGroupRequest,
 )
+from orchestrator.adapters.ray.version_check import require_same_keepstep
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.ports import NodeBackend
 from workers.system.clock import SteadyClock
@@ -67,6 +68,8 @@ def main() -> None:
         cluster: ClusterAddress = server.recv()
         try:
             session.connect(cluster.address, cluster.variables, cluster.namespace)
+            if not cluster.variables:  # the embedded cluster has its version in its record
+                require_same_keepstep(cluster.namespace)
         except Exception as error:
             responses.send(0, succeeded=False, value=str(error))
             os._exit(1)
@@ -105,7 +108,7 @@ def _start_adapters(
     is_local = bool(cluster.here)
     report_news = partial(_report_news, responses, activity)
     groups = RayGroups(report_news, cluster.namespace, here=is_local, warm=cluster.warm)
-    nodes = RayNodes(SteadyClock(), here=is_local)
+    nodes = RayNodes(SteadyClock())
     monitors = RayMonitors(lambda: nodes.listing, activity, here=is_local, warm=cluster.warm)
     # IdleWorkers keeps an unused Ray worker ready on each node. It runs in its own thread, and acts
     # only while this server is the leader, which is when monitors are wanted.

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from alembic.script import ScriptDirectory
@@ -24,6 +26,7 @@ from orchestrator.adapters.db.schema import (
 )
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import METADATA
+from orchestrator.adapters.ray.connection import RayCluster
 from orchestrator.errors import Unavailable
 from orchestrator.settings import ServerSettings
 from tests.orchestrator.adapters.db.values import new_job, submitted
@@ -103,6 +106,15 @@ def test_parts_that_run_apart_need_a_database_of_their_version(empty_url: str, m
     with pytest.raises(SchemaTooNewError):
         require_current(engine)
     engine.dispose()
+
+
+def test_no_migration_runs_while_the_cluster_refuses_this_version(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ScriptDirectory, "get_current_head", lambda _: "9998")
+    monkeypatch.setattr(RayCluster, "open", Mock(side_effect=Unavailable("another version")))
+    with socket.create_server(("127.0.0.1", 0)) as head:
+        settings = ServerSettings(state_dir=tmp_path, database_url=url, ray_address=f"127.0.0.1:{head.getsockname()[1]}")
+        with pytest.raises(Unavailable, match="another version"):
+            maintenance.upgrade_database(settings)
 
 
 def test_schema_drift_is_reported(engine: Engine) -> None:

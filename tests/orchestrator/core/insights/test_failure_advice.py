@@ -39,7 +39,7 @@ def test_other_failures_get_none(facts: dict[str, Any]) -> None:
     assert advise_after_failure(job(JobState.FAILED, **facts)) is None
 
 
-@pytest.mark.parametrize("message", ["To continue, run `keepstep retry job-x --step 20`", "a coordinator of 0.2 names no command"])
+@pytest.mark.parametrize("message", ["To continue, run `keepstep retry job-x --step 20`", "this message names no command"])
 def test_nan_gets_one_command(message: str) -> None:
     failed = job(JobState.FAILED, "job-x", reason="NonFinite", message=message)
     assert f"{message} {advise_after_failure(failed)}".count("keepstep retry") == 1

@@ -169,15 +169,12 @@ def test_a_crash_loop_saves_every_incident_but_does_not_grow_the_job() -> None:
     assert training.job.open_incidents == (incidents[0], *incidents[1 - KEPT_INCIDENTS :])
 
 
-CURRENT = {"protection": ProtectionState()}  # coordinators of 0.2 report none
-
-
 def test_a_late_verdict_reaches_all_incidents_of_its_resume() -> None:
     training = TrainingJob()
     verified = tuple(incident(generation, NOW + 3) for generation in (2, 3, 4))
     waiting = tuple(replace(each, verification=None) for each in verified)
-    assert training.report(generation=5, incidents=waiting, **CURRENT).incidents == waiting
-    assert training.report(generation=5, incidents=verified, **CURRENT).incidents == verified
+    assert training.report(generation=5, incidents=waiting).incidents == waiting
+    assert training.report(generation=5, incidents=verified).incidents == verified
     assert training.attempt.intake.awaiting_verdict == ()
 
 
@@ -187,16 +184,14 @@ def test_a_lost_attempt_gets_the_verdict_of_the_next_one() -> None:
     training.job, training.attempt = replace(training.job, attempt=2), attempt(number=2)
     for verdict in (None, Verification.DIFFERS):
         resumes = (ResumeResult(3, verdict, "why", 1),)
-        (closed,) = training.report(attempt=2, resumed_step=37, started_at=NOW + 9, resumes=resumes, **CURRENT).incidents
+        (closed,) = training.report(attempt=2, resumed_step=37, started_at=NOW + 9, resumes=resumes).incidents
         assert (closed.verification, closed.verification_detail, closed.lost_steps, closed.verification_steps) == (verdict, "why", 2, 1)
 
 
 def test_a_verdict_that_cannot_come_is_unverified() -> None:
     waiting = (replace(incident(2, NOW + 3), verification=None),)
-    (old,) = TrainingJob().report(generation=3, incidents=waiting).incidents
-    assert (old.verification, old.verification_detail) == ("unverified", "An earlier release of KeepStep ran this attempt")
     training = TrainingJob()
-    training.report(generation=3, incidents=waiting, **CURRENT)
+    training.report(generation=3, incidents=waiting)
     removing = replace(training.attempt, state=AttemptState.REMOVING)
     (ended,) = decide_job(training.job, removing, absent(for_s=3.0), True, NOW, ROOTS).incidents
     assert (ended.verification, ended.verification_detail) == ("unverified", "The attempt ended before a repeated step was compared")

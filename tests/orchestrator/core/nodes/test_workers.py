@@ -74,8 +74,6 @@ def test_trouble_with_the_head_is_an_alarm() -> None:
     fleet.nodes["head"] = node("head", cpus=0, head=True)
     fleet.look()
     assert not raised_alarms(fleet.alarms, fleet.records["head"])
-    fleet.nodes["head"] = replace(fleet.nodes["head"], outdated=True)
     fleet.report(replace(fault("cordon"), message="/tmp is full"), name="head")
-    outdated, full = (message for _, message, _ in raised_alarms(fleet.alarms, fleet.records["head"]))
-    assert "older KeepStep" in outdated
+    (full,) = (message for _, message, _ in raised_alarms(fleet.alarms, fleet.records["head"]))
     assert "/tmp is full" in full

@@ -70,7 +70,7 @@ class Cluster:
         (Cluster(node("a"), labels={"zone": "eu"}), "with the job's node_labels takes jobs"),
         (Cluster(), "No other machine takes jobs"),
         (Cluster(replace(node("a"), name="own")), "No other machine takes jobs"),
-        (Cluster(node("a", cpus=0), node("b", wish=Wish.CORDONED), node("c", outdated=True)), "No other machine takes jobs"),
+        (Cluster(node("a", cpus=0), node("b", wish=Wish.CORDONED)), "No other machine takes jobs"),
         (
             Cluster(node("a"), node("b"), nodes_in_check=frozenset("a"), barred_nodes_by_project={"default": {"b"}}),
             "No other machine takes jobs",

@@ -16,6 +16,7 @@ import pytest
 
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.writing.handshake import RANK_GREETING
 from keepstep.snapshot.writing.neighbor import MAX_BYTES, NeighborSender
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from workers.network import link_probes
@@ -89,16 +90,6 @@ def test_an_eavesdropper_learns_no_token_and_cannot_replay_a_rank(tmp_path: Path
     assert not inbox.take(PLACE.generation)
 
 
-def test_a_rank_reaches_the_port_of_release_0_2() -> None:
-    token = "a" * 32
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        neighbor = NeighborSender(PeerAddress(*listener.getsockname(), token))
-        neighbor.send(b"state")
-        with listener.accept()[0] as connection, connection.makefile("rb") as stream:
-            assert stream.read(32) == token.encode()
-            assert stream.read(5) == b"state"
-
-
 def test_a_rank_at_its_limit_of_threads_trains_on_and_connects_later(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keepstep.snapshot.writing.neighbor.RECONNECT_S", 0.0)
     token = "a" * 32
@@ -108,28 +99,7 @@ def test_a_rank_at_its_limit_of_threads_trains_on_and_connects_later(monkeypatch
             neighbor.send(b"early")
         neighbor.send(b"later")
         with listener.accept()[0] as connection, connection.makefile("rb") as stream:
-            assert stream.read(37) == token.encode() + b"later"
-
-
-@pytest.mark.parametrize("knows_token", [True, False])
-def test_a_rank_of_release_0_2_gets_in_only_with_the_token(knows_token: bool) -> None:
-    received: list[bytes] = []
-
-    async def receive(reader: asyncio.StreamReader) -> None:
-        received.append(await reader.readexactly(5))
-
-    async def call() -> None:
-        port = PeerServer("127.0.0.1", receive)
-        serving = asyncio.create_task(port.serve())
-        token = port.address.token if knows_token else port.address.token[:-1] + "x"
-        reader, writer = await asyncio.open_connection(port.address.host, port.address.port)
-        with contextlib.closing(writer), contextlib.suppress(ConnectionError):
-            writer.write(token.encode() + b"state")
-            await reader.read()
-        serving.cancel()
-
-    asyncio.run(asyncio.wait_for(call(), 60))
-    assert received == ([b"state"] if knows_token else [])
+            assert stream.read(len(RANK_GREETING)) == RANK_GREETING
 
 
 def test_training_does_not_wait_for_a_neighbor_that_stalls_after_the_handshake(tmp_path: Path) -> None:

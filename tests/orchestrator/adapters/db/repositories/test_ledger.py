@@ -104,7 +104,6 @@ def test_incidents_divide_what_was_lost_to_failures(job: Placed, outages: list[t
         pytest.param({"gone": {1}, "next_index": 2, "missing": 1}, {2: "recovery"}, id="just granted for a lost node"),
         pytest.param({"draining": {2}, "sick": {2: "XID"}}, {2: "recovery"}, id="the sick node hands over"),
         pytest.param({"gone": {2}, "sick": {2: "XID"}}, {}, id="it has left"),
-        pytest.param({"lineup": None, "idle": {2}}, {2: "spare"}, id="coordinator of 0.2"),
     ],
 )
 def test_nodes_that_do_not_train(changes: dict[str, Any], expected: dict[int, str]) -> None:
