@@ -143,7 +143,7 @@ def usage(
 def _print_idle_days(report: UsageReport) -> None:
     """Print each day's idle GPU time, if the cluster had GPUs."""
     idle = report["idle"]
-    if not idle["capacity_gpu_hours"]:
+    if not idle or not idle["capacity_gpu_hours"]:
         return
     print()
     rows = [
@@ -160,6 +160,8 @@ def _print_idle_days(report: UsageReport) -> None:
 def _idle_facts(report: UsageReport) -> Iterator[tuple[str, str]]:
     """Yield the line about idle GPUs as (label, text), or nothing for a cluster without GPUs."""
     idle = report["idle"]
+    if not idle:
+        return
     # Jobs have used GPUs, so the cluster had some, but the server has not recorded them.
     if not idle["recorded_seconds"] and report["total"]["gpu_hours"]:
         yield "idle GPUs", "unknown, because the server has no record of the nodes for this time"

@@ -1,7 +1,7 @@
 """What a checkpoint holds and where, in every place: the one way to read it.
 
-It reads only what is asked for, and returns only verified bytes. This module loads no NumPy, because
-servers and coordinators use it too.
+It reads only what is asked for, and returns only verified bytes. This module loads no NumPy,
+because servers and coordinators use it too.
 
 A checkpoint has two kinds of *parts*: the shared one, which is equal on all ranks, and each rank's
 own. Each file ends with an *index*, which has the checksums of its blocks and the places of its

@@ -49,10 +49,16 @@ def _claim_namespace(namespace: str) -> bool:
 def _read_head_version() -> str:
     import ray
 
+    def read() -> str:  # nested, so that Ray sends its code: another version may lack it
+        try:
+            from orchestrator.adapters.ray.cluster.cluster_record import own_version
+        except ImportError:
+            return "unknown"
+        return own_version()
+
     for node in ray.nodes():
         if node["Alive"] and "node:__internal_head__" in node["Resources"]:
-            # Ray would send the code of ``own_version`` with our values. The lambda only names it.
-            return str(ray.get(start_on_node(node["NodeID"], lambda: own_version())))  # noqa: PLW0108
+            return str(ray.get(start_on_node(node["NodeID"], read)))
     raise Unavailable("ray: the cluster's head is not ready; try again")
 
 

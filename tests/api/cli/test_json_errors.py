@@ -23,7 +23,7 @@ CALLS = {  # a call -> status, code, and the field or a part of the sentence
     ("submit", "-f", "BAD"): (422, "invalid_input", "priority"),
     ("checkpoints", "verify", "a", "x"): (422, "invalid_input", "STEP must be a whole number"),
     ("retry", "nobody", "-d", "--set", "priority"): (422, "invalid_input", "priority"),
-    ("nodes",): (503, "unavailable", "ray: no response"),
+    ("node", "list"): (503, "unavailable", "ray: no response"),
     ("demo",): (422, "invalid_input", "--json"),
 }
 

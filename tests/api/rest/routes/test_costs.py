@@ -51,7 +51,7 @@ def test_the_guide_shows_what_the_commands_print(used: Running) -> None:
 def test_missing_prices_are_named(used: Running) -> None:
     found = client.Client().ledger("plain")
     assert [found[name] for name in ("cost", "cost_of_failures", "currency", "goodput")] == [None] * 4
-    assert "1.00 GPU hours (5.0 %)" in keepstep("ledger", "resnet").stdout
+    assert "1.00 GPU hours (5.0 %)" in keepstep("usage", "resnet").stdout
     set_prices(used, Price(gpu_hour=3, valid_from="2027-01-16"))
     text = keepstep("usage", "--group-by", "day").stdout
     assert all(part in text for part in ("at least 60.00 USD", "missing: gpu_hour for H100", "2027-01-15  no price"))
