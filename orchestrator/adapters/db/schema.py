@@ -164,7 +164,7 @@ def _read_known_revision(connection: Connection) -> str | None:
     if current < min(known):
         raise SchemaTooOldError(
             f"database: its schema {current} is from before KeepStep 0.3, so this version cannot "
-            "read it; first run `keepstep up` and `keepstep down` on it with KeepStep 0.3"
+            "read it; first upgrade it with KeepStep 0.3, and let that server run for 15 minutes"
         )
     if current not in known:
         raise SchemaTooNewError(

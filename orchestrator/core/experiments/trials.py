@@ -22,8 +22,7 @@ from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.changes import with_changes
 from orchestrator.core.spec.experiments import Study
 from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.core.spec.sections import Checkpoint as CheckpointSection
-from orchestrator.core.spec.sections import Success
+from orchestrator.core.spec.sections import CheckpointSettings, Success
 from orchestrator.core.spec.sweep_values import member_name
 from workers.contract.messages import Incident, RankReport
 from workers.contract.timesheet import Bucket
@@ -247,7 +246,7 @@ def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
     # A trial that logs fingerprints of its state tests whether the job resumes exactly. It takes a
     # snapshot after every step, so that it can resume wherever the study interrupts it.
     snapshot_every_steps = 1 if trial.get("fingerprints") else spec.checkpoint.snapshot_every_steps
-    checkpoint = CheckpointSection(every_steps=None, snapshot_every_steps=snapshot_every_steps)
+    checkpoint = CheckpointSettings(every_steps=None, snapshot_every_steps=snapshot_every_steps)
     cleared_fields: dict[str, Any] = {
         "study": None,
         "after": (),
