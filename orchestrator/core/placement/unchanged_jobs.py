@@ -49,7 +49,7 @@ from workers.contract.messages import GroupPhase
 # All that the rules read of a report whose version is saved. A job can change these without a new
 # version.
 _REPORT_INPUTS = attrgetter(
-    "version", "outcome", "phase", "message", "waits_for_storage", "revision", "schema", "nodes"
+    "version", "outcome", "phase", "message", "waits_for_storage", "revision", "nodes"
 )
 
 

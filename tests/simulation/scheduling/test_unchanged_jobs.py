@@ -47,7 +47,7 @@ def disturb(world: ClusterView, dice: Random, now: float) -> dict[str, Any]:
     assert view.report is not None
     assert view.report.nodes is not None
     reports: list[dict[str, Any]] = [
-        {"message": "evaluating"}, {"phase": GroupPhase.RECOVERING}, {"waits_for_storage": True}, {"version": 0}, {"schema": 1},
+        {"message": "evaluating"}, {"phase": GroupPhase.RECOVERING}, {"waits_for_storage": True}, {"version": 0},
         {"nodes": replace(view.report.nodes, draining=frozenset({0}))},
     ]  # fmt: skip
     choices: list[dict[str, Any]] = [

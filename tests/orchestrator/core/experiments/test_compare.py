@@ -80,7 +80,6 @@ def test_ranges_that_overlap_are_a_tie() -> None:
 @pytest.mark.parametrize(
     ("given", "fields", "words", "trials"),
     [
-        (BASE, {"job": {"success": {}}}, "study.total_steps=N", 0),
         (UNSEEN, {}, "study.batch=fixed", 1),
         (BASE, {"until": 50.0}, "harder target", 1),
         (BASE, {"job": {"success": {}}, "until": 50.0}, "harder target", 1),

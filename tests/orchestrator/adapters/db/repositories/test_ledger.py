@@ -139,7 +139,7 @@ def test_a_price_changes_in_the_middle(job: Placed) -> None:
 
 
 def test_a_silence_turns_out_to_be_a_hang_after_the_hour_and_the_nodes_have_changed(job: Placed) -> None:
-    job.report(sheet(productive=1700, pending_s=200), nodes=NodeReport(frozenset([0]), 2))
+    job.report(sheet(productive=1700, pending_s=200), nodes=NodeReport(frozenset([0]), 2, lineup=frozenset([0])))
     job.report(sheet(productive=1700, recovery=300))
     assert job.totals(Price(gpu_hour=HOUR)).costs == pytest.approx({"productive": 2 * 1700, "recovery": 2 * 200 + 100})
 
