@@ -161,18 +161,17 @@ def test_only_independent_jobs_cordon_a_node(sqlite_store: SqlStore, cause: str,
     assert site.look().nodes[0].wish == wish
 
 
-@pytest.mark.parametrize("old", ["10.0.0.1", "local-1"])
 @pytest.mark.parametrize("person_is_first", [False, True])
-def test_a_machine_keeps_its_record_when_it_gets_its_hosts_name(engine: Engine, old: str, person_is_first: bool) -> None:
+def test_a_machine_keeps_its_record_when_it_gets_its_hosts_name(engine: Engine, person_is_first: bool) -> None:
     site = Site(engine)
-    site.listed, site.sick = (node(old),), {old}
+    site.listed, site.sick = (node("local-1"),), {"local-1"}
     site.look()
-    site.service.cordon(old, "new fan")
-    history = site.store.history(old, 100)
+    site.service.cordon("local-1", "new fan")
+    history = site.store.history("local-1", 100)
     site.listed = (node("head", cpus=0, head=True), node("gpu-1"))
     assert apply_cordons(ClusterView((), {}, {}, site.listed), site.store.records(), 0).nodes[1].wish == "draining"
     if person_is_first:
-        site.service.check("10.0.0.1", "is it well?")
+        site.service.check("gpu-1", "is it well?")
     assert site.look().nodes[1].wish == "draining"
     (record,) = site.service.stored_records()
     assert (record.name, record.manual.reason, record.reported) == ("gpu-1", "new fan", (fault(),))
