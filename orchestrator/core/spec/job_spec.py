@@ -37,7 +37,7 @@ from orchestrator.core.spec.experiments import After, Study, Sweep
 from orchestrator.core.spec.inputs import InputLocation, InputName
 from orchestrator.core.spec.runtime import Runtime
 from orchestrator.core.spec.sections import (
-    Checkpoint,
+    CheckpointSettings,
     Hidden,
     Resources,
     Restart,
@@ -219,8 +219,8 @@ class JobSpec(SpecSection):
         validate_default=True,
         description="Nodes, processes, GPUs, CPU cores and memory.",
     )
-    checkpoint: Checkpoint = Field(
-        default_factory=Checkpoint, description="Snapshots and checkpoints."
+    checkpoint: CheckpointSettings = Field(
+        default_factory=CheckpointSettings, description="Snapshots and checkpoints."
     )
     restart: Restart = Field(
         default_factory=Restart,
@@ -366,7 +366,7 @@ class JobSpec(SpecSection):
         if any("\0" in text for text in value.values()):
             raise make_spec_error("values must not contain NUL (\\u0000)")
         size = sum(len(name) + len(text.encode()) + 2 for name, text in value.items())  # = and NUL
-        # A stored spec may be larger, because the upgrade from 0.2 doubles each dollar sign.
+        # A stored spec may be larger, and must still load.
         if size > MAX_TEXT_BYTES and info.context != STORED:
             raise make_spec_error(
                 f"has {size} bytes; at most {MAX_TEXT_BYTES} are possible, "

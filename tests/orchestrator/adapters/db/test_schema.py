@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import re
+import socket
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from alembic.script import ScriptDirectory
@@ -13,9 +16,17 @@ from sqlalchemy import Engine, inspect, text
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance
 from orchestrator.adapters.db.engine import open_engine, read_transaction, write_transaction
-from orchestrator.adapters.db.schema import SchemaTooNewError, SchemaTooOldError, find_schema_drift, require_current, upgrade_schema
+from orchestrator.adapters.db.schema import (
+    SchemaTooNewError,
+    SchemaTooOldError,
+    find_schema_drift,
+    list_pending_revisions,
+    require_current,
+    upgrade_schema,
+)
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import METADATA
+from orchestrator.adapters.ray.connection import RayCluster
 from orchestrator.errors import Unavailable
 from orchestrator.settings import ServerSettings
 from tests.orchestrator.adapters.db.values import new_job, submitted
@@ -72,6 +83,14 @@ def test_a_newer_database_is_refused_and_left_alone(engine: Engine) -> None:
         assert connection.execute(text("SELECT version_num FROM alembic_version")).scalar() == "9999"
 
 
+@pytest.mark.parametrize("use", [upgrade_schema, require_current, list_pending_revisions])
+def test_a_database_from_before_the_first_migration_is_refused(engine: Engine, use: Callable[[Engine], object]) -> None:
+    with write_transaction(engine) as connection:
+        connection.execute(text("UPDATE alembic_version SET version_num = '0006'"))
+    with pytest.raises(SchemaTooOldError, match=r"with KeepStep 0\.3"):
+        use(engine)
+
+
 def test_parts_that_run_apart_need_a_database_of_their_version(empty_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = open_engine(empty_url)
     with pytest.raises(SchemaTooOldError, match=rf"it has no tables yet, but this version needs {NEWEST}; run `keepstep db upgrade`"):
@@ -87,6 +106,15 @@ def test_parts_that_run_apart_need_a_database_of_their_version(empty_url: str, m
     with pytest.raises(SchemaTooNewError):
         require_current(engine)
     engine.dispose()
+
+
+def test_no_migration_runs_while_the_cluster_refuses_this_version(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ScriptDirectory, "get_current_head", lambda _: "9998")
+    monkeypatch.setattr(RayCluster, "open", Mock(side_effect=Unavailable("another version")))
+    with socket.create_server(("127.0.0.1", 0)) as head:
+        settings = ServerSettings(state_dir=tmp_path, database_url=url, ray_address=f"127.0.0.1:{head.getsockname()[1]}")
+        with pytest.raises(Unavailable, match="another version"):
+            maintenance.upgrade_database(settings)
 
 
 def test_schema_drift_is_reported(engine: Engine) -> None:

@@ -104,7 +104,6 @@ def test_incidents_divide_what_was_lost_to_failures(job: Placed, outages: list[t
         pytest.param({"gone": {1}, "next_index": 2, "missing": 1}, {2: "recovery"}, id="just granted for a lost node"),
         pytest.param({"draining": {2}, "sick": {2: "XID"}}, {2: "recovery"}, id="the sick node hands over"),
         pytest.param({"gone": {2}, "sick": {2: "XID"}}, {}, id="it has left"),
-        pytest.param({"lineup": None, "idle": {2}}, {2: "spare"}, id="coordinator of 0.2"),
     ],
 )
 def test_nodes_that_do_not_train(changes: dict[str, Any], expected: dict[int, str]) -> None:
@@ -140,7 +139,7 @@ def test_a_price_changes_in_the_middle(job: Placed) -> None:
 
 
 def test_a_silence_turns_out_to_be_a_hang_after_the_hour_and_the_nodes_have_changed(job: Placed) -> None:
-    job.report(sheet(productive=1700, pending_s=200), nodes=NodeReport(frozenset([0]), 2))
+    job.report(sheet(productive=1700, pending_s=200), nodes=NodeReport(frozenset([0]), 2, lineup=frozenset([0])))
     job.report(sheet(productive=1700, recovery=300))
     assert job.totals(Price(gpu_hour=HOUR)).costs == pytest.approx({"productive": 2 * 1700, "recovery": 2 * 200 + 100})
 
