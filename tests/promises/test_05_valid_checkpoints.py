@@ -76,6 +76,25 @@ def test_a_training_does_not_get_the_state_of_the_day_before(cluster: Cluster) -
     assert "2026-03-02 reached 2.00" in job.log()
 
 
+@pytest.mark.xfail(raises=AssertionError, reason="a training that is killed after its last step counts as unfinished")
+def test_nor_does_it_if_the_day_before_was_killed_after_its_last_step(cluster: Cluster) -> None:
+    days = "for day in 2026-03-01 2026-03-02; do [ -e done-$day ] || python approach.py $day 20; done"
+    job = cluster.submit(days, hold_at=[20], checkpoint={"snapshot_every_steps": 1})
+    job.wait_for_hold(20)
+    faults.kill_rank(job, 0)
+
+    job.wait_for_end()
+    assert "2026-03-02 reached 1.00" not in job.log()
+
+
+def test_a_retry_that_skips_a_finished_day_is_refused(cluster: Cluster, tmp_path: Path) -> None:
+    job = cluster.submit(f"if mkdir {tmp_path}/once; then day=2026-03-01; else day=2026-03-02; fi; python approach.py $day 20; true")
+    job.wait_for_state("SUCCEEDED")
+    retry = cluster.follow(cluster.client.retry(job.id)["id"])
+
+    assert "KEEPSTEP_STAGE" in retry.wait_for_state("FAILED")["message"]
+
+
 def test_a_retry_that_could_mean_either_of_two_trainings_is_refused(cluster: Cluster) -> None:
     job = cluster.submit("python approach.py pretrain-10 40 && python approach.py tune-50 20")
     job.wait_for_state("SUCCEEDED")

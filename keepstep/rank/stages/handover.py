@@ -152,6 +152,12 @@ def has_finished(shm: Path, key: StageKey) -> bool:
     return any(map(os.path.exists, _finished_paths(shm, key)))
 
 
+def has_finished_in_parent(shm: Path, key: StageKey, job_id: str) -> bool:
+    """Like ``has_finished``, for a stage of the job from which the job ``job_id`` has started."""
+    paths = (str(path).replace(job_id, key.job) for path in _finished_paths(shm, key))
+    return any(map(os.path.exists, paths))
+
+
 def _finished_paths(shm: Path, key: StageKey) -> list[Path]:
     path = NodeFiles(shm).finished_stage(f"{key.details or key.command}-{key.loops}")
     # A shell script may go on with a similar command, so that record must outlive this node.

@@ -32,6 +32,7 @@ from keepstep.rank.stages.handover import (
     StageHandover,
     StageOutcome,
     has_finished,
+    has_finished_in_parent,
     hold_checkpoint,
     note_finished,
     read_handover,
@@ -596,12 +597,14 @@ class StageSequence:
         key = self.caller.key
         saved = keys[index]
         restore = self._config.restore
-        if restore is None or saved.job == key.job:
+        shm = self._config.shm
+        if restore is None or shm is None or saved.job == key.job:
             return False
         if len(keys) == 1 and not restore.is_retry:  # ``start_from`` names this very state
             return False
-        may_take = may_take_finished if self._was_finished(index, saved) else may_take_newest
-        return not may_take(key, saved)
+        if self._was_finished(index, saved) or has_finished_in_parent(shm, saved, key.job):
+            return not may_take_finished(key, saved)
+        return not may_take_newest(key, saved)
 
     def _was_finished(self, index: int, key: StageKey) -> bool:
         """Whether the restored state or a later record says that a saved stage has finished."""

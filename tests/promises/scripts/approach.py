@@ -4,6 +4,7 @@ import sys
 from pathlib import Path
 
 import numpy as np
+import witness
 
 import keepstep
 
@@ -15,4 +16,5 @@ while run.steps < int(sys.argv[2]) and not run.should_stop:
     weight += (int(name[-2:]) - weight) / 2
     run.step()
 Path(f"done-{name}").touch()
+witness.note_step(run.steps)
 print(f"{name} reached {weight[0]:.2f}")
