@@ -91,10 +91,11 @@ class Cluster:
         for node in self.client.nodes():
             self.client.uncordon(node["name"], "a test", force=True)
 
-    def check_node(self, name: str) -> None:
-        """Ask for a check, and wait for its end. The node's monitor runs from then on."""
+    def check_node(self, name: str) -> str:
+        """Ask for a check, and return its result. The node's monitor runs from then on."""
         self.client.check_node(name, "a test")
         wait_for("the check has ended", lambda: not self.client.node(name)["pending_check"], LIMIT_S)
+        return self.client.node(name)["last_check"]["status"]
 
     def reset(self) -> None:
         """Undo what a test may leave behind: a dead server, open jobs, and nodes that are lost, suspect or cordoned."""

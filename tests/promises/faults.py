@@ -16,7 +16,7 @@ from tests.promises.cluster import Cluster, Job
 
 # A recorded device, as in docs/how-to/sick-nodes.md.
 XID_79 = """
-- {at: 0, gpu: {0: {name: NVIDIA H100, pci: "0000:1b:00"}}}
+- {at: 0, gpu: {0: {name: NVIDIA H100, pci: "0000:1b:00"}}, failing_checks: [matrix]}
 - {at: 1, kernel: ["NVRM: Xid (PCI:0000:1b:00): 79, pid=4242, name=python, GPU has fallen off the bus."]}
 """
 WRONG_RESULTS = "- {at: 0, failing_checks: [matrix]}"

@@ -11,7 +11,7 @@ from tests.promises.cluster import WALK, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-HIDES_EXIT_CODE = f"{WALK} 2>&1 | tee -a train.log; echo done"
+HIDES_EXIT_CODE = ["bash", "-c", f"{WALK} 2>&1 | tee -a train.log; echo done"]  # a plain string would get pipefail
 
 
 def test_a_training_that_is_killed_below_a_shell_resumes(cluster: Cluster) -> None:

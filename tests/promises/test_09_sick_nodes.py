@@ -8,14 +8,10 @@ import pytest
 
 from tests.promises import faults
 from tests.promises.bare import train_bare
-from tests.promises.cluster import LIMIT_S, WALK, Cluster, run_cluster
+from tests.promises.cluster import LIMIT_S, WALK, run_cluster
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-
-
-def wait_for_status(cluster: Cluster, node: str, *statuses: str) -> None:
-    wait_for(f"{node} is {' or '.join(statuses)}", lambda: cluster.client.node(node)["status"] in statuses, LIMIT_S)
 
 
 def test_a_node_with_a_dead_gpu_is_drained_and_returns_only_after_a_passed_check(tmp_path: Path) -> None:
@@ -27,7 +23,7 @@ def test_a_node_with_a_dead_gpu_is_drained_and_returns_only_after_a_passed_check
         cluster.uncordon_all_nodes()
 
         faults.play_device(cluster, "local-1", faults.XID_79)
-        wait_for_status(cluster, "local-1", "drained")
+        wait_for("the node is drained", lambda: cluster.client.node("local-1")["status"] == "drained", LIMIT_S)
         assert "XID 79" in job.wait_for_recovery()["message"]
         assert job.rank(0)["node_name"] == "local-2"
         assert job.finish() == train_bare(WALK)
@@ -39,7 +35,7 @@ def test_a_node_with_a_dead_gpu_is_drained_and_returns_only_after_a_passed_check
         assert needs_both_nodes.get()["state"] == "PENDING"
 
         device.unlink()
-        cluster.check_node("local-1")
+        wait_for("its monitor has seen the repair", lambda: cluster.check_node("local-1") == "passed", LIMIT_S)
         assert needs_both_nodes.wait_for_end()["state"] == "SUCCEEDED"
 
 

@@ -176,7 +176,7 @@ async def _store_submitted_code(
     """
     spec = submitted.spec
     if submitted.code is not None:
-        if key and await ADMISSION.run(
+        if key is not None and await ADMISSION.run(
             lambda: use_cases.submission.find_submitted(spec, key, fingerprint_spec(spec))
         ):
             return spec, key
