@@ -28,7 +28,7 @@ collect_ignore = ["stacks"]  # it needs other environments; see tiers.py
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Defined here, not in tests/simulation, because pytest needs options before it collects folders."""
-    parser.addoption("--sim-seeds", type=int, default=60, help="how many seeds the simulation runs, from 0")
+    parser.addoption("--sim-seeds", type=int, default=20, help="how many seeds the simulation runs, from 0")
     parser.addoption("--sim-seed", type=int, default=None, help="run the simulation with this seed only")
     parser.addoption("--disguised", action="store_true", help="rename the identifiers of the test programs, and install them")
     parser.addoption("--unix-users", action="store_true", help="run only the tests of the shared cluster, with a Unix user for its jobs")

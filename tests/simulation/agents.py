@@ -1,4 +1,4 @@
-"""Simulated nodes of a group: agents, ranks and the snapshots in their shared memory. The coordinator sees them as observations.
+"""Simulated nodes of a group: agents, ranks and the snapshots in their shared memory.
 
 Ranks step together; one that ended or hangs holds up the others, and those that wait for an ended one fail in consequence.
 """
@@ -8,24 +8,23 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
+from typing import Any
 
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.replicas import ReplicaDigest
 from keepstep.protocol.report import ErrorReport, RankPhase, Source, StepTimes
 from keepstep.protocol.verification import SketchHeader, StepVerdict, Verification
 from keepstep.snapshot.formats.slots import StoredSnapshot
-from workers.agent.coordinator_state import CoordinatorBackup
+from tests.simulation.storage import AWAY, Storage
 from workers.contract.agent_messages import (
     AgentStatus,
     BrokenLink,
-    CheckpointProblem,
     FetchPlan,
     FetchStatus,
     GenerationId,
     HeldParity,
     KernelWait,
     LocalStateSource,
-    LossRise,
     MergedVerdict,
     ParityMember,
     ProcessStack,
@@ -35,16 +34,16 @@ from workers.contract.agent_messages import (
     SnapshotCopy,
     SnapshotHolder,
     SnapshotLineage,
+    StorageStatus,
 )
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import RankReport, RankState
-from workers.policy.membership.lost_nodes import RANKS_END_S
-from workers.policy.model.observation import AgentObservation
+from workers.contract.messages import RankReport, RankState, SaveProgress
 
 GLOO = ErrorReport("RuntimeError", "Connection closed by peer", "", "train.py:3 in step")
 BUG = ErrorReport("ValueError", "a bug", "", "train.py:9 in step")
 LEAK = ErrorReport("MemoryError", "", "", "train.py:7 in step")
-
+CUDA = ErrorReport("RuntimeError", "CUDA error: unspecified launch failure", "", "train.py:5 in step")
+NCCL = ErrorReport("DistBackendError", "NCCL error: unhandled system error", "", "train.py:3 in step")
 
 WAITS = ("all_reduce (torch/distributed/distributed_c10d.py:3252)", "step (train.py:20)")
 NODE_LOST_S = 5.0  # Ray has noticed by then that the machine went away
@@ -64,6 +63,7 @@ class SimRank:
     restored: int | None = None  # known from its first step on
     first_step_at: float | None = None
     hung: bool = False
+    spins: bool = False  # it waits busily, as for a GPU, so no stack proves a hang
     step_s: float = 0.5
     recent_times: StepTimes | None = None
     nan_step: int | None = None
@@ -102,6 +102,7 @@ class SimAgent:
     index: int
     node_id: str
     spec: GroupSpec  # with the active nodes that it has adopted
+    storage: Storage
     ready_at: float
     made_at: float | None = None  # when it first answers
     network_s: float = 2.5
@@ -110,8 +111,10 @@ class SimAgent:
     back_at: float | None = None  # its process is dead until then
     unreachable_since: float | None = None  # its node is down
     unplugged_since: float | None = None  # its node runs, but has no network
-    ranks_ended_by: float | None = None  # set once Ray has lost its node
+    lost_at: float | None = None  # when Ray has lost its node
     ghosts_until: float = 0.0  # ranks still run on a node that is down
+    stuck_until: float = 0.0  # a process is in the GPU driver, where it survives SIGKILL but runs no code
+    is_prepared: bool = False  # it has fetched the job from storage
     released: bool = False
     neighbors: dict[PeerAddress, SimAgent] = field(default_factory=dict)
     silent_since: dict[PeerAddress, float] = field(default_factory=dict)
@@ -125,8 +128,6 @@ class SimAgent:
     verdict: MergedVerdict | None = None
     last_verification: Verification | None = None
     pinned: int | None = None  # a step that is kept until it is in storage
-    unlinked_pin: int | None = None  # a pinned step that only its ranks still have
-    rise: LossRise | None = None
     flipped_at: int | None = None  # from this step on, its replica differs
     drifts: bool = False  # so much that samples show it
     separate_from: int | None = None
@@ -140,25 +141,25 @@ class SimAgent:
     parity: HeldParity | None = None
     lineage: SnapshotLineage | None = None
     authors: dict[int, GenerationId] = field(default_factory=dict)  # for the checkers: who has computed each step here
-    inherited: int = 0  # likewise: the intact step that it found in its slots
     gathered: int | None = None
     wiped: bool = False  # its memory was harmed since the last launch, perhaps after the coordinator chose a state
     fetching: FetchStatus | None = None
-    staged: dict[str, CheckpointProblem | None] = field(default_factory=dict)
+    reads: dict[str, float] = field(default_factory=dict)  # when it began to stage each checkpoint
+    saving: SaveProgress | None = None
     stacks_of: float | None = None  # the request for stacks that it has answered
-    kept: CoordinatorBackup = field(default_factory=CoordinatorBackup)  # of its coordinator's state
-    last_status: AgentStatus | None = None
-    last_status_at: float | None = None
+    backup: Any = None  # of its coordinator's state
 
     @property
     def answers(self) -> bool:
-        return not self.released and {self.made_at, self.back_at, self.unreachable_since, self.unplugged_since, self.ranks_ended_by} == {
-            None
-        }
+        return not self.released and {self.made_at, self.back_at, self.unreachable_since, self.unplugged_since, self.lost_at} == {None}
 
     @property
     def living(self) -> bool:
         return any(rank.ended_at is None for rank in self.ranks)
+
+    @property
+    def has_processes(self) -> bool:
+        return self.living or bool(self.stuck_until)
 
     @property
     def numbers(self) -> tuple[int, ...]:
@@ -174,14 +175,14 @@ class SimAgent:
 
     def dies(self, now: float, back_in: float) -> None:
         self.back_at = now + back_in
-        self.ranks, self.staged, self.fetching, self.generation = [], {}, None, -1
+        self.ranks, self.reads, self.fetching, self.generation = [], {}, None, -1
         self.neighbors, self.silent_since, self.received, self.severed = {}, {}, None, None
 
     def vanishes(self, now: float) -> None:
         """It ends, and nothing is left on its node."""
         self.loses_memory()
         self.dies(now, 0.0)
-        self.kept = CoordinatorBackup()
+        self.backup, self.stuck_until = None, 0.0
 
     def loses_memory(self) -> None:
         """Its machine went away, or its shared memory was lost for good."""
@@ -189,11 +190,9 @@ class SimAgent:
         self.copies, self.older, self.wiped = set(), set(), True
         self.lineage, self.authors = None, {}
 
-    def gets_cleaned(self) -> None:
-        """Its files in shared memory are removed. It writes its lineage again, and ranks their snapshots at their next step."""
-        lineage, self.unlinked_pin = self.lineage, self.pinned or self.unlinked_pin
-        self.loses_memory()
-        self.lineage, self.received = lineage, None
+    def release(self) -> None:
+        if self.answers or self.lost_at is not None:
+            self.released, self.ranks = True, []
 
     def inherit(self, old: SimAgent) -> None:
         old.ranks = []
@@ -201,10 +200,9 @@ class SimAgent:
         old.regroup(replace(self.spec, nodes=tuple(replace(p, index=old.index if p.index == self.index else -1) for p in self.spec.nodes)))
         for name in ("snapshot", "older", "sketch", "damaged", "large", "copies", "parity", "lineage", "authors"):
             setattr(self, name, getattr(old, name))
-        self.inherited = 0 if self.damaged else self.snapshot or 0
 
     def drop_snapshots(self, stale: GenerationId, successor: SnapshotLineage | None) -> None:
-        if self.living or self.lineage is None or self.lineage.generation != stale:
+        if self.has_processes or self.lineage is None or self.lineage.generation != stale:
             return
         self.lineage, last = successor, successor.restored if successor else 0
         self.older = {step for step in self.steps if step <= last}
@@ -214,7 +212,6 @@ class SimAgent:
         self.authors = {step: author for step, author in self.authors.items() if step <= last}
 
     def take_snapshot(self, step: int) -> None:
-        self.pinned, self.unlinked_pin = self.pinned or self.unlinked_pin, None
         self.snapshot, self.older = step, {step - 1, self.pinned or 0} - {0}
         self.authors[step] = self.spec.attempt, self.generation
         self.sketch = SketchHeader(step - 1, step, self.generation, self.spec.world_size, 0.5, self.last_verification)
@@ -241,13 +238,13 @@ class SimAgent:
         self.parity = HeldParity(step, self.spec.world_size, covers) if covers else None
 
     def regroup(self, spec: GroupSpec) -> None:
-        if self.living or spec.nodes == self.spec.nodes:
+        if self.has_processes or spec.nodes == self.spec.nodes:
             return
         self._empty_inbox()
         if self.snapshot is not None and (spec.ranks_on(self.index), spec.world_size) != (self.numbers, self.spec.world_size):
             self.copies |= {SnapshotCopy(rank, self.snapshot, not self.damaged, self.spec.world_size) for rank in self.numbers}
             self.snapshot, self.older, self.sketch = None, set(), None
-        self.spec, self.fetching, self.staged, self.gathered = spec, None, {}, None
+        self.spec, self.fetching, self.reads, self.gathered = spec, None, {}, None
 
     def _empty_inbox(self) -> None:
         if self.received is not None and len(self.spec.nodes) > 1:
@@ -296,18 +293,20 @@ class SimAgent:
         assert restore is not None
         restored = restore.reached_step if restore.source in (Source.MEMORY, Source.PEER) else 0
         self.lineage = SnapshotLineage((self.spec.attempt, self.generation), self.lineage and self.lineage.generation, restored)
-        self.authors, self.inherited = {step: author for step, author in self.authors.items() if step <= restored}, 0
+        self.authors = {step: author for step, author in self.authors.items() if step <= restored}
         self.snapshot = restore.reached_step if restore.source in (Source.MEMORY, Source.PEER) and restore.world_size is None else None
         self.older, self.pinned = {step for step in self.older if step < (self.snapshot or 0)}, restore.held_step
         self.copies, self.fetching = {copy for copy in self.copies if copy.step <= restore.reached_step}, None
         if self.parity and (self.parity.step, self.parity.world_size) != (self.snapshot, self.spec.world_size):
             self.parity = None
 
-    def advance(self, now: float, ranks_outlive_node: bool) -> None:
+    def advance(self, now: float) -> None:
+        self.is_prepared |= now >= max(self.ready_at, self.storage.away_until)
+        self.stuck_until = self.stuck_until if now < self.stuck_until else 0.0
         if self.made_at is not None and now >= self.made_at:
             self.made_at = None
-        if self.unreachable_since is not None and self.ranks_ended_by is None and now - self.unreachable_since > NODE_LOST_S:
-            self.ranks_ended_by = now + RANKS_END_S * ranks_outlive_node
+        if self.unreachable_since is not None and self.lost_at is None and now - self.unreachable_since > NODE_LOST_S:
+            self.lost_at = now
         if self.unplugged_since is not None and now - self.unplugged_since > LEADERLESS_S:
             self.dies(now, 0.0)
         if self.back_at is not None and now >= self.back_at and self.unreachable_since is None and self.unplugged_since is None:
@@ -321,18 +320,10 @@ class SimAgent:
     def _broken(self, now: float) -> tuple[BrokenLink, ...]:
         return tuple(BrokenLink(to, now - since) for to, since in self.silent_since.items() if now - since >= self.network_s)
 
-    def seen(self, now: float) -> AgentObservation:
-        if self.answers:
-            self.last_status, self.last_status_at = self._status(now), now
-        missing_since = (self.unreachable_since or self.unplugged_since) if self.made_at is None else now
-        unplugged, ranks_ended_by = self.unplugged_since is not None, self.ranks_ended_by or (now if self.released else None)
-        died = self.back_at is not None and not unplugged
-        return AgentObservation(
-            self.index, self.last_status, missing_since, died, ranks_ended_by is not None, unplugged, self.last_status_at, ranks_ended_by
-        )
-
     def may_launch(self, generation: int, now: float) -> bool:
-        return generation > max(self.generation, self.fenced) and now >= self.ready_at and not self.living
+        return (
+            generation > max(self.generation, self.fenced) and now >= max(self.ready_at, self.storage.away_until) and not self.has_processes
+        )
 
     def launch(self, generation: int, restore: RestoreOrder, await_step: int, neighbors: list[SimAgent], now: float) -> None:
         self.generation, self.neighbors = generation, {other.inbox: other for other in neighbors if other is not self}
@@ -341,7 +332,6 @@ class SimAgent:
         self.flipped_at = self.flipped_at if self.replica_at(restore.reached_step) else None
         self.wiped = self.wiped and not restore.pending
         self.stacks_of = self.gathered = self.severed = self.received = self.verdict = None
-        self.unlinked_pin = self.rise = None
         self.ranks = [SimRank(number, n, now, restore.step, await_step) for n, number in enumerate(self.numbers)]
 
     def stop(self, generation: int, now: float) -> None:
@@ -351,30 +341,33 @@ class SimAgent:
             rank.end(now, signal=9, signaled_by_us=True)
         self._empty_inbox()
 
-    def _status(self, now: float) -> AgentStatus:
-        stopped = not self.living
+    def status(self, now: float) -> AgentStatus:
+        stopped = not self.has_processes
+        lists_memory = not self.stuck_until  # a real agent lists it once all processes have ended
         return AgentStatus(
             index=self.index,
             incarnation=str(self.incarnation),
             version=1,
-            ready=now >= self.ready_at,
+            ready=self.is_prepared and now >= self.ready_at,
             problem=None,
             generation=self.generation,
             stopped=stopped,
             ranks=tuple(self._report(rank) for rank in self.ranks),
-            own_snapshots=tuple(self._holding(rank, step) for rank in self.numbers for step in self.steps),
+            own_snapshots=tuple(self._holding(rank, step) for rank in self.numbers for step in self.steps if lists_memory),
             sketches=(self.sketch,) if self.sketch and self.sketch.base_step in self.steps else (),
             verdict=self.verdict if self.ranks else None,
             replicas=tuple((digest, self.numbers) for digest in self.digests.values()),
             replica_samples=tuple((self._sample(step), self.numbers) for step in self.steps & self.authors.keys() if stopped),
             separates_replicas=self.separate_from is not None,
-            staged=dict(self.staged),
+            staged={url: None for url, since in self.reads.items() if now >= since + self.storage.read_s},
+            saving=self.saving,
+            storage=StorageStatus(AWAY, AWAY) if now < self.storage.away_until else StorageStatus(),
+            stuck_pids=(100 + self.index,) if self.stuck_until and self.fenced >= self.generation else (),
             pinned={} if self.pinned is None else dict.fromkeys(self.numbers, self.pinned),
             metrics={},
-            rise=self.rise if self.ranks else None,
             fenced_generation=self.fenced,
-            copies=tuple(self.copies),
-            parity=(self.parity,) if self.parity else (),
+            copies=tuple(self.copies) if lists_memory else (),
+            parity=(self.parity,) if self.parity and lists_memory else (),
             lineage=self.lineage,
             active_nodes_hash=self.spec.active_nodes_hash if stopped else None,
             peer_address=self.inbox,
@@ -470,5 +463,5 @@ def _has(holders: tuple[LocalStateSource, ...], step: int, agents: Mapping[int, 
 
 def _stacks(rank: SimRank) -> RankStacks:
     frames = STUCK if rank.hung else WAITS
-    own = ProcessStack(100 + rank.rank, "S", frames, frames[-1], is_active=False, waits_for=KernelWait.LOCK)
+    own = ProcessStack(100 + rank.rank, "S", frames, frames[-1], is_active=rank.spins, waits_for=KernelWait.LOCK)
     return RankStacks(rank.rank, own, (), "\n".join(frames))

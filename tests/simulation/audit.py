@@ -67,11 +67,11 @@ class Audit:
         if len(groups) != 1 or key not in self._reported:
             return 0.0, now - placed_at + slack
         (group,) = groups
-        if group.group.time_account.opened_at != group.made_at:  # a coordinator found no state, so unwatched gaps are free
+        if group.report.timesheet.opened_at != group.made_at:  # a coordinator found no state, so unwatched gaps are free
             return sum(self._sheets[key].values()), now - placed_at + slack
         lead_in = group.made_at - placed_at
         least = 0.0 if slack else min(lead_in, UNWATCHED_START_S)
-        if group.over_at is not None and attempt.ended_at == group.group.result.ended_at:
+        if group.over_at is not None and attempt.ended_at == group.report.ended_at:
             return least + (group.over_at - group.made_at), lead_in + slack + (group.over_at - group.made_at)
         return least + min(self._reported[key], (group.over_at or now) - group.made_at), now - placed_at + slack
 

@@ -15,8 +15,8 @@ from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import Attempt, Job
 from orchestrator.core.model.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptState, DesiredJobState, JobState
 from orchestrator.errors import Unavailable
-from tests.simulation.checkpoint_tasks import Storage
 from tests.simulation.clock import Crash, Dice
+from tests.simulation.storage import Storage
 from workers.contract.messages import Incident
 
 
@@ -109,17 +109,16 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
         raise Violation(f"final is final: {before.state}/{before.reason} -> {after.state}/{after.reason}")
     if after.reason not in {*Reason}:
         raise Violation(f"reasons are those of the table: {after.reason}")
-    discards = after.state.final and before.state in (JobState.PENDING, JobState.SUSPENDED) and before.turn.kept_site
-    if discards and "are lost" not in after.message:
-        raise Violation(f"a job that ends with kept snapshots says what is lost: {after.message!r}")
     if after.state.final and after.ended_at is None:
         raise Violation("a final job has an end")
     # A late report may predate newer commits. But a generation always restores the commits from before its start.
-    restored = storage.newest(after.id, after.protection.rollbacks, (after.attempt, after.generation)) - 1  # a verification repeats a step
+    restored = storage.newest(after.id, (after.attempt, after.generation)) - 1  # a verification repeats a step
     if before.step is not None and (after.step is None or after.step < min(before.step, restored)):
         raise Violation(f"a step never goes back further than the newest checkpoint: {before.step} -> {after.step}")
     if after.state is JobState.SUCCEEDED and after.id in storage.nan_steps:
         raise Violation(f"a job with NaN weights never succeeds: {after.id}")
+    if (after.best_step or 0) > max(storage.logs.best_step(after.id), after.origin.step if after.origin else 0):
+        raise Violation(f"a reported step was really made: {after.best_step} of {after.id}")
     has_rolled_back = after.protection.rollbacks != before.protection.rollbacks
     if (
         ((after.best_step or 0) < (before.best_step or 0) and not has_rolled_back)

@@ -8,16 +8,14 @@ from dataclasses import replace
 from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Node, NodeState, Wish
 from orchestrator.core.scheduling.demand import ClusterDemand
 from orchestrator.errors import LeaseLost, Unavailable
-from tests.simulation.checkpoint_tasks import Storage
 from tests.simulation.clock import Crash, Dice, SimClock
 from tests.simulation.group import SimGroup
 from tests.simulation.kept import KeptMemory
+from tests.simulation.storage import Storage
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import Grant, NodePlace, StaleServer
+from workers.contract.messages import Grant, GroupPhase, NodePlace, StaleServer
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
-from workers.policy.model.group import CoordinatorState
-from workers.policy.model.observation import NodeShutdown
 
 Key = tuple[str, int]
 NODE_CPUS = 4.0
@@ -37,7 +35,7 @@ class SimCluster:
         self.draining: set[str] = set()
         self.cordoned: set[str] = set()
         self.deadlines: dict[str, float] = {}  # of draining nodes
-        self.shutdowns: dict[str, NodeShutdown] = {}  # by node; it goes down when no group needs it, or at its deadline
+        self.shutdowns: dict[str, tuple[float, float]] = {}  # (since, deadline) by node; it goes down sooner if no group needs it
         self.demand: ClusterDemand = ()
         self.cuts_off = dice.random.random() < 0.5  # what runs on a lost node goes on for a while
         self.cut_off: dict[tuple[Key, str], float] = {}  # until when something of a group runs on such a node, or until that is back
@@ -55,14 +53,15 @@ class SimCluster:
 
     # time
 
-    def advance(self) -> None:
+    def advance(self, moment_s: float = 1.0) -> None:
+        """Catch up with the clock. Ranks, agents and coordinators act once in each moment."""
         now = self.clock.now()
         due = [call for at, call in self.late if at <= now]
         self.late = [(at, call) for at, call in self.late if at > now]
         for call in due:
             call()
         self.down |= {node for node, since in self.unplugged.items() if now - since > NOTICED_S}
-        self.down |= {node for node, shutdown in self.shutdowns.items() if now >= shutdown.deadline or not self._is_needed(node)}
+        self.down |= {node for node, (_, deadline) in self.shutdowns.items() if now >= deadline or not self._is_needed(node)}
         self.unplugged = {node: since for node, since in self.unplugged.items() if node not in self.down}
         for key in sorted(self.groups):
             group = self.groups[key]
@@ -73,11 +72,11 @@ class SimCluster:
             for node in self.node_ids:
                 if until := group.node_is(node, node in self.down, node in self.unplugged, now):
                     self.cut_off[key, node] = until
-            group.advance(now)
+            group.advance(now, moment_s)
 
     def _is_needed(self, node: str) -> bool:
-        groups = (group for group in self.groups.values() if group.group.stage is not CoordinatorState.ENDED)
-        return any(self.shutdowns[node].is_head or node in {one.node_id for one in g.reserved or g.spec.nodes} for g in groups)
+        groups = (group for group in self.groups.values() if group.report.phase is not GroupPhase.ENDED)
+        return any(node == "head" or node in {one.node_id for one in g.reserved or g.spec.nodes} for g in groups)
 
     def _fits(self, group: SimGroup) -> bool:
         if any(place.node_id in self.down for place in group.spec.nodes):
@@ -96,7 +95,7 @@ class SimCluster:
 
     def terminate(self, node: str, limit_s: float = 200.0) -> None:
         """Send SIGTERM to a node, or to "head"."""
-        self.shutdowns.setdefault(node, NodeShutdown(self.clock.now(), self.clock.now() + limit_s, is_head=node == "head"))
+        self.shutdowns.setdefault(node, (self.clock.now(), self.clock.now() + limit_s))
 
     def restart(self, node: str) -> None:
         del self.shutdowns[node]
@@ -134,7 +133,7 @@ class SimCluster:
         group, now = self.groups.get(key), self.clock.now()
         if group is None:
             return GroupView(GroupPresence.ABSENT)
-        if not group.coordinator or now < group.silent_until:
+        if not group.answers(now):
             return GroupView(GroupPresence.SILENT)
         if fence is not None:
             _stale(group, fence, late=False)
@@ -178,8 +177,8 @@ class SimCluster:
     def revise(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         def effect(late: bool) -> None:
             group = self.groups.get((spec.job_id, spec.attempt))
-            answers = group is not None and group.coordinator and self.clock.now() >= group.silent_until
-            if answers and not _stale(group, fence, late) and group.shell.revise(spec.revision, spec.restart, self.clock.now()):
+            answers = group is not None and group.answers(self.clock.now())
+            if answers and not _stale(group, fence, late) and group.coordinator.revise(spec, self.clock.now()):
                 self.secrets[spec.key] = dict(secrets.values)
 
         self._call(effect)
@@ -187,18 +186,20 @@ class SimCluster:
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
         def effect(late: bool) -> None:
             group, now = self.groups.get((spec.job_id, spec.attempt)), self.clock.now()
-            if group is not None and group.placed and group.coordinator and now >= group.silent_until and not _stale(group, fence, late):
+            if group is not None and group.placed and group.answers(now) and not _stale(group, fence, late):
                 group.place(grant.nodes, now)
-                group.shell.grant = grant
+                group.coordinator.grant(grant)
 
         self._call(effect)
 
     def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
         def effect(late: bool) -> None:
             group = self.groups.get((job_id, attempt))
-            answers = group is not None and group.coordinator and self.clock.now() >= group.silent_until
+            answers = group is not None and group.answers(self.clock.now())
             if answers and not _stale(group, fence, late):
-                group.shell.end(grace_s, save, self.clock.now(), will_resume)
+                group.grace_s = grace_s
+                group.may_drop_state |= not will_resume
+                group.coordinator.end(grace_s, save, self.clock.now(), will_resume)
 
         self._call(effect)
 
@@ -274,7 +275,7 @@ class SimCluster:
 def _stale(group: SimGroup, fence: int, late: bool) -> bool:
     """Follow a newer server and refuse an older one. A late call has no caller left to receive the refusal."""
     try:
-        group.shell.follow_server(fence)
+        group.coordinator.follow_server(fence)
     except StaleServer as error:
         if late:
             return True

@@ -39,48 +39,52 @@ from tests.simulation.audit import Audit
 from tests.simulation.checks import CheckedStore, Violation, check_labels, check_lost_steps, check_verdict
 from tests.simulation.clock import Crash, Dice, JumpyClock, SimClock, at_once
 from tests.simulation.cluster import SimCluster
+from tests.simulation.group import CHECKPOINT_EVERY
 from tests.simulation.kept import SEARCH_INTERVAL_S
 from tests.simulation.leases import DicedLeases
+from tests.simulation.monitors import SimMonitors
+from tests.simulation.storage import SLOWEST_S
 
 ROUNDS = 45  # with faults
 CALM_S = 3 * 3600.0  # within which everything must have ended
-ENDLESS = 100_000  # steps of a job that ends only by being cancelled
+ENDLESS = 1_000_000  # steps of a job that ends only by being cancelled
 SUSPEND_S = 1200.0  # within which a job must be at rest whose suspension was asked for before the calm
 CANCEL_S = 200.0  # within which a job must have ended that was cancelled before the calm
+LONGEST_STRIDE_S = 30.0
 ROOTS = StorageLayout("/storage/jobs", "/storage/bundles")
 FAILS = ("kill", "kill", "hang", "bug")
-TROUBLES = ("cleaning", "cleaning", "rise", "rise", "leak", "drift", "full", "change", "processes", "power")
-SLOW_FAULTS = ("rise", "flip", "slow", "full")  # they show only in a job that trains undisturbed
+TROUBLES = ("stuck", "stuck", "stuck", "gpu", "gpu", "shutdown", "shutdown", "leak", "drift", "full", "change", "processes", "power")
+SLOW_FAULTS = ("flip", "slow", "full")  # they show only in a job that trains undisturbed
 CHANGES = ({"priority": 30}, {"priority": 70}, {"restart.max_infrastructure": 1}, {"restart.max_user_errors": 3})
 
 
 @cache
-def _migrated() -> Engine:
-    engine = open_engine("sqlite://")
-    upgrade_schema(engine)
-    return engine
+def _engines() -> tuple[Engine, Engine]:
+    migrated = open_engine("sqlite://")
+    upgrade_schema(migrated)
+    return migrated, open_engine("sqlite://")
 
 
-def new_database() -> Engine:
-    """Return an empty database in memory. Copying one is faster than migrating."""
-    engine = open_engine("sqlite://")
-    with closing(_migrated().raw_connection()) as source, closing(engine.raw_connection()) as target:
+def _empty_database() -> Engine:
+    """Copying is faster than migrating, and a reused engine keeps its compiled statements."""
+    migrated, engine = _engines()
+    with closing(migrated.raw_connection()) as source, closing(engine.raw_connection()) as target:
         source.backup(target.driver_connection)
     return engine
 
 
 class Run:
-    """Everything of one seed."""
+    """Everything of one seed. A new run takes the database from the one before."""
 
-    def __init__(self, seed: int, nodes: int | None = None, cuts_off: bool = False, rules: SchedulerConfig | None = None) -> None:
-        self.rules = rules or SchedulerConfig("least_run_time" if seed % 4 == 1 else "fifo", min_run_s=[5.0, 300.0][seed % 5 == 0])
+    def __init__(self, seed: int, nodes: int | None = None, cuts_off: bool = False) -> None:
+        self.rules = SchedulerConfig("least_run_time" if seed % 4 == 2 else "fifo")
         self.dice, self.clock = Dice(seed), SimClock()
         self.outages = Dice(seed + 10**6)  # of the storage
         self.troubles = Dice(seed + 2 * 10**6)
         self.storm = seed % 3 == 2  # mostly nodes fail, so that jobs live long enough to change them several times
         self.cluster = SimCluster(self.clock, self.dice, nodes=nodes or (5 if self.storm else self.dice.random.randint(1, 4)))
         self.cluster.cuts_off |= cuts_off or self.storm
-        self.engine = new_database()
+        self.engine = _empty_database()
         self.leases = DicedLeases(self.engine, self.dice)
         self.store: Any = CheckedStore(SqlStore(self.engine), self.dice, self.cluster.storage, self.cluster.left_of)
         self.cluster.saved_attempt = self.store.saved_attempt
@@ -120,7 +124,8 @@ class Run:
         self.planner = JobPlanner(validator, observer, self.store, self.clock)
         self.wakes_at = [0.0, 0.0]  # of each server; until then it sleeps
         self.clocks = [JumpyClock(self.clock), JumpyClock(self.clock)]  # of the servers
-        self.servers = [self.new_server(0), self.new_server(1)]
+        self.monitors = SimMonitors(self.cluster)
+        self.watch_health(False)
         self.cluster.in_between = self._in_between
         self.nested = False
         self.serving: int | None = None  # the server whose pass waits for Ray when others get in between
@@ -128,7 +133,13 @@ class Run:
         self.user_errors: set[str] = set()
         self.storm_resources: dict[str, Any] = {}  # what each job of a storm also asks for
 
-    def new_server(self, which: int, node_pass: NodePass | None = None) -> tuple[LeaderElector, Reconciler]:
+    def watch_health(self, is_watched: bool = True) -> None:
+        """Start servers that cordon and drain by the nodes' monitors, or else by the sets of the cluster."""
+        self._is_watched = is_watched
+        self.servers = [self.new_server(0), self.new_server(1)]
+
+    def new_server(self, which: int) -> tuple[LeaderElector, Reconciler]:
+        node_pass = NodePass(self.store.nodes, self.monitors, self.clock, self.wake, at_once) if self._is_watched else None
         lease = LeaderElector(self.leases, f"server {which}", "cluster", self.wake, monotonic=self.clock.now)
         reconciler = Reconciler(
             self.store, self.cluster, self.cluster, self.clocks[which], ROOTS, self.wake, lease, self.secrets,
@@ -137,30 +148,49 @@ class Run:
         )  # fmt: skip
         return lease, reconciler
 
+    def wait(self, seconds: float, until: Callable[[], object] = lambda: False, stride_s: float = 1.0) -> bool:
+        """Let time pass with one server, and return whether ``until`` came true.
+
+        Strides grow while no group changes its phase, so an hour is cheap. ``stride_s``: the shortest.
+        """
+        end, changed_at, phases = self.clock.at + seconds, self.clock.at, None
+        while self.clock.at < end:
+            moment_s = min(max(1, (self.clock.at - changed_at) // 3 - 2), LONGEST_STRIDE_S)
+            self.clock.at = min(end, self.clock.at + max(stride_s, moment_s))
+            self.cluster.advance(moment_s)
+            self.turn(asleep=1)
+            self.check_now()
+            if until():
+                return True
+            before, phases = phases, [(key, group.report.generation, group.report.phase) for key, group in self.cluster.groups.items()]
+            changed_at = changed_at if phases == before else self.clock.at
+        return False
+
     def whole(self) -> None:
         """Faults for a while, then calm until everything has ended; raises Violation."""
         if self.dice.seed % 7 == 6:
             self.cluster.flaws[self.cluster.node_ids[0]] = "crash" if self.dice.seed % 4 else "slow"
         if self.dice.seed % 21 == 5:  # a storm has free nodes to try
             self.cluster.flaws[self.troubles.random.choice([1, "node1"])] = "slow"
-        try:
-            if self.dice.seed % 12 == 11 and not self.cluster.labels:
-                self._start_quietly(SLOW_FAULTS[self.dice.seed // 12 % len(SLOW_FAULTS)])
-            for _ in range(ROUNDS):
-                self.clock.at += self.dice.between(0.05, 6)
-                self.cluster.advance()
-                if self.storm:
-                    self._storm()
-                if not self.storm or self.dice.fault(0.3):
-                    self._user()
-                    self._accident()
-                self._trouble()
-                self.turn()
-                self.check_now()
-            self._calm()
-            self.audit.finish()
-        finally:
-            self.engine.dispose()
+        self.watch_health(self.dice.seed % 5 == 3)
+        if self.dice.seed % 12 == 11 and not self.cluster.labels:
+            self._start_quietly(SLOW_FAULTS[self.dice.seed // 12 % len(SLOW_FAULTS)])
+        for _ in range(ROUNDS):
+            self.clock.at += self.dice.between(0.05, 6)
+            self.cluster.advance()
+            if self.storm:
+                self._storm()
+            if not self.storm or self.dice.fault(0.3):
+                self._user()
+                self._accident()
+            self._trouble()
+            self._slow_storage()
+            self.turn()
+            self.check_now()
+            if self.troubles.fault(0.03):
+                self._linger()
+        self._calm()
+        self.audit.finish()
 
     # who does what
 
@@ -169,17 +199,14 @@ class Run:
         self.dice.faults = False
         flaws, self.cluster.flaws = self.cluster.flaws, {}
         spec = {"name": "quiet", "framework": "plain", "command": ["train", str(ENDLESS if fault in ("slow", "full") else 150)]}
-        self.submit(spec | {"resources": {"nodes": 3}, "restart": {"divergence": "roll_back"}})
+        self.submit(spec | {"resources": {"nodes": 3}})
         job_id = self.jobs[0]
         self._wait("a healthy job trains", lambda: (self.job(job_id).step or 0) > 30)
         group = self.cluster.groups[job_id, 1]
         match fault:
-            case "rise":
-                group.loss_rises()
-                self._wait("a rise rolls back", lambda: group.group.protection.rollbacks)
             case "flip":
                 group.bit_flips(1)
-                self._wait("a flipped bit rolls back", lambda: group.group.protection.rollbacks)
+                self._wait("a flipped bit rolls back", lambda: self.job(job_id).protection.rollbacks)
             case "slow":
                 self.cluster.flaws[group.agents[1].node_id] = "slow"
                 self._wait("a job leaves a slow node", lambda: self.job(job_id).turn.node_history.move)
@@ -190,23 +217,31 @@ class Run:
         self.dice.faults = True
 
     def _wait(self, rule: str, holds: Callable[[], object]) -> None:
-        for _ in range(200):
-            self.clock.at += 3
-            self.cluster.advance()
-            self.turn()
+        if not self.wait(1200, holds, stride_s=3):
+            raise Violation(rule)
+
+    def _linger(self) -> None:
+        """Leave all faults as they are, for long enough that limits expire and slow transfers end."""
+        self.dice.faults = False
+        end = self.clock.at + self.troubles.random.choice([350, 1.2 * SLOWEST_S])
+        while self.clock.at < end:
+            self.clock.at += LONGEST_STRIDE_S
+            self.cluster.advance(LONGEST_STRIDE_S / 2)
+            self.turn(asleep=1)
             self.check_now()
-            if holds():
-                return
-        raise Violation(rule)
+        self.dice.faults = True
+
+    def _slow_storage(self) -> None:
+        if self.outages.fault(0.04):
+            storage = self.cluster.storage
+            storage.write_s, storage.read_s = self.outages.random.choices([0, 10, 100, SLOWEST_S], k=2)
 
     def _storm(self) -> None:
         random, cluster = self.dice.random, self.cluster
-        if len(self.jobs) < 2:
+        if len(self.jobs) < 6 and sum(not self.job(job_id).state.final for job_id in self.jobs) < 2:
             resources = {"nodes": random.randint(1, 3), "min_nodes": 1, "spare_nodes": random.randint(0, 1)} | self.storm_resources
-            command = ["train", "250", random.choice(["elastic", "elastic", "sharded", "replicated"])]
-            timeouts = {"start_s": 60, "shrink_s": random.choice([0, 5]), "replace_s": 30}
-            spec = {"name": "storm", "framework": "plain", "command": command, "resources": resources, "timeouts": timeouts}
-            self.submit(spec | {"restart": {"divergence": "roll_back"} if self.jobs else {}})
+            command = ["train", str(random.choice([250, ENDLESS])), random.choice(["elastic", "elastic", "sharded", "replicated"])]
+            self.submit({"name": "storm", "framework": "plain", "command": command, "resources": resources})
         for nodes in (cluster.down, cluster.draining):
             nodes -= {node for node in sorted(nodes) if self.dice.fault(0.1)}
             nodes |= {random.choice(cluster.node_ids)} if self.dice.fault(0.06) else set()
@@ -238,7 +273,7 @@ class Run:
         self.submit({
             "name": f"job {len(self.jobs)}",
             "framework": "plain",
-            "command": ["train", str(ENDLESS if random.random() < 0.1 else random.randint(10, 200)), *filter(None, script)],
+            "command": ["train", str(ENDLESS if random.random() < 0.3 else random.randint(10, 200)), *filter(None, script)],
             "resources": {
                 "nodes": nodes,
                 "min_nodes": random.randint(1, nodes),
@@ -247,15 +282,13 @@ class Run:
                 "processes_per_node": random.randint(1, 2),
             },
             "restart": {"max_infrastructure": random.choice([0, 2, 20]), "max_user_errors": random.choice([0, "auto", 2])},
-            "timeouts": {
-                "start_s": 60, "grace_s": random.choice([0, 5, 20]), "run_hours": random.choice([None, None, 0.05]),
-                "shrink_s": random.choice([0, 10]), "replace_s": random.choice([10, 60]),
-            },
+            "timeouts": {"run_hours": random.choice([None, None, 0.05])},
             "priority": random.choice([50, 50, 70]),
             "preemptible": random.choice(["auto", "auto", True, False]),
         })  # fmt: skip
 
     def submit(self, spec: dict[str, Any]) -> None:
+        spec = spec | {"checkpoint": {"every_steps": CHECKPOINT_EVERY}}
         try:
             self.jobs.append(self.submission.submit(JobSpec.model_validate(spec), None, "")[0].id)
         except Unavailable:
@@ -330,21 +363,28 @@ class Run:
             case "silent":
                 group.silent_until = now + random.choice([1, 8, 120])
             case "coordinator":
-                group.coordinator_dies(now, back_in=random.choice([1, 5, 60]), forgets=random.random() < 0.5)
+                group.coordinator.dies(now, back_in=random.choice([1, 5, 60]), forgets=random.random() < 0.5)
 
     def _trouble(self) -> None:
         """Inject a fault of long runs. They have their own dice."""
         random, now, storage = self.troubles.random, self.clock.now(), self.cluster.storage
         groups = [group for _, group in sorted(self.cluster.groups.items()) if group.placed]
-        if not groups or not self.troubles.fault(0.1):
+        for node in sorted(self.cluster.shutdowns.keys() & self.cluster.down):
+            if self.troubles.fault(0.3):
+                self.cluster.restart(node)
+        if not groups or not self.troubles.fault(0.15):
             return
         group = random.choice(groups)
         match random.choice(TROUBLES):
-            case "cleaning":
-                for agent in random.sample(group.agents, random.randint(1, len(group.agents))):
-                    agent.gets_cleaned()
-            case "rise":
-                group.loss_rises()
+            case "stuck":
+                group.rank_gets_stuck(random.randrange(len(group.agents)), until=now + random.choice([20, 100, CALM_S]))
+            case "gpu":
+                node = random.choice(group.agents).node_id
+                self.cluster.flaws[node] = "dead gpu"
+                self.cluster.draining.add(node)
+                self.monitors.xid(node)
+            case "shutdown":  # often with too little time
+                self.cluster.terminate(random.choice(group.agents).node_id, random.choice([5, 30, 200]))
             case "leak":
                 group.leaks(now)
             case "drift":
@@ -426,7 +466,11 @@ class Run:
         self.cluster.down, self.cluster.unplugged, self.cluster.draining = set(), {}, set()
         self.cluster.silent_until = 0.0
         self.cluster.flaws.clear()
+        self.cluster.shutdowns.clear()
         self.cluster.storage.full.clear()
+        self.cluster.storage.write_s = self.cluster.storage.read_s = 0.0
+        if self._is_watched:
+            self.watch_health(False)  # as if an operator had returned every node
         for clock in self.clocks:
             clock.skew = 0.0
         for group in self.cluster.groups.values():
@@ -435,22 +479,9 @@ class Run:
             if int(job.spec.command[1]) == ENDLESS:
                 self._cancel(job.id)
         begun = self.clock.now()
-        until, cancelled_until, suspended_until = begun + CALM_S, begun + CANCEL_S, begun + SUSPEND_S
-        while (unfinished := self.unfinished()) or self.cluster.groups or self.cluster.late:
-            states = [f"{job.id} {job.state}/{job.reason}: {job.message}" for job in unfinished]
-            if self.clock.now() > until:
-                raise Violation(f"every job ends, and no group is left: {states} {sorted(self.cluster.groups)}")
-            if self.clock.now() > cancelled_until and any(job.desired is DesiredJobState.CANCEL for job in unfinished):
-                raise Violation(f"a cancelled job ends soon: {states}")
-            for job in unfinished:
-                if job.state is JobState.SUSPENDED and job.desired is DesiredJobState.SUSPEND:
-                    self.service.resume(job.id)
-                elif job.desired is DesiredJobState.SUSPEND and self.clock.now() > suspended_until:
-                    raise Violation(f"a job stops soon after a suspend: {states}")
-            self.clock.at += self.dice.between(2, 12)
-            self.cluster.advance()
-            self.turn()
-            self.check_now()
+        if not self.wait(CALM_S, lambda: self._has_settled(self.clock.now() - begun), stride_s=6):
+            states = [f"{job.id} {job.state}/{job.reason}: {job.message}" for job in self.unfinished()]
+            raise Violation(f"every job ends, and no group is left: {states} {sorted(self.cluster.groups)}")
         self._search_for_orphans()
         for job_id in self.jobs:
             job, attempts = self.job(job_id), self.store.attempts(job_id)
@@ -458,6 +489,18 @@ class Run:
             check_lost_steps(job, self.store.incidents(job_id, 1000, None)[0], self.cluster.storage)
             if any(attempt.state is not AttemptState.ENDED for attempt in attempts):
                 raise Violation(f"no attempt outlives its job: {job_id}")
+
+    def _has_settled(self, calm_s: float) -> bool:
+        """Resume the suspended jobs, and return whether everything has ended."""
+        unfinished = self.unfinished()
+        for job in unfinished:
+            if job.desired is DesiredJobState.CANCEL and calm_s > CANCEL_S:
+                raise Violation(f"a cancelled job ends soon: {job.id} {job.state}/{job.reason}: {job.message}")
+            if job.desired is DesiredJobState.SUSPEND and job.state is JobState.SUSPENDED:
+                self.service.resume(job.id)
+            elif job.desired is DesiredJobState.SUSPEND and calm_s > SUSPEND_S:
+                raise Violation(f"a job stops soon after a suspend: {job.id} {job.state}/{job.reason}: {job.message}")
+        return not (unfinished or self.cluster.groups or self.cluster.late)
 
     def _search_for_orphans(self) -> None:
         self.clock.at += SEARCH_INTERVAL_S

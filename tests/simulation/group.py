@@ -1,59 +1,24 @@
-"""A simulated group: its agents, and the real coordinator's ``CoordinatorCore``, which decides, saves, routes orders, reports and takes
-over.
-"""
+"""A simulated group: its ranks train, its faults happen, and each start, checkpoint and report is checked against what is true."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
-from dataclasses import replace
-from functools import partial
 
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.verification import Verification
-from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, LEAK, SimAgent, SimRank, lacks_old_ranks
-from tests.simulation.checkpoint_tasks import AWAY, SimTasks, Storage
+from tests.simulation.agents import BUG, CUDA, GLOO, LEADERLESS_S, LEAK, NCCL, SimAgent, SimRank, lacks_old_ranks
 from tests.simulation.clock import Dice
-from tests.simulation.kept import is_one_history, uses_inheritance
-from workers.contract.agent_messages import CatalogEntry, FetchStatus, LossRise, OutputsResult, StorageStatus
+from tests.simulation.coordinator import SimCoordinator
+from tests.simulation.kept import is_one_history
+from tests.simulation.storage import AWAY, Storage
+from workers.contract.agent_messages import FetchStatus, RestoreOrder
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import GroupReport, NodePlace
-from workers.coordinator.decision_loop import KEEPERS, CoordinatorCore, FollowsState, takeover_timeout_s
-from workers.policy.checkpoints.checkpointing import committing_generation
-from workers.policy.membership.parity_groups import covered_members
-from workers.policy.model.actions import (
-    AllowRestore,
-    ChangeActiveNodes,
-    CoordinatorAction,
-    DropSnapshots,
-    FetchState,
-    LaunchGeneration,
-    PauseRanks,
-    ReadCatalog,
-    ReleaseNode,
-    StageCheckpoint,
-    StopRanks,
-    TakeStacks,
-    TerminateRanks,
-    UnstageCheckpoints,
-)
-from workers.policy.model.checkpoint_actions import (
-    CheckpointTask,
-    PruneCheckpoints,
-    RequestCheckpoint,
-    SaveCheckpoint,
-    SeparateReplicas,
-    UnpinSnapshots,
-)
-from workers.policy.model.group import CoordinatorState, Group
-from workers.policy.model.observation import GroupObservation, NodeShutdown
-from workers.policy.model.saved_group import FollowResponse, SavedGroup, StateStamp
-from workers.policy.snapshots.restore_plan import plan_fetches
+from workers.contract.messages import CheckpointRecord, GroupPhase, GroupReport, NodePlace
 
 CHECKPOINT_EVERY = 20
-LATE_S = 6.0
-RISE_STEPS = 10  # until a high loss counts as lasting
 CRASH_AFTER = 6  # steps of a generation
+ERRORS = {"dead gpu": CUDA, "dead port": NCCL, "no data": BUG}  # the flaws that raise at each step
 
 
 class SimGroup:
@@ -65,37 +30,25 @@ class SimGroup:
         self.elastic, self.sharded = "elastic" in spec.command, "sharded" in spec.command
         self.repeats_as = Verification.DIFFERS if dice.faults and self.rate > 3 else Verification.EXACT
         self.ranks_outlive_node = False
-        self.flaws: dict[str | int, str] = {}  # "slow" or "crash", by node id or by rank
-        self.shutdowns: dict[str, NodeShutdown] = {}
+        self.flaws: dict[str | int, str] = {}  # "slow", "crash", "no fabric" or one of ERRORS, by node id or by rank
+        self.shutdowns: dict[str, tuple[float, float]] = {}  # see ``SimCluster``
         self.broken_step: int | None = None  # the code after its ``run.step`` raises
-        self.broken_signal: int | None = None  # or dies of this
-        self.data_away_until = 0.0
         self.reports_nan = True  # False: only its checkpoints show it
         self.pause = (-1, 0)  # generation, step
         self.holds: Callable[[NodePlace], bool] = lambda place: True  # whether the database has this node for the attempt
         self.violations: list[str] = []
-        self.coordinator_back_at: float | None = None
         self.silent_until = 0.0
         self.made_at = self.trained_at = now
         self.over_at: float | None = None
-        self.catalog: tuple[CatalogEntry, ...] | None = None
-        self.past_generation = -1  # as of the last listing
-        self.tasks = SimTasks(spec, dice, storage)
+        self.grace_s: float | None = None  # of the server's newest request to end
+        self.may_drop_state = False  # the server has asked for an end that cannot wait
         self.requested = 0  # the step of a checkpoint that the ranks were asked for
-        self.watch: Callable[[SimGroup, bool], None] = lambda group, acted: None  # called before and after what follows from a decision
+        self.watch: Callable[[SimGroup, bool], None] = lambda group, acted: None  # called before and after the orders of a new decision
         self.orders = "done"  # or for the agents: lost, late, twice
-        self.late: list[tuple[float, Callable[[float], None]]] = []
-        self.keepers = 2 if dice.faults and dice.fault(0.5) else KEEPERS  # with 2, small groups act as large ones
-        self._new_shell = partial(CoordinatorCore, spec, fence, keepers=self.keepers)
-        self.shell = self._new_shell(now)
-        self.shell.take_over((), now)
-        self._saving: tuple[SavedGroup, Collection[int]] | None = None  # on its way to these keepers
-        self.report = self.shell.report(self._seen(now), now)
+        self._launched = spec  # with the nodes on which ranks have started last
+        self.coordinator = SimCoordinator(self, fence, now)
+        self.report = self.coordinator.report(now)
         self.history: list[GroupReport] = []
-
-    @property
-    def group(self) -> Group:
-        return self.shell.group
 
     @property
     def key(self) -> tuple[str, int]:
@@ -109,12 +62,13 @@ class SimGroup:
         made_at = now + self.dice.between(0, 3)
         for p in places:
             ready_at, network_s = made_at + self.dice.between(0.1, 5), 20.0 if self.dice.fault(0.3) else 2.5
-            self.everyone.setdefault(p.index, SimAgent(p.index, p.node_id, self.group.spec, ready_at, made_at, network_s, self.elastic))
+            agent = SimAgent(p.index, p.node_id, self._launched, self.storage, ready_at, made_at, network_s, self.elastic)
+            self.everyone.setdefault(p.index, agent)
 
     @property
     def agents(self) -> list[SimAgent]:
-        """Those of the active nodes."""
-        return [self.everyone[index] for index in self.group.spec.active_indexes] if self.everyone else []
+        """Those on which ranks have started last, or will start first."""
+        return [self.everyone[index] for index in self._launched.active_indexes] if self.everyone else []
 
     @property
     def reserved(self) -> list[SimAgent]:
@@ -124,27 +78,32 @@ class SimGroup:
     def ranks(self) -> list[SimRank]:
         return [rank for agent in self.agents for rank in agent.ranks]
 
-    def advance(self, now: float) -> None:
-        """Lets the time until ``now`` pass, in moments of a second."""
+    @property
+    def is_asked_to_pause(self) -> bool:
+        return self.pause[0] == self.agents[0].generation
+
+    def answers(self, now: float) -> bool:
+        return self.coordinator.is_alive and now >= self.silent_until
+
+    def advance(self, now: float, moment_s: float) -> None:
         while self.trained_at < now:
-            moment = min(now, self.trained_at + 1.0)
+            moment = min(now, self.trained_at + moment_s)
             self._train(moment - self.trained_at, moment)
             self.trained_at = moment
             for agent in self.reserved:
-                agent.advance(moment, self.ranks_outlive_node)
-            due, self.late = [late for late in self.late if late[0] <= moment], [late for late in self.late if late[0] > moment]
-            for _, arrive in due:
-                arrive(moment)
-            if self.coordinator:
-                self.tasks.advance(self.agents, moment)
-            self._coordinate(moment)
+                agent.advance(moment)
+            self.coordinator.advance(moment)
+
+    def _check(self, rule: str, holds: object, detail: object = "") -> None:
+        if not holds:
+            self.violations.append(f"{rule}: {self.key}, {detail}")
 
     # ranks
 
     def _train(self, seconds: float, now: float) -> None:
         ranks = self.ranks
         generations = {agent.generation for agent in self.agents}
-        if len(ranks) < self.group.spec.world_size or len(generations) > 1 or any(r.hung and r.ended_at is None for r in ranks):
+        if len(ranks) < self._launched.world_size or len(generations) > 1 or any(r.hung and r.ended_at is None for r in ranks):
             return
         if len(self.agents) > 1 and any(agent.unplugged_since for agent in self.agents):
             return
@@ -159,7 +118,7 @@ class SimGroup:
             return
         before = min(rank.step for rank in ranks)
         after = min(self.total, before + max(1, int(seconds * self.rate)))
-        stop_at = self.group.spec.stop_at or math.inf
+        stop_at = self._launched.stop_at or math.inf
         after = int(min(after, max(before + 1, stop_at)))
         if self.broken_step is not None and before < self.broken_step:
             after = min(after, self.broken_step)
@@ -183,9 +142,7 @@ class SimGroup:
                 agent.publish_digest(agent.pinned)
             if after >= self.total:
                 agent.publish_digest(after)
-        if after == self.broken_step and self.broken_signal:
-            ranks[0].end(now, signal=self.broken_signal)
-        elif after == self.broken_step:
+        if after == self.broken_step:
             ranks[0].end(now, exit_code=1, error=BUG)
         elif after >= self.total:
             for rank in ranks:
@@ -197,14 +154,16 @@ class SimGroup:
                 agent.pinned = agent.pinned or after
 
     def _show_flaws(self, now: float) -> bool:
-        """Return whether a rank has crashed. A slow one shows only in the step times."""
+        """Return whether a flaw prevents the step. A slow rank shows only in the step times."""
         flaws = [(rank, self.flaws.get(agent.node_id) or self.flaws.get(rank.rank)) for agent in self.agents for rank in agent.ranks]
         step_s = 1.5 if any(flaw == "slow" for _, flaw in flaws) else 0.5
         for rank, flaw in flaws:
             waits_s = 0.0 if flaw == "slow" else step_s - 0.5
             rank.step_s, rank.recent_times = step_s, StepTimes(100, 100 * step_s, 0.0, 100 * waits_s) if self.flaws else None
-            if now < self.data_away_until:
-                rank.end(now, exit_code=1, error=BUG)
+            if flaw == "no fabric":  # all wait in a collective
+                return True
+            if flaw in ERRORS:
+                rank.end(now, exit_code=1, error=ERRORS[flaw])
                 return True
             if flaw == "crash" and rank.step >= rank.await_step + CRASH_AFTER:
                 rank.end(now, signal=11)
@@ -218,8 +177,8 @@ class SimGroup:
                 nan_steps[job_id] = restore.step
             elif restore.reached_step < nan_steps.get(job_id, 0):
                 del nan_steps[job_id]
-            if job_id in nan_steps and self.group.is_rolling_back and restore.step >= self.group.protection.rollbacks[-1].bad_step:
-                self.violations.append(f"an abandoned state is never restored: {self.key}, {restore}")
+            for rollback in self.report.protection.rollbacks[-1:] if job_id in nan_steps else ():
+                self._check("an abandoned state is never restored", rollback.is_done or restore.step < rollback.bad_step, restore)
         if self.reports_nan and after >= nan_steps.get(job_id, math.inf):
             for rank in self.ranks:
                 rank.nan_step = rank.nan_step or max(nan_steps[job_id], before)
@@ -235,254 +194,65 @@ class SimGroup:
         for rank in self.ranks:
             rank.finite_step = rank.step
 
-    def _check_prune(self, urls: tuple[str, ...]) -> None:
-        good = self.storage.list_good(self.spec.job_id, self.group.protection.rollbacks)
-        needed = good[:1]
-        if (rise := self.agents[-1].rise) and self.group.event_log.last_rise == (rise.generation, rise.bad_step):
-            needed += [c for c in good if c.step <= rise.good_step][:1]
-        self.violations += [f"the last good state is never deleted: {c.url}" for c in needed if c.url in urls]
+    # what its coordinator does
 
-    # coordinator
-
-    @property
-    def coordinator(self) -> bool:
-        return self.coordinator_back_at is None
-
-    def _coordinate(self, now: float) -> None:
-        if self.coordinator_back_at is not None and not self._take_over(now - self.coordinator_back_at, now):
-            return
-        for _ in range(4):
-            self._finish_saving()
-            seen, stage = replace(self._seen(now), task_results=self.tasks.results()), self.group.stage
-            if not self.agents and self.shell.end_request is None:
-                return  # its placement group has no room yet
-            seen = replace(seen, last_step=self.storage.logs.last_step(self.group), past_generation=self.past_generation)
-            before = self.group.members, self.group.generation.number
-            decision, unsaved = self.shell.decide(seen, now)
-            self.storage.logs.launch(self.group)
-            self._saving = (self.shell.build_saved_state(now), self.shell.keepers) if unsaved else None
-            if self.group.stage is CoordinatorState.ENDED and stage is not CoordinatorState.ENDED:
-                self.over_at = now
-                self._check_outage()
-                if any(incident.recovered_at and not incident.verification for incident in self.group.history.incidents):
-                    self.violations.append(f"every recovery gets a verdict: {self.key}")
-            self._check_skipped_error()
-            self.tasks.committing = committing_generation(self.group)
-            self.watch(self, False)
-            if not self.coordinator:
-                return
-            for action in decision.actions:
-                self._order(action, now)
-            self.watch(self, True)
-            if not self.coordinator or (not decision.actions and self.group.stage is stage):
-                break
-        is_current = not decision.actions and (self.group.members, self.group.generation.number) == before
-        self._publish(seen if is_current else self._seen(now), now)
-
-    def _take_over(self, waited_s: float, now: float) -> bool:
-        """Return whether a new coordinator leads. It knows only what the agents that answer can tell it."""
-        if waited_s < 0:
-            return False
-        found = [
-            FollowResponse(status, 0, a.kept.state, a.kept.stamp) for a in self.reserved if a.answers and (status := a.seen(now).status)
-        ]
-        missing = [agent.index for agent in self.reserved if not agent.answers and agent.ranks_ended_by is None]
-        if missing and waited_s < takeover_timeout_s(found, missing, ending=False, keepers=self.keepers):
-            return False
-        for agent in self.everyone.values():
-            agent.last_status = agent.last_status_at = None
-        self.shell, self.coordinator_back_at, self.late = self._new_shell(now), None, []  # agents refuse orders of the old term
-        self.shell.take_over(found, now)
-        return True
-
-    def _keep(self, state: SavedGroup | StateStamp, nodes: Collection[int]) -> bool:
-        """Return whether an agent got the state."""
-        reached = [self.everyone[index] for index in nodes if index in self.everyone and self.everyone[index].answers]
-        for agent in reached:
-            agent.kept = agent.kept.after(state)
-        return bool(reached)
-
-    def _finish_saving(self) -> None:
-        if self._saving is not None:
-            self._keep(*self._saving)
-        self._saving = None
-
-    def _order(self, action: CoordinatorAction, now: float) -> None:
-        spec, recipients = self.group.spec, self.shell.list_recipients(action)
-        state: SavedGroup | StateStamp | None = self.shell.build_saved_state(now) if isinstance(action, FollowsState) else None
-        if isinstance(state, SavedGroup) and not self.shell.carries_state(recipients):
-            if not self._keep(state, self.shell.keepers):
-                return
-            state = state.stamp
-
-        def arrive(at: float) -> None:
-            if state is not None:
-                self._keep(state, recipients)
-            self._do(action, spec, at)
-
-        if self.orders == "late":
-            self.late.append((now + LATE_S, arrive))
-        elif self.orders != "lost":
-            arrive(now)
-        if self.orders == "twice":
-            arrive(now)
-
-    def _do(self, action: object, spec: GroupSpec, now: float) -> None:
-        """``spec`` has the active nodes at the time of the order."""
-        reachable = [self.everyone[index] for index in spec.active_indexes if index in self.everyone and self.everyone[index].answers]
-        match action:
-            case StopRanks(generation):
-                for agent in reachable:
-                    agent.stop(generation, now)
-            case TerminateRanks():
-                for rank in (rank for agent in reachable for rank in agent.ranks):
-                    if self.dice.random.random() < 0.5:
-                        rank.end(now, signal=15, signaled_by_us=True)
-            case TakeStacks(asked_at):
-                for agent in reachable:
-                    if not self.dice.fault(0.2):  # a process that cannot be read must not hold up the recovery
-                        agent.stacks_of = asked_at
-            case LaunchGeneration(generation, restore, await_step):
-                self.catalog = None
-                for agent in reachable:
-                    if agent.may_launch(generation, now) and now >= self.storage.away_until:
-                        self._check_launch(agent, action, spec, now)
-                        agent.launch(generation, restore, await_step, [self.everyone[spec.neighbor(agent.index, s)] for s in (1, -1)], now)
-                        ports = [self.everyone[index].inbox for index in spec.active_indexes]
-                        agent.parity_group = covered_members(spec, ports)[spec.active_indexes.index(agent.index)]
-                        if not restore.pending:
-                            self._allow_restore(agent, spec)
-            case PauseRanks(generation, step):
-                self.pause = (generation, step)
-            case ChangeActiveNodes():
-                for agent in self.reserved:
-                    if agent.answers:
-                        agent.regroup(self.group.spec)
-            case ReleaseNode(place):
-                agent = self.everyone[place.index]
-                if agent.answers or agent.ranks_ended_by is not None:
-                    agent.released, agent.ranks = True, []
-            case ReadCatalog():
-                self.catalog = self._listed() if now >= self.storage.away_until else None
-                if self.catalog is not None:
-                    self.past_generation = self.storage.newest_generation(*self.key)
-            case StageCheckpoint(url):
-                for agent in reachable:
-                    agent.staged[url] = None
-            case DropSnapshots(stale, successor):
-                for agent in reachable:
-                    agent.drop_snapshots(stale, successor)
-            case UnstageCheckpoints():
-                for agent in reachable:
-                    agent.staged.clear()
-            case FetchState(generation):
-                plan = plan_fetches(self.group, self._seen(now)) if generation == self.group.generation.number else {}
-                for agent in reachable:
-                    if agent.index in plan and not self.dice.fault(0.2):  # else the order is lost
-                        agent.fetch(generation, plan[agent.index], self.everyone)
-            case AllowRestore(generation):
-                for agent in reachable:
-                    if agent.generation == generation > agent.fenced and agent.fetching:
-                        self._allow_restore(agent, spec)
-            case RequestCheckpoint(step):
-                self.requested = step
-            case SeparateReplicas(generation):
-                for agent in reachable:
-                    if agent.generation == generation and agent.ranks:
-                        agent.separate_from = agent.separate_from or agent.ranks[0].step + 1
-            case UnpinSnapshots(steps):
-                for agent in reachable:
-                    self._check_unpin(agent, steps)
-                    agent.pinned = None if agent.pinned in steps else agent.pinned
-            case _ if isinstance(action, CheckpointTask):
-                self._check_prune(action.urls if isinstance(action, PruneCheckpoints) else ())
-                self._check_mixture(action)
-                self.tasks.start(action, now)
-
-    def _check_mixture(self, task: CheckpointTask) -> None:
-        if isinstance(task, SaveCheckpoint) and all(agent.answers and task.step in agent.digests for agent in self.agents):
-            digests = [agent.digests[task.step] for agent in self.agents]
-            if len({digest.value for digest in digests}) > 1 and any(digest.separate_from is None for digest in digests):
-                self.violations.append(f"a checkpoint never mixes replicas: {self.key}, {task}")
-
-    def _check_launch(self, agent: SimAgent, launch: LaunchGeneration, spec: GroupSpec, now: float) -> None:
-        resources = spec.resources
+    def launch(self, agent: SimAgent, spec: GroupSpec, generation: int, restore: RestoreOrder, await_step: int, now: float) -> None:
+        """Start the ranks of one node. ``spec`` has all nodes of that start."""
+        self._launched, resources, size = spec, spec.resources, len(spec.nodes)
         others = [a for a in self.everyone.values() if a is not agent]
+        may_shrink = self.elastic or self.report.started_at is None  # only a start shows what the script allows
         rules = {
             "never two live copies of a rank": not any(
-                (a.living and a.generation != launch.generation) or (a.ghosts_until > now and a.index not in spec.active_indexes)
-                for a in others
+                (a.living and a.generation != generation) or (a.ghosts_until > now and a.index not in spec.active_indexes) for a in others
             ),
-            "a state has one history": is_one_history(self.agents, launch.restore),
-            "the snapshots of a lost attempt are used": bool(self.group.protection.rollbacks)
-            or uses_inheritance(self.agents, launch.restore),
+            "a state has one history": is_one_history(self.agents, restore),
             "agents agree on the lineup": agent.spec.nodes == spec.nodes,
             "ranks run only on saved nodes": self.holds(NodePlace(agent.index, agent.node_id)),
-            "a job has one agent per node": len({place.node_id for place in spec.nodes}) == len(spec.nodes),
-            "a job shrinks only as far as allowed": (
-                ((self.elastic or self.group.has_never_trained) and resources.min_nodes) or resources.nodes
-            )
-            <= len(spec.nodes),
-            "a script that needs all nodes saves nothing on fewer": self.elastic
-            or len(spec.nodes) == resources.nodes
-            or not self.group.inventory.checkpoints,
-            "the newest state is held for a repeat": bool(launch.restore.url)
-            or launch.restore.newest_step in (None, launch.restore.held_step),
-            "a job never grows beyond its spec": len(spec.nodes) <= resources.nodes,
+            "a job has one agent per node": len({place.node_id for place in spec.nodes}) == size,
+            "a job shrinks only as far as allowed": size >= ((may_shrink and resources.min_nodes) or resources.nodes),
+            "a job never grows beyond its spec": size <= resources.nodes,
         }
-        self.violations += [f"{rule}: node {agent.index} of {self.key}, {launch}" for rule, holds in rules.items() if not holds]
+        for rule, holds in rules.items():
+            self._check(rule, holds, (agent.node_id, restore))
+        self.storage.logs.launch(spec, generation, restore)
+        agent.launch(generation, restore, await_step, [self.everyone[spec.neighbor(agent.index, side)] for side in (1, -1)], now)
+        if not restore.pending:
+            self.allow_restore(agent)
 
-    def _check_skipped_error(self) -> None:
-        is_past = self.broken_step is not None and (self.group.progress.best_step or 0) > self.broken_step
-        if is_past and not any(event.reason == "WorkSkipped" for event in self.group.event_log.events):
-            self.violations.append(f"no error is skipped in silence: {self.key}")
-
-    def _check_outage(self) -> None:
-        end = self.group.end_request
-        if AWAY in (self.group.result.unsaved or "") and (end is None or end.will_resume):
-            self.violations.append(f"storage that is away costs no state: {self.key}")
-
-    def _check_unpin(self, agent: SimAgent, steps: tuple[int, ...]) -> None:
-        held = agent.restore.held_step if agent.restore else None
-        if held is None or held not in steps or held != agent.pinned or not agent.living:
-            return
-        differs = any(other.verdict and other.verdict.worst.verification is Verification.DIFFERS for other in self.agents)
-        was_written = held in (self.group.checkpointing.failed[1], *(c.step for c in self.group.inventory.checkpoints))
-        if (agent.verdict is None or differs) and not was_written:
-            self.violations.append(f"the newest state stays until its resume has passed: node {agent.index} of {self.key}, {agent.restore}")
-
-    def _allow_restore(self, agent: SimAgent, spec: GroupSpec) -> None:
-        lineup = [a for a in map(self.everyone.__getitem__, spec.active_indexes) if a.generation == agent.generation and a.fetching]
-        if not all(a.has_state for a in lineup) or (len(lineup) == len(spec.active_indexes) and lacks_old_ranks(lineup)):
-            self.violations.append(f"ranks restore only when all nodes have the state: node {agent.index} of {self.key}, {agent.restore}")
+    def allow_restore(self, agent: SimAgent) -> None:
+        waiting = [a for a in self.agents if a.generation == agent.generation and a.fetching]
+        lacks_state = not all(a.has_state for a in waiting) or (len(waiting) == len(self.agents) and lacks_old_ranks(waiting))
+        self._check("ranks restore only when all nodes have the state", not lacks_state, agent.restore)
         agent.allow_restore()
 
-    def _listed(self) -> tuple[CatalogEntry, ...]:
-        """As ``read_catalog``: its own checkpoints; if there are none or only abandoned ones, those of the job that it starts from."""
-        own, origin = self.storage.found(self.spec.job_id), self.spec.origin
-        if origin is None or not all(map(self.group.has_abandoned, own)):
-            return own
-        return tuple(c for c in self.storage.found(origin.job_id) if c.step <= origin.step)
+    def describe_checkpoint(self, generation: int, step: int, now: float) -> CheckpointRecord:
+        url, write_s = f"{self.spec.storage_url}/{step}.{self.spec.attempt}.{generation}", 0.1 + self.storage.write_s
+        is_nan = step >= self.storage.nan_steps.get(self.spec.job_id, math.inf)
+        return CheckpointRecord(*self.key, generation, step, url, 1, 1, self.spec.world_size, now, write_s, ruined=is_nan)
 
-    def _seen(self, now: float) -> GroupObservation:
-        agents = tuple(agent.seen(now) for agent in self.agents)
-        if now < self.storage.away_until:
-            away, is_prepared = StorageStatus(AWAY, AWAY), self.group.generation.number >= self.spec.first_generation
-            agents = tuple(
-                replace(a, status=replace(s, storage=away, ready=s.ready and is_prepared)) if (s := a.status) else a for a in agents
-            )
-        others = tuple(self.everyone[place.index].seen(now) for place in self.group.members[len(self.group.spec.nodes) :])
-        released = frozenset(index for index, agent in self.everyone.items() if agent.released)
-        tasks, stored = frozenset(self.tasks.running), OutputsResult(self.group.generation.number)
-        return GroupObservation(
-            agents, self.catalog, tasks=tasks, inactive_agents=others, released=released, outputs=stored, shutdowns=self.shutdowns
-        )
+    def commit(self, record: CheckpointRecord, writers: Collection[SimAgent]) -> CheckpointRecord:
+        """Store a checkpoint. It already exists if a coordinator died before it could report the commit."""
+        digests = [agent.digests[record.step] for agent in writers if record.step in agent.digests]
+        is_mixed = len({digest.value for digest in digests}) > 1 and any(digest.separate_from is None for digest in digests)
+        has_right_size = self.elastic or len(self.agents) == self.spec.resources.nodes
+        self._check("a checkpoint never mixes replicas", not is_mixed, record)
+        self._check("a script that needs all nodes saves nothing on fewer", has_right_size, record)
+        return self.storage.commits.setdefault(record.job_id, {}).setdefault(record.url, record)
 
-    def _publish(self, seen: GroupObservation, now: float) -> None:
-        new = self.shell.report(seen, now, stored=True)
-        if new.version != self.report.version:
+    def remove_checkpoints(self, urls: Collection[str]) -> None:
+        for newest in self.storage.list_good(self.spec.job_id)[:1]:
+            self._check("the last good state is never deleted", newest.url not in urls, newest)
+        for url in urls:
+            self.storage.commits[self.spec.job_id].pop(url, None)
+
+    def publish(self, report: GroupReport, now: float) -> None:
+        if report.phase is GroupPhase.ENDED and (self.report.phase, self.report.ended_at) != (report.phase, report.ended_at):
+            self.over_at = now
+            self._check("storage that is away costs no state", self.may_drop_state or AWAY not in (report.unsaved or ""))
+            self._check("every recovery gets a verdict", all(each.verification for each in report.incidents if each.recovered_at))
+        if report.version != self.report.version:
             self.history = [*self.history[-20:], self.report]
-        self.report = new
+        self.report = report
 
     # what happens to it
 
@@ -499,17 +269,23 @@ class SimGroup:
         else:
             rank.end(now, signal=9)
 
+    def process_dies(self, which: str, now: float) -> None:
+        """``which``: rank, agent or coordinator."""
+        if which == "rank":
+            self.rank_fails("kill", now)
+        else:
+            {"agent": self.agent_dies, "coordinator": self.coordinator.dies}[which](now, 2.0)
+
     def leaks(self, now: float) -> None:
         """A rank runs out of memory after it has gained a step."""
         if self.ranks and all(rank.new_step_at for rank in self.ranks):
             self.ranks[-1].end(now, exit_code=1, error=LEAK)
 
-    def loss_rises(self) -> None:
-        """Only the last node reports it, as in a pipeline."""
-        agent = self.agents[-1]
-        if agent.living and (step := agent.ranks[0].step) > agent.ranks[0].await_step + RISE_STEPS:
-            agent.rise = agent.rise or LossRise(agent.generation, "loss", step - RISE_STEPS, step, 0.1, 5.0)
-            self.storage.rises[self.spec.job_id, self.spec.attempt, agent.generation] = agent.rise.good_step
+    def rank_gets_stuck(self, position: int, until: float = math.inf) -> None:
+        """A rank of that node hangs in the GPU driver."""
+        agent = self.agents[position]
+        if agent.living:
+            agent.ranks[0].hung, agent.stuck_until = True, until
 
     def bit_flips(self, position: int) -> None:
         if len(self.agents) > 1 and (agent := self.agents[position]).ranks:
@@ -545,10 +321,3 @@ class SimGroup:
             elif down:
                 agent.vanishes(now)
         return until
-
-    def coordinator_dies(self, now: float, back_in: float, forgets: bool = False) -> None:
-        """``forgets``: before the agents had its newest decision."""
-        self.coordinator_back_at = now + back_in
-        self.tasks.lose(self.agents, now)
-        self._saving = None if forgets else self._saving
-        self._finish_saving()

@@ -1,4 +1,4 @@
-"""The shared memory that simulated groups leave on their nodes, and the checks of what the next attempt makes of it."""
+"""The shared memory that simulated groups leave on their nodes, and the check of what the next attempt makes of it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class KeptMemory:
 
     def leave(self, agents: Collection[SimAgent]) -> None:
         """A node that was replaced while it was cut off has its old snapshots too."""
-        self.folders += [agent for agent in agents if agent.lineage and (not agent.released or agent.ranks_ended_by is not None)]
+        self.folders += [agent for agent in agents if agent.lineage and (not agent.released or agent.lost_at is not None)]
 
     def sweep(self, key: Key, keep_snapshots: bool, away: Collection[str], now: float) -> None:
         self._swept_at[key] = now
@@ -45,12 +45,3 @@ def is_one_history(lineup: Sequence[SimAgent], restore: RestoreOrder) -> bool:
     step = restore.reached_step
     holding = (agent for agent in lineup if step in agent.steps or any(copy.step == step for copy in agent.copies))
     return restore.source not in (Source.MEMORY, Source.PEER) or len({agent.authors.get(step) for agent in holding} - {None}) <= 1
-
-
-def uses_inheritance(lineup: Sequence[SimAgent], restore: RestoreOrder) -> bool:
-    """Whether a first launch loses no step that all nodes have inherited intact from the generation that trained last."""
-    offers = {(agent.inherited, agent.authors.get(agent.inherited)) for agent in lineup}
-    if len(offers) > 1 or any(agent.wiped or agent.generation >= 0 for agent in lineup):
-        return True
-    ((step, author),) = offers
-    return author is None or author != lineup[0].spec.inherits or restore.reached_step >= step

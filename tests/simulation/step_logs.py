@@ -1,35 +1,51 @@
-"""What the scripts themselves would log: the truth about lost steps. It also serves as their metric history."""
+"""What the scripts themselves would log: where they started, and the steps that they really made."""
 
 from __future__ import annotations
 
 from collections import defaultdict
+from dataclasses import dataclass
 from itertools import pairwise
 
+from keepstep.protocol.report import Source
+from workers.contract.agent_messages import RestoreOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import LastStep
-from workers.policy.diagnosis.incidents import needs_last_step
-from workers.policy.model.group import CoordinatorState, Group
+
+
+@dataclass
+class Start:
+    """One start of a job's ranks."""
+
+    nodes: list[str]
+    source: Source
+    step: int  # of the state that survived; a step that is repeated only to verify the resume is not lost
+    last: LastStep | None = None
+
+    @property
+    def reached(self) -> int:
+        return max(self.step, self.last.step if self.last else 0)
 
 
 class StepLogs:
-    """Both mappings are by job, and then by (attempt, generation)."""
-
     def __init__(self) -> None:
-        self._first: dict[str, dict[tuple[int, int], int]] = defaultdict(dict)
-        self._last: dict[str, dict[tuple[int, int], LastStep]] = defaultdict(dict)
+        self._starts: dict[str, dict[tuple[int, int], Start]] = defaultdict(dict)  # by job, and by (attempt, generation)
 
-    def launch(self, group: Group) -> None:
-        if group.stage is CoordinatorState.LAUNCHING and group.restore is not None:
-            self._first[group.spec.job_id][group.spec.attempt, group.generation.number] = group.restore.reached_step
+    def launch(self, spec: GroupSpec, generation: int, restore: RestoreOrder) -> None:
+        start = Start([place.node_id for place in spec.nodes], restore.source, restore.reached_step)
+        self._starts[spec.job_id].setdefault((spec.attempt, generation), start)
 
     def add(self, spec: GroupSpec, generation: int, step: int, now: float) -> None:
-        self._last[spec.job_id][spec.attempt, generation] = LastStep(spec.attempt, generation, step, now, 0.5)
+        self._starts[spec.job_id][spec.attempt, generation].last = LastStep(spec.attempt, generation, step, now, 0.5)
 
-    def last_step(self, group: Group) -> LastStep | None:
-        earlier = [last for key, last in self._last[group.spec.job_id].items() if key < (group.spec.attempt, group.generation.number)]
-        return earlier[-1] if earlier and needs_last_step(group) else None
+    def starts(self, job_id: str) -> list[Start]:
+        return list(self._starts[job_id].values())
+
+    def last_step(self, job_id: str, before: tuple[int, int]) -> LastStep | None:
+        earlier = [start.last for key, start in self._starts[job_id].items() if key < before and start.last]
+        return earlier[-1] if earlier else None
+
+    def best_step(self, job_id: str) -> int:
+        return max((start.reached for start in self.starts(job_id)), default=0)
 
     def lost_steps(self, job_id: str) -> int:
-        first = self._first[job_id]
-        reached = first | {key: last.step for key, last in self._last[job_id].items()}
-        return sum(max(0, reached[key] - first[following]) for key, following in pairwise(first))
+        return sum(max(0, start.reached - following.step) for start, following in pairwise(self.starts(job_id)))

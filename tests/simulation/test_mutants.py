@@ -1,4 +1,4 @@
-"""The simulation finds broken rules. Each test removes one rule from the product, and some seed must detect that."""
+"""The simulation finds broken rules. Each test removes one rule from the product, and a checker must detect that."""
 
 from __future__ import annotations
 
@@ -10,15 +10,17 @@ from typing import Any
 import pytest
 
 from orchestrator.adapters.db import store
+from orchestrator.core.ledger import booking
 from orchestrator.core.lifecycle import transitions
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.model.absence import OVER_AFTER_S, AbsenceKind, GroupAbsence
 from orchestrator.core.model.entities import GroupPresence, GroupView
+from orchestrator.core.model.node_labels import NodeSelector
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.loop import leadership
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
-from tests.simulation.scenarios import training, until
+from tests.simulation.scenarios import calm_run, job, training, until
 from workers.policy.membership import active_nodes, lost_nodes
 
 SEEDS = 200
@@ -77,24 +79,76 @@ def every_job_may_shrink(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(active_nodes, "list_allowed_sizes", lambda group: list(range(group.spec.resources.nodes, 0, -1)))
 
 
+def replicas_are_not_compared(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("workers.policy.integrity.replicas.judge_digests", lambda *_: None)
+
+
+def retention_ignores_nan(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("workers.policy.restart.handle_divergence", lambda *_: None)
+    patch.setattr("workers.policy.checkpoints.retention._find_ways_back", lambda *_: ())
+
+
+def a_spare_has_any_type(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(NodeSelector, "agreeing_with", lambda self, held: self)
+
+
+def a_fifth_of_a_second_is_billed_twice(patch: pytest.MonkeyPatch) -> None:
+    adopt = booking._adopt
+    patch.setattr(booking, "_adopt", lambda *given: replace(adopt(*given), unreported_s=0.2))
+
+
+def random_faults(seed: int) -> None:
+    Run(seed).whole()
+
+
+def lose_the_only_node(seed: int) -> None:
+    """The node is cut off while the clocks of the servers jump ahead. Random runs mostly replace nodes instead."""
+
+    def relaunched() -> bool:
+        for clock in run.clocks:
+            clock.skew += 30.0
+        return job(run).attempt == 2
+
+    run = calm_run(2, seed)
+    training(run, nodes=1)
+    run.cluster.down.add("node0")
+    until(run, relaunched)
+
+
+def flip_a_bit(seed: int) -> None:
+    run = calm_run(2, seed)
+    training(run, nodes=2).bit_flips(1)
+    run.wait(60)
+
+
+def save_nan(seed: int) -> None:
+    run = calm_run(1, seed)
+    group = training(run)
+    group.reports_nan = False
+    group.gets_nan()
+    run.wait(600)
+
+
+def mix_gpu_types(seed: int) -> None:
+    run = calm_run(2, seed)
+    run.cluster.labels = {"node0": {"gpu_type": "H100"}, "node1": {"gpu_type": "A100"}}
+    training(run, spare_nodes=1, gpus_per_node=1)
+
+
 TWO_COPIES = "one live group|nothing is left behind|a suspended job has no group"
-MUTANTS: dict[Patch, str] = {
-    removal_is_not_awaited: "one live group|nothing is left behind|no group is left|has no group",
-    silence_is_death: "a group is lost when it is gone",
-    a_lost_attempt_ends_the_job: "a verdict has a cause",
-    the_database_takes_an_old_fence: "who lost the lease writes nothing",
-    a_node_that_is_cut_off_is_dead: TWO_COPIES,
-    a_clock_tells_for_how_long: TWO_COPIES,
-    a_lost_node_is_replaced_at_once: "never two live copies",
-    every_job_may_shrink: "shrinks only as far as allowed",
-}
-NEED_A_RELAUNCH = {a_node_that_is_cut_off_is_dead, a_clock_tells_for_how_long}  # rare in random runs, which mostly replace nodes
-AFTER_MANY_SEEDS = {
-    removal_is_not_awaited,
-    a_lost_attempt_ends_the_job,
-    a_lost_node_is_replaced_at_once,
-    every_job_may_shrink,
-    the_database_takes_an_old_fence,
+MUTANTS: dict[Patch, tuple[Callable[[int], None], str]] = {
+    removal_is_not_awaited: (random_faults, f"{TWO_COPIES}|no group is left"),
+    silence_is_death: (random_faults, "a group is lost when it is gone"),
+    a_lost_attempt_ends_the_job: (random_faults, "a verdict has a cause"),
+    the_database_takes_an_old_fence: (random_faults, "who lost the lease writes nothing"),
+    a_lost_node_is_replaced_at_once: (random_faults, "never two live copies"),
+    every_job_may_shrink: (random_faults, "shrinks only as far as allowed"),
+    a_fifth_of_a_second_is_billed_twice: (random_faults, "buckets add up to the held time"),
+    a_node_that_is_cut_off_is_dead: (lose_the_only_node, TWO_COPIES),
+    a_clock_tells_for_how_long: (lose_the_only_node, TWO_COPIES),
+    replicas_are_not_compared: (flip_a_bit, "never mixes replicas"),
+    retention_ignores_nan: (save_nan, "the last good state"),
+    a_spare_has_any_type: (mix_gpu_types, "one GPU type at a time"),
 }
 
 
@@ -106,37 +160,19 @@ def test_what_a_mutant_replaces_still_exists(broken: Patch, monkeypatch: pytest.
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("broken", "rule"),
-    [pytest.param(broken, rule, marks=pytest.mark.exhaustive if broken in AFTER_MANY_SEEDS else ()) for broken, rule in MUTANTS.items()],
+    "broken", [pytest.param(broken, marks=[pytest.mark.exhaustive] * (play is random_faults)) for broken, (play, _) in MUTANTS.items()]
 )
-def test_a_broken_rule_is_found(broken: Patch, rule: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_broken_rule_is_found(broken: Patch, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)
     broken(monkeypatch)
+    play, rule = MUTANTS[broken]
     with pytest.raises(Violation, match=rule):
-        run_seeds(lose_the_only_node if broken in NEED_A_RELAUNCH else lambda seed: Run(seed).whole())
+        run_seeds(play)
 
 
-def run_seeds(run: Callable[[int], None]) -> None:
+def run_seeds(play: Callable[[int], None]) -> None:
     for seed in range(SEEDS):
-        run(seed)
-
-
-def lose_the_only_node(seed: int) -> None:
-    """The node is cut off while the clocks of the servers jump ahead."""
-    run = Run(seed, nodes=2, cuts_off=True)
-    run.dice.faults = False
-
-    def relaunched() -> bool:
-        for clock in run.clocks:
-            clock.skew += 30.0
-        return run.job(run.jobs[0]).attempt == 2
-
-    try:
-        training(run, nodes=1)
-        run.cluster.down.add("node0")
-        until(run, relaunched)
-    finally:
-        run.engine.dispose()
+        play(seed)
 
 
 @pytest.mark.slow

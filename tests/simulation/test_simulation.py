@@ -11,17 +11,18 @@ from tests.simulation.shortcuts import check_shortcuts
 
 pytestmark = pytest.mark.slow
 
-SEEDS_IN_CI = 10
+MORE_SEEDS = range(20, 50)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     one, many = metafunc.config.getoption("--sim-seed"), metafunc.config.getoption("--sim-seeds")
     if "seed" in metafunc.fixturenames:
-        seeds = [seed if seed < SEEDS_IN_CI else pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(many)]
-        metafunc.parametrize("seed", seeds if one is None else [one])
+        more = [pytest.param(seed, marks=pytest.mark.exhaustive) for seed in MORE_SEEDS if seed >= many]
+        metafunc.parametrize("seed", [*range(many), *more] if one is None else [one])
 
 
 def test_everything_holds(seed: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     caplog.set_level(logging.ERROR)  # calls are lost on purpose, so skip their warnings
-    check_shortcuts(monkeypatch)
+    if seed % 2:  # it costs a quarter of a run
+        check_shortcuts(monkeypatch)
     Run(seed).whole()

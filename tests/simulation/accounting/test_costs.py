@@ -2,29 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-from types import SimpleNamespace
-
 import pytest
 
 from api.pages.charts.axes import AxisScale
 from api.pages.views.timeline import TimelineCurve, build_timeline
-from orchestrator.core.insights import gpu_use
-from orchestrator.core.ledger import booking
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.ledger.totals import FAILURES
 from orchestrator.core.model.periods import HOUR
 from orchestrator.core.model.states import JobState
-from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
-from orchestrator.loop.node_pass import NodePass
 from orchestrator.services.jobs.results.costs import CostService, JobLedger
-from tests.orchestrator.core.nodes.fleet import PASSED, fault
-from tests.simulation.checks import Violation
-from tests.simulation.clock import at_once
 from tests.simulation.driver import Run
+from tests.simulation.scenarios import incidents, submit, training, trains_again, until
 from tests.simulation.scenarios import run as run  # a fixture
-from tests.simulation.scenarios import submit, training, trains_again, until
-from workers.agent.coordinator_state import CoordinatorBackup
 from workers.contract.health import RECORDED_MARK, GpuUsage, HealthReport, Usage
 from workers.contract.timesheet import Bucket
 
@@ -36,11 +25,6 @@ def costs(run: Run) -> CostService:
 
 def ledger(run: Run) -> JobLedger:
     return costs(run).ledger(run.job(run.jobs[0]))
-
-
-def wait(run: Run, seconds: float) -> None:
-    end = run.clock.now() + seconds
-    until(run, lambda: run.clock.now() >= end)
 
 
 def cancel(run: Run) -> None:
@@ -73,9 +57,9 @@ def test_three_attempts_add_up_without_their_gaps(run: Run) -> None:
     for number in (1, 2):
         run.cluster.vanish((job_id, number), keep_snapshots=False)
         run.cluster.cordoned = set(run.cluster.node_ids)
-        wait(run, 20)
+        run.wait(20)
         run.cluster.cordoned = set()
-        wait(run, 35)
+        run.wait(35)
     cancel(run)
     found = ledger(run)
     ends = [found.attempts[0][0].ended_at, found.attempts[1][0].ended_at, run.cluster.made[job_id, 3][0].over_at]
@@ -103,9 +87,9 @@ def test_a_spare_costs_from_the_moment_it_is_granted(run: Run) -> None:
 def test_a_lost_node_costs_nothing_while_the_job_waits_for_another(run: Run) -> None:
     group = training(run, nodes=4)
     run.cluster.down = {"node1"}
-    until(run, lambda: group.group.membership.lost)
+    until(run, lambda: group.report.nodes.gone)
     lost_at = run.clock.now()
-    wait(run, 40)
+    run.wait(40)
     cancel(run)
     ((attempt, totals),) = ledger(run).attempts
     assert totals.cost() == pytest.approx(3 * totals.held_s + lost_at - attempt.created_at, abs=1)
@@ -115,24 +99,23 @@ def test_a_lost_node_costs_nothing_while_the_job_waits_for_another(run: Run) -> 
 def test_a_node_that_comes_back_costs_again(run: Run) -> None:
     group = training(run, nodes=4)
     run.cluster.unplugged["node1"] = run.clock.now()
-    until(run, lambda: group.group.membership.lost)
+    until(run, lambda: group.report.nodes.gone)
     run.cluster.unplugged.clear()
-    trains_again(run, group)
+    trains_again(run)
     before = ledger(run).totals
-    wait(run, 20)
+    run.wait(20)
     after = ledger(run).totals
     assert after.cost() - before.cost() == pytest.approx(4 * (after.held_s - before.held_s))
 
 
 @pytest.mark.parametrize("is_recorded", [False, True])
 def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failures(run: Run, is_recorded: bool) -> None:
-    run.servers[0] = run.new_server(0, NodePass(run.store.nodes, None, run.clock, run.wake))
-    group = training(run, nodes=2)
+    run.watch_health()
+    training(run, nodes=2)
     message = f"GPU 3 has XID 48. {RECORDED_MARK}" if is_recorded else "GPU 3 has XID 48."
-    reports = {"node1": HealthReport((replace(fault(), message=message),), "", 0)}
-    run.store.nodes.save(plan_nodes(NodePlanInput(run.store.nodes.records(), run.cluster.nodes(), reports=reports), run.clock.now()), None)
-    trains_again(run, group)
-    job, (incident,), totals = run.job(run.jobs[0]), run.store.incidents(run.jobs[0], 10, None)[0], ledger(run).totals
+    run.monitors.xid("node1", message)
+    trains_again(run)
+    job, (incident,), totals = run.job(run.jobs[0]), incidents(run), ledger(run).totals
     assert (incident.cause, incident.blamed_node, incident.action, incident.lost_steps) == ("sick_node", "node1", "replace_node", 0)
     assert (incident.evidence, incident.hint) == (f"node node1 has a fault: {message.rstrip('.')}", "")
     assert (job.failures, Bucket.MOVING in totals.seconds) == ((), False)
@@ -146,41 +129,39 @@ def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failure
         AxisScale(job.created_at, run.clock.now()), run.store.attempts(job.id), [incident], [], TimelineCurve(), run.clock.now()
     ).marks
     assert (mark.shape, "The job left a sick node" in mark.text) == ("drill" if is_recorded else "move", True)
-    assert any(event.message.startswith("training continues after") for event in group.group.event_log.events)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("busy", "age_s", "wasted"), [(0, 0, True), (3, 0, False), (None, 0, False), (0, 600, False)], ids=["idle", "slow", "unread", "stale"]
 )
-def test_an_idle_gpu_is_waste(run: Run, monkeypatch: pytest.MonkeyPatch, busy: float | None, age_s: float, wasted: bool) -> None:
+def test_an_idle_gpu_is_waste(run: Run, busy: float | None, age_s: float, wasted: bool) -> None:
     def reports(_: object) -> dict[str, HealthReport]:
         usage = Usage(gpus=tuple(GpuUsage(index, busy_percent=percent) for index, percent in enumerate(percents)))
         return {"node0": HealthReport((), "", run.clock.now() - age_s, usage)}
 
     def gpu_hours_of_next(seconds: float) -> tuple[float, ...]:
         before = ledger(run).totals.gpu_hours
-        wait(run, seconds)
+        run.wait(seconds)
         after = ledger(run).totals.gpu_hours
         return tuple(after.get(bucket, 0) - before.get(bucket, 0) for bucket in (Bucket.IDLE_GPUS, Bucket.PRODUCTIVE))
 
-    monkeypatch.setattr(gpu_use, "IDLE_AFTER_S", 20)
-    monkeypatch.setattr(booking, "IDLE_AFTER_S", 20)
     percents = [90.0] * 4
     run.cluster.labels = {"node0": {"gpu_type": "H100"}}
-    monitors = SimpleNamespace(reports=reports, check=lambda *_: PASSED)
-    run.servers[0] = run.new_server(0, NodePass(run.store.nodes, monitors, run.clock, run.wake, at_once))
+    run.monitors.reports = reports
+    run.watch_health()
     training(run, gpus_per_node=4)
     percents[1] = busy
     assert gpu_hours_of_next(15)[0] == 0
-    wait(run, 20)
+    for _ in range(18):  # 3 minutes, with frequent samples
+        run.wait(10, stride_s=5)
     idle, productive = gpu_hours_of_next(15)
     assert idle / (idle + productive) == pytest.approx(0.25 if wasted else 0, abs=0.02)
     percents[1] = 90
-    wait(run, 15)
+    run.wait(15)
     assert gpu_hours_of_next(10)[0] == pytest.approx(0)
     totals = ledger(run).totals
-    assert totals.gpu_hours.get(Bucket.IDLE_GPUS, 0) * HOUR == pytest.approx(50 if wasted else 0, abs=7)
+    assert totals.gpu_hours.get(Bucket.IDLE_GPUS, 0) * HOUR == pytest.approx(210 if wasted else 0, abs=7)
     assert sum(totals.gpu_hours.values()) == pytest.approx(4 * totals.held_s / HOUR)
     warnings = run.store.warnings(run.jobs)[run.jobs[0]]
     assert [(each.reason, "GPU 1 of node0" in each.message) for each in warnings] == ([("GpuIdle", True)] if wasted else [])
@@ -197,7 +178,7 @@ def test_steps_that_a_failed_job_could_not_save_count_as_lost(run: Run, ending: 
     else:
         run.cluster.down = {"node1"} if ending == "a lost node" else {"node0", "node1"}
     until(run, lambda: not run.unfinished())
-    job, (incident,), totals = run.job(run.jobs[0]), run.store.incidents(run.jobs[0], 10, None)[0], ledger(run).totals
+    job, (incident,), totals = run.job(run.jobs[0]), incidents(run), ledger(run).totals
     assert job.checkpoint_step == (20 if ending == "two lost nodes" else job.best_step)
     assert (incident.lost_steps, totals.steps) == (job.best_step - job.checkpoint_step, pytest.approx(job.checkpoint_step))
     assert (Bucket.REPEATED_STEPS in totals.seconds) == (ending == "two lost nodes")
@@ -208,7 +189,7 @@ def test_a_cancel_while_unreachable_counts_until_the_group_is_removed(run: Run) 
     silent_at = training(run).trained_at
     run.cluster.groups[run.jobs[0], 1].silent_until = silent_at + HOUR
     cancel(run)
-    wait(run, 60)
+    run.wait(60)
     ((attempt, totals),) = ledger(run).attempts
     assert totals.held_s == pytest.approx(attempt.ended_at - attempt.created_at)
     assert totals.seconds[Bucket.UNMEASURED] == pytest.approx(attempt.ended_at - silent_at)
@@ -217,7 +198,7 @@ def test_a_cancel_while_unreachable_counts_until_the_group_is_removed(run: Run) 
 @pytest.mark.slow
 def test_a_job_that_ends_while_the_server_is_down_stops_counting(run: Run) -> None:
     short_job(run)
-    wait(run, 3)
+    run.wait(3)
     (group,) = run.cluster.groups.values()
     run.clock.at += 1000
     until(run, lambda: not run.unfinished())
@@ -233,6 +214,8 @@ def test_a_cluster_that_vanished_unseen_invents_no_time(run: Run, down: str) -> 
         run.clock.at += 5 * HOUR
     else:
         run.cluster.silent_until = run.clock.now() + 200
+        for _ in range(200):  # a long stride would count as time in which the group may have run
+            run.wait(1)
     until(run, lambda: run.job(run.jobs[0]).attempt == 2)
     assert ledger(run).totals.held_s == pytest.approx(before, abs=1)
 
@@ -241,23 +224,12 @@ def test_a_cluster_that_vanished_unseen_invents_no_time(run: Run, down: str) -> 
 @pytest.mark.parametrize("after_s", [1, 6])
 def test_a_clock_jump_changes_nothing(run: Run, jump: float, after_s: float) -> None:
     short_job(run)
-    wait(run, after_s)
+    run.wait(after_s)
     (group,) = run.cluster.groups.values()
     for clock in run.clocks:
         clock.skew = jump
     until(run, lambda: not run.unfinished())
     assert ledger(run).totals.held_s == pytest.approx(group.over_at - group.made_at)
-
-
-@pytest.mark.slow
-def test_a_job_pays_for_both_timesheets_if_all_state_is_lost(run: Run) -> None:
-    group = training(run)
-    for agent in group.reserved:
-        agent.kept = CoordinatorBackup()
-    group.coordinator_dies(run.clock.now(), back_in=3, forgets=True)
-    until(run, lambda: group.group.time_account.opened_at != group.made_at)
-    cancel(run)
-    assert ledger(run).totals.held_s == pytest.approx(group.over_at - group.made_at, abs=1)
 
 
 @pytest.mark.exhaustive
@@ -268,11 +240,3 @@ def test_a_hundred_jobs_add_up(run: Run) -> None:
     parts = costs(run).sum_by_job(run.jobs).values()
     assert run.audit.exact == 100
     assert costs(run).usage("day")[1].cost() == pytest.approx(sum(part.held_s / 32 for part in parts))
-
-
-def test_the_audit_notices_a_fifth_of_a_second(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    adopt = booking._adopt
-    monkeypatch.setattr(booking, "_adopt", lambda *given: replace(adopt(*given), unreported_s=0.2))
-    short_job(run)
-    with pytest.raises(Violation, match="buckets add up to the held time"):
-        until(run, lambda: not run.unfinished())

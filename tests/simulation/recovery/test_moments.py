@@ -1,280 +1,218 @@
-"""Every kind of fault at every moment of a group's life. The job must always end correctly."""
+"""Every kind of fault at every moment of a start, a recovery and an end. The job must always end correctly.
+
+A moment is a decision that changes the group's phase or message, or gives a new kind of order. So a new state needs no entry here.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import cache
+from itertools import product
 
 import pytest
 
-from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import AttemptState, JobState
 from tests.simulation.checks import check_verdict
 from tests.simulation.driver import Run
-from tests.simulation.group import SimGroup
-from workers.policy.model.group import CoordinatorState
+from tests.simulation.group import CHECKPOINT_EVERY, SimGroup
+from tests.simulation.scenarios import calm_run, incidents, job, starts
+from workers.contract.messages import GroupPhase
 
 STEPS = 70
-LED_AT = 30  # a step after the first checkpoint, which is of step 20
-ENDS_S = 900.0  # within which every job must have ended
-QUIET_S = 2.0  # between two passes while the group just trains; passes are most of what these tests cost
+FAULT_S = 8.0  # until a passing fault is over
 SPEC = {
     "name": "moment",
     "framework": "plain",
     "command": ["train", str(STEPS)],
     "restart": {"max_user_errors": 0},
     "resources": {"nodes": 2, "cpus_per_node": 1, "processes_per_node": 2},
-    "timeouts": {"start_s": 60, "grace_s": 5},
 }
+Event = Callable[[Run, SimGroup], object]
 
 
 @dataclass(frozen=True)
-class Moment:
-    """``way`` leads there from a generation that trains; None: every job comes by."""
+class Story:
+    """It begins at ``step``, and lasts until new ranks train or the group has ended."""
 
-    stage: CoordinatorState
-    way: Callable[[Scene, SimGroup], None] | None = None
+    begins: Event = lambda run, group: None
     ends: JobState = JobState.SUCCEEDED  # without a further fault
-    fetching: bool = False  # only while ranks wait for their state
+    step: int = CHECKPOINT_EVERY + 10
 
 
 @dataclass(frozen=True)
 class Fault:
-    happens: Callable[[Scene, SimGroup], None]
+    happens: Event
     acted: bool = False  # after the orders that follow from the decision, rather than before
 
 
-@dataclass
-class Scene:
-    run: Run
-    moment: Moment
-    fault: Fault
-    led: bool = False
-    left: bool = False  # the generation that trained when the way began
-    reached: bool = False
-    bug: bool = False  # the program itself has failed
-    calm: list[Callable[[], None]] = field(default_factory=list)  # what ends the fault, some time later
-
-    @property
-    def now(self) -> float:
-        return self.run.clock.now()
-
-    def watch(self, group: SimGroup, acted: bool) -> None:
-        if self.moment.way is not None and not self.led:
-            if (
-                group.group.stage is CoordinatorState.TRAINING
-                and group.group.generation.has_progressed
-                and (group.group.progress.best_step or 0) >= LED_AT
-            ):
-                self.led = True
-                self.moment.way(self, group)
-            return
-        self.left |= self.moment.way is None or group.group.stage is not CoordinatorState.TRAINING
-        is_there = group.group.stage is self.moment.stage and group.group.is_fetching >= self.moment.fetching
-        if self.left and not self.reached and is_there and acted is self.fault.acted:
-            self.reached = True
-            self.fault.happens(self, group)
+def later(run: Run, seconds: float, event: Callable[[], None]) -> None:
+    run.cluster.late.append((run.clock.now() + seconds, event))
 
 
-def _fails(how: str) -> Callable[[Scene, SimGroup], None]:
-    def happen(scene: Scene, group: SimGroup) -> None:
-        restore = group.group.restore
-        is_repeat = (
-            restore is not None and restore.newest_step is not None and not group.group.generation.has_progressed
-        )  # its errors cost no budget
-        is_running = any(rank.ended_at is None for rank in group.ranks) and group.group.stage != CoordinatorState.STOPPING
-        scene.bug |= how == "bug" and is_running and not is_repeat
-        group.rank_fails(how, scene.now)
-
-    return happen
-
-
-def _forgets_and_fails(nodes: slice) -> Callable[[Scene, SimGroup], None]:
-    def happen(scene: Scene, group: SimGroup) -> None:
-        for agent in group.agents[nodes]:
+def fails(how: str, forgetting: slice = slice(0)) -> Event:
+    def happen(run: Run, group: SimGroup) -> None:
+        for agent in group.agents[forgetting]:
             agent.loses_memory()
-        group.rank_fails("kill", scene.now)
+        group.rank_fails(how, run.clock.now())
 
     return happen
 
 
-def _cancel(scene: Scene, group: SimGroup) -> None:
-    scene.run.service.cancel(scene.run.jobs[0], None)
+def agent_dies(back_in: float) -> Event:
+    return lambda run, group: group.agent_dies(run.clock.now(), back_in)
 
 
-def _suspend(scene: Scene, group: SimGroup) -> None:
-    scene.run.service.suspend(scene.run.jobs[0])
+def coordinator_dies(forgets: bool) -> Event:
+    return lambda run, group: group.coordinator.dies(run.clock.now(), 3.0, forgets)
 
 
-def _agent(back_in: float) -> Callable[[Scene, SimGroup], None]:
-    return lambda scene, group: group.agent_dies(scene.now, back_in)
+def reboot(run: Run, group: SimGroup) -> None:
+    run.cluster.down.add(node := group.agents[-1].node_id)
+    later(run, FAULT_S, lambda: run.cluster.down.discard(node))
 
 
-def _node(scene: Scene, group: SimGroup) -> None:
-    down = scene.run.cluster.down
-    down.add(group.group.spec.nodes[-1].node_id)
-    scene.calm.append(down.clear)
+def unplug(run: Run, group: SimGroup) -> None:
+    run.cluster.unplugged[group.reserved[-1].node_id] = run.clock.now()
+    later(run, FAULT_S, lambda: run.cluster.unplugged.clear())
 
 
-def _node_for_good(scene: Scene, group: SimGroup) -> None:
-    scene.run.cluster.down.add(group.spec.nodes[0].node_id)
+def drain(run: Run, group: SimGroup) -> None:
+    run.cluster.draining = {group.agents[0].node_id}
 
 
-def _unplug(scene: Scene, group: SimGroup) -> None:
-    cluster = scene.run.cluster
-    cluster.unplugged[group.group.spec.nodes[0].node_id] = scene.now
-    scene.calm.append(lambda: cluster.unplugged.clear())
-
-
-def _drain(scene: Scene, group: SimGroup) -> None:
-    scene.run.cluster.draining = {group.group.spec.nodes[0].node_id}
-
-
-def _coordinator(forgets: bool) -> Callable[[Scene, SimGroup], None]:
-    return lambda scene, group: group.coordinator_dies(scene.now, 3.0, forgets)
-
-
-def _silent(scene: Scene, group: SimGroup) -> None:
-    group.silent_until = scene.now + 20.0
-
-
-def _vanishes(scene: Scene, group: SimGroup) -> None:
-    scene.calm.append(lambda: scene.run.cluster.vanish(group.key))
-
-
-def _server(crash: str) -> Callable[[Scene, SimGroup], None]:
-    return lambda scene, group: setattr(scene.run.store, "crash", crash)
-
-
-def _orders(fate: str) -> Callable[[Scene, SimGroup], None]:
-    def happen(scene: Scene, group: SimGroup) -> None:
+def orders(fate: str) -> Event:
+    def happen(run: Run, group: SimGroup) -> None:
         group.orders = fate
-        scene.calm.append(lambda: setattr(group, "orders", "done"))
+        later(run, FAULT_S, lambda: setattr(group, "orders", "done"))
 
     return happen
 
 
-def _calls(fate: str) -> Callable[[Scene, SimGroup], None]:
-    return lambda scene, group: setattr(scene.run.cluster, "calls", fate)
+def calls(fate: str) -> Event:
+    return lambda run, group: setattr(run.cluster, "calls", fate)
 
 
-MOMENTS = {
-    "placing": Moment(CoordinatorState.PLACING),
-    "warming": Moment(CoordinatorState.WARMING),
-    "warming again": Moment(CoordinatorState.WARMING, _agent(0.5)),
-    "locating": Moment(CoordinatorState.LOCATING),
-    "locating again": Moment(CoordinatorState.LOCATING, _forgets_and_fails(slice(None))),
-    "staging": Moment(CoordinatorState.STAGING, _forgets_and_fails(slice(None))),
-    "fetching": Moment(CoordinatorState.TRAINING, _forgets_and_fails(slice(1, None)), fetching=True),
-    "launching": Moment(CoordinatorState.LAUNCHING),
-    "launching again": Moment(CoordinatorState.LAUNCHING, _fails("kill")),
-    "training": Moment(CoordinatorState.TRAINING),
-    "training again": Moment(CoordinatorState.TRAINING, _fails("kill")),
-    "stopping": Moment(CoordinatorState.STOPPING, _fails("kill")),
-    "replacing": Moment(CoordinatorState.REPLACING, _node_for_good),
-    "fetching for a newcomer": Moment(CoordinatorState.TRAINING, _node_for_good, fetching=True),
-    "fetching from a drained node": Moment(CoordinatorState.TRAINING, _drain, fetching=True),
-    "finishing": Moment(CoordinatorState.FINISHING),
-    "ending": Moment(CoordinatorState.ENDING, _cancel, JobState.CANCELLED),
-    "saving": Moment(CoordinatorState.SAVING, _suspend),
-    "closing": Moment(CoordinatorState.CLOSING),
-    "closing, failed": Moment(CoordinatorState.CLOSING, _fails("bug"), JobState.FAILED),
-    "ended": Moment(CoordinatorState.ENDED),
-    "ended, failed": Moment(CoordinatorState.ENDED, _fails("bug"), JobState.FAILED),
-    "ended, cancelled": Moment(CoordinatorState.ENDED, _cancel, JobState.CANCELLED),
-    "saving, failed": Moment(CoordinatorState.SAVING, _fails("bug"), JobState.FAILED),
+STORIES = {
+    "start": Story(step=0),
+    "killed rank": Story(fails("kill")),
+    "lost agent": Story(agent_dies(0.5)),
+    "lost memory": Story(fails("kill", forgetting=slice(None))),
+    "lost node": Story(lambda run, group: run.cluster.down.add("node0")),
+    "drain": Story(drain),
+    "suspend": Story(lambda run, group: run.service.suspend(run.jobs[0])),
+    "cancel": Story(lambda run, group: run.service.cancel(run.jobs[0], 5.0), JobState.CANCELLED),
+    "failure": Story(fails("bug"), JobState.FAILED),
+    "success": Story(step=STEPS),
 }
 FAULTS = {
-    "none": Fault(lambda scene, group: None),
-    "kill": Fault(_fails("kill"), acted=True),
-    "hang": Fault(_fails("hang"), acted=True),
-    "bug": Fault(_fails("bug"), acted=True),
-    "agent": Fault(_agent(0.5)),
-    "agent, long": Fault(_agent(100.0), acted=True),
-    "node": Fault(_node),
-    "unplugged": Fault(_unplug),
-    "drained": Fault(_drain),
-    "coordinator": Fault(_coordinator(forgets=False)),
-    "coordinator, forgetful": Fault(_coordinator(forgets=True)),
-    "coordinator, later": Fault(_coordinator(forgets=False), acted=True),
-    "vanishes": Fault(_vanishes, acted=True),
-    "silent": Fault(_silent),
-    "server, not saved": Fault(_server("before")),
-    "server, saved": Fault(_server("after")),
-    "orders lost": Fault(_orders("lost")),
-    "orders late": Fault(_orders("late")),
-    "orders twice": Fault(_orders("twice")),
-    "calls lost": Fault(_calls("lost")),
-    "calls late": Fault(_calls("late")),
-    "calls twice": Fault(_calls("twice")),
+    "kill": Fault(fails("kill"), acted=True),
+    "hang": Fault(fails("hang"), acted=True),
+    "bug": Fault(fails("bug"), acted=True),
+    "stuck": Fault(lambda run, group: group.rank_gets_stuck(-1), acted=True),
+    "agent": Fault(agent_dies(0.5)),
+    "agent, long": Fault(agent_dies(100.0), acted=True),
+    "reboot": Fault(reboot),
+    "unplugged": Fault(unplug),
+    "drained": Fault(drain),
+    "coordinator": Fault(coordinator_dies(forgets=False)),
+    "coordinator, forgetful": Fault(coordinator_dies(forgets=True)),
+    "coordinator, later": Fault(coordinator_dies(forgets=False), acted=True),
+    "vanishes": Fault(lambda run, group: later(run, 0, lambda: run.cluster.vanish(group.key)), acted=True),
+    "silent": Fault(lambda run, group: setattr(group, "silent_until", run.clock.now() + 20)),
+    "server, not saved": Fault(lambda run, group: setattr(run.store, "crash", "before")),
+    "server, saved": Fault(lambda run, group: setattr(run.store, "crash", "after")),
+    **{f"orders {fate}": Fault(orders(fate)) for fate in ("lost", "late", "twice")},
+    **{f"calls {fate}": Fault(calls(fate)) for fate in ("lost", "late", "twice")},
 }
 
 
-def test_every_state_has_its_moment() -> None:
-    assert {moment.stage for moment in MOMENTS.values()} == set(CoordinatorState)
+class Scene:
+    """Plays a story, with the fault at one of its moments."""
+
+    def __init__(self, run: Run, story: Story, fault: Fault, moment: int) -> None:
+        self.run, self.story, self.fault, self.moment = run, story, fault, moment
+        self.moments = 0  # so far
+        self._has_begun = self._is_over = False
+
+    def play(self) -> None:
+        run = self.run
+        run.cluster.watch = self._watch
+        run.submit(SPEC)
+        for second in range(3600):
+            run.clock.at += 1
+            run.cluster.advance()
+            for group in run.cluster.groups.values():
+                self._begin(group)
+            if second % 4 == 0 and self._serve():  # the server's passes are most of what this test costs
+                return
+        raise TimeoutError(job(run).message)
+
+    def _serve(self) -> bool:
+        """Return whether everything has ended."""
+        run = self.run
+        run.turn(asleep=1)
+        run.check_now()
+        if run.cluster.groups or run.cluster.late:
+            return False
+        if job(run).state is JobState.SUSPENDED:
+            run.service.resume(run.jobs[0])
+        return not run.unfinished()
+
+    def _begin(self, group: SimGroup) -> None:
+        if not self._has_begun and (group.report.best_step or 0) >= self.story.step:
+            self._has_begun = True
+            self.story.begins(self.run, group)
+
+    def _watch(self, group: SimGroup, acted: bool) -> None:
+        self._begin(group)
+        if not self._has_begun or self._is_over or acted is not self.fault.acted:
+            return
+        if self.moments == self.moment:
+            self.fault.happens(self.run, group)
+        self.moments += 1
+        has_new_ranks = len(starts(self.run)) > 1 or not self.story.step
+        self._is_over = group.report.phase is GroupPhase.ENDED or (group.report.phase is GroupPhase.RUNNING and has_new_ranks)
 
 
-REGRESSIONS = {("finishing", "node")}
-# CI takes every twelfth pair, which covers each moment and each fault.
-PAIRS = [
-    (moment, fault) if (m + f) % 12 == 0 or (moment, fault) in REGRESSIONS else pytest.param(moment, fault, marks=pytest.mark.exhaustive)
-    for m, moment in enumerate(MOMENTS)
-    for f, fault in enumerate(FAULTS)
-]
+@cache
+def count_moments(story: str) -> int:
+    run = calm_run(seed=0)
+    (scene := Scene(run, STORIES[story], FAULTS["kill"], moment=-1)).play()
+    assert job(run).state is STORIES[story].ends
+    assert scene.moments >= 2
+    return scene.moments
+
+
+def check_end(story: str, fault: str, moment: int) -> None:
+    print(f"{fault} at moment {moment}")
+    right = {STORIES[story].ends}
+    if fault == "bug":
+        right.add(JobState.FAILED)
+    if story == "failure" and fault == "vanishes":  # the outcome was lost with the group
+        right.add(JobState.SUCCEEDED)
+    run = calm_run(seed=0)
+    (scene := Scene(run, STORIES[story], FAULTS[fault], moment)).play()
+    ended, attempts = job(run), run.store.attempts(run.jobs[0])
+    assert scene.moments > moment
+    assert ended.state in right, ended.message
+    check_verdict(ended, attempts, user_error=JobState.FAILED in right)
+    assert all(attempt.state is AttemptState.ENDED for attempt in attempts)
+    assert ended.state is not JobState.SUCCEEDED or all(each.recovered_at for each in incidents(run))
+
+
+@pytest.mark.parametrize("story", STORIES)
+@pytest.mark.parametrize("stride", [pytest.param(113, marks=pytest.mark.slow), pytest.param(7, marks=pytest.mark.exhaustive)])
+def test_a_fault_at_any_moment(story: str, stride: int, request: pytest.FixtureRequest) -> None:
+    """Take a sample of all pairs. With 100 seeds or more, the exhaustive variant takes each one."""
+    if request.node.get_closest_marker("exhaustive") and request.config.getoption("--sim-seeds") >= 100:
+        stride = 1
+    pairs = list(product(range(count_moments(story)), FAULTS))
+    for moment, fault in pairs[3 * list(STORIES).index(story) % stride :: stride]:
+        check_end(story, fault, moment)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("moment", "fault"), PAIRS)
-def test_every_fault_at_every_moment(moment: str, fault: str) -> None:
-    run = Run(seed=0, nodes=4)
-    run.dice.faults = False
-    scene = Scene(run, MOMENTS[moment], FAULTS[fault])
-    run.cluster.watch = scene.watch
-    run.submit(SPEC)
-    try:
-        job = _to_the_end(scene)
-        assert scene.reached, f"{moment} was never reached; the job is {job.state}"
-        assert job.state in _right(scene, fault), f"{job.state} {job.reason}: {job.message}"
-        attempts = run.store.attempts(job.id)
-        check_verdict(job, attempts, user_error=scene.bug)
-        assert all(attempt.state is AttemptState.ENDED for attempt in attempts)
-        if job.state is JobState.SUCCEEDED:
-            still_open = [incident for incident in run.store.incidents(job.id, 100, None)[0] if incident.recovered_at is None]
-            assert not still_open
-    finally:
-        run.engine.dispose()
-
-
-def _right(scene: Scene, fault: str) -> set[JobState]:
-    """Return the acceptable final states. If an outcome was lost with the group, the next attempt may reach its own."""
-    ends = scene.moment.ends
-    if ends is JobState.SUCCEEDED and scene.bug:
-        return {JobState.FAILED}
-    return {ends, JobState.SUCCEEDED} if ends is JobState.FAILED and fault == "vanishes" else {ends}
-
-
-def _to_the_end(scene: Scene) -> Job:
-    run = scene.run
-    until, calm_at = scene.now + ENDS_S, None
-    trained, turned_at = False, scene.now
-    while scene.now < until:
-        run.clock.at += 0.5
-        run.cluster.advance()
-        if scene.calm and calm_at is None:
-            calm_at = scene.now + 0.25 + 8.0 * (scene.fault is not FAULTS["vanishes"])
-        if calm_at is not None and scene.now >= calm_at:
-            for end in scene.calm:
-                end()
-            scene.calm, calm_at = [], None
-        trains = calm_at is None and any(group.group.stage is CoordinatorState.TRAINING for group in run.cluster.groups.values())
-        if trains and trained and scene.now < turned_at + QUIET_S:
-            continue
-        run.turn()
-        trained, turned_at = trains, scene.now
-        run.check_now()
-        job = run.job(run.jobs[0])
-        if job.state is JobState.SUSPENDED:
-            run.service.resume(job.id)
-        if job.state.final and not run.cluster.groups and not run.cluster.late and not run.unfinished():
-            return job
-    return run.job(run.jobs[0])
+def test_a_node_reboots_while_a_finished_job_saves() -> None:
+    for moment in range(count_moments("success")):
+        check_end("success", "reboot", moment)

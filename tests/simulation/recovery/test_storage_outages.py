@@ -6,8 +6,12 @@ import pytest
 
 from orchestrator.core.model.states import JobState
 from tests.simulation.driver import CANCEL_S, Run
+from tests.simulation.scenarios import (
+    incidents,
+    training,
+    until,
+)
 from tests.simulation.scenarios import run as run  # a fixture
-from tests.simulation.scenarios import training, until
 
 pytestmark = pytest.mark.slow
 
@@ -21,12 +25,10 @@ def test_a_job_keeps_its_state_through_a_long_outage(run: Run, meanwhile: str, t
     else:
         group.rank_fails(meanwhile, run.clock.now())
     until(run, lambda: run.job(job_id).reason == "StorageUnavailable")
-    step, events = run.job(job_id).best_step, group.group.event_log.events
-    for _ in range(20):
-        run.clock.at += 59
-        until(run, lambda: True)
+    step, events = run.job(job_id).best_step, group.report.events
+    run.wait(1200)
     assert "waiting for storage: " in run.job(job_id).message
-    assert group.group.event_log.events == events
+    assert group.report.events == events
     if then == "CANCELLED":
         run.service.cancel(job_id, None)
     until(run, lambda: run.job(job_id).state is JobState(then))
@@ -37,7 +39,7 @@ def test_a_job_keeps_its_state_through_a_long_outage(run: Run, meanwhile: str, t
     elif then == "SUSPENDED":
         assert job.checkpoint_step == step
     else:
-        assert [incident.lost_steps for incident in group.group.history.incidents] == [0]
+        assert [incident.lost_steps for incident in incidents(run)] == [0]
 
 
 def test_a_saved_job_frees_its_nodes_and_pays_nothing(run: Run) -> None:
@@ -47,10 +49,7 @@ def test_a_saved_job_frees_its_nodes_and_pays_nothing(run: Run) -> None:
     until(run, lambda: run.job(job_id).state is JobState.SUSPENDED)
     run.cluster.storage.away_until = run.clock.now() + 3600
     run.service.resume(job_id)
-    while run.job(job_id).attempt < 4:
-        assert run.clock.now() < run.cluster.storage.away_until
-        run.clock.at += 29
-        until(run, lambda: True)
+    until(run, lambda: run.job(job_id).attempt == 4, 3600)
     assert (run.job(job_id).failures, [i.cause for i in run.job(job_id).open_incidents]) == ((), ["storage_unavailable"])
     run.cluster.storage.away_until = 0.0
     until(run, lambda: run.job(job_id).state is JobState.RUNNING)
@@ -62,7 +61,7 @@ def test_a_cancel_during_a_change_of_nodes_waits_only_for_a_short_outage(run: Ru
     begun, step = run.clock.now(), group.ranks[0].step
     run.cluster.storage.away_until = begun + outage_s
     run.cluster.down.add(group.agents[1].node_id)
-    until(run, lambda: group.group.membership.has_just_changed and group.group.storage_wait)
+    until(run, lambda: run.job(job_id).reason == "StorageUnavailable")
     run.service.cancel(job_id, None)
     until(run, lambda: run.job(job_id).state is JobState.CANCELLED)
     job = run.job(job_id)

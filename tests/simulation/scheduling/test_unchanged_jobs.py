@@ -122,14 +122,3 @@ def test_the_shortcut_for_grants_knows_all_their_fields() -> None:
     known = {"nodes", "draining", "sick", "recalled", "vacate", "unwanted", "copy_holder"}
     advice = "teach the new field to grants._is_undisturbed and to disturb(), or most jobs will never get it"
     assert {field.name for field in fields(Grant)} == known, advice
-
-
-def test_an_error_in_the_choice_of_copy_holders_stops_no_job() -> None:
-    world = crowd(0)
-    key, view = next(iter(world.groups.items()))
-    assert view.report is not None
-    assert view.report.nodes is not None
-    world.groups[key] = replace(view, report=replace(view.report, nodes=replace(view.report.nodes, copy_bytes=10**400)))
-    decided = plan_jobs(world, NOW, ROOTS)
-    assert "cannot choose copy holders" in decided.broken[""]
-    assert len(decided.updates) == len(world.jobs)

@@ -55,8 +55,7 @@ def test_a_second_cancel_may_only_shorten_the_grace(place: Place) -> None:
     for asked, kept, used in [(None, None, 60), (60, None, 60), (90, None, 60), (40, 40, 40), (None, 40, 40), (50, 40, 40), (5, 5, 5)]:
         assert place.service.cancel(job.id, asked).grace_s == kept
         place.loop.once()
-        assert group.shell.end_request is not None
-        assert group.shell.end_request.grace_s == used
+        assert group.grace_s == used
     messages = [e.message for e in place.store.events(job.id, 200, None)[0] if e.message.startswith("KeepStep ")]
     assert messages == ["KeepStep cancelled the job", *(f"KeepStep shortened the grace period to {s} s" for s in (40, 5))]
 

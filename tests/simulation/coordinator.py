@@ -1,0 +1,314 @@
+"""The harness that runs the real coordinator's rules in a simulated group, as ``workers.coordinator.actor`` does on Ray.
+
+Only this file knows the coordinator's state, observations and actions. It translates, and checks nothing: the rest of the simulation
+sees the reports that it publishes, and what its orders do to agents and storage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from keepstep.snapshot.formats.checkpoint_format import folder_name
+from tests.simulation.agents import SimAgent
+from tests.simulation.storage import AWAY
+from workers.agent.coordinator_state import CoordinatorBackup
+from workers.contract.agent_messages import AgentStatus, CatalogEntry, OutputsResult, RestoreTestResult
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import Grant, GroupReport, SaveProgress
+from workers.coordinator.decision_loop import CoordinatorCore, FollowsState, takeover_timeout_s
+from workers.policy.checkpoints.checkpointing import committing_generation
+from workers.policy.diagnosis.incidents import needs_last_step
+from workers.policy.membership.lost_nodes import RANKS_END_S
+from workers.policy.membership.parity_groups import covered_members
+from workers.policy.model import actions as orders
+from workers.policy.model import checkpoint_actions as tasks
+from workers.policy.model.group_phase import describe_phase
+from workers.policy.model.observation import AgentObservation, GroupObservation, NodeShutdown
+from workers.policy.model.saved_group import FollowResponse, SavedGroup, StateStamp
+from workers.policy.snapshots.restore_plan import plan_fetches
+
+if TYPE_CHECKING:
+    from tests.simulation.group import SimGroup
+
+LATE_S = 6.0
+TASK_S = 2.0  # at most, beside the time of the storage
+SHARE_BYTES = 10**9  # of each node in a checkpoint
+
+
+class SimCoordinator:
+    def __init__(self, group: SimGroup, fence: int, now: float) -> None:
+        self._group, self._storage, self._fence = group, group.storage, fence
+        self._start((), now)
+
+    def _start(self, found: Collection[FollowResponse], now: float) -> None:
+        self._core = CoordinatorCore(self._group.spec, self._fence, now)
+        self._core.take_over(found, now)
+        self._back_at: float | None = None
+        self._heard: dict[int, tuple[AgentStatus, float]] = {}
+        self._catalog: tuple[CatalogEntry, ...] | None = None
+        self._past_generation = -1  # as of the last listing
+        self._late: list[tuple[float, Callable[[float], None]]] = []  # agents refuse those of an old term
+        self._saving: tuple[SavedGroup, Collection[int]] | None = None  # on its way to these agents
+        self._tasks: dict[tasks.CheckpointTask, float] = {}  # when each begins to use the storage
+        self._last_orders: set[type] = set()
+
+    # for the server
+
+    def follow_server(self, fence: int) -> None:
+        self._core.follow_server(fence)
+
+    def revise(self, spec: GroupSpec, now: float) -> bool:
+        return self._core.revise(spec.revision, spec.restart, now)
+
+    def grant(self, grant: Grant) -> None:
+        self._core.grant = grant
+
+    def end(self, grace_s: float, save: bool, now: float, will_resume: bool) -> None:
+        self._core.end(grace_s, save, now, will_resume)
+
+    def report(self, now: float) -> GroupReport:
+        return self._core.report(self._observe(now), now, stored=True)
+
+    # life and death
+
+    @property
+    def is_alive(self) -> bool:
+        return self._back_at is None
+
+    def dies(self, now: float, back_in: float, forgets: bool = False) -> None:
+        """``forgets``: before it has saved its newest decision."""
+        self._back_at = now + back_in
+        if self._group.dice.fault(0.5):  # tasks that are almost done still take effect
+            self._advance_tasks(now + TASK_S)
+        self._tasks = {}
+        self._saving = None if forgets else self._saving
+        self._finish_saving()
+
+    def _take_over(self, waited_s: float, now: float) -> None:
+        agents = self._group.reserved
+        found = [FollowResponse(a.status(now), 0, _backup(a).state, _backup(a).stamp) for a in agents if a.answers]
+        missing = [agent.index for agent in agents if not agent.answers and agent.lost_at is None]
+        if not missing or waited_s >= takeover_timeout_s(found, missing, ending=False):
+            self._start(found, now)
+
+    def _keep(self, state: SavedGroup | StateStamp, nodes: Collection[int]) -> bool:
+        """Return whether an agent got the state."""
+        reached = self._reach(nodes)
+        for agent in reached:
+            agent.backup = _backup(agent).after(state)
+        return bool(reached)
+
+    def _finish_saving(self) -> None:
+        if self._saving is not None:
+            self._keep(*self._saving)
+        self._saving = None
+
+    # decisions
+
+    def advance(self, now: float) -> None:
+        while self._late and self._late[0][0] <= now:
+            self._late.pop(0)[1](now)
+        if self._back_at is not None and now >= self._back_at:
+            self._take_over(now - self._back_at, now)
+        if self.is_alive and (self._group.placed or self._core.end_request):
+            results = self._advance_tasks(now)
+            for _ in range(4):
+                if not self._decide(results, now):
+                    break
+                results = ()
+
+    def _decide(self, results: tuple[tasks.TaskResult, ...], now: float) -> bool:
+        """Return whether to decide again at once."""
+        group, core = self._group, self._core
+        self._finish_saving()
+        before, seen = core.group, self._observe(now, results)
+        decision, is_unsaved = core.decide(seen, now)
+        self._saving = (core.build_saved_state(now), core.keepers) if is_unsaved else None
+        is_current = (core.group.members, core.group.generation.number) == (before.members, before.generation.number)
+        group.publish(core.report(seen, now, stored=True) if is_current else self.report(now), now)
+        kinds = set(map(type, decision.actions))
+        is_news = describe_phase(core.group) != describe_phase(before) or bool(kinds - self._last_orders)
+        self._last_orders = kinds
+        if is_news:
+            group.watch(group, False)
+        if not self.is_alive:
+            return False
+        for action in decision.actions:
+            self._send(action, now)
+        if is_news:
+            group.watch(group, True)
+        return is_news and self.is_alive
+
+    def _observe(self, now: float, results: tuple[tasks.TaskResult, ...] = ()) -> GroupObservation:
+        group, state = self._group, self._core.group
+        members = tuple(self._poll(group.everyone[place.index], now) for place in state.members) if group.placed else ()
+        generation = state.spec.attempt, state.generation.number
+        return GroupObservation(
+            members[: len(state.spec.nodes)],
+            self._catalog,
+            inactive_agents=members[len(state.spec.nodes) :],
+            past_generation=self._past_generation,
+            tasks=frozenset(self._tasks),
+            task_results=results,
+            released=frozenset(index for index, agent in group.everyone.items() if agent.released),
+            outputs=OutputsResult(state.generation.number),
+            last_step=self._storage.logs.last_step(state.spec.job_id, generation) if needs_last_step(state) else None,
+            shutdowns={node: NodeShutdown(since, deadline, node == "head") for node, (since, deadline) in group.shutdowns.items()},
+        )
+
+    def _poll(self, agent: SimAgent, now: float) -> AgentObservation:
+        if agent.answers:
+            self._heard[agent.index] = agent.status(now), now
+        status, heard_at = self._heard.get(agent.index, (None, None))
+        missing_since = (agent.unreachable_since or agent.unplugged_since) if agent.made_at is None else now
+        ended_by = now if agent.released else None
+        if agent.lost_at is not None:
+            ended_by = agent.lost_at + RANKS_END_S * self._group.ranks_outlive_node
+        is_unplugged = agent.unplugged_since is not None
+        died = agent.back_at is not None and not is_unplugged
+        return AgentObservation(agent.index, status, missing_since, died, ended_by is not None, is_unplugged, heard_at, ended_by)
+
+    # orders
+
+    def _reach(self, nodes: Collection[int]) -> list[SimAgent]:
+        return [agent for agent in map(self._group.everyone.get, nodes) if agent and agent.answers]
+
+    def _send(self, action: orders.CoordinatorAction, now: float) -> None:
+        core, fate = self._core, self._group.orders
+        spec, recipients = core.group.spec, core.list_recipients(action)
+        state: SavedGroup | StateStamp | None = core.build_saved_state(now) if isinstance(action, FollowsState) else None
+        if isinstance(state, SavedGroup) and not core.carries_state(recipients):
+            if not self._keep(state, core.keepers):
+                return
+            state = state.stamp
+
+        def arrive(at: float) -> None:
+            if state is not None:
+                self._keep(state, recipients)
+            self._do(action, spec, at)
+
+        if fate == "late":
+            self._late.append((now + LATE_S, arrive))
+        elif fate != "lost":
+            arrive(now)
+        if fate == "twice":
+            arrive(now)
+
+    def _do(self, action: orders.CoordinatorAction, spec: GroupSpec, now: float) -> None:
+        """``spec`` has the active nodes at the time of the order."""
+        group, state, reachable = self._group, self._core.group, self._reach(spec.active_indexes)
+        match action:
+            case orders.LaunchGeneration(generation, restore, await_step):
+                self._catalog = None
+                parity_groups = covered_members(spec, [group.everyone[index].inbox for index in spec.active_indexes])
+                for agent in reachable:
+                    if agent.may_launch(generation, now):
+                        agent.parity_group = parity_groups[spec.active_indexes.index(agent.index)]
+                        group.launch(agent, spec, generation, restore, await_step, now)
+            case orders.FetchState(generation):
+                plan = plan_fetches(state, self._observe(now)) if generation == state.generation.number else {}
+                for agent in reachable:
+                    if agent.index in plan and not group.dice.fault(0.2):  # else the order is lost
+                        agent.fetch(generation, plan[agent.index], group.everyone)
+            case orders.PauseRanks(generation, step):
+                group.pause = (generation, step)
+            case orders.ChangeActiveNodes():
+                for agent in self._reach(group.everyone):
+                    agent.regroup(state.spec)
+            case orders.ReleaseNode(place):
+                group.everyone[place.index].release()
+            case orders.ReadCatalog():
+                self._catalog = self._list_checkpoints() if now >= self._storage.away_until else None
+                if self._catalog is not None:
+                    self._past_generation = self._storage.newest_generation(*group.key)
+            case tasks.RequestCheckpoint(step):
+                group.requested = step
+            case _ if isinstance(action, tasks.CheckpointTask):
+                self._tasks.setdefault(action, now + group.dice.between(0, TASK_S))
+            case _:
+                for agent in reachable:
+                    self._tell(agent, action, now)
+
+    def _tell(self, agent: SimAgent, order: orders.CoordinatorAction, now: float) -> None:
+        dice = self._group.dice
+        match order:
+            case orders.StopRanks(generation):
+                agent.stop(generation, now)
+            case orders.TerminateRanks():
+                for rank in agent.ranks:
+                    if dice.random.random() < 0.5:
+                        rank.end(now, signal=15, signaled_by_us=True)
+            case orders.TakeStacks(asked_at) if not dice.fault(0.2):  # a process that cannot be read must not hold up the recovery
+                agent.stacks_of = asked_at
+            case orders.StageCheckpoint(url):
+                agent.reads.setdefault(url, now)
+            case orders.UnstageCheckpoints():
+                agent.reads.clear()
+            case orders.DropSnapshots(stale, successor):
+                agent.drop_snapshots(stale, successor)
+            case orders.AllowRestore(generation) if agent.generation == generation > agent.fenced and agent.fetching:
+                self._group.allow_restore(agent)
+            case tasks.SeparateReplicas(generation) if agent.generation == generation and agent.ranks:
+                agent.separate_from = agent.separate_from or agent.ranks[0].step + 1
+            case tasks.UnpinSnapshots(steps) if agent.pinned in steps:
+                agent.pinned = None
+
+    # storage
+
+    def _list_checkpoints(self) -> tuple[CatalogEntry, ...]:
+        """As ``read_catalog``: its own checkpoints; if there are none or only abandoned ones, those of the job that it starts from."""
+        own, origin = self._storage.found(self._group.spec.job_id), self._group.spec.origin
+        if origin is None or not all(map(self._core.group.has_abandoned, own)):
+            return own
+        return tuple(c for c in self._storage.found(origin.job_id) if c.step <= origin.step)
+
+    def _advance_tasks(self, now: float) -> tuple[tasks.TaskResult, ...]:
+        for agent in self._group.everyone.values():
+            agent.saving = None
+        results = {task: self._work(task, now - at, now) for task, at in self._tasks.items() if at <= now}
+        self._tasks = {task: at for task, at in self._tasks.items() if results.get(task) is None}
+        return tuple(filter(None, results.values()))
+
+    def _work(self, task: tasks.CheckpointTask, for_s: float, now: float) -> tasks.TaskResult | None:
+        """Return None while the task goes on."""
+        group, storage = self._group, self._storage
+        absent = task.absent if isinstance(task, tasks.SaveCheckpoint) else ()
+        agents = [group.everyone[index] for index in self._core.group.spec.active_indexes if index not in absent]
+        match task:
+            case tasks.NameDifference():
+                return tasks.DifferenceNamed(" in model/weight")
+            case tasks.VerifyCheckpoint():
+                found = storage.found(group.spec.job_id)
+                return tasks.CheckpointVerified(task, None, 0.1 + storage.read_s, found) if for_s >= storage.read_s else None
+            case tasks.PruneCheckpoints(urls):
+                group.remove_checkpoints(urls)
+                return tasks.CheckpointsPruned(urls, ())
+            case _ if not all(agent.answers for agent in agents):
+                return tasks.TaskFailed(task, "an agent is away", agent_died=True)
+            case tasks.TryRestore():
+                return tasks.RestoreTried(task, tuple(RestoreTestResult(0.1, compared=True) for _ in agents))
+        return self._save(task, agents, for_s, now)
+
+    def _save(self, task: tasks.SaveCheckpoint, writers: list[SimAgent], for_s: float, now: float) -> tasks.TaskResult | None:
+        group, storage, spec = self._group, self._storage, self._group.spec
+        if task.generation != committing_generation(self._core.group):
+            return tasks.TaskFailed(task, "its generation has ended", unwanted=True)
+        if now < storage.away_until:
+            return tasks.TaskFailed(task, AWAY, storage_away=True)
+        if for_s < storage.write_s:
+            for agent in writers:
+                agent.saving = SaveProgress(task.step, int(SHARE_BYTES * for_s / storage.write_s), SHARE_BYTES)
+            return None
+        if group.dice.fault(0.1) or spec.job_id in storage.full:
+            return tasks.TaskFailed(task, "storage is full", is_full=True)
+        record = group.describe_checkpoint(task.generation, task.step, now)
+        if task.is_base:  # no list shows it
+            name = folder_name(task.step, spec.attempt, task.generation, is_base=True)
+            return tasks.CheckpointSaved(replace(record, url=f"{spec.storage_url}/{name}"))
+        return tasks.CheckpointSaved(group.commit(record, writers))
+
+
+def _backup(agent: SimAgent) -> CoordinatorBackup:
+    return agent.backup or CoordinatorBackup()

@@ -1,0 +1,189 @@
+"""A fault of a GPU or of its network takes the shortest path back to training."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from orchestrator.core.model.states import JobState
+from tests.simulation.driver import Run
+from tests.simulation.group import SimGroup
+from tests.simulation.scenarios import (
+    best_step,
+    calm_run,
+    held_nodes,
+    incidents,
+    job,
+    lineup,
+    lost_steps,
+    missing,
+    recovers,
+    starts,
+    stored_step,
+    training,
+    trains_again,
+    until,
+    with_nodes,
+)
+from tests.simulation.scenarios import run as run  # a fixture
+from tests.simulation.storage import SLOWEST_S
+
+pytestmark = pytest.mark.slow
+
+HOUR = 3600
+SOON_S = 90  # enough to poll a monitor, give up on a process, and start on another node
+
+
+def training_on_gpus(run: Run, nodes: int = 2, spare_nodes: int = 0) -> SimGroup:
+    run.cluster.labels = {node: {"gpu_type": "H100"} for node in run.cluster.node_ids}
+    run.watch_health()
+    return training(run, "sharded", nodes=nodes, spare_nodes=spare_nodes, gpus_per_node=4)
+
+
+def gpu_dies(run: Run, node: str) -> None:
+    run.cluster.flaws[node] = "dead gpu"
+    run.monitors.xid(node)
+
+
+def gpu_wedges(run: Run, group: SimGroup, position: int) -> None:
+    """One rank stays in the driver, and a peer or a watchdog gives up on it."""
+    group.rank_gets_stuck(position)
+    group.ranks[0].end(run.clock.now(), signal=signal.SIGABRT)
+    run.monitors.xid(group.agents[position].node_id)
+
+
+def fabric_fails(run: Run) -> None:
+    """All ranks wait in a collective, while the nodes still reach each other."""
+    run.cluster.flaws |= dict.fromkeys(run.cluster.node_ids, "no fabric")
+
+
+def test_a_job_leaves_a_dead_gpu_and_loses_no_step(run: Run) -> None:
+    training_on_gpus(run)
+    gpu_dies(run, "node1")
+    assert recovers(run, within_s=SOON_S)
+    assert lost_steps(run) == 0
+
+
+@missing("after a CUDA error, the ranks restart before the node's health is read")
+def test_no_rank_starts_on_a_dead_gpu(run: Run) -> None:
+    training_on_gpus(run, spare_nodes=1)
+    gpu_dies(run, "node1")
+    trains_again(run)
+    assert [start.nodes for start in starts(run)[1:]] == [["node0", "node2"]]
+
+
+@missing("one GPU fault gives several incidents")
+def test_a_dead_gpu_is_one_incident_that_names_node_and_xid(run: Run) -> None:
+    training_on_gpus(run, spare_nodes=1)
+    gpu_dies(run, "node1")
+    trains_again(run)
+    assert [each.blamed_node for each in incidents(run)] == ["node1"]
+    assert "XID 48" in incidents(run)[0].message
+
+
+@missing("a fatal XID does not stop ranks that hang")
+def test_a_fatal_xid_ends_a_hang_at_once(run: Run) -> None:
+    for rank in training_on_gpus(run, spare_nodes=1).ranks:
+        rank.hung = rank.spins = True
+    gpu_dies(run, "node1")
+    assert recovers(run, within_s=SOON_S)
+
+
+@missing("a move off a fatal XID waits for the checkpoint that is being written")
+def test_a_fatal_xid_does_not_wait_for_a_slow_write(run: Run) -> None:
+    training_on_gpus(run, spare_nodes=1)
+    run.cluster.storage.write_s = SLOWEST_S
+    until(run, lambda: job(run).saving)
+    run.monitors.xid("node1")
+    assert recovers(run, within_s=SOON_S)
+
+
+def test_a_rank_that_survives_sigkill_costs_no_step(run: Run) -> None:
+    gpu_wedges(run, training_on_gpus(run, nodes=3), 1)
+    trains_again(run)
+    assert lost_steps(run) == 0
+
+
+@missing("a rank that survives SIGKILL sends the job through storage, although a spare is ready")
+def test_a_spare_replaces_a_node_whose_rank_survives_sigkill(run: Run) -> None:
+    gpu_wedges(run, training_on_gpus(run, nodes=3, spare_nodes=1), 1)
+    trains_again(run)
+    assert starts(run)[-1].source == "peer"
+    assert lineup(run) == ["node0", "node2", "node3"]
+
+
+@missing("the snapshots of a node whose rank survives SIGKILL are not used")
+def test_a_job_on_one_node_keeps_the_steps_of_a_rank_that_survives_sigkill(run: Run) -> None:
+    gpu_wedges(run, training_on_gpus(run, nodes=1, spare_nodes=1), 0)
+    trains_again(run, within_s=HOUR)
+    assert lost_steps(run) == 0
+
+
+@missing("a dead InfiniBand port only cordons its node, so the job keeps restarting there")
+def test_a_spare_replaces_a_node_with_a_dead_port(run: Run) -> None:
+    training_on_gpus(run, spare_nodes=1)
+    run.cluster.flaws["node1"] = "dead port"
+    run.monitors.port_down("node1")
+    until(run, lambda: run.store.nodes.records()["node1"].cordon)
+    known = len(starts(run))
+    until(run, lambda: "node1" not in lineup(run), HOUR)
+    assert len(starts(run)) <= known + 1
+    assert starts(run)[-1].source == "peer"
+
+
+@missing("after a GPU fault with no free node, the job waits without saving")
+@pytest.mark.parametrize("nodes", [1, 4])
+def test_without_a_free_node_the_job_saves_at_once(nodes: int) -> None:
+    run = calm_run(nodes)
+    training_on_gpus(run, nodes)
+    gpu_dies(run, "node0")
+    run.wait(SOON_S)
+    assert stored_step(run) == best_step(run)
+
+
+@pytest.mark.exhaustive
+@with_nodes(1)
+def test_a_sick_node_is_drained_only_when_it_is_safe_to_reboot(run: Run) -> None:
+    training_on_gpus(run, nodes=1)
+    run.cluster.storage.write_s = 100
+    gpu_dies(run, "node0")
+    until(run, lambda: not held_nodes(run), 3 * HOUR)
+    assert stored_step(run) == best_step(run)
+
+
+@missing("an outage of the GPU network fails the job")
+def test_a_job_outlasts_an_hour_without_the_gpu_network(run: Run) -> None:
+    training_on_gpus(run)
+    fabric_fails(run)
+    run.wait(HOUR, lambda: job(run).state.final)
+    assert job(run).state not in (JobState.FAILED, JobState.SUSPENDED)
+    run.cluster.flaws.clear()
+    step = best_step(run)
+    until(run, lambda: best_step(run) > step, HOUR)
+    assert lost_steps(run) == 0
+
+
+@missing("a job that keeps hanging fails, instead of being suspended after two hours")
+def test_two_hours_without_a_step_suspend_the_job(run: Run) -> None:
+    training_on_gpus(run)
+    fabric_fails(run)
+    run.wait(2.5 * HOUR, lambda: job(run).state in (JobState.FAILED, JobState.SUSPENDED))
+    assert job(run).state is JobState.SUSPENDED
+    assert held_nodes(run) == []
+    assert stored_step(run) == best_step(run)
+
+
+@missing("crashes of one project never get their node a check")
+def test_a_node_that_crashes_follow_gets_a_check(run: Run) -> None:
+    training_on_gpus(run)
+    run.monitors.checked.clear()
+    run.cluster.flaws["node1"] = "crash"
+    until(run, lambda: "node1" not in held_nodes(run))
+    assert run.wait(600, lambda: "node1" in run.monitors.checked)
+
+
+def test_a_job_avoids_a_node_whose_gpu_keeps_failing_without_an_xid(run: Run) -> None:
+    training_on_gpus(run)
+    run.cluster.flaws["node1"] = "dead gpu"
+    assert recovers(run)

@@ -1,0 +1,90 @@
+"""One fault is recovered from memory. Several at once cost at most the steps since the checkpoint."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.driver import Run
+from tests.simulation.scenarios import (
+    best_step,
+    held_nodes,
+    incidents,
+    job,
+    lineup,
+    lost_steps,
+    missing,
+    recovers,
+    starts,
+    stored_step,
+    submit,
+    training,
+    trains_again,
+    until,
+    with_nodes,
+)
+from tests.simulation.scenarios import run as run  # a fixture
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("script", ["replicated", "sharded"])
+@pytest.mark.parametrize("fault", ["kill", "hang", "agent", "memory", "power", "network"])
+def test_one_fault_is_one_incident_and_costs_no_step(run: Run, script: str, fault: str) -> None:
+    group, now = training(run, script, nodes=3), run.clock.now()
+    match fault:
+        case "agent":
+            group.agents[1].dies(now, back_in=2.0)
+        case "memory":
+            group.agents[1].vanishes(now)
+            group.rank_fails("kill", now)
+        case "power":
+            run.cluster.down.add("node1")
+        case "network":
+            run.cluster.unplugged["node1"] = now
+        case _:
+            group.rank_fails(fault, now)
+    assert recovers(run, within_s=60)
+    assert [each.restored_from for each in incidents(run)] == ["memory" if fault in ("kill", "hang", "agent") else "peer"]
+    assert lost_steps(run) == 0
+
+
+def test_a_lost_coordinator_restarts_no_rank(run: Run) -> None:
+    training(run, nodes=2).coordinator.dies(run.clock.now(), back_in=5)
+    until(run, lambda: job(run).checkpoint_step >= 60)
+    assert len(starts(run)) == 1
+
+
+@missing("a job that loses two nodes waits for their return, although two spares are ready")
+@with_nodes(6)
+def test_two_spares_replace_two_dead_nodes_at_once(run: Run) -> None:
+    training(run, nodes=4, spare_nodes=2)
+    run.cluster.down |= {"node1", "node2"}
+    run.wait(60, lambda: len(starts(run)) > 1)
+    assert lineup(run) == ["node0", "node3", "node4", "node5"]
+
+
+@pytest.mark.parametrize("after_s", [10, pytest.param(50, marks=missing("a lost agent gets no time to return after 45 s of preparation"))])
+def test_an_agent_may_restart_while_its_node_prepares_the_job(run: Run, after_s: float) -> None:
+    submit(run, nodes=2)
+    until(run, lambda: held_nodes(run))
+    (group,) = run.cluster.groups.values()
+    for agent in group.agents:
+        agent.ready_at = run.clock.now() + 70
+    run.wait(after_s)
+    group.agents[1].dies(run.clock.now(), back_in=2.0)
+    until(run, lambda: best_step(run))
+    assert job(run).attempt == 1
+
+
+@pytest.mark.parametrize("fault", ["head", "head and node", "switch"])
+def test_a_job_that_loses_everything_continues_at_least_from_its_checkpoint(run: Run, fault: str) -> None:
+    group, stored = training(run, "sharded", nodes=3), stored_step(run)
+    if fault == "switch":
+        run.cluster.unplugged = dict.fromkeys(run.cluster.node_ids, run.clock.now())
+        run.wait(3600)
+    else:
+        run.cluster.vanish(group.key)
+    run.cluster.down = {"node0"} if fault == "head and node" else set()
+    trains_again(run)
+    assert starts(run)[-1].step >= stored
+    assert sum(each.lost_steps for each in incidents(run)) == lost_steps(run)
