@@ -175,6 +175,10 @@ class Run:
         self.watch_health(self.dice.seed % 5 == 3)
         if self.dice.seed % 12 == 11 and not self.cluster.labels:
             self._start_quietly(SLOW_FAULTS[self.dice.seed // 12 % len(SLOW_FAULTS)])
+        elif self.storm or self.dice.seed % 4 == 0:
+            self._start_with_a_checkpoint()
+        if self.dice.seed % 4 == 0:
+            self.cluster.storage.write_s = self.cluster.storage.read_s = SLOWEST_S if self.dice.seed % 8 else 100
         for _ in range(ROUNDS):
             self.clock.at += self.dice.between(0.05, 6)
             self.cluster.advance()
@@ -193,6 +197,13 @@ class Run:
         self.audit.finish()
 
     # who does what
+
+    def _start_with_a_checkpoint(self) -> None:
+        """Give the first faults a state to harm."""
+        self.dice.faults = False
+        (self._storm if self.storm else self._submit)()
+        self.wait(40, lambda: self.job(self.jobs[0]).checkpoint_step, stride_s=4)
+        self.dice.faults = True
 
     def _start_quietly(self, fault: str) -> None:
         """Train with one fault until KeepStep reacts, so that the storm hits that reaction."""
@@ -232,7 +243,7 @@ class Run:
         self.dice.faults = True
 
     def _slow_storage(self) -> None:
-        if self.outages.fault(0.04):
+        if self.outages.fault(0.02):
             storage = self.cluster.storage
             storage.write_s, storage.read_s = self.outages.random.choices([0, 10, 100, SLOWEST_S], k=2)
 
@@ -378,6 +389,7 @@ class Run:
         match random.choice(TROUBLES):
             case "stuck":
                 group.rank_gets_stuck(random.randrange(len(group.agents)), until=now + random.choice([20, 100, CALM_S]))
+                group.rank_fails(random.choice(["kill", "hang"]), now)
             case "gpu":
                 node = random.choice(group.agents).node_id
                 self.cluster.flaws[node] = "dead gpu"

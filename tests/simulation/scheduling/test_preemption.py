@@ -269,7 +269,7 @@ def test_a_measured_switch_lengthens_the_minimum_run_and_a_victim_keeps_its_age(
     past_minimum_run(run, nodes=2)
     turn, created_at = job(run).turn, job(run).created_at
     assert min(turn.save_s, turn.restore_s) > 0
-    assert run.rules.min_run_for(60.0) > run.rules.min_run_s
+    assert run.rules.min_run_for(60.0) == 4 * run.rules.min_run_s
     submit(run, nodes=2, priority=90)
     until(run, lambda: job(run, 1).state is JobState.RUNNING)
     submit(run, nodes=2)
