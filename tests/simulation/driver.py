@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable
 from contextlib import closing
@@ -39,7 +40,7 @@ from tests.simulation.audit import Audit
 from tests.simulation.checks import CheckedStore, Violation, check_labels, check_lost_steps, check_verdict
 from tests.simulation.clock import Crash, Dice, JumpyClock, SimClock, at_once
 from tests.simulation.cluster import SimCluster
-from tests.simulation.group import CHECKPOINT_EVERY
+from tests.simulation.group import CHECKPOINT_EVERY, SLOW_FENCE_S
 from tests.simulation.kept import SEARCH_INTERVAL_S
 from tests.simulation.leases import DicedLeases
 from tests.simulation.monitors import SimMonitors
@@ -204,6 +205,9 @@ class Run:
         (self._storm if self.storm else self._submit)()
         self.wait(40, lambda: self.job(self.jobs[0]).checkpoint_step, stride_s=4)
         self.dice.faults = True
+        for group in self.cluster.groups.values():
+            for agent in group.reserved:
+                agent.network_s = self.dice.random.choice([agent.network_s, SLOW_FENCE_S])
 
     def _start_quietly(self, fault: str) -> None:
         """Train with one fault until KeepStep reacts, so that the storm hits that reaction."""
@@ -388,7 +392,7 @@ class Run:
         group = random.choice(groups)
         match random.choice(TROUBLES):
             case "stuck":
-                group.rank_gets_stuck(random.randrange(len(group.agents)), until=now + random.choice([20, 100, CALM_S]))
+                group.rank_gets_stuck(random.randrange(len(group.agents)), until=now + random.choice([20, 100, math.inf]))
                 group.rank_fails(random.choice(["kill", "hang"]), now)
             case "gpu":
                 node = random.choice(group.agents).node_id
@@ -487,6 +491,8 @@ class Run:
             clock.skew = 0.0
         for group in self.cluster.groups.values():
             group.silent_until = 0.0
+            for agent in group.reserved:
+                agent.stuck_until = 0.0
         for job in self.unfinished():
             if int(job.spec.command[1]) == ENDLESS:
                 self._cancel(job.id)

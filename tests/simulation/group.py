@@ -17,6 +17,7 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord, GroupPhase, GroupReport, NodePlace
 
 CHECKPOINT_EVERY = 20
+SLOW_FENCE_S = 20.0  # some agents tolerate a silent link for this long
 CRASH_AFTER = 6  # steps of a generation
 ERRORS = {"dead gpu": CUDA, "dead port": NCCL, "no data": BUG}  # the flaws that raise at each step
 
@@ -61,7 +62,7 @@ class SimGroup:
     def place(self, places: tuple[NodePlace, ...], now: float) -> None:
         made_at = now + self.dice.between(0, 3)
         for p in places:
-            ready_at, network_s = made_at + self.dice.between(0.1, 5), 20.0 if self.dice.fault(0.3) else 2.5
+            ready_at, network_s = made_at + self.dice.between(0.1, 5), SLOW_FENCE_S if self.dice.fault(0.3) else 2.5
             agent = SimAgent(p.index, p.node_id, self._launched, self.storage, ready_at, made_at, network_s, self.elastic)
             self.everyone.setdefault(p.index, agent)
 
@@ -315,7 +316,7 @@ class SimGroup:
             agent.unreachable_since, agent.ghosts_until = now if down else None, 0.0
             if down and agent.living and self.ranks_outlive_node:
                 fences_at = min(agent.silent_since.values(), default=self.trained_at) + agent.network_s if agent.neighbors else math.inf
-                until = agent.ghosts_until = min(now + self.dice.between(0, LEADERLESS_S), fences_at)
+                until = agent.ghosts_until = min(now + LEADERLESS_S, fences_at)
             if down and has_power:
                 agent.dies(now, 0.0)
             elif down:

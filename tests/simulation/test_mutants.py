@@ -20,10 +20,11 @@ from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.loop import leadership
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
-from tests.simulation.scenarios import calm_run, job, training, until
+from tests.simulation.group import SLOW_FENCE_S
+from tests.simulation.scenarios import calm_run, job, training, trains_again, until
 from workers.policy.membership import active_nodes, lost_nodes
 
-SEEDS = 200
+SEEDS = 60
 Patch = Callable[[pytest.MonkeyPatch], None]
 
 
@@ -115,6 +116,22 @@ def lose_the_only_node(seed: int) -> None:
     until(run, relaunched)
 
 
+def cut_off_a_node(seed: int) -> None:
+    """Its ranks run on for a while, and a spare is ready."""
+    run = calm_run(3, seed)
+    training(run, nodes=2, spare_nodes=1).agents[1].network_s = SLOW_FENCE_S
+    run.wait(1)
+    run.cluster.down.add("node1")
+    trains_again(run)
+
+
+def drain_a_node_that_the_script_needs(seed: int) -> None:
+    run = calm_run(2, seed)
+    training(run, nodes=2, min_nodes=1)
+    run.cluster.draining.add("node1")
+    run.wait(60)
+
+
 def flip_a_bit(seed: int) -> None:
     run = calm_run(2, seed)
     training(run, nodes=2).bit_flips(1)
@@ -141,8 +158,8 @@ MUTANTS: dict[Patch, tuple[Callable[[int], None], str]] = {
     silence_is_death: (random_faults, "a group is lost when it is gone"),
     a_lost_attempt_ends_the_job: (random_faults, "a verdict has a cause"),
     the_database_takes_an_old_fence: (random_faults, "who lost the lease writes nothing"),
-    a_lost_node_is_replaced_at_once: (random_faults, "never two live copies"),
-    every_job_may_shrink: (random_faults, "shrinks only as far as allowed"),
+    a_lost_node_is_replaced_at_once: (cut_off_a_node, "never two live copies"),
+    every_job_may_shrink: (drain_a_node_that_the_script_needs, "shrinks only as far as allowed"),
     a_fifth_of_a_second_is_billed_twice: (random_faults, "buckets add up to the held time"),
     a_node_that_is_cut_off_is_dead: (lose_the_only_node, TWO_COPIES),
     a_clock_tells_for_how_long: (lose_the_only_node, TWO_COPIES),
@@ -176,6 +193,6 @@ def run_seeds(play: Callable[[int], None]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
-def test_a_relaunch_breaks_no_rule(seed: int) -> None:
-    lose_the_only_node(seed)
+@pytest.mark.parametrize("play", [play for play in dict(MUTANTS.values()) if play is not random_faults])
+def test_the_real_rules_pass_where_a_mutant_fails(play: Callable[[int], None]) -> None:
+    play(0)

@@ -120,6 +120,13 @@ def test_a_job_on_one_node_keeps_the_steps_of_a_rank_that_survives_sigkill(run: 
     assert lost_steps(run) == 0
 
 
+@missing("a rank that survives SIGKILL holds up the replacement of another node for 15 minutes")
+def test_a_rank_that_survives_sigkill_does_not_delay_a_replacement(run: Run) -> None:
+    training_on_gpus(run, spare_nodes=2).rank_gets_stuck(0)
+    run.cluster.down.add("node1")
+    assert recovers(run)
+
+
 @missing("a dead InfiniBand port only cordons its node, so the job keeps restarting there")
 def test_a_spare_replaces_a_node_with_a_dead_port(run: Run) -> None:
     training_on_gpus(run, spare_nodes=1)
