@@ -192,7 +192,7 @@ def run_seeds(play: Callable[[int], None]) -> None:
         play(seed)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("play", [play for play in dict(MUTANTS.values()) if play is not random_faults])
 def test_the_real_rules_pass_where_a_mutant_fails(play: Callable[[int], None]) -> None:
     play(0)

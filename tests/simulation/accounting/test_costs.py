@@ -50,7 +50,7 @@ def test_waiting_and_being_suspended_cost_nothing(run: Run) -> None:
     assert (found.totals.held_s, found.totals.cost(), found.totals.goodput()) == (0, 0, None)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_three_attempts_add_up_without_their_gaps(run: Run) -> None:
     submitted_at = run.clock.now()
     job_id, _ = training(run, nodes=2).key

@@ -79,6 +79,7 @@ def test_nodes_are_lost_during_a_suspend(run: Run) -> None:
     assert not job(run).failures
 
 
+@pytest.mark.exhaustive
 def test_a_full_storage_is_one_episode_also_across_a_restart(run: Run) -> None:
     group = training(run, nodes=2)
     run.cluster.storage.full.add(run.jobs[0])

@@ -44,6 +44,7 @@ def test_a_rollback_survives(run: Run, fault: str) -> None:
     assert [(each.good_step, each.is_done) for each in run.job(job_id).protection.rollbacks] == [(20, True)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("then", ["restores", "lasts", "kill", "agent"])
 def test_nan_is_not_saved_while_the_script_may_restore_its_weights(run: Run, then: str) -> None:
     group = training(run, nodes=2)

@@ -163,7 +163,7 @@ def test_a_sick_node_is_drained_only_when_it_is_safe_to_reboot(run: Run) -> None
 def test_a_job_outlasts_an_hour_without_the_gpu_network(run: Run) -> None:
     training_on_gpus(run)
     fabric_fails(run)
-    run.wait(HOUR, lambda: job(run).state.final)
+    run.wait(HOUR, lambda: job(run).state.final, stride_s=20)
     assert job(run).state not in (JobState.FAILED, JobState.SUSPENDED)
     run.cluster.flaws.clear()
     step = best_step(run)
@@ -175,7 +175,7 @@ def test_a_job_outlasts_an_hour_without_the_gpu_network(run: Run) -> None:
 def test_two_hours_without_a_step_suspend_the_job(run: Run) -> None:
     training_on_gpus(run)
     fabric_fails(run)
-    run.wait(2.5 * HOUR, lambda: job(run).state in (JobState.FAILED, JobState.SUSPENDED))
+    run.wait(2.5 * HOUR, lambda: job(run).state in (JobState.FAILED, JobState.SUSPENDED), stride_s=20)
     assert job(run).state is JobState.SUSPENDED
     assert held_nodes(run) == []
     assert stored_step(run) == best_step(run)

@@ -24,8 +24,6 @@ from tests.simulation.scenarios import (
 )
 from tests.simulation.scenarios import run as run  # a fixture
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("script", ["replicated", "sharded"])
 @pytest.mark.parametrize("fault", ["kill", "hang", "agent", "memory", "power", "network"])
@@ -76,7 +74,7 @@ def test_an_agent_may_restart_while_its_node_prepares_the_job(run: Run, after_s:
     assert job(run).attempt == 1
 
 
-@pytest.mark.parametrize("fault", ["head", "head and node", "switch"])
+@pytest.mark.parametrize("fault", ["head", "head and node", pytest.param("switch", marks=pytest.mark.slow)])
 def test_a_job_that_loses_everything_continues_at_least_from_its_checkpoint(run: Run, fault: str) -> None:
     group, stored = training(run, "sharded", nodes=3), stored_step(run)
     if fault == "switch":

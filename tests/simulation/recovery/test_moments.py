@@ -212,7 +212,7 @@ def test_a_fault_at_any_moment(story: str, stride: int, request: pytest.FixtureR
         check_end(story, fault, moment)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_node_reboots_while_a_finished_job_saves() -> None:
     for moment in range(count_moments("success")):
         check_end("success", "reboot", moment)

@@ -17,7 +17,7 @@ from tests.simulation.scenarios import (
 )
 from tests.simulation.scenarios import run as run  # a fixture
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 
 @pytest.mark.parametrize(("nodes", "where", "flaw"), [(1, "node0", "crash"), (2, "node1", "slow"), (2, 1, "crash")])
@@ -36,7 +36,6 @@ def test_the_move_shows_whether_node_or_rank_has_the_flaw(run: Run, nodes: int, 
     assert messages(run, 0, "WorkSkipped") == []
 
 
-@pytest.mark.exhaustive
 def test_without_a_free_node_the_job_trains_on_and_disturbs_no_other(run: Run) -> None:
     group = training(run, "elastic", nodes=2, min_nodes=1, priority=90)
     training(run, nodes=2, preemptible=True)

@@ -26,7 +26,6 @@ def label(run: Run, *types: str) -> None:
     run.cluster.labels = {node: {"gpu_type": kind, "rack": f"of {kind}"} for node, kind in zip(run.cluster.node_ids, types, strict=True)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("asked", [ONE_TYPE, ONE_RACK, MIXED])
 @pytest.mark.parametrize("trouble", ["down", "draining"])
 def test_a_replacement_is_like_the_other_nodes(run: Run, asked: dict[str, Any], trouble: str) -> None:
