@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from orchestrator.adapters.db.repositories.ledger import SqlLedger
 from orchestrator.core.actions import JobUpdate
-from orchestrator.core.ledger.booking import BILLED_STATES, UNWATCHED_START_S
+from orchestrator.core.ledger.booking import BILLED_STATES, SHORTFALL_S, UNWATCHED_START_S
 from orchestrator.core.ledger.totals import LedgerQuery
 from orchestrator.core.model.entities import Attempt
 from orchestrator.core.model.periods import BucketAmounts, add_buckets
@@ -36,6 +36,8 @@ class Audit:
         if (sheet := attempt.meter.sheet) is not None:
             self._reported[key] = sheet.age_s
             self._sheets.setdefault(key, {})[sheet.opened_at] = sum(sheet.settled.values()) + sheet.pending_s
+        if attempt.meter.was_overruled and not self._has_ended_unseen(key):
+            raise Violation(f"the server believes an honest group: {attempt.meter}")
         if step.lost_steps:
             self._write_off(attempt.job_id)
         for period in step.periods:
@@ -47,6 +49,10 @@ class Audit:
             self.exact += least == most > 0
             if not least - TOLERANCE_S <= held <= most + TOLERANCE_S:
                 raise Violation(f"buckets add up to the held time: {key} has {held} s, not {least} to {most} s: {attempt.meter}")
+
+    def _has_ended_unseen(self, key: Key) -> bool:
+        """A group that is silent after its end still holds its nodes, so the server may book more than its timesheet."""
+        return any(group.over_at and self._cluster.clock.now() - group.over_at > SHORTFALL_S for group in self._cluster.made[key])
 
     def _write_off(self, job_id: str) -> None:
         for key in (key for key in self._final if key[0] == job_id):
@@ -71,7 +77,7 @@ class Audit:
             return sum(self._sheets[key].values()), now - placed_at + slack
         lead_in = group.made_at - placed_at
         least = 0.0 if slack else min(lead_in, UNWATCHED_START_S)
-        if group.over_at is not None and attempt.ended_at == group.report.ended_at:
+        if group.over_at is not None and attempt.ended_at == group.report.ended_at and not attempt.meter.was_overruled:
             return least + (group.over_at - group.made_at), lead_in + slack + (group.over_at - group.made_at)
         return least + min(self._reported[key], (group.over_at or now) - group.made_at), now - placed_at + slack
 

@@ -73,8 +73,8 @@ class CheckedStore:
         return saved
 
     def save_update(self, step: JobUpdate, fence: int) -> Job:
-        if step.attempt and (step.attempt.intake.problems or (step.attempt.meter and step.attempt.meter.was_overruled)):
-            raise Violation(f"the server believes an honest group: {step.attempt.intake.problems or step.attempt.meter}")
+        if step.attempt and step.attempt.intake.problems:
+            raise Violation(f"the server believes an honest group: {step.attempt.intake.problems}")
         if self._dice.fault(0.01):
             raise Unavailable("database is away")
         crash, self.crash = self.crash, ""
