@@ -118,6 +118,8 @@ class SimCoordinator:
                 if not self._decide(results, now):
                     break
                 results = ()
+        elif self.is_alive:  # its placement group has no room yet
+            self._group.publish(self.report(now), now)
 
     def _decide(self, results: tuple[tasks.TaskResult, ...], now: float) -> bool:
         """Return whether to decide again at once."""
