@@ -32,7 +32,7 @@ class _RecordedExit(SystemExit):
         return value
 
 
-def exit_and_record(original_exit: Callable[[Any], None], code: Any = None, /) -> None:
+def exit_and_record(original_exit: Callable[[Any], None], code: Any = None) -> None:
     """Wrap ``sys.exit``, so that exit handlers learn of a failing exit code.
 
     They cannot read that code. ``_RecordedExit`` records it, unless the script catches

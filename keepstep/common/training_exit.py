@@ -7,6 +7,7 @@ training, until the process puts its real exit code there.
 from __future__ import annotations
 
 import atexit
+import builtins
 import contextlib
 import multiprocessing
 import os
@@ -81,6 +82,8 @@ def _hook_exits(page: StatusPage) -> None:
 
     atexit.register(_record_exit, page)
     EXIT_CODE.wrap(sys, exit=exit_status.exit_and_record)
+    if not sys.flags.no_site:
+        EXIT_CODE.wrap(builtins, exit=exit_status.exit_and_record, quit=exit_status.exit_and_record)
     EXIT_CODE.wrap(os, _exit=record_and_exit)
 
 

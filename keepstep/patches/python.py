@@ -24,7 +24,7 @@ RUN_MODULE = LibraryPatch(
 EXIT_CODE = LibraryPatch(
     "python.exit_code",
     "see the exit code of a training below a shell script",
-    {"sys": "exit _getframe", "os": "_exit"},
+    {"sys": "exit _getframe", "os": "_exit", "builtins": "exit quit"},
 )
 KNOWN_OBJECTS = LibraryPatch(
     "python.known_objects",

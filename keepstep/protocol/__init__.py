@@ -5,7 +5,7 @@ The job's interpreter may have another installation of KeepStep. Start at ``rank
 
 # Raise it with every change that the other side would misread: of a message, a variable, or a file
 # in shared memory.
-VERSION = 4
+VERSION = 5
 
 
 class ProtocolVersionError(ValueError):

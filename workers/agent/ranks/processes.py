@@ -110,6 +110,7 @@ class RankProcesses:
         self.order = order
         self.evidence = StackCollector()
         self.separates_replicas = False
+        exit_codes = {number: rank.training_exit_code for number, rank in self._ranks.items()}
         self._ranks = {}
         # Either rank 0 serves the rendezvous store, or the launcher on the job's first node does.
         self._uses_own_store = order.agent_store and position == 0
@@ -122,6 +123,7 @@ class RankProcesses:
             self.separate_replicas()
         for number in context.all_ranks:
             self._start_rank(number, order, staged, recent_times=recent_times.get(number))
+            self._ranks[number].training_exit_code = exit_codes.get(number, 0)
 
     def restart(self, number: int, restarts: int) -> None:
         """Replace the process of a serving rank that has restarted ``restarts`` times.

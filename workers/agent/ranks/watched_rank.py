@@ -20,8 +20,8 @@ from typing import Any
 
 from keepstep.protocol.node_files import NodeFiles, read_rank_file, read_rank_json
 from keepstep.protocol.protection import FirstUpdate, ProtectionReport
-from keepstep.protocol.report import RankPhase, Source
-from keepstep.protocol.status_page import KILLED, StatusPage, StatusView
+from keepstep.protocol.report import ErrorReport, RankPhase, Source
+from keepstep.protocol.status_page import KILLED, StatusPage, StatusView, TrainingProcess
 from keepstep.protocol.verification import read_verdict
 from keepstep.rank.claim import NestedLauncher
 from keepstep.rank.reporting.errors import read_error
@@ -42,6 +42,13 @@ from workers.system.disks import describe_full_disks
 REPORT_AGE_S = 1.0  # a report gets at most this old while no coordinator asks for a status
 SUCCESS_TAIL_CHARACTERS = 1000  # of the last output of a rank that exits with code 0
 _SHELL_SIGNAL_CODES = range(129, 129 + signal.SIGRTMAX)
+_UNFINISHED_TRAINING = ErrorReport(
+    "UnfinishedTraining",
+    "the shell script returned 0, but a signal had ended its last training. "
+    "Begin the script with `set -eo pipefail` to see what failed",
+    traceback="",
+    place="below the shell",
+)
 
 
 @dataclass
@@ -63,7 +70,7 @@ class WatchedRank:
     counted_page: StatusPage | None = None
     problem: str | None = None  # the first invalid value on its status page
     is_terminated: bool = False  # see ``StatusPage.mark_terminated``
-    training_exit_code: int = 0  # see ``TrainingProcess``
+    training_exit_code: int = 0  # of its last training, also from before a restart
     verdict: MergedVerdict | None = None
     # The last full reading sets these.
     _read_at: float = 0.0
@@ -135,7 +142,8 @@ class WatchedRank:
         if status_page is None:
             return
         self.is_terminated = status_page.is_terminated
-        self.training_exit_code = status_page.training.exit_code
+        if status_page.training != TrainingProcess():
+            self.training_exit_code = status_page.training.exit_code
         self._read_verdict()
         counted = None if status_page.reports_steps else self._read_counted_steps()
         updates = find_updates(status_page, counted)
@@ -287,8 +295,13 @@ class WatchedRank:
             # In the second, the rank caught a SIGTERM that we did not send, as at a node's
             # shutdown, and ended its loop early.
             code = -signal.SIGTERM
+        last_error = read_error(NodeFiles(self.shm).error(self.report.rank))
         if self._hides_end_of_training(code):
             code = self.training_exit_code
+            # Kills get endless restarts. Without snapshots, a `timeout` would never get further.
+            if code == KILLED and not self.report.reports_steps:
+                code = 1
+                last_error = last_error or _UNFINISHED_TRAINING
         # If the rank has failed on its own, look for a full disk, unless one is known already.
         disk_full = self.report.disk_full or None
         may_lack_space = disk_full is None and code > 0 and not self.report.signaled_by_us
@@ -298,7 +311,7 @@ class WatchedRank:
             ended_at=at,
             exit_code=code if code >= 0 else None,
             signal=-code if code < 0 else None,
-            error=read_error(NodeFiles(self.shm).error(self.report.rank)),
+            error=last_error,
             tail=tail if code != 0 else tail[-SUCCESS_TAIL_CHARACTERS:],
             os_state=None,
             oom_killed=self.liveness.oom_killed() if code != 0 else None,

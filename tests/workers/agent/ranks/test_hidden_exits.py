@@ -54,7 +54,8 @@ def run_shell(home: Path, line: str, ranks: int = 1) -> list[RankReport]:
         ("train(); sys.exit(3)", 3),
         ("train(); os._exit(3)", 3),
         ("train(); os.fork() or os._exit(0); os.wait(); die()", KILLED),
-        ("train_unadapted(); die()", KILLED),
+        ("train_unadapted(); die()", 1),
+        ("train(); exit(3)", 3),
         ("train_in_worker(); 1 / 0", 1),
         ("train()", 0),
         ("train(); sys.exit(0)", 0),
@@ -120,4 +121,10 @@ def test_a_hidden_kill_is_resumed(tmp_path: Path) -> None:
 
 def test_an_exception_on_the_way_back_to_the_training_counts(tmp_path: Path) -> None:
     _, classes, _ = run_job(tmp_path, KILLED_ONCE, command=("bash", "-c", "python train.py once | tee results"), processes_per_node=1)
+    assert classes[-1] is FailureClass.USER
+
+
+def test_a_restart_that_never_reaches_the_killed_training_fails(tmp_path: Path) -> None:
+    line = "(mkdir once && python train.py) | tee results"
+    _, classes, _ = run_job(tmp_path, KILLED_ONCE, command=("bash", "-c", line), processes_per_node=1)
     assert classes[-1] is FailureClass.USER
