@@ -63,8 +63,7 @@ class IgnoreRules:
         own_rule = self._match(".keepstepignore", name)
         if own_rule and not own_rule.pattern.startswith("!"):
             return own_rule.description
-        # "!src/" also matches src/.env, but does not name it.
-        if own_rule and fnmatchcase(path.name, own_rule.pattern[1:].rpartition("/")[2]):
+        if own_rule and _names_file(own_rule.pattern, path.name):
             return None
         rule = folder_rule or self._find_git_rule(name)
         # The upload has the contents of a link's target, which may be ignored.
@@ -102,7 +101,10 @@ class IgnoreRules:
             # The user has asked for this folder, so git has no say if it ignores all of it.
             return _list_git_paths(folder) or None
         if _is_repository(folder):
-            return _list_git_paths(folder)
+            # A secret that the outer repository ignores is one in a cloned library too.
+            outer_files = self._ignore_files(".gitignore", folder.parent)
+            outer_patterns = [rule.pattern for file in outer_files for rule in file.rules]
+            return _list_git_paths(folder, [one for one in outer_patterns if one[0] not in "!/#"])
         return self._git_paths(folder.parent)
 
     def _match(self, filename: str, name: str) -> _Rule | None:
@@ -145,6 +147,12 @@ class IgnoreRules:
         return not (is_above and spec.match_file(self._root.relative_to(folder) / "any name"))
 
 
+def _names_file(pattern: str, filename: str) -> bool:
+    """Return whether a line with "!" names a file. Neither "!src/" nor "!src/*" names src/.env."""
+    glob = pattern[1:].rpartition("/")[2]
+    return fnmatchcase(filename, glob) and filename.startswith(".") == glob.startswith(".")
+
+
 def _is_repository(folder: Path) -> bool:
     return os.path.exists(folder / ".git")
 
@@ -153,7 +161,7 @@ def _comparable(path: Path) -> str:
     return normalize("NFC", str(path))  # on macOS, git and the disk spell accents differently
 
 
-def _list_git_paths(folder: Path) -> set[str] | None:
+def _list_git_paths(folder: Path, also_ignored: Collection[str] = ()) -> set[str] | None:
     """Return the files that git tracks or would add, and their folders.
 
     A submodule or a nested repository is one path. Return None without git or a repository.
@@ -163,6 +171,7 @@ def _list_git_paths(folder: Path) -> set[str] | None:
     # A repository's settings can name any program as its fsmonitor.
     command = ["git", "-c", "core.fsmonitor=", "ls-files", "-z"]
     command += ["--cached", "--others", "--exclude-standard"]
+    command += [f"--exclude={pattern}" for pattern in also_ignored]
     env = {key: value for key, value in os.environ.items() if key not in REPOSITORY_VARIABLES}
     try:
         git = subprocess.run(command, cwd=folder, env=env | {"LC_ALL": "C"}, capture_output=True)

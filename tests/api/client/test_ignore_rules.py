@@ -88,7 +88,7 @@ def test_an_inner_repository_chooses_its_own_files(repository: Path, is_submodul
     if is_submodule:
         git(repository, "submodule", "add", "./lib", "lib")
         git(repository, "submodule", "absorbgitdirs")
-    create(inner, "key", "new.py")
+    create(inner, "key", ".env", "new.py")
     assert uploaded(repository) == ["lib/logbook.py", "lib/new.py"]
 
 
@@ -102,6 +102,7 @@ def test_an_inner_repository_chooses_its_own_files(repository: Path, is_submodul
         ("!/data/*.bin", ["data/b.bin", "src/a.py"]),
         ("!data/**", ["data/b.bin", "data/deep/c.bin", "src/a.py"]),
         ("/*\n!/src/", ["src/a.py"]),
+        ("*\n!src/\n!src/**", ["src/a.py"]),
         ("!.git/config", ["src/a.py"]),
     ],
 )
