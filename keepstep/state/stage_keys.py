@@ -19,6 +19,7 @@ _CHANGING_NAME = re.compile(
     r"(.*[-_.])?(n?nodes?|(?<!lora.)rank|world|master|addr|address|url|host|hostname|port|devices|resume|restarts?|attempt|wandb)([-_.].*)?",
     re.IGNORECASE,
 )
+_ADDRESS_NAME = re.compile(r"(.*[-_.])?(addr|address|dist.url|host|hostname|port)", re.IGNORECASE)
 # Checkpoints store hashes of what this pattern leaves, so it must not change. That is why the
 # trackers have their own, wider one.
 _TIME_OR_ID = re.compile(
@@ -43,7 +44,7 @@ class StageKey:
     shell: str = ""  # the job's command, if that has started this process
     sources: str = ""  # "file:content" for each file on the way to the place, separated by spaces
     hyperparameters: str = ""  # see ``HyperparameterHashes.hashes``
-    exact_command: str = ""  # ``command`` with its dates and all options. Release 0.3 saved none
+    exact_command: str = ""  # ``command`` with its dates and options. Release 0.3 saved none
 
 
 def stable_words(words: Sequence[str]) -> list[str]:
@@ -51,17 +52,26 @@ def stable_words(words: Sequence[str]) -> list[str]:
 
     It drops options such as a port or the checkpoint to resume, and puts "#" for times and ids.
     """
+    return [_TIME_OR_ID.sub("#", word) for word in _drop_options(words, _CHANGING_NAME)]
+
+
+def drop_addresses(words: Sequence[str]) -> list[str]:
+    """Return the words of a command without the hosts and ports, which change with its nodes."""
+    return _drop_options(words, _ADDRESS_NAME)
+
+
+def _drop_options(words: Sequence[str], names: re.Pattern[str]) -> list[str]:
     kept = []
     expects_value = False  # the last word was a dropped option without "="
     for word in words:
         name, equals_sign, _ = word.partition("=")
         is_option = word.startswith("-")
-        if (is_option or equals_sign) and _CHANGING_NAME.fullmatch(name):
+        if (is_option or equals_sign) and names.fullmatch(name):
             expects_value = not equals_sign
             continue
         is_dropped_value = expects_value and not is_option
         if not is_dropped_value:
-            kept.append(_TIME_OR_ID.sub("#", word))
+            kept.append(word)
         expects_value = False
     return kept
 

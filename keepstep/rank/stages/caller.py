@@ -23,7 +23,7 @@ from keepstep.common.script_loops import read_surroundings
 from keepstep.common.user_code import UserFrame, find_calls
 from keepstep.protocol.rank_config import LAUNCH_VARIABLE, TORCHRUN_VARIABLE
 from keepstep.rank.stages.arguments import read_arguments, remove_added_arguments
-from keepstep.state.stage_keys import StageKey, stable_words
+from keepstep.state.stage_keys import StageKey, drop_addresses, stable_words
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
 # Variables that shells or launch tools set on their own.
@@ -87,7 +87,7 @@ def find_caller() -> StageCaller:
         details=_hash([variables, argv, call_lines]),
         program=_hash(_words_before_options(argv)),
         shell=shell,
-        exact_command=_hash(_remove_own_values([*variables, *argv], job)),
+        exact_command=_hash(_remove_own_values(drop_addresses([*variables, *argv]), job)),
     )
     short_values = [value for value in loop_values[:4] if len(value) <= 60]
     label = ", ".join(call_lines[-1:] + short_values) or os.path.basename(sys.argv[0])

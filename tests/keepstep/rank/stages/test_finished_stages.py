@@ -64,6 +64,7 @@ def rank(shm: Path, monkeypatch: pytest.MonkeyPatch, alone: None) -> Rank:
         ("2026-03-01", "2026-03-02", False, 0),
         ("--rank 8", "--rank 16", False, 0),
         ("2026-03-01", "2026-03-01", False, STEPS),
+        ("HOST=a --dist-url tcp://a:1", "HOST=b --dist-url tcp://b:2", False, STEPS),
         ("MASTER_PORT=1", "MASTER_PORT=2", False, STEPS),
         ("2026-03-01", "2026-03-02", True, STEPS),
     ],
