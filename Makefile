@@ -17,7 +17,7 @@ export OMP_NUM_THREADS ?= 1
 # Tests start thousands of processes. Without bytecode, each of them would compile KeepStep again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo test test-promises test-slow test-all soak check gpu docs reference bench audit constraints release clean
+.PHONY: help demo test test-promises test-slow test-features test-all soak check gpu docs reference bench audit constraints release clean
 .DELETE_ON_ERROR:
 
 help:  ## list these targets
@@ -32,7 +32,7 @@ SLOW := -m "slow and not (exhaustive or soak)"
 EXHAUSTIVE := -m "exhaustive and not soak"
 NEED_CLUSTERS := tests/cluster tests/kubernetes tests/promises
 # These measure time, so nothing may run beside them.
-NEED_ALL_CORES := tests/api/http/test_overload.py tests/keepstep/frameworks/test_bottlenecks.py
+NEED_ALL_CORES := tests/keepstep/frameworks/test_bottlenecks.py
 VERSION_MATRIX := tests/cluster/frameworks/test_versions.py
 ignore = $(addprefix --ignore=,$(1))
 
@@ -43,8 +43,10 @@ test: $(VENV)/.all  ## run the quick tests, with one real kill; pick some with A
 test-promises: $(VENV)/.all $(VENV)-newest/.stacks  ## check the ten promises on two real clusters
 	$(PYTEST) -n 2 tests/promises
 
-test-slow: $(VENV)/.all  ## run the other tests of CI
+test-slow: $(VENV)/.all  ## run CI's other tests without a cluster
 	$(PYTEST) -n 3 $(SLOW) $(call ignore,$(NEED_CLUSTERS))
+
+test-features: $(VENV)/.all  ## run CI's other tests on clusters: the demo, isolation, PostgreSQL and more
 	$(PYTEST) -n 2 --dist=loadfile $(SLOW) tests/cluster
 
 PARTS := test-processes test-cluster test-hosts test-stacks test-versions test-cuda test-kubernetes
@@ -78,6 +80,7 @@ test-kubernetes: $(VENV)/.all  ## the images and the chart on a real Kubernetes;
 	$(PYTEST) tests/kubernetes
 
 soak: $(VENV)/.all  ## look for rare races for hours; this blocks no change
+	$(PYTEST) -n 2 tests/simulation/test_simulation.py --sim-seeds=2000
 	$(PYTEST) -m soak
 
 check: $(VENV)/.all  ## check lint, format, types and the direction of imports

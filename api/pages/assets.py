@@ -31,7 +31,7 @@ def asset_url(name: str) -> str:
 async def asset(request: Request, name: str, version: str = "") -> Response:
     if name not in FILES:
         raise HttpError(404, "no_such_route", "there is no such file")
-    # During an upgrade, the page may come from a replica with other files.
+    # A tab may be open since before an upgrade.
     is_current_version = version == FILES[name].version
     caching = "public, max-age=31536000, immutable" if is_current_version else "no-store"
     return FILES[name].response(request, {"Cache-Control": caching})

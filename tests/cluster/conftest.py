@@ -365,7 +365,7 @@ def uses_shared_cluster(item: pytest.Item) -> bool:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Run the tests of the shared cluster last, so that it never runs beside another one."""
+    """Run the tests of the shared cluster last, so that each worker of pytest has one cluster at a time."""
     items.sort(key=uses_shared_cluster)
     if config.getoption("--unix-users"):
         items[:] = filter(uses_shared_cluster, items)

@@ -25,6 +25,7 @@ from sqlalchemy import insert
 from orchestrator.adapters.db.engine import open_engine, write_transaction
 from orchestrator.adapters.db.rows import encode_row
 from orchestrator.adapters.db.tables import CHECKPOINTS, INCIDENTS
+from tests import simulated_server
 from tests.api.conftest import NoCluster, serving
 from tests.orchestrator.adapters.db.values import checkpoint, full_step, incident, new_job, submitted
 from tests.orchestrator.core.nodes.fleet import Fleet, fault
@@ -220,15 +221,13 @@ def wait_for(seen: Callable[[], Any]) -> None:
 
 @pytest.mark.slow
 @needs_prometheus
-def test_every_panel_shows_data_in_a_real_prometheus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
-    simulated: Any = __import__("simulated")
+def test_every_panel_shows_data_in_a_real_prometheus(tmp_path: Path) -> None:
     database = f"sqlite:///{tmp_path / 'keepstep.db'}"
-    simulated.fill(database, ended=5, running=5, pending=5)
+    simulated_server.fill(database, ended=5, running=5, pending=5)
     began = time.time()
     with (
-        simulated.serving(database, tmp_path) as server,
-        prometheus(tmp_path, f"127.0.0.1:{server.port}", simulated.TOKEN) as client,
+        simulated_server.serving(database, tmp_path) as server,
+        prometheus(tmp_path, f"127.0.0.1:{server.port}", simulated_server.TOKEN) as client,
     ):
 
         def has_data(expression: str) -> bool:

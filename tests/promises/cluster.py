@@ -23,7 +23,7 @@ LIMIT_S = 120  # only a guard against hangs
 # A monitor's first check imports each framework. So monitors start only when a test asks for a check.
 HEALTH_SETTINGS = "start_delay_seconds = 3600\npoll_seconds = 0.5\nload_seconds = 0.5\n"
 
-# Both train for over a minute, unless the test lets them finish.
+# Both train for minutes, unless the test lets them finish.
 WALK = "python walk.py 400"
 DDP = "python with_torch.py ddp 400"
 ON_TWO_NODES: dict[str, Any] = {"framework": "pytorch", "resources": {"nodes": 2}}

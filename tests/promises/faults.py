@@ -69,7 +69,11 @@ def kill_head(cluster: Cluster) -> None:
 def damage_weights(files: Iterable[Path]) -> None:
     """Flip one bit in each file that holds the weights of ``walk.py``. Only a checksum can notice that."""
     first_weight = struct.pack("d", math.pi)
-    holders = [file for file in files if file.is_file() and first_weight in file.read_bytes()]
+    holders = []
+    for file in filter(Path.is_file, files):
+        with suppress(FileNotFoundError):
+            if first_weight in file.read_bytes():
+                holders.append(file)
     assert holders
     for file in holders:
         with file.open("r+b") as opened:

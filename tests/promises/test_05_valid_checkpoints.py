@@ -56,7 +56,7 @@ def test_a_retry_continues_a_failed_job_and_leaves_its_checkpoints_intact(cluste
     assert {cluster.client.verify_checkpoint(saved_job.id, step)["problem"] for step in saved_steps} == {None}
 
 
-def test_nan_weights_never_replace_the_last_good_checkpoint(cluster: Cluster) -> None:
+def test_after_nan_weights_a_job_returns_to_its_last_good_state(cluster: Cluster) -> None:
     job = cluster.submit(WALK, checkpoint={"every_steps": 5, "keep_last": 2})
     job.wait_for_checkpoints(2)
     job.leave_note("nan")
@@ -76,7 +76,10 @@ def test_a_training_does_not_get_the_state_of_the_day_before(cluster: Cluster) -
     assert "2026-03-02 reached 2.00" in job.log()
 
 
-@pytest.mark.xfail(raises=AssertionError, reason="a training that is killed after its last step counts as unfinished")
+@pytest.mark.xfail(
+    raises=pytest.RaisesExc(AssertionError, match="reached 1.00"),
+    reason="a training that is killed after its last step counts as unfinished",
+)
 def test_nor_does_it_if_the_day_before_was_killed_after_its_last_step(cluster: Cluster) -> None:
     days = "for day in 2026-03-01 2026-03-02; do [ -e done-$day ] || python approach.py $day 20; done"
     job = cluster.submit(days, hold_at=[20], checkpoint={"snapshot_every_steps": 1})

@@ -39,7 +39,7 @@ def test_a_node_with_a_dead_gpu_is_drained_and_returns_only_after_a_passed_check
         assert needs_both_nodes.wait_for_end()["state"] == "SUCCEEDED"
 
 
-@pytest.mark.xfail(raises=AssertionError, reason="nodes have no repair command yet")
+@pytest.mark.xfail(raises=pytest.RaisesExc(AssertionError, match="the repair has run"), reason="nodes have no repair command yet")
 def test_a_drained_node_runs_its_repair_command_and_returns(tmp_path: Path) -> None:
     with run_cluster(tmp_path, size=1, KEEPSTEP_REPAIR_COMMAND=f"rm {tmp_path}/state/devices/local-1.yaml") as cluster:
         cluster.check_node("local-1")

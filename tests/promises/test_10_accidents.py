@@ -29,6 +29,8 @@ def test_accidents_on_its_node_do_not_disturb_a_job(cluster: Cluster) -> None:
     careless_jobs = [cluster.submit(f"if mkdir once; then {accident}; fi", resources=small) for accident in ACCIDENTS]
     for job in careless_jobs:
         job.wait_for_end()
+    assert sum(bool(job.incidents()) for job in careless_jobs) >= 3
+    bystander.wait_for_new_steps()
 
     assert bystander.finish() == train_bare(WALK)
     assert bystander.steps() == list(range(1, 401))
@@ -36,9 +38,8 @@ def test_accidents_on_its_node_do_not_disturb_a_job(cluster: Cluster) -> None:
 
 
 def test_a_cancelled_job_frees_its_node_although_it_ignores_signals_and_has_a_daemon(cluster: Cluster) -> None:
-    job = cluster.submit("trap '' TERM INT HUP; setsid --fork sleep 86399; echo started; sleep 86399")
-    job.wait_until("its daemon runs", lambda: "started" in job.log())
-    assert faults.find_processes(cluster, "sleep 86399")
+    job = cluster.submit("trap '' TERM INT HUP; setsid --fork sleep $((86400 - 1)); sleep 600")
+    job.wait_until("its daemon runs", lambda: faults.find_processes(cluster, "sleep 86399"))
     cluster.client.cancel(job.id, grace_s=1)
     job.wait_for_state("CANCELLED")
 

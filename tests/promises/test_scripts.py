@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.keepstep.conftest import shm, warm_trainers  # noqa: F401
+from tests.keepstep.conftest import shm, warm_tensorflow, warm_trainers  # noqa: F401
 from tests.keepstep.single_rank import SingleRank
 from tests.keepstep.warm import Warm
 
@@ -24,7 +24,6 @@ RESUME_EXACTLY = [
     ("with_lightning.py weight_averaging", 14),
     ("with_lightning.py early_stopping", 14),
     ("with_lightning.py callback_attribute", 14),
-    ("folds.py", 34),
 ]
 # The command, and its warning.
 LOSE_STATE = [
@@ -41,6 +40,11 @@ def rank(warm_trainers: Warm, shm: Path, tmp_path: Path) -> SingleRank:  # noqa:
     return SingleRank(warm_trainers, shm, tmp_path)
 
 
+@pytest.fixture
+def keras_rank(warm_tensorflow: Warm, shm: Path, tmp_path: Path) -> SingleRank:  # noqa: F811
+    return SingleRank(warm_tensorflow, shm, tmp_path)
+
+
 @pytest.mark.parametrize(("command", "kill_at"), RESUME_EXACTLY)
 def test_a_killed_script_ends_with_the_weights_of_a_bare_run(rank: SingleRank, command: str, kill_at: int) -> None:
     result = rank.train(command, kill_at)
@@ -48,6 +52,22 @@ def test_a_killed_script_ends_with_the_weights_of_a_bare_run(rank: SingleRank, c
     assert result.weights == rank.train_bare(command)
     assert result.steps.count(1) == 1
     assert result.warnings == set()
+
+
+def test_each_fold_gets_its_own_state_back(rank: SingleRank) -> None:
+    result = rank.train("folds.py", kill_at=34)
+
+    assert result.weights == rank.train_bare("folds.py")
+    assert result.steps.count(1) == 1
+    assert result.steps.count(21) == 1
+
+
+@pytest.mark.parametrize("command", ["unchanged_keras.py early_stopping", "unchanged_keras.py plateau"])
+def test_a_killed_keras_script_ends_with_the_weights_of_a_bare_run(keras_rank: SingleRank, command: str) -> None:
+    result = keras_rank.train(command, kill_at=14)
+
+    assert result.weights == keras_rank.train_bare(command)
+    assert result.steps.count(1) == 1
 
 
 @pytest.mark.parametrize(("command", "warning"), LOSE_STATE)

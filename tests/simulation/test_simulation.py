@@ -23,6 +23,6 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def test_everything_holds(seed: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     caplog.set_level(logging.ERROR)  # calls are lost on purpose, so skip their warnings
-    if seed % 2:  # it costs a quarter of a run
+    if seed % 8 < 4:  # it costs a quarter of a run
         check_shortcuts(monkeypatch)
     Run(seed).whole()

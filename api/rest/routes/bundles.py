@@ -26,7 +26,7 @@ Sha256Param = Annotated[
 ]
 
 
-class BundleOut(BaseModel):
+class StoredBundle(BaseModel):
     """The value for `bundle` in a job spec."""
 
     bundle: str
@@ -49,7 +49,7 @@ class BundleOut(BaseModel):
         }
     },
 )
-async def put(use_cases: InjectedUseCases, request: Request, sha256: Sha256Param) -> BundleOut:
+async def put(use_cases: InjectedUseCases, request: Request, sha256: Sha256Param) -> StoredBundle:
     with tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
         await _receive(request, file)
         await asyncio.to_thread(file.flush)
@@ -58,7 +58,7 @@ async def put(use_cases: InjectedUseCases, request: Request, sha256: Sha256Param
         )
     # Sending the content proves that the user has this code, so their jobs may now name it.
     await threads.BUNDLES.run_with_timeout(use_cases.ownership.record_content_sent, sha256)
-    return BundleOut(bundle=sha256)
+    return StoredBundle(bundle=sha256)
 
 
 def _store(use_cases: UseCases, sha256: str, file: pathlib.Path) -> None:

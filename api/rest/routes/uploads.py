@@ -62,7 +62,7 @@ _PARTS = threads.RequestPool("upload-parts")
 _STORAGE = threads.RequestPool("upload-lists")
 
 
-class PartOut(BaseModel):
+class StoredPart(BaseModel):
     """The part that was stored."""
 
     checksum: str
@@ -109,7 +109,7 @@ async def announce_upload(
 )
 async def put_part(
     use_cases: InjectedUseCases, request: Request, upload_id: UploadId, checksum: ChecksumParam
-) -> PartOut:
+) -> StoredPart:
     """Stores the body if it has this checksum. Idempotent."""
     await _PARTS.run_with_timeout(_require_may_send, use_cases, upload_id)
     sender = await _PARTS.run_with_timeout(use_cases.ownership.unproven_sender, upload_id)
@@ -117,7 +117,7 @@ async def put_part(
     await _PARTS.run_within(
         STORE_S, partial(_store_part, use_cases, upload_id, checksum, data, sender)
     )
-    return PartOut(checksum=checksum)
+    return StoredPart(checksum=checksum)
 
 
 @router.get("", summary="List uploads")

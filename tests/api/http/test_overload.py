@@ -27,9 +27,9 @@ from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.store import SqlStore
+from tests import simulated_server
 from workers.checkpoint.writer import commit_checkpoint, write_share
 
-ROOT = Path(__file__).parents[3]
 CLIENTS, SECONDS, TRIES = 100, 5.0, 3
 ANSWER_S, TIMES = 1.0, 3  # the longest that an answer may take, or so many times the longest of the other server
 STEP = 10
@@ -62,16 +62,14 @@ class Target:
 def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Target, Target]]:
     """One for the crowd, and another one."""
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
-        patch.syspath_prepend(str(ROOT / "benchmarks"))
         patch.setenv("TMPDIR", str(tmp_path_factory.mktemp("uploads")))  # where those stay that are under way at the end
-        simulated: Any = __import__("simulated")
 
         def started() -> Target:
             folder = tmp_path_factory.mktemp("server")
             url = f"sqlite:///{folder / 'keepstep.db'}"
-            simulated.fill(url, ended=100, running=50, pending=50)
-            server = stack.enter_context(simulated.serving(url, folder))
-            return Target(server.port, simulated.TOKEN, _filled(url, folder))
+            simulated_server.fill(url, ended=100, running=50, pending=50)
+            server = stack.enter_context(simulated_server.serving(url, folder))
+            return Target(server.port, simulated_server.TOKEN, _filled(url, folder))
 
         yield started(), started()
 
@@ -137,7 +135,7 @@ KINDS: dict[str, tuple[str, Callable[[Target], bytes]]] = {
 }
 
 
-@pytest.mark.exhaustive
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_list_of_jobs_beside_a_hundred_expensive_requests(servers: tuple[Target, Target], kind: str) -> None:
     assert any(_answers_in_time(servers, kind) for _ in range(TRIES))

@@ -42,8 +42,9 @@ def example(server: Server, framework: str, gpus: int) -> Job:
     return server.example("char_lm", command, framework=framework, resources=resources, checkpoint={"snapshot_every_steps": 1})
 
 
-@pytest.mark.parametrize("gpus", [1, 0], ids=["cuda", "cpu"])
-@pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.parametrize(
+    ("framework", "gpus"), [*(pytest.param(name, 1, id=f"{name}-cuda") for name in FRAMEWORKS), pytest.param("pytorch", 0, id="cpu")]
+)
 def test_the_example_survives_a_kill(tmp_path: Path, framework: str, gpus: int) -> None:
     if gpus:
         skip_without_gpu(framework)

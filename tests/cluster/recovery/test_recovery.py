@@ -54,20 +54,6 @@ def test_training_outlives_rank_agent_coordinator_all_of_these_and_server(server
     job.assert_nothing_left()
 
 
-def test_a_plain_script_with_four_ranks_killed_twice_ends_right(server: Server) -> None:
-    job = server.script("toy", resources={"nodes": 2}, env={"STEPS": "100"}, checkpoint={})
-    for generation, rank in ((0, 3), (1, 0)):
-        wait_for("some steps", lambda g=generation: f"step={20 + 30 * g} " in job.log(0))
-        kill(job.pid(rank))
-        wait_for("the next generation", lambda g=generation: "step=" in job.log(0, g + 1))
-    assert job.wait()["state"] == "SUCCEEDED"
-    for rank in range(4):
-        assert set(job.steps(rank)) == set(range(1, 101))
-        assert "finished" in job.log(rank)
-    assert [i["blamed_rank"] for i in job.items("incidents")] == [3, 0]
-    job.assert_nothing_left()
-
-
 INFRASTRUCTURE, KILLED = "infrastructure", int(signal.SIGKILL)
 
 

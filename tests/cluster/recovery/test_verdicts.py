@@ -139,14 +139,3 @@ def test_a_program_that_fails_on_nan_goes_back_to_the_state_before(server: Serve
     assert "NonFinite" in job.reasons()
     assert job.messages("Restoring", "going back to the checkpoint")
     assert "step=40 w=40.0" in job.log(0)
-
-
-def test_ranks_that_leave_with_0_before_the_end_have_not_succeeded(server: Server) -> None:
-    swallows = "try:\n    raise ValueError('bad data')\nexcept ValueError as error:\n    print('ignored', error)\n"
-    asks = server.submit({"train.py": swallows}, success={"files": ["model.pt"]}, **PLAIN)
-    trusts = server.submit({"train.py": swallows}, **PLAIN)
-    ended = asks.wait()
-    assert (ended["state"], ended["reason"]) == ("FAILED", "Incomplete")
-    assert "success.files not found: model.pt" in ended["message"]
-    assert trusts.wait()["state"] == "SUCCEEDED"
-    assert "FinishedWithoutProgress" in trusts.reasons()

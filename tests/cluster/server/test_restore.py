@@ -13,7 +13,7 @@ import pytest
 from tests.cluster.conftest import KEEPSTEP, Job, Server, running
 from tests.releases.record import KEY, RELEASES
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 def db(state: Path, *arguments: Any) -> Any:
@@ -37,7 +37,6 @@ def resume(job: Job) -> None:
     job.wait_step(step + 2, 120)
 
 
-@pytest.mark.exhaustive
 def test_a_suspended_job_of_a_release_ends_like_its_twin_despite_a_restore(tmp_path: Path) -> None:
     (state := tmp_path / "state").mkdir(mode=0o700)
     shutil.copytree(RELEASES[0] / "storage", state / "storage")

@@ -13,7 +13,7 @@ from orchestrator.core.insights.bottleneck import BottleneckVerdict
 from tests.keepstep.warm import Warm
 from tests.orchestrator.bottlenecks import bottleneck_for
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 
 def verdict(shm: Path, ranks: int, framework: str = "pytorch") -> BottleneckVerdict:
@@ -26,17 +26,17 @@ def verdict(shm: Path, ranks: int, framework: str = "pytorch") -> BottleneckVerd
     ("arguments", "ranks", "kind", "rank"),
     [
         ("data loader", 2, "data", None),
-        pytest.param("data stateful", 1, "data", None, marks=pytest.mark.exhaustive),
+        ("data stateful", 1, "data", None),
         ("data workers", 1, "data", None),
-        pytest.param("data arrays", 1, "data", None, marks=pytest.mark.exhaustive),
-        pytest.param("data timed", 1, "data", None, marks=pytest.mark.exhaustive),
+        ("data arrays", 1, "data", None),
+        ("data timed", 1, "data", None),
         ("data unseen", 1, "unknown", None),
         ("communication loader", 2, "communication", None),
         ("checkpoint loader", 2, "checkpoint", None),
         ("rank-2 loader", 3, "slow_rank", 2),
-        pytest.param("rank-1 loader accumulate", 2, "slow_rank", 1, marks=pytest.mark.exhaustive),
+        ("rank-1 loader accumulate", 2, "slow_rank", 1),
         ("rank-1 loader sharded", 2, "slow_rank", 1),
-        pytest.param("data-0 loader buffers compiled", 2, "slow_rank", 0, marks=pytest.mark.exhaustive),
+        ("data-0 loader buffers compiled", 2, "slow_rank", 0),
         ("compute loader", 2, "compute", None),
     ],
 )
@@ -46,7 +46,6 @@ def test_pytorch(warm: Warm, shm: Path, arguments: str, ranks: int, kind: str, r
     assert (found.kind, found.rank) == (kind, rank), found
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("devices", "otherwise"), [("1", "compute"), ("2", "unknown")])
 def test_keras(warm_tensorflow: Warm, shm: Path, devices: str, otherwise: str) -> None:
     (output,) = warm_tensorflow.run(shm, 1, "fit_bound.py", [0], KEEPSTEP_DEVICES=devices)
@@ -74,9 +73,9 @@ def test_times_of_a_killed_rank_match_its_steps(warm: Warm, shm: Path) -> None:
         "longer-profiler",
         "scheduled-subclass",
         "thread-first",
-        pytest.param("thread-later", marks=pytest.mark.exhaustive),
-        pytest.param("thread-joined", marks=pytest.mark.exhaustive),
-        pytest.param("thread-phase", marks=pytest.mark.exhaustive),
+        "thread-later",
+        "thread-joined",
+        "thread-phase",
         "thread-trains",
     ],
 )

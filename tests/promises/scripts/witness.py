@@ -46,7 +46,7 @@ def note_step(step, *details):
     if (notes / "raise").exists():
         raise ValueError("the script broke")
     if not (notes / "hurry").exists():
-        time.sleep(STEP_S)
+        time.sleep(STEP_S if step < 200 else 10 * STEP_S)  # so that a job outlasts any wait of its test
 
 
 def consume_note(name):

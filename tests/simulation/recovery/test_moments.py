@@ -201,12 +201,18 @@ def check_end(story: str, fault: str, moment: int) -> None:
     assert ended.state is not JobState.SUCCEEDED or all(each.recovered_at for each in incidents(run))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("story", STORIES)
-@pytest.mark.parametrize("stride", [pytest.param(113, marks=pytest.mark.slow), pytest.param(7, marks=pytest.mark.exhaustive)])
-def test_a_fault_at_any_moment(story: str, stride: int, request: pytest.FixtureRequest) -> None:
-    """Take a sample of all pairs. With 100 seeds or more, the exhaustive variant takes each one."""
-    if request.node.get_closest_marker("exhaustive") and request.config.getoption("--sim-seeds") >= 100:
-        stride = 1
+def test_one_fault_at_each_moment(story: str) -> None:
+    """The faults take turns, so the stories together have each one."""
+    first_fault = 7 * list(STORIES).index(story)
+    for moment in range(count_moments(story)):
+        check_end(story, list(FAULTS)[(first_fault + moment) % len(FAULTS)], moment)
+
+
+@pytest.mark.parametrize("story", STORIES)
+@pytest.mark.parametrize("stride", [pytest.param(7, marks=pytest.mark.exhaustive), pytest.param(1, marks=pytest.mark.soak)])
+def test_many_faults_at_each_moment(story: str, stride: int) -> None:
     pairs = list(product(range(count_moments(story)), FAULTS))
     for moment, fault in pairs[3 * list(STORIES).index(story) % stride :: stride]:
         check_end(story, fault, moment)
