@@ -126,10 +126,10 @@ def may_take_finished(now: StageKey, saved: StageKey) -> bool:
         is_same_command = now.exact_command == saved.exact_command
     else:
         is_same_command = now.command == saved.command
-    if now.job == saved.job:
-        return is_same_command
-    # Without a shell script, a job has only one command, which the user has changed on purpose.
+    # Without a shell script, a job has only one command. Only the user can change it, on purpose.
     runs_directly = not now.shell and not saved.shell
+    if now.job == saved.job:
+        return is_same_command or runs_directly
     is_same_call = now.place == saved.place or (bool(now.loops) and now.loops == saved.loops)
     return is_same_call and (is_same_command or runs_directly)
 
