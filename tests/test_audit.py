@@ -49,7 +49,7 @@ def audit(address: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not (ROOT / ".venv/bin/pip-audit").exists(), reason="make runs in .venv, which is not there")
 def test_audit() -> None:
     with database("requests") as address:

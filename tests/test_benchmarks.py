@@ -107,7 +107,7 @@ def test_the_idle_meter_counts_only_its_own_processes_from_its_start(monkeypatch
     assert working.total.pss > 0
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_short_jobs_first_shorten_the_mean_wait_and_waste_little() -> None:
     rows = scheduler.made_up(4, 300)
     fifo, short = (scheduler.figures(*scheduler.replay(rows, 4, SchedulerConfig(order), 20.0)) for order in ("fifo", "least_run_time"))

@@ -14,7 +14,7 @@ from tests.accelerators.gpu_jobs import GIVEN_TWO
 from tests.keepstep.warm import Warm
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_each_rank_gets_its_own_device(simulated: Warm, shm: Path) -> None:
     ranks = simulated.run(shm, 2, f"{PROGRAMS}/show_device.py", [0, 0])
     assert [rank["device="] for rank in ranks] == ["sim:0", "sim:1"]

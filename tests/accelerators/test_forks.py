@@ -39,6 +39,7 @@ def test_an_open_file_shows_amds_runtime(tmp_path: Path) -> None:
         assert find_started_device([vendor]) == "the GPU driver"
 
 
+@pytest.mark.exhaustive
 def test_a_plugin_that_starts_the_device_makes_ranks_start_cold(tmp_path: Path, site: Path) -> None:
     add_plugin(site, STARTS)
     output, events = run_job(tmp_path, TRAINS)
@@ -47,6 +48,7 @@ def test_a_plugin_that_starts_the_device_makes_ranks_start_cold(tmp_path: Path, 
     assert f"they need a new interpreter: {BY_PLUGIN}" in events
 
 
+@pytest.mark.exhaustive
 def test_a_warm_launcher_that_has_started_the_device_exits(tmp_path: Path, site: Path) -> None:
     add_plugin(site, STARTS)
     with warm_launcher(tmp_path) as warm:
@@ -54,6 +56,7 @@ def test_a_warm_launcher_that_has_started_the_device_exits(tmp_path: Path, site:
         assert warm.process() is None
 
 
+@pytest.mark.exhaustive
 def test_a_launcher_frees_the_device_that_a_library_started(tmp_path: Path, site: Path) -> None:
     (tmp_path / "held").touch()
     # Not on PYTHONPATH, where it would count as the script's own module.

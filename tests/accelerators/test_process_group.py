@@ -20,7 +20,7 @@ def test_the_group_takes_cpu_tensors_and_keeps_the_name_of_its_backend(simulated
     assert [(rank["sum="], rank["backend="]) for rank in ranks] == [("3", "simccl")] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_flight_recorder_proves_the_hang_of_a_script_without_keepstep(tmp_path: Path) -> None:
     assert asyncio.run(prove_hang(tmp_path, SIMULATED)).name == "all_reduce"
 

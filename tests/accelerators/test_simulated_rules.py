@@ -7,7 +7,7 @@ import pytest
 from tests.accelerators.devices import PROGRAMS
 from tests.keepstep.warm import Warm
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 RULES = (
     *("separate_memory", "race_check", "late_pinned_copy", "own_random_state"),

@@ -79,7 +79,7 @@ def test_a_subclass_that_cannot_be_saved_is_refused(shm: Path, tensor: Any, prob
         run.step()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_wrapped_shards_fit_another_number_of_ranks_and_quantized_ones_are_refused(simulated: Warm, shm: Path, tmp_path: Path) -> None:
     program = f"{PROGRAMS}/sharded_subclasses.py"
     saved = simulated.run(shm, 2, program, [0, 0])[0]["after="]

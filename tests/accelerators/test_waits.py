@@ -32,6 +32,7 @@ def history(simulated: Warm, shm: Path) -> list[tuple[float, str, float, float]]
     return [(step, names[int(name)], value, at) for step, at, name, value in rows]
 
 
+@pytest.mark.exhaustive
 def test_only_steps_with_a_snapshot_wait(simulated: Warm, shm: Path) -> None:
     check_steps_do_not_wait(simulated, shm, 3)  # with three ranks, KeepStep also records the order of buckets
 
@@ -95,6 +96,7 @@ def test_bad_metrics_raise_at_the_call(simulated: Warm, shm: Path) -> None:
     report(simulated, shm, "errors", 0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("case", "code", "every"),
     [

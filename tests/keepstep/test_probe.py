@@ -31,7 +31,7 @@ from tests.machine_speed import limit_cpu_time
 LONG = pytest.mark.exhaustive
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("framework", "ranks"),
     [("pytorch", 2), ("plain", 1), ("plain", 3), pytest.param("jax", 2, marks=LONG), pytest.param("tensorflow", 2, marks=LONG)],

@@ -131,7 +131,7 @@ def remove_one_tmp(agents: list[Agent]) -> None:
     shutil.rmtree(agents[0].context.tmp)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("clean", [remove_all, remove_one_slot, pytest.param(remove_one_tmp, marks=pytest.mark.exhaustive)])
 def test_checkpoints_go_on_and_a_kill_loses_no_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clean: Any) -> None:
     async def story(group: Group) -> None:
@@ -171,7 +171,7 @@ def test_a_container_that_has_lost_its_mount_restarts(tmp_path: Path, monkeypatc
     run(tmp_path / "storage", monkeypatch, story)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_incident_names_rays_memory_monitor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from ray.exceptions import OutOfMemoryError
 
@@ -186,7 +186,7 @@ def test_the_incident_names_rays_memory_monitor(tmp_path: Path, monkeypatch: pyt
     run(tmp_path, monkeypatch, story)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_status_does_not_grow_with_restarts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.agent.node_context.NOTED_LAUNCHES", 2)
 
@@ -220,8 +220,8 @@ def test_files_that_a_stranger_has_planted_are_neither_believed_nor_filled(tmp_p
     assert not (tmp_path / "victim").exists()
 
 
+@pytest.mark.exhaustive
 @as_root
-@pytest.mark.slow
 def test_a_job_leaves_a_folder_that_a_stranger_has_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("workers.agent.parts", "workers.system.processes"):
         monkeypatch.setattr(f"{module}.SHM", tmp_path / "shm")

@@ -17,7 +17,7 @@ from tests.workers.local_agents import led_spec
 from workers.contract.messages import Origin, Outcome
 from workers.policy.model.group import CoordinatorState, Group
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 # Each rank first trains without KeepStep and without an accident, and writes down the result.
 SCRIPT = """
@@ -141,7 +141,7 @@ def test_a_flipped_bit_is_repaired(train: Train, nodes: int, ranks: int, blamed:
     assert [(i.cause, i.blamed_rank, i.resumed_step) for i in group.history.incidents] == [("replicas_differ", blamed, 12)]
 
 
-@pytest.mark.parametrize("nodes", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("nodes", [1, 2])
 def test_a_restart_says_if_it_could_hide_a_flipped_bit(train: Train, nodes: int) -> None:
     (message,) = [event.message for event in train("kill", nodes).event_log.events if event.reason == EventReason.RECOVERED]
     assert ("not compared in full" in message) == (nodes == 1)
@@ -167,7 +167,6 @@ def test_a_drift_after_the_last_checkpoint_is_mixed_by_neither_a_kill_nor_the_en
     assert [(i.cause, i.resumed_step) for i in group.history.incidents] == [("signal", 12), ("replicas_unsaved", 12)]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("case", "ranks"), [("inner", 1), ("inner", 3), ("post_local", 1), ("post_local", 3)])
 def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str, ranks: int) -> None:
     from tests.workers.local_group import coordinated
@@ -186,9 +185,7 @@ def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monk
     assert any("replicas of the ranks from 1 on" in event.message for event in group.event_log.events) == (ranks == 1)
 
 
-@pytest.mark.parametrize(
-    "case", ["ema", *(pytest.param(case, marks=pytest.mark.exhaustive) for case in ("accumulation", "no_sync", "post_local", "subgroups"))]
-)
+@pytest.mark.parametrize("case", ["ema", *(case for case in ("accumulation", "no_sync", "post_local", "subgroups"))])
 def test_state_that_differs_on_purpose_gives_no_alarm(train: Train, case: str) -> None:
     group = train(case)
     assert (list_alarms(group), group.history.incidents) == ([], ())

@@ -51,6 +51,7 @@ def train(
     return asyncio.run(run())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("factor", "at", "changes", "resumed"),
     [
@@ -133,7 +134,8 @@ def test_a_new_stage_does_not_hide_nan(tmp_path: Path, monkeypatch: pytest.Monke
     assert train(tmp_path, monkeypatch, "keeps", 0, script=FINDER).reason == "NonFinite"
 
 
-@pytest.mark.parametrize("killed_at", [140, pytest.param(250, marks=pytest.mark.exhaustive)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("killed_at", [140, 250])
 def test_nan_that_no_coordinator_saw_shows_after_the_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, killed_at: int) -> None:
     def miss_the_first(group: Group, *arguments: Any) -> Transition | None:
         return handle_divergence(group, *arguments) if group.generation.number else None

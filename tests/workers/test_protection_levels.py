@@ -89,6 +89,7 @@ def run_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     return lambda script, **fields: asyncio.run(run(script, **fields))
 
 
+@pytest.mark.exhaustive
 def test_only_a_start_from_the_initial_weights_counts_as_lost(run_job: Any) -> None:
     report = run_job(UNSEEDED_SGD, framework="pytorch", strategy="ddp")
     assert [event.message.partition(".")[0] for event in report.events if event.reason == "StartedOver"] == [
@@ -113,11 +114,12 @@ def test_a_later_program_with_a_plain_loop_lowers_the_level(run_job: Any) -> Non
     assert (report.outcome, report.checkpoint_step, report.protection.report.level) == ("SUCCEEDED", 6, "none")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("start", "end"),
     [
         ("keepstep.run.current_or_start('pytorch')", "leave_trainer()"),
-        pytest.param("keepstep.start()", "keepstep.start()", marks=pytest.mark.exhaustive),
+        ("keepstep.start()", "keepstep.start()"),
     ],
 )
 def test_a_plain_loop_after_snapshots_shows_its_level_and_its_loss(run_job: Any, start: str, end: str) -> None:
@@ -172,6 +174,7 @@ def test_a_crash_in_a_rank_is_ours(run_job: Any, command: tuple[str, ...]) -> No
     assert ("(run.py:" in report.message, "keepstep/run.py" in incident.excerpt) == (True, True)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("broken", "place"), [("gc.freeze", "launcher.py"), ("os.chdir", "rank_process.py"), ("socket.create_server", "store_gate.py")]
 )

@@ -13,7 +13,7 @@ from tests.workers.local_group import coordinated
 from workers.contract.messages import GroupReport
 from workers.policy.model.group import CoordinatorState
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 exhaustive = pytest.mark.exhaustive
 
 TURNS = """
@@ -129,8 +129,8 @@ def test_a_second_trainer_is_refused_if_the_job_demands_snapshots(run_job: Any) 
     [
         ("ODD=b0 python train.py abc", {"c1": "23"}),
         ("ODD=b2 OWN=1 python train.py abc", {"c1": "23"}),
-        pytest.param("ODD=b2 python train.py abc", {"b1": "2", "c1": "23"}, marks=exhaustive),
-        pytest.param("ODD=b2 OWN=1 python train.py ab", {}, marks=exhaustive),
+        ("ODD=b2 python train.py abc", {"b1": "2", "c1": "23"}),
+        ("ODD=b2 OWN=1 python train.py ab", {}),
     ],
 )
 def test_the_other_stages_keep_their_state_if_one_cannot_be_saved(run_job: Any, command: str, repeated: dict[str, str]) -> None:

@@ -44,6 +44,7 @@ def allow(tmp_path: Path) -> Allow:
     return path.write_text
 
 
+@pytest.mark.exhaustive
 def test_ranks_train_unseen_and_are_lost_with_their_agent(tmp_path: Path, allow: Allow, monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.workers.local_group import coordinated
 

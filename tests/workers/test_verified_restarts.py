@@ -191,6 +191,7 @@ def test_the_newest_state_survives_a_lost_node_during_the_repeat(play: Play, env
     play(story, 2, env=env)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("env", [{}, pytest.param(LARGE, marks=pytest.mark.exhaustive)], ids=["neighbor", "parity"])
 def test_a_replacement_gets_both_steps_and_the_other_nodes_compare(play: Play, env: dict[str, str]) -> None:
     async def story(job: Job) -> None:

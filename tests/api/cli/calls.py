@@ -76,9 +76,9 @@ def server_commands(folder: Path, runs: str, ended: str) -> dict[str, list[str]]
     file = str(job_file(folder))
     return {
         "submit": ["-d", "-f", file], "plan": ["-f", file], "ls": [], "get": [runs], "logs": [ended], "events": [runs],
-        "incidents": [runs, "--stacks"], "checkpoints": [runs], "attempts": [ended], "ranks": [runs], "suspend": [runs], "resume": [runs],
-        "retry": [ended, "-d"], "wait": [ended], "drill": [runs, "kill"], "nodes": [], "cancel": [runs], "delete": [ended],
-        "top": ["--once"], "metrics": [runs], "ledger": [runs], "usage": [], "profile": [runs], "open": [runs, "--no-browser"],
+        "incidents": [runs, "--stacks"], "checkpoints": [runs], "suspend": [runs], "resume": [runs],
+        "retry": [ended, "-d"], "wait": [ended], "drill": [runs, "kill"], "cancel": [runs], "delete": [ended],
+        "top": ["--once"], "metrics": [runs], "usage": [], "profile": [runs], "open": [runs, "--no-browser"],
         "stacks": [runs], "exec": [runs, "true"], "run": ["-d", "--set", "working_dir=null", "true"],
         "files": [runs], "download": [runs, "work", "-o", str(folder)], "upload": ["--list"],
         "report": [runs], "set": [runs, "--max-cost", "none"],

@@ -22,7 +22,7 @@ from tests.api.conftest import TOKEN, Running
 from tests.api.job_logs import Logs
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_submit_show_cancel_wait(server: Running, tmp_path: Path) -> None:
     code = tmp_path / "code"
     code.mkdir()
@@ -219,7 +219,7 @@ def test_names_that_occur_twice_in_a_file(tmp_path: Path, text: str, fields: lis
     assert notices == [f"{field}: is given twice; remove one" for field in fields]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_errors_say_what_to_do(server: Running, tmp_path: Path) -> None:
     assert "no job has the id or name 'nobody'" in keepstep("get", "nobody").stderr
     assert "that token is unknown, revoked or expired" in keepstep("ls", KEEPSTEP_TOKEN="wrong-token-of-some-length").stderr
@@ -246,7 +246,7 @@ def test_logs_of_any_bytes_into_any_terminal(server: Running) -> None:
     assert "CANCELLED" in followed.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_timestamps_are_local_for_people_and_utc_in_json(server: Running) -> None:
     logs = Logs(server, ranks=2)
     logs.write(b"no time\n", rank=1)

@@ -34,7 +34,7 @@ def test_the_traps_work(trapped: Path) -> None:
     assert (done.returncode, TRAPPED in done.stderr) == (99, True)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "command",
     [
@@ -52,7 +52,7 @@ def test_commands(server: Running, trapped: Path, command: list[str]) -> None:
     assert done.returncode in ((0, 1) if command == ["doctor"] else (0,)), done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_server(trapped: Path, tmp_path: Path) -> None:
     """The server runs until it needs Ray, which is unavailable. Only its user can read the files that it wrote by then."""
     environment = os.environ | {"KEEPSTEP_RAY_ADDRESS": "127.0.0.1:1"}
@@ -64,7 +64,7 @@ def test_the_server(trapped: Path, tmp_path: Path) -> None:
     assert set(written.values()) == {0}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_process_that_speaks_to_ray(trapped: Path, tmp_path: Path) -> None:
     with pytest.raises(Unavailable, match=r"cannot connect to 127\.0\.0\.1:1"):
         DriverClient(ClusterAddress("127.0.0.1:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)

@@ -12,7 +12,7 @@ import pytest
 from tests.api.conftest import Running
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("command", "begun", "asked", "code", "end"),
     [

@@ -219,7 +219,7 @@ def test_a_thousand_nodes_take_a_few_rows() -> None:
     assert [len(row.nodes) for row in ports] == [20, 20, 20, 940]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_nodes_that_cannot_be_asked_are_a_problem(settings: ServerSettings) -> None:
     (found,) = node_doctor.examine_nodes(load_server_settings(settings.state_dir, ray_address="127.0.0.1:1"))
     assert (found.ok, found.detail[:32]) == (False, "not checked: ray: cannot connect")

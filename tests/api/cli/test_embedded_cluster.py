@@ -96,7 +96,7 @@ def left_running(settings: ServerSettings, cluster: str) -> SqlStore:
     return store
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_down_marks_jobs_as_taken_down_and_allows_a_new_cluster(head: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     settings, elsewhere = load_server_settings(tmp_path), load_server_settings(tmp_path, ray_address="127.0.0.1:1")
     store = left_running(settings, embedded_name(settings))
@@ -113,7 +113,7 @@ def test_down_marks_jobs_as_taken_down_and_allows_a_new_cluster(head: list[subpr
     store.close()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("case", "parked", "in_memory"), [("lost", 1, 0), ("no database", 2, 0), ("no disk", 0, 2), ("force", 0, 0)])
 def test_down_keeps_unsaved_snapshots(head: list[subprocess.Popen[bytes]], tmp_path: Path, case: str, parked: int, in_memory: int) -> None:
     settings, cluster_id = load_server_settings(tmp_path), embedded_cluster.start_cluster(tmp_path).id

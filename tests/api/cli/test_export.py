@@ -59,6 +59,7 @@ def test_export_takes_the_newest_intact_checkpoint(stored: Stored, tmp_path: Pat
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["w.safetensors"]
 
 
+@pytest.mark.exhaustive
 def test_only_dcp_needs_torch(server: Running, tmp_path: Path) -> None:
     import torch
     from safetensors.torch import load_file
@@ -88,6 +89,7 @@ def code(stored: Stored, tmp_path: Path) -> Path:
     return tmp_path / "code"
 
 
+@pytest.mark.exhaustive
 def test_a_job_starts_from_a_path(server: Running, code: Path, tmp_path: Path) -> None:
     for path in ("./from/step/", "from/step.tar", f"{code}/from/step", f"file://{code}/from/step.tar"):
         spec = server.spec(start_from={"path": path}, working_dir=str(code))
@@ -101,6 +103,7 @@ def test_a_job_starts_from_a_path(server: Running, code: Path, tmp_path: Path) -
     assert "does not match its checksum" in str(catalog.stage_checkpoint(str(tar), tmp_path, "staged", [0], 1))
 
 
+@pytest.mark.exhaustive
 def test_a_job_starts_from_a_bucket(server: Running, code: Path, s3_url: str, tmp_path: Path) -> None:  # noqa: F811
     import fsspec
 
@@ -109,6 +112,7 @@ def test_a_job_starts_from_a_bucket(server: Running, code: Path, s3_url: str, tm
         assert_nodes_restore(server, server.submit(start_from={"path": f"{s3_url}/{name}"}), tmp_path)
 
 
+@pytest.mark.exhaustive
 def test_a_bad_path_is_refused_at_submit(server: Running, code: Path) -> None:
     (code / "text.tar").write_text("no tar")
     shutil.copytree(code / "from/step", code / "cut")

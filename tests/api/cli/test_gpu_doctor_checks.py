@@ -133,7 +133,7 @@ def test_the_report_has_nothing_private(monkeypatch: pytest.MonkeyPatch) -> None
     assert {"NCCL_DEBUG=INFO", "NCCL_X_KEY=<secret>"} <= set(describe_machine({}, [])["settings"].split())
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_without_a_gpu_it_names_the_remedy_and_never_loads_torch() -> None:
     program = "import sys; sys.modules['torch'] = None; from keepstep.cli.main import main; main()"
     env = os.environ | {"CUDA_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": "-1", "NCCL_TOPO_FILE": os.path.expanduser("~/topo.xml")}

@@ -131,7 +131,7 @@ def test_the_command_line_finds_the_token_that_the_running_server_asks_for(tmp_p
     assert read_stored_token(tmp_path) == made
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_server_that_other_machines_can_reach_warns(tmp_path: Path) -> None:
     start = [sys.executable, "-m", "keepstep.cli.main", "api", "--host", "0.0.0.0", "--port", "0", "--state-dir", str(tmp_path)]
     said = subprocess.run(start, capture_output=True, text=True, check=False).stderr

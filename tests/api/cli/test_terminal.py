@@ -84,9 +84,10 @@ def test_no_command_lets_a_job_control_the_terminal(server: Running, jobs: tuple
     known = {command.name or command.callback.__name__ for command in app.registered_commands if command.callback is not None}
     assert calls.keys() | ON_THIS_MACHINE | {"login", "logout", "audit", "join"} >= known, "how does the new command show what a job says?"
     seen = 0
+    calls = {"get --ranks": [jobs[0]], "get --attempts": [jobs[1]], f"usage {jobs[0]}": [], "node list": []} | calls
     for name, arguments in calls.items():
         for form in ([], ["--json"]):
-            done = keepstep(name, *form, *arguments)
+            done = keepstep(*name.split(), *form, *arguments)
             assert control_characters(done.stdout + done.stderr) == set(), (name, form)
             assert "Traceback" not in done.stderr
             seen += "x1b]0;owned" in done.stdout + done.stderr or "u001b]0;owned" in done.stdout

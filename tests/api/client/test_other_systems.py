@@ -57,6 +57,7 @@ def check_client(python: str, system: str, server: Running, folder: Path) -> Non
     assert load_file(folder / "w.safetensors")["w"].tolist() == [10, 11, 12]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("system", ["macos", "windows"])
 def test_the_client_needs_nothing_of_linux(server: Running, tmp_path: Path, system: str) -> None:
     check_client(sys.executable, system, server, tmp_path)
@@ -77,13 +78,14 @@ def test_each_framework_trains_alone_on_windows(framework: str) -> None:
     run_on_laptop(sys.executable, "windows", {}, framework)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not shutil.which("micromamba"), reason="gets other Pythons with micromamba")
 @pytest.mark.parametrize(
     ("version", "choice"),
     [
         ("3.10", "--resolution=lowest-direct"),
-        pytest.param("3.12", "typer==0.25.*", marks=pytest.mark.exhaustive),
-        pytest.param("3.14", "--resolution=highest", marks=pytest.mark.exhaustive),
+        ("3.12", "typer==0.25.*"),
+        ("3.14", "--resolution=highest"),
     ],
 )
 def test_the_bounds_of_the_dependencies_are_true(server: Running, tmp_path: Path, version: str, choice: str) -> None:

@@ -42,6 +42,7 @@ def ends_after(client: socket.socket, drip: bytes = b"") -> float:
     return time.monotonic() - began
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("begin", "drip"),
     [
@@ -95,7 +96,7 @@ def test_an_unread_response_times_out(server: Running, monkeypatch: pytest.Monke
             time.sleep(0.1)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_slow_reader_gets_the_whole_response(server: Running, monkeypatch: pytest.MonkeyPatch, long_log: str) -> None:
     for limit in ("REQUEST_S", "LINGER_S"):
         monkeypatch.setattr(connections, limit, 0.1)
@@ -148,7 +149,7 @@ def test_no_connection_escapes_the_limits_as_a_websocket(monkeypatch: pytest.Mon
     assert config.ws_protocol_class is None
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("prompt_refusals")
 def test_what_anyone_can_send_is_not_logged(server: Running, caplog: pytest.LogCaptureFixture) -> None:
     for sent in (

@@ -18,6 +18,7 @@ from tests.api.conftest import TOKEN, Running
 CLIENTS = 60  # more than all threads that Starlette would give to all routes together
 
 
+@pytest.mark.slow
 def test_requests_of_one_kind_hang(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     begun, free, plan = threading.Semaphore(0), threading.Event(), JobPlanner.plan
 

@@ -193,6 +193,7 @@ def test_only_an_open_cluster_with_tls_admits_machines(server: Running, tmp_path
     assert "keepstep up --host ADDRESS" in keepstep("node", "add").stderr
 
 
+@pytest.mark.exhaustive
 def test_a_member_waits_without_server_or_secrets_and_runs_once(tmp_path: Path) -> None:
     words = ["join", "--state-dir", str(tmp_path)]
     assert "has not joined a cluster" in keepstep(*words).stderr

@@ -25,7 +25,7 @@ from tests.orchestrator import make
 from tests.orchestrator.core.nodes.fleet import fault
 from workers.contract.health import GpuUsage, HealthReport, Usage
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 LONG = "llama_70b_continued_pretraining_lr3e4_warmup2000_seed17_final2"
 LOW_CONTRAST = Path(__file__).with_name("contrast.js").read_text()
 # Starts with all controls, and removes each one that gets the focus and shows it.

@@ -32,7 +32,7 @@ def list_overview(html: str) -> list[str]:
     return [" ".join(re.sub("<[^>]*>", "", row).split()) for row in rows]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
     control, fence = server.control, server.control.leadership.require()
     job = replace(control.store.job(server.submit()["id"]), state=JobState.RUNNING, reason="Training")

@@ -127,7 +127,7 @@ def test_only_static_files_are_cached(visitor: Visitor, stranger: Visitor) -> No
     assert stranger.get("/static/..%2Fapp.py").status_code == 404
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_updates_do_not_disturb_the_reader(tab: Page, sample: Sample) -> None:
     tab.get_by_text("Row b").click()
     tab.evaluate("document.querySelector('pre').scrollTop = 200; getSelection().selectAllChildren(document.getElementById('summary'))")
@@ -147,7 +147,7 @@ def test_updates_do_not_disturb_the_reader(tab: Page, sample: Sample) -> None:
     expect(tab.get_by_text("Ask")).to_be_focused()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_tab_recovers_from_outages_hiding_and_the_end_of_its_session(tab: Page, sample: Sample) -> None:
     tab.context.set_offline(True)
     expect(tab.get_by_role("alert")).to_contain_text("No answer")
@@ -171,7 +171,7 @@ def test_a_tab_recovers_from_outages_hiding_and_the_end_of_its_session(tab: Page
     expect(tab.get_by_role("button", name="Sign in")).to_be_visible()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_api_description_uses_the_session(server: Running, tab: Page) -> None:
     job = server.submit()
     tab.goto("/docs")

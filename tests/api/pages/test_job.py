@@ -112,7 +112,7 @@ def test_hostile_text_stays_text(server: Running) -> None:
         assert hostile in page_text(server, job.id + path)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_huge_job_has_small_pages_that_lead_to_every_incident(server: Running) -> None:
     set_prices(server, Price(gpu_hour=3))
     path = f"/jobs/{trained(server, 300, 4096).id}"
@@ -125,7 +125,7 @@ def test_a_huge_job_has_small_pages_that_lead_to_every_incident(server: Running)
     assert seen == list(range(300, 0, -1))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_long_names_fit_on_a_phone(server: Running) -> None:
     job = trained(server, text="W" * 60)
     with browser(server.address, TOKEN) as page:

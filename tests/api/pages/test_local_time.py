@@ -50,7 +50,7 @@ def test_the_job_list_shows_the_speed(server: Running, visitor: Visitor) -> None
     assert "3.6 s/step" in visitor.get("/jobs").text
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_first_page_learns_the_browsers_zone(server: Running, visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", "Asia/Tokyo")
     with browser(server.address) as page:

@@ -67,7 +67,7 @@ def test_storage_that_hangs_is_named(server: Running, visitor: Visitor, monkeypa
     assert "storage: no answer within 0.5 s" in answer.text
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_following_in_a_browser(server: Running) -> None:
     logs = Logs(server)
     logs.write(b"first\n")

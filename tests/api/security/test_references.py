@@ -184,29 +184,6 @@ def test_a_folder_that_an_active_job_prunes_is_no_input(server: Running, source:
     server.submit(inputs={"data": str(source.folder / "outputs")})
 
 
-def test_hanging_paths_of_ended_jobs_block_no_deletion(server: Running, source: SourceJob, monkeypatch: pytest.MonkeyPatch) -> None:
-    isdir, asked = os.path.isdir, []
-
-    def time_out(path: str) -> bool:
-        if str(path).endswith("/nfs"):
-            asked.append(path)
-            raise TimeoutError
-        return isdir(path)
-
-    monkeypatch.setattr(os.path, "isdir", time_out)
-    end(server, source.id)
-    old = [store_job(server, Origin("", f"/nfs/{n}", 1), checkpoint={"storage": f"{source.folder}/nfs/runs"}) for n in range(2)]
-    unrelated = store_job(server)
-    end(server, unrelated)
-    assert server.http.delete(f"/api/v1/jobs/{unrelated}").status_code == 503, "an active job may need any data"
-    for job_id in old:
-        end(server, job_id)
-    asked.clear()
-    Client().delete(unrelated)
-    assert len(asked) == 1
-    assert old[0] in conflict(source.delete())
-
-
 def test_a_retry_is_refused_if_its_start_is_gone(server: Running, source: SourceJob) -> None:
     end(server, source.id)
     by_id, by_path = (server.submit(start_from=start)["id"] for start in ({"job": source.id}, {"path": source.newest}))

@@ -63,7 +63,7 @@ def until_seen(server: Running, name: str) -> None:
         time.sleep(0.02)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_submits_wait_for_a_lock_of_eight_seconds(looked_after: Running) -> None:
     with held(looked_after) as release, ThreadPoolExecutor(20) as pool:
         waiting = [pool.submit(submit, looked_after, f"job-{number}") for number in range(20)]

@@ -26,7 +26,7 @@ def trial(fp32: bool, seed: int = 0) -> dict[str, str]:
     return {"KEEPSTEP_TRIAL": json.dumps({"last_step": 3, "seed": seed, "fp32": fp32})}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_autocast_with_a_scaler_resumes_exactly(warm: Warm, shm: Path) -> None:
     straight, _ = broken_and_uninterrupted(warm, shm, 2, 14, "train_mixed.py STEPS float16", {1: 1, 6: 6, 7: 7})
     scales = [float(straight[f"step={step}"].split()[-1]) for step in range(1, 15)]
@@ -87,7 +87,7 @@ assert "model still uses torch.bfloat16" in find_fp32_problem({"model": torch.nn
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("script", "launcher"), [(KERAS, "warm_tensorflow"), (COMPILED, "warm")], ids=["keras", "compiled"])
 def test_fp32_can_be_forced(request: pytest.FixtureRequest, script: str, launcher: str, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(script)

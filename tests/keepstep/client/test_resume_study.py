@@ -74,19 +74,19 @@ def study(fault: str, noise: float = 0.0, unsaved: str = "", run: int = 0) -> Re
     return judge_traces(train(run, noise, None, unsaved), train(run + 1, noise, fault, unsaved), train(run + 2, noise, None, unsaved))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_clocks_and_paths_do_not_spoil_exact() -> None:
     answer = judge_traces(train(0), train(1, fault=""))
     assert (answer.verdict, answer.ignored) == ("exact", ["metrics/tokens", "trainer/history/*/eval_runtime"])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_random_state_that_training_does_not_use_is_named_but_exact() -> None:
     answer = study("random")
     assert (answer.verdict, "random/torch" in answer.ignored) == ("exact", True)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("noise", [0.0, 1e-6, 0.1])
 @pytest.mark.parametrize(
     ("fault", "step", "part"),
@@ -103,19 +103,19 @@ def test_the_first_step_and_the_cause_are_named(fault: str, step: int, part: str
     assert (answer.verdict, answer.step, answer.part) == ("differs", step, part), answer.message
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_parts_are_not_blamed_for_data_that_is_in_no_part() -> None:
     assert "metrics/loss is" in study("data", unsaved="data").message
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("noise", [1e-6, 0.1])
 def test_noise_is_close_but_does_not_hide_an_optimizer_that_is_in_no_part(noise: float) -> None:
     assert study("", noise).verdict == "close"
     assert study("optimizer", noise, unsaved="optimizer").verdict == "differs"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_noisy_step_differs_long_after_the_restart() -> None:
     answer = study("schedule", 1e-6, unsaved="optimizer")
     assert (answer.verdict, answer.step, answer.part) == ("differs", KILL + 6, "model")
@@ -179,7 +179,7 @@ def test_a_trial_stays_out_of_the_storage_of_the_job() -> None:
     assert (spec.checkpoint.storage, spec.restart.max_infrastructure > 0) == (None, True)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_ranks_log_their_own_state(warm: Warm, shm: Path) -> None:
     answer = judge_traces(trace_of(warm, shm, 2, "train_studied.py -", [6]), trace_of(warm, shm, 2, "train_studied.py -", [3, 6]))
     assert (answer.verdict, answer.step, answer.part, answer.rank) == ("differs", 4, "noise", 1), answer.message

@@ -164,7 +164,7 @@ PAIRS += [(iter, "stateful, generator, per epoch"), (lined_up, "stateful, genera
 PAIRS += zip(WRAPS, WAYS, strict=False)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("wrap", "way"), PAIRS)
 def test_no_sample_is_skipped_or_repeated(shm: Path, wrap: Wrap, way: str) -> None:
     repeated = check_restarts(shm, wrap, way, [4, 6, 7, 10])
@@ -178,7 +178,7 @@ def test_all_ways_with_restarts_everywhere(shm: Path, wrap: Wrap, way: str, ever
     check_restarts(shm, wrap, way, range(every, STEPS, every))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_loop_that_fetches_its_next_batch_before_the_step_ends(shm: Path) -> None:
     def fetching_early(step: int, last: int) -> list[Any]:
         run, data, trained = start(shm, step), Batches(40, 2), []
@@ -495,7 +495,7 @@ def test_an_order_that_cannot_be_restored_is_reported_at_the_first_step(shm: Pat
     assert warning in warnings(shm) and "order of samples" in warnings(shm) if warning else warnings(shm) == ""
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", [torch.utils.data.DistributedSampler, StatefulDistributedSampler])
 @pytest.mark.parametrize("wrap", [iter, threaded])
 def test_a_later_epoch_resumes_in_the_order_that_set_epoch_gave_it(shm: Path, kind: Any, wrap: Wrap) -> None:
@@ -519,7 +519,7 @@ def test_a_later_epoch_resumes_in_the_order_that_set_epoch_gave_it(shm: Path, ki
     assert samples(13, 17) == undisturbed[13:]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_validation_may_share_the_generator_of_training(shm: Path) -> None:
     def samples(restored: int | None, last: int) -> list[Any]:
         run, generator, trained = torch_run(shm, restored), torch.Generator().manual_seed(1), []

@@ -261,7 +261,7 @@ def named(shm: Path) -> list[str]:
     return sorted("".join(NAMED.findall(text)[0]) for _, _, text in read_notes(shm, ()).values())
 
 
-@pytest.mark.parametrize("case", [case if case in FAST else pytest.param(case, marks=pytest.mark.slow) for case in CASES])
+@pytest.mark.parametrize("case", [case if case in FAST else pytest.param(case, marks=pytest.mark.exhaustive) for case in CASES])
 def test_a_warning_comes_exactly_if_a_restart_differs(shm: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], case: str) -> None:
     expected, pieces = CASES[case]
     script = written(tmp_path, **pieces)

@@ -53,7 +53,7 @@ def play(run: Any, last: int) -> list[Any]:
     return [ring, history, recent, player.moves]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("start", [torch_run, lambda shm, step: resumed_run(shm, step) if step else plain_run(shm)])
 def test_buffers_are_restored_in_place(shm: Path, tmp_path: Path, start: Any) -> None:
     play(start(shm, 0), 1)
@@ -116,7 +116,7 @@ def descend(run: Any, hold: Any, last: int) -> list[Any]:
     return [weight, visits, state, frames, blank]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("start", [torch_run, lambda shm, step: resumed_run(shm, step) if step else plain_run(shm)])
 @pytest.mark.parametrize(
     "hold",

@@ -35,6 +35,7 @@ def from_memory(step: int) -> dict[str, object]:
     return {"step": step, "source": "memory", "staged": None}
 
 
+@pytest.mark.exhaustive
 def test_torch_killed_twice(warm: Warm, shm: Path, tmp_path: Path) -> None:
     straight = alone("train_torch.py", "12", cwd=tmp_path)
     assert not list(tmp_path.iterdir())  # alone it leaves nothing behind
@@ -61,6 +62,7 @@ def test_torch_killed_twice(warm: Warm, shm: Path, tmp_path: Path) -> None:
     assert StatusPage.open(shm / "board-0").read().phase is RankPhase.DONE
 
 
+@pytest.mark.exhaustive
 def test_two_ranks_with_gloo(warm: Warm, shm: Path, tmp_path: Path) -> None:
     straight = warm.run(tmp_path, 2, "train_torch.py 9", [0, 0])
     assert final_weights(straight[0]) != final_weights(straight[1])  # other random numbers, other batch norm statistics
@@ -76,6 +78,7 @@ def test_two_ranks_with_gloo(warm: Warm, shm: Path, tmp_path: Path) -> None:
     assert {h.step for h in list_snapshots(shm, [0, 1], verify=True) if h.valid} >= {9}
 
 
+@pytest.mark.exhaustive
 def test_sigterm_ends_both_ranks_after_the_same_step_with_a_last_snapshot(shm: Path, groups: list[Group]) -> None:
     group = Group(shm, 2, KEEPSTEP_SNAPSHOT_EVERY="100")
     groups.append(group)
@@ -105,6 +108,7 @@ def test_an_exception_keeps_the_last_good_snapshot(warm: Warm, shm: Path) -> Non
     assert pinned_steps(shm, [0]) == {0: 6}
 
 
+@pytest.mark.exhaustive
 def test_a_checkpoint_request_pins_that_step(shm: Path, groups: list[Group]) -> None:
     group = Group(shm, 1, KEEPSTEP_SNAPSHOT_EVERY="100")
     groups.append(group)
@@ -121,6 +125,7 @@ def test_a_checkpoint_request_pins_that_step(shm: Path, groups: list[Group]) -> 
     assert {h.step for h in list_snapshots(shm, [0], verify=True)} == {3, 8}
 
 
+@pytest.mark.exhaustive
 def test_keras_in_the_middle_of_an_epoch(warm_tensorflow: Warm, shm: Path, tmp_path: Path) -> None:
     """The script restores. In the next test, the callback does."""
     (straight,) = warm_tensorflow.run(tmp_path, 1, "train_keras.py 3", [0], **TWO_DEVICES)

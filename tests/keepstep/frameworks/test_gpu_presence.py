@@ -34,6 +34,7 @@ def verdict_on(launcher: Warm) -> tuple[str, str]:
     return verdict.cause, last_line
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["keepstep", "torch"])
 @pytest.mark.parametrize(
     ("variables", "cause", "words"),
@@ -67,6 +68,7 @@ def test_tensorflow_does_not_fall_back(warm_tensorflow: Warm, shm: Path, driver:
     assert verdict_on(warm_tensorflow)[0] == "hardware"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("trainer", ["lightning", "transformers"])
 def test_trainers_do_not_fall_back(warm_trainers: Warm, shm: Path, driver: dict[str, str], trainer: str) -> None:
     warm_trainers.run(shm, 1, f"{USE} {trainer}", [1], **GIVEN_TWO | driver | NOT_READY)

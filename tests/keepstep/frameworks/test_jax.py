@@ -18,7 +18,7 @@ from workers.checkpoint.catalog import stage_checkpoint
 from workers.checkpoint.restore_check import try_restoring_share
 from workers.checkpoint.writer import commit_checkpoint, write_share
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 
 def test_state_in_one_process(tmp_path: Path) -> None:
@@ -57,7 +57,6 @@ def test_flax_and_optax_resume_exactly_also_with_other_ranks(shm: Path, tmp_path
         assert one.wait([0])[0]["step=4"].split()[0] == straight[0]["step=4"].split()[0]
 
 
-@pytest.mark.exhaustive
 def test_a_rank_may_be_late_for_the_first_step(shm: Path) -> None:
     group = Group(shm, 2, KEEPSTEP_FRAMEWORK="jax")
     try:
@@ -67,7 +66,6 @@ def test_a_rank_may_be_late_for_the_first_step(shm: Path) -> None:
         group.end()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("args", "code"), [("1/0 shutdown", 1), ("sys.exit(3) shutdown", 3), ("sys.exit('bad')", 1), ("pass", 0)])
 def test_a_rank_that_fails_does_not_wait_for_the_others(shm: Path, args: str, code: int) -> None:
     group = Group(shm, 2, KEEPSTEP_FRAMEWORK="jax")
@@ -81,7 +79,7 @@ def test_a_rank_that_fails_does_not_wait_for_the_others(shm: Path, args: str, co
         group.end()
 
 
-@pytest.mark.parametrize("way", ["alone", *(pytest.param(way, marks=pytest.mark.exhaustive) for way in ("local_batch", "mesh", "pmap"))])
+@pytest.mark.parametrize("way", ["alone", *(way for way in ("local_batch", "mesh", "pmap"))])
 def test_ranks_that_train_separate_models_get_a_warning(shm: Path, way: str) -> None:
     group = Group(shm, 2, KEEPSTEP_FRAMEWORK="jax")
     try:

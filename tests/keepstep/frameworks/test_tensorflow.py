@@ -17,7 +17,7 @@ from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage_checkpoint
 from workers.checkpoint.writer import commit_checkpoint, write_share
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 Train = Callable[..., list[dict[str, str]]]
 
@@ -69,7 +69,6 @@ def test_tf_keras_fit_resumes_with_its_metrics_rate_and_loss_scale(train: Train,
     assert (step_lines(ended), final_weights(ended)) == ({}, final_weights(first))
 
 
-@pytest.mark.exhaustive
 def test_the_loss_of_tf_keras_does_not_grow_with_the_replicas(train: Train) -> None:
     """The test of stopping workers watches the loss of two ranks."""
     assert len(step_lines(train("tf_keras fit watched", 1)[0])) == 12
@@ -81,13 +80,11 @@ def test_a_custom_loop_resumes_and_the_workers_split_each_batch(train: Train) ->
         assert [sample for output in outputs for sample in json.loads(output[f"step={step}"])] == next(batches).tolist()
 
 
-@pytest.mark.exhaustive
 def test_keras_3_resumes_with_its_loss_scale(train: Train) -> None:
     (output,) = assert_exact(train, "keras fit float16", 1)
     assert any(f"updates={count}" in output for count in range(1, 12))  # some steps overflowed
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("args", "ranks"), [("tf_keras fit legacy", 2), ("tf_keras loop", 3), ("tf_keras fit", 1)])
 def test_other_combinations_resume(train: Train, args: str, ranks: int) -> None:
     assert_exact(train, args, ranks)
@@ -105,7 +102,6 @@ def test_workers_stop_after_the_same_step_and_fewer_may_continue(train: Train, l
     assert list(step_lines(alone)) == [f"step={step}" for step in range(7, 13)]
 
 
-@pytest.mark.exhaustive
 def test_another_number_of_devices_continues_at_the_same_batch_and_says_so(train: Train, launcher: Warm) -> None:
     train("keras fit kill:10", 1, -9)
     assert list(step_lines(train("keras fit", 1, step=9, KEEPSTEP_DEVICES="1")[0])) == ["step=10", "step=11", "step=12"]
@@ -132,7 +128,7 @@ def test_state_in_one_process(launcher: Warm, tmp_path: Path) -> None:
 RARE_INPUTS = ("each_input and tf_keras", "each_input and not tf_keras", "initial_epoch", "not (each_input or initial_epoch or common)")
 
 
-@pytest.mark.parametrize("cases", ["common", *(pytest.param(cases, marks=pytest.mark.exhaustive) for cases in RARE_INPUTS)])
+@pytest.mark.parametrize("cases", ["common", *(cases for cases in RARE_INPUTS)])
 def test_a_fit_continues_inside_the_epoch_of_its_own_data(launcher: Warm, tmp_path: Path, cases: str) -> None:
     launcher.alone("keras_inputs.py", tmp_path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", CASES=cases)
 

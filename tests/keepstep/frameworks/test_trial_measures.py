@@ -55,6 +55,7 @@ def assert_shares(times: list[StepTimes], *expected: tuple[float, float]) -> Non
         assert low < share <= high
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("arguments", "ranks", "gradient_bytes", "global_batch"),
     [
@@ -85,6 +86,7 @@ def test_an_ordinary_job_logs_no_facts(warm: Warm, shm: Path) -> None:
     assert FACTS_MARK not in warm.text(0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("wrapper", ["fsdp1", "fsdp2"])
 def test_fsdp_shows_who_waits(warm: Warm, shm: Path, wrapper: str) -> None:
     assert_shares(trial(warm, shm, 2, f"torch_measured.py {wrapper} loader rank-1", 12), LARGE, SMALL)
@@ -102,10 +104,12 @@ def test_jax(warm_jax: Warm, shm: Path, bound: str, expected: list[tuple[float, 
     assert (facts.gradient_bytes, facts.global_batch) == (32_000_000 if bound == "size" else 40, 8)
 
 
+@pytest.mark.exhaustive
 def test_jax_on_two_devices(warm_jax_devices: Warm, shm: Path) -> None:
     assert_shares(trial(warm_jax_devices, shm, 1, "jax_measured.py host", 16), SMALL)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("obstacle", ["fingerprints", "profiles", "no-trial"])
 def test_without_a_profile_communication_is_unknown(warm_jax_devices: Warm, shm: Path, obstacle: str) -> None:
     if obstacle == "no-trial":

@@ -286,7 +286,7 @@ def test_a_part_runs_no_torchscript_from_an_imported_checkpoint(shm: Path) -> No
     assert not os.listdir()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_checkpoint_cannot_choose_where_lightning_writes(shm: Path) -> None:
     from lightning.pytorch.callbacks import ModelCheckpoint
 

@@ -53,19 +53,20 @@ def job(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Job:
     return Job(warm_trainers, shm, tmp_path)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("options", "ranks", "kills"),
     [
         ("swa no_validation", 1, [4, 12, "end"]),
-        pytest.param("ema new_folder", 1, [4], marks=exhaustive),
-        pytest.param("gradual", 1, [4, 7], marks=exhaustive),
-        pytest.param("backbone", 2, [2, 3, 4, 8], marks=exhaustive),
-        pytest.param("swa no_norm", 1, [2, 3, 6, 11, "end"], marks=exhaustive),
-        pytest.param("backbone swa", 2, [2, 3, 7, 12], marks=exhaustive),
-        pytest.param("swa last reader", 1, [4, 7], marks=exhaustive),
-        pytest.param("ema", 2, [2, 3, 7, "end"], marks=exhaustive),
-        pytest.param("probe", 1, [4], marks=exhaustive),
-        pytest.param("tuner", 1, [2, 6], marks=exhaustive),
+        ("ema new_folder", 1, [4]),
+        ("gradual", 1, [4, 7]),
+        ("backbone", 2, [2, 3, 4, 8]),
+        ("swa no_norm", 1, [2, 3, 6, 11, "end"]),
+        ("backbone swa", 2, [2, 3, 7, 12]),
+        ("swa last reader", 1, [4, 7]),
+        ("ema", 2, [2, 3, 7, "end"]),
+        ("probe", 1, [4]),
+        ("tuner", 1, [2, 6]),
     ],
 )
 def test_kills_before_at_and_after_a_callbacks_switch(job: Job, options: str, ranks: int, kills: list[int | str]) -> None:
@@ -90,15 +91,16 @@ def test_repeated_steps_and_a_restart_that_fails_early_leave_each_row_once(job: 
     assert results(job.run("", after=5)) == expected
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("options", "ranks", "reason"),
     [
         ("iterator new_folder hyperparameters", 1, "cannot resume training_step(dataloader_iter)"),
         ("odd_state", 1, "OddState"),
-        pytest.param("finder", 1, "cannot resume LearningRateFinder", marks=exhaustive),
-        pytest.param("mismatch", 2, "has no fit_loop.renamed", marks=exhaustive),
-        pytest.param("odd_state", 2, "OddState", marks=exhaustive),
-        pytest.param("old_torch", 1, "swa_utils", marks=exhaustive),
+        ("finder", 1, "cannot resume LearningRateFinder"),
+        ("mismatch", 2, "has no fit_loop.renamed"),
+        ("odd_state", 2, "OddState"),
+        ("old_torch", 1, "swa_utils"),
     ],
 )
 def test_a_fit_without_snapshots_resumes_from_its_newest_checkpoint(job: Job, options: str, ranks: int, reason: str) -> None:
@@ -112,6 +114,7 @@ def test_a_fit_without_snapshots_resumes_from_its_newest_checkpoint(job: Job, op
     assert results(resumed) == expected
 
 
+@pytest.mark.exhaustive
 def test_all_ranks_keep_their_last_snapshot_if_one_cannot_save_its_state(job: Job) -> None:
     job.ranks, args = 2, "steady late_odd_state folds"
     job.run(f"{args} kill:8")

@@ -11,7 +11,7 @@ import pytest
 from keepstep.protocol.node_files import NodeFiles
 from tests.keepstep.local_runs import note_texts
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 exhaustive = pytest.mark.exhaustive
 
 
@@ -28,7 +28,7 @@ def search(request: pytest.FixtureRequest, shm: Path, tmp_path: Path) -> Any:
     return run
 
 
-@pytest.mark.parametrize("library", ["lightning", "transformers", pytest.param("keras", marks=exhaustive)])
+@pytest.mark.parametrize("library", ["lightning", "transformers", "keras"])
 def test_only_a_trial_with_the_same_values_gets_a_saved_state(search: Any, shm: Path, library: str) -> None:
     _, before = search(library, "0.1x1 0.2x1")
     batches, after = search(library, "0.3x1 0.1x2 0.2x1", step=4)

@@ -10,10 +10,10 @@ from tests.keepstep.frameworks.sharded_runs import ShardedRuns
 from tests.keepstep.warm import Warm
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("options", "kills"),
-    [pytest.param("lightning fsdp1", {4: 4}, marks=pytest.mark.exhaustive), ("lightning fsdp2", {6: 6}), ("accelerate ddp scaler", {7: 6})],
+    [("lightning fsdp1", {4: 4}), ("lightning fsdp2", {6: 6}), ("accelerate ddp scaler", {7: 6})],
 )
 def test_exact_resume_and_export(warm_trainers: Warm, shm: Path, tmp_path: Path, options: str, kills: dict[int, int]) -> None:
     ShardedRuns(warm_trainers, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, kills)

@@ -68,21 +68,22 @@ def script(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Script:
     return Script(warm_trainers, shm, tmp_path)
 
 
+@pytest.mark.exhaustive
 @both
 @pytest.mark.parametrize(
     ("options", "ranks", "kills"),
     [
         ("scaler unfreeze", 1, [1, 4, 6, 7, 9, 12]),
         ("own_disk weighted backbone", 2, [3, 4, 6, 12]),
-        pytest.param("max_steps generator old_name", 1, [3, 4, 7, 10], marks=pytest.mark.exhaustive),
-        pytest.param("workers persistent", 1, [4, 7, 12], marks=pytest.mark.exhaustive),
-        pytest.param("early", 1, [5, 8], marks=pytest.mark.exhaustive),
-        pytest.param("background scaler", 2, [3, 4, 12], marks=pytest.mark.exhaustive),
-        pytest.param("folds early", 1, [8, 9, 16], marks=pytest.mark.exhaustive),
-        pytest.param("workers", 1, [2, 7, 12], marks=pytest.mark.exhaustive),
-        pytest.param("stream max_steps", 1, [2, 4, 7, 10], marks=pytest.mark.exhaustive),
-        pytest.param("own_resume max_steps", 1, [4, 7, 10], marks=pytest.mark.exhaustive),
-        pytest.param("scaler max_steps", 3, [3, 6, 10], marks=pytest.mark.exhaustive),
+        ("max_steps generator old_name", 1, [3, 4, 7, 10]),
+        ("workers persistent", 1, [4, 7, 12]),
+        ("early", 1, [5, 8]),
+        ("background scaler", 2, [3, 4, 12]),
+        ("folds early", 1, [8, 9, 16]),
+        ("workers", 1, [2, 7, 12]),
+        ("stream max_steps", 1, [2, 4, 7, 10]),
+        ("own_resume max_steps", 1, [4, 7, 10]),
+        ("scaler max_steps", 3, [3, 6, 10]),
     ],
 )
 def test_kills_within_an_epoch_at_its_end_and_after_the_last_step(
@@ -91,6 +92,7 @@ def test_kills_within_an_epoch_at_its_end_and_after_the_last_step(
     script.assert_exact(f"{library} {options}", ranks, kills)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("library", "kills"), [("lightning", [14, 16]), ("transformers", [14, 24])])
 def test_one_trainer_trains_twice(script: Script, library: str, kills: list[int]) -> None:
     script.assert_exact(f"{library} twice", 1, kills, "but it is gone")  # the second training replaces the best model of the first
@@ -109,6 +111,7 @@ def test_a_job_that_starts_from_a_checkpoint_of_the_library(script: Script, libr
     assert not script.warnings()
 
 
+@pytest.mark.exhaustive
 @both
 def test_a_script_without_the_callback_resumes_though_its_own_checkpoint_is_torn(script: Script, library: str) -> None:
     script.framework, args = library, f"{library} own_resume max_steps"
@@ -126,8 +129,9 @@ def files(folder: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.exhaustive
 @both
-@pytest.mark.parametrize("options", ["worsens", pytest.param("improves", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("options", ["worsens", "improves"])
 def test_a_retry_exports_the_best_model_and_leaves_the_earlier_job_alone(
     script: Script, library: str, options: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -143,6 +147,7 @@ def test_a_retry_exports_the_best_model_and_leaves_the_earlier_job_alone(
     assert not script.warnings()
 
 
+@pytest.mark.exhaustive
 @both
 @pytest.mark.parametrize("start_from", ["job", "path"])
 def test_a_best_model_comes_only_from_the_job_in_start_from(
@@ -161,6 +166,7 @@ def test_a_best_model_comes_only_from_the_job_in_start_from(
     assert files(script.out) == before
 
 
+@pytest.mark.exhaustive
 @both
 def test_a_best_model_that_is_gone_is_named_unless_repeated_steps_replace_it(script: Script, library: str) -> None:
     script.run(f"{library} exports kill:8", code=-9)  # has deleted the best model of step 7
@@ -172,6 +178,7 @@ def test_a_best_model_that_is_gone_is_named_unless_repeated_steps_replace_it(scr
     assert "was saved before the restart, but it is gone" in script.warnings()
 
 
+@pytest.mark.exhaustive
 @both
 def test_changed_settings_win(script: Script, library: str) -> None:
     expected = script.run(f"{library} settings new_settings")[0]["settings="].split()
@@ -189,12 +196,14 @@ def test_nan_is_reported_unfiltered(script: Script, library: str) -> None:
     assert StatusPage.open(script.shm / "board-0").read().nonfinite_since == 1
 
 
+@pytest.mark.exhaustive
 def test_manual_optimization(script: Script) -> None:
     script.assert_exact("lightning manual", 2, [8, 21])
 
 
+@pytest.mark.exhaustive
 @both
-@pytest.mark.parametrize("ranks", [pytest.param(1, marks=pytest.mark.exhaustive), 2])
+@pytest.mark.parametrize("ranks", [1, 2])
 def test_a_stopped_job_continues_to_the_result_of_the_script_alone(script: Script, library: str, ranks: int) -> None:
     alone = script.run(library, ranks, in_job=False)
     stopped = script.run(f"{library} slow term:1", ranks)
@@ -205,6 +214,7 @@ def test_a_stopped_job_continues_to_the_result_of_the_script_alone(script: Scrip
     assert results(script.run(library, ranks, last)) == results(alone)
 
 
+@pytest.mark.exhaustive
 @both
 def test_a_restart_skips_used_batches_and_notices_other_data(script: Script, library: str) -> None:
     script.run(f"{library} unseeded average datamodule kill:11", code=-9)
@@ -224,6 +234,7 @@ def test_another_number_of_ranks_is_refused(script: Script, library: str) -> Non
         assert f"written by 2 ranks, but this job has {ranks}" in problem.text
 
 
+@pytest.mark.exhaustive
 @both
 @pytest.mark.parametrize(
     ("option", "ranks", "error"),
@@ -238,6 +249,7 @@ def test_refused(script: Script, library: str, option: str, ranks: int, error: s
     assert error in script.launcher.text(0)
 
 
+@pytest.mark.exhaustive
 @both
 def test_a_study_finds_no_difference_in_the_records_of_a_trainer(script: Script, library: str) -> None:
     traces = []

@@ -85,12 +85,13 @@ def test_a_checkpoint_from_elsewhere_may_be_ahead_of_the_snapshot(job: Job) -> N
     assert result(job.run("", after=1, START=str(earlier / "checkpoint-8"))) == result(straight)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("option", "ranks", "torn", "reason"),
     [
         ("finder guard", 2, "rng_state_1.pth", "auto_find_batch_size"),
         ("no_import", 1, "model.safetensors", "cannot load its callback"),
-        pytest.param("other_version", 1, "trainer_state.json", "has no module.TrainerState.best_global_step", marks=exhaustive),
+        ("other_version", 1, "trainer_state.json", "has no module.TrainerState.best_global_step"),
     ],
 )
 def test_it_falls_back_to_the_newest_whole_checkpoint_of_this_job(job: Job, option: str, ranks: int, torn: str, reason: str) -> None:
@@ -123,6 +124,7 @@ def test_it_starts_over_without_a_whole_checkpoint_of_this_job(job: Job) -> None
     assert first_step(job.run("finder guard")) == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("option", "level", "words"),
     [
@@ -158,6 +160,7 @@ def test_a_checkpoint_stays_in_memory_for_later_stages_unless_a_snapshot_follows
         shutil.rmtree(shm)
 
 
+@pytest.mark.exhaustive
 def test_a_script_keeps_its_own_calls_around_a_trainer(job: Job) -> None:
     assert job.run("rounds")["rounds="] == "2"
     assert job.run("rounds", after=1)["rounds="] == "2"

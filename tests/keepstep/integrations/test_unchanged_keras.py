@@ -15,7 +15,7 @@ from tests.keepstep.frameworks.exact_resume import newest_complete_step
 from tests.keepstep.local_runs import read_verifications
 from tests.keepstep.warm import Warm
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 Train = Callable[..., tuple[list[int], str | None]]
 
@@ -36,7 +36,7 @@ def warnings(shm: Path) -> list[str]:
     return sorted(text for _, _, text in read_notes(shm, ()).values())
 
 
-@pytest.mark.parametrize("args", ["keras", *(pytest.param(args, marks=pytest.mark.exhaustive) for args in ("keras mirrored", "tf_keras"))])
+@pytest.mark.parametrize("args", ["keras", *(args for args in ("keras mirrored", "tf_keras"))])
 def test_the_second_fit_resumes_and_the_job_says_what_may_differ(train: Train, shm: Path, args: str) -> None:
     _, alone = train(f"{args} twice", KEEPSTEP_CALLBACKS="0")
     assert not warnings(shm)
@@ -49,12 +49,10 @@ def test_the_second_fit_resumes_and_the_job_says_what_may_differ(train: Train, s
 
 
 @pytest.mark.parametrize("package", ["keras", "tf_keras"])
-@pytest.mark.exhaustive
 def test_an_undisturbed_fit_draws_the_same_random_numbers(train: Train, package: str) -> None:
     assert train(f"{package} random", KEEPSTEP_CALLBACKS="0") == train(f"{package} random")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("args", "verdict"), [("keras random", "exact"), ("tf_keras", "exact"), ("tf_keras random", "differs")])
 def test_a_repeated_step_differs_only_with_dropout_of_tf_keras(train: Train, shm: Path, args: str, verdict: str) -> None:
     train(f"{args} kill:2")
@@ -69,14 +67,12 @@ def test_a_torn_backup_and_a_broken_patch_do_no_harm_and_a_stop_ends_the_script(
     assert any("cannot read its backup" in text for text in warnings(shm))
 
 
-@pytest.mark.exhaustive
 def test_a_fit_that_had_no_backup_says_that_it_started_over(train: Train, shm: Path) -> None:
     for expected in (False, True):
         train("keras at_once kill:0")
         assert any(reason == "StartedOver" for _, reason, _ in read_notes(shm, ()).values()) == expected
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("package", ["keras", "tf_keras"])
 def test_a_fit_without_snapshots_resumes_from_its_newest_whole_backup(train: Train, shm: Path, tmp_path: Path, package: str) -> None:
     _, alone = train(f"{package} at_once twice", KEEPSTEP_CALLBACKS="0")

@@ -79,7 +79,7 @@ sys.exit(child.wait())
 PY = sys.executable
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "command",
     [

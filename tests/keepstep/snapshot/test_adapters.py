@@ -15,8 +15,8 @@ from tests.keepstep.warm import Warm
 WIDTH = 1024
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("way", "ranks"), [pytest.param("alone", 1, marks=pytest.mark.exhaustive), ("ddp", 2), ("fsdp", 2)])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("way", "ranks"), [("alone", 1), ("ddp", 2), ("fsdp", 2)])
 def test_only_what_changes_is_written(warm: Warm, shm: Path, tmp_path: Path, way: str, ranks: int) -> None:
     def train(folder: Path, steps: int, restore: object = None) -> list[dict[str, str]]:
         return warm.run(folder, ranks, f"train_adapters.py {steps} {way} {WIDTH}", [0] * ranks, restore)

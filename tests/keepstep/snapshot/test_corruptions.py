@@ -266,6 +266,7 @@ def site(trained: Path, shm: Path) -> Site:
     return Site(shm / "site")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(CASES))
 def test_the_newest_state_that_is_left_is_taken(site: Site, seed: int) -> None:
     dice = random.Random(seed)
@@ -312,7 +313,7 @@ def save_slowly(shm: Path, storage: Path) -> tuple[int, int]:
         os._exit(0)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_save_that_is_killed_at_any_moment_counts_whole_or_not_at_all(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """kill -9 at 20 moments of a save: the last complete state is restored, and the skipped one is reported."""
     monkeypatch.setattr(pinned_snapshots, "PIECE_BYTES", 1024)

@@ -33,6 +33,7 @@ def samples(outputs: list[dict[str, str]], step: int) -> list[int]:
     return sorted(n for output in outputs for n in json.loads(output[f"step={step}"].split("samples=")[1]))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["fsdp", "zero"])
 def test_two_ranks_resume_as_two_one_and_three(warm: Warm, shm: Path, tmp_path: Path, way: str) -> None:
     command = f"train_sharded.py STEPS {way} elastic"
@@ -66,6 +67,7 @@ def test_two_ranks_resume_as_two_one_and_three(warm: Warm, shm: Path, tmp_path: 
 DERIVED = {1: "", 3: " New random seeds for ranks from 2 on: draw, python, torch"}
 
 
+@pytest.mark.exhaustive
 def test_a_whole_model_is_cut_and_shards_become_whole(warm: Warm, shm: Path, tmp_path: Path) -> None:
     """One rank without sharding to two with it, and back."""
     (first,) = warm.run(shm, 1, "train_sharded.py 3 plain elastic", [0])
@@ -77,6 +79,7 @@ def test_a_whole_model_is_cut_and_shards_become_whole(warm: Warm, shm: Path, tmp
     assert last["restored=4"] == "found=" + cut[0]["step=4"].split()[0].removeprefix("state=")
 
 
+@pytest.mark.exhaustive
 def test_without_consent_or_with_a_part_of_its_own_it_is_refused(warm: Warm, shm: Path, tmp_path: Path) -> None:
     warm.run(shm, 2, "train_sharded.py 3 zero", [0, 0])
     url = store_checkpoint(shm, tmp_path / "silent", 3, 2)
@@ -96,6 +99,7 @@ def test_without_consent_or_with_a_part_of_its_own_it_is_refused(warm: Warm, shm
         assert message in warm.text(0)
 
 
+@pytest.mark.exhaustive
 def test_gradients_of_shards_in_an_open_window(warm: Warm, shm: Path, tmp_path: Path) -> None:
     command = "train_sharded.py STEPS fsdp elastic window"
     straight = warm.run(None, 2, command.replace("STEPS", "4"), [0, 0])
@@ -108,6 +112,7 @@ def test_gradients_of_shards_in_an_open_window(warm: Warm, shm: Path, tmp_path: 
     assert "step 3 of 2 ranks with 1: it was saved in the middle of an accumulation window, whose gradients" in warm.text(0)
 
 
+@pytest.mark.exhaustive
 def test_an_infinite_metric_does_not_block_another_number_of_ranks(warm: Warm, shm: Path, tmp_path: Path) -> None:
     warm.run(shm, 2, "resized.py infinite", [0, 0])
     folder, restore = staged(shm, store_checkpoint(shm, tmp_path, 3, 2), 1)

@@ -95,7 +95,7 @@ def approx(used: list[tuple[float, ...]]) -> list[Any]:
     return [pytest.approx(settings, rel=1e-6) for settings in used]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", [{}, {"rate": 0.02}, {"length": 24, "weight_decay": 0.5}], ids=str)
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_training_continues_like_a_run_that_had_the_new_settings_from_the_start(
@@ -228,7 +228,7 @@ def test_a_loop_may_set_its_rate_by_hand(shm: Path) -> None:
     assert not events(shm)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("library", ["keras", "optax"])
 def test_a_new_rate_in_other_frameworks(request: pytest.FixtureRequest, shm: Path, library: str) -> None:
     if library == "keras":

@@ -71,7 +71,7 @@ def outcome(shm: Path, case: str, last: int, restored: int | None = None) -> str
     return repr(eval(result, scope))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", CASES)
 def test_two_restarts_change_nothing(shm: Path, case: str) -> None:
     undisturbed = outcome(shm, case, 5)

@@ -36,7 +36,7 @@ def layouts(draw: st.DrawFn) -> tuple[tuple[int, ...], list[ShardBox], list[Shar
     return shape, saved, grid(shape, parts[1])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @settings(max_examples=200, deadline=None)
 @given(layouts())
 def test_every_layout_is_cut_into_every_other(layout: tuple[tuple[int, ...], list[ShardBox], list[ShardBox]]) -> None:

@@ -11,7 +11,7 @@ from tests.keepstep.frameworks.exact_resume import newest_complete_step
 from tests.keepstep.local_runs import assert_verified
 from tests.keepstep.warm import Warm
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 
 def kill_and_repeat(launcher: Warm, shm: Path, ranks: int, command: str, kill: str, **variables: str) -> None:

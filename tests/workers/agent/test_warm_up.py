@@ -35,7 +35,7 @@ sys.stdin.read()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_only_the_runtime_stays_after_a_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(cache.ROOT, str(tmp_path / "cache"))
     name, data = wheel("mine", "1.0")

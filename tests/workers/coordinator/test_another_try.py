@@ -12,7 +12,7 @@ from tests.workers.local_group import coordinated
 from workers.contract.messages import GroupReport
 from workers.policy.model.group import CoordinatorState
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 SCRIPT = """
 import errno, os

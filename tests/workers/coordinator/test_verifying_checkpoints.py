@@ -17,7 +17,7 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant, Vacate
 from workers.policy.model.group import CoordinatorState
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 SCRIPT = """
 import os, time
@@ -116,7 +116,6 @@ def test_a_sketch_that_arrives_after_the_commit_verifies_the_next_attempt(tmp_pa
     asyncio.run(run())
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("damaged", ["arrays", "sketches"])
 def test_a_damaged_base_costs_only_the_proof(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damaged: str) -> None:
     spec = led_spec(tmp_path)

@@ -80,6 +80,7 @@ def found(home: Path, script: str) -> RankActivity:
     return asyncio.run(run())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("what", STUCK)
 def test_a_rank_that_waits_for_what_cannot_come_is_stuck(tmp_path: Path, what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.evidence.activity.MACHINE_KB_PER_S", 1e12)  # whatever else this machine does
@@ -91,6 +92,7 @@ def test_a_file_may_still_come_while_the_machine_moves_data(tmp_path: Path, monk
     assert found(tmp_path, STUCK["a file that never opens, as on a dead file system"]) is RankActivity.BUSY
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("what", BUSY)
 def test_a_rank_that_may_go_on_is_busy(tmp_path: Path, what: str) -> None:
     assert found(tmp_path, BUSY[what]) is RankActivity.BUSY
@@ -111,6 +113,7 @@ time.sleep(600)
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("deadlock", [True, False])
 def test_a_deadlock_of_two_collectives_differs_from_waiting_for_a_sleeping_rank(tmp_path: Path, deadlock: bool) -> None:
     async def run() -> bool:

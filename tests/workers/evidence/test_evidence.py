@@ -222,7 +222,7 @@ def test_stacks_are_taken_from_sleeping_busy_and_stopped_processes_and_their_chi
     assert f"process {stopped.children[0].pid} (S)" in stopped.text
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_process_that_is_gone_or_no_python_has_no_stack_and_says_why() -> None:
     with subprocess.Popen(["sleep", "60"]) as process:
         (other,) = take_stacks({3: process.pid})
@@ -260,7 +260,7 @@ model(torch.zeros(2, 4)).sum().backward()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_rank_outside_of_a_real_collective_is_blamed(tmp_path: Path) -> None:
     async def run() -> FailureVerdict:
         async with ranked(tmp_path, GLOO, ranks=2) as one:
@@ -288,7 +288,7 @@ threading.Event().wait()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_output_and_cpu_time_are_signs_of_life_of_a_script_without_steps(tmp_path: Path) -> None:
     async def run() -> None:
         async with ranked(tmp_path, QUIET, silence_s=60.0) as one:
@@ -372,7 +372,7 @@ def test_the_hang_drill_pauses_a_process_that_still_lives(tmp_path: Path) -> Non
     asyncio.run(run())
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("fault", "rank", "changes", "reason"),
     [

@@ -138,6 +138,7 @@ def test_a_half_written_file_is_never_restored_in_silence(node: Callable[[], Nod
         node()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("size", [1, 9 << 20])
 def test_an_abandoned_write_leaves_the_object_as_it_was(s3_url: str, size: int) -> None:
     def abandoned() -> Iterator[bytes]:
@@ -150,6 +151,7 @@ def test_an_abandoned_write_leaves_the_object_as_it_was(s3_url: str, size: int) 
     assert folder.size("w") == len(b"whole")
 
 
+@pytest.mark.exhaustive
 def test_a_log_is_followed_across_parts_and_keeps_its_end(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(object_store, "SMALL_PART_BYTES", 60)
     monkeypatch.setattr(object_store, "KEPT_PARTS", 2)
@@ -164,6 +166,7 @@ def test_a_log_is_followed_across_parts_and_keeps_its_end(s3_url: str, monkeypat
     assert logs.read_log(parts, None, 1000).data == object_store.DROPPED + followed[-4 * 7 :]
 
 
+@pytest.mark.exhaustive
 def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("LOGS_S", "FILES_S"):
         monkeypatch.setattr(job_files, name, 0.2)
@@ -223,6 +226,7 @@ def test_a_launch_does_not_time_out_right_after_a_long_copy(awaits_launch: bool)
     assert (decide_group(before, seen, make.NOW).reason == "Launching") is awaits_launch
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["*", "[ab]"])
 def test_the_name_of_a_folder_is_no_pattern(s3_url: str, name: str) -> None:
     root = open_folder(s3_url)
@@ -258,6 +262,7 @@ def test_a_file_that_grows_after_it_was_listed_is_read_only_up_to_the_limit(s3_u
     assert folder.read_at_once(listed, 3) == b"abc"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("inherits", "has_files", "warns"), [((1, 0), False, True), ((1, 0), True, False), (None, False, False)])
 def test_an_attempt_warns_if_a_lost_one_left_no_files_here(
     tmp_path: Path, s3_url: str, monkeypatch: pytest.MonkeyPatch, inherits: tuple[int, int] | None, has_files: bool, warns: bool

@@ -23,7 +23,7 @@ from workers.policy.model.group import CoordinatorState
 from workers.preparation.working_dir import job_home
 from workers.storage.folders import open_folder
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 PRELUDE = """
 import os, pickle, sys, time
@@ -100,7 +100,7 @@ def test_all_nodes_go_on_from_the_last_whole_copy(jobs: Jobs) -> None:
     assert [path.name for top in ("held", "backup") for path in (jobs.folder / "job" / top).iterdir()] == ["record.json"]
 
 
-@pytest.mark.parametrize("storage", ["disk", pytest.param("s3", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("storage", ["disk", "s3"])
 def test_a_retry_and_a_new_attempt_get_it_too(jobs: Jobs, storage: str, request: pytest.FixtureRequest) -> None:
     root = request.getfixturevalue("s3_url") if storage == "s3" else jobs.folder
     assert jobs.run(IN_PLACE, CONTINUE, storage_url=f"{root}/first", max_infrastructure=0) is Outcome.LOST
@@ -148,7 +148,6 @@ if rank:
     assert jobs.run(script, CONTINUE, nodes=2) is Outcome.SUCCEEDED
 
 
-@pytest.mark.exhaustive
 def test_a_new_node_keeps_a_file_outside(jobs: Jobs, s3_url: str) -> None:
     script = f"Path('{jobs.folder}/best').write_text(str(generation))\ngeneration or kill()"
     url = f"{s3_url}/outside"
@@ -157,7 +156,7 @@ def test_a_new_node_keeps_a_file_outside(jobs: Jobs, s3_url: str) -> None:
     assert jobs.download(f"kept/before-generation-1/outside{jobs.folder}/best") == b"0"
 
 
-@pytest.mark.parametrize("storage", ["disk", pytest.param("s3", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("storage", ["disk", "s3"])
 def test_a_script_that_starts_over_keeps_its_file_and_succeeds_with_links(jobs: Jobs, storage: str, request: pytest.FixtureRequest) -> None:
     script = """
 Path("scores.csv").write_text(f"from {generation}")

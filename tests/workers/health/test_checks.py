@@ -58,7 +58,7 @@ def test_a_check_that_does_not_finish_proves_nothing(folder: Path) -> None:
     assert CheckStatus.FAILED not in {one.status for one in results}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_quick_check_of_several_gpus_includes_their_all_reduce(folder: Path) -> None:
     results = CheckRunner(CONFIG, str(folder), gpus=("GPU-a", "GPU-b")).run(CheckLevel.QUICK)
     assert [one.name for one in results] == [*SOLO_CHECKS, "all_reduce"]
@@ -76,7 +76,7 @@ def test_the_work_for_gpus_on_the_cpu() -> None:
         exercise_device(CheckOptions(corrupt=True), "cpu", batch=2)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_partner_that_never_arrives_fails_the_pair() -> None:
     block = PortBlock(LOOPBACK)
     runner = CheckRunner(replace(CONFIG, check_timeout_seconds=40), "")

@@ -66,7 +66,7 @@ def monitor() -> Iterator[NodeMonitor]:
         yield monitor
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", sorted({path.stem for path in EXAMPLES.iterdir()} - {"nvml-hangs"}))
 def test_a_recorded_fault(monitor: NodeMonitor, name: str) -> None:
     recording = load_recording(EXAMPLES / f"{name}.yaml")

@@ -40,7 +40,7 @@ def test_lines_end_with_newlines_only() -> None:
     assert render_lines("a\rb\nc\r\n\nd") == ["b", "c", "", "d"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_long_bar_is_folded_at_once() -> None:
     bar = "".join(f"\r{RED}{n:>7}{END}/1000000 [####]" for n in range(200_000))
     plain = "x" * 2_000_000

@@ -128,6 +128,7 @@ def is_seen_training(pid: int) -> bool:
     return any("train_forever (train.py:" in take_stacks({0: pid})[0].text for _ in range(5))
 
 
+@pytest.mark.exhaustive
 def test_a_job_recovers_in_its_container_and_leaves_nothing(podman: Podman, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> list[int]:
         async with coordinated(in_image(tmp_path), monkeypatch, SCRIPT) as group:
@@ -158,6 +159,7 @@ def test_a_job_recovers_in_its_container_and_leaves_nothing(podman: Podman, tmp_
     eventually(lambda: have_ended(*pids) and not podman.containers())
 
 
+@pytest.mark.exhaustive
 def test_secrets_stay_out_of_command_lines_and_exec_runs_in_the_image(podman: Podman, tmp_path: Path) -> None:
     secret = f"secret-{time.time_ns()}"
 
@@ -179,6 +181,7 @@ def test_secrets_stay_out_of_command_lines_and_exec_runs_in_the_image(podman: Po
     eventually(lambda: not podman.containers())
 
 
+@pytest.mark.exhaustive
 def test_a_container_reads_its_inputs_and_cannot_change_a_shared_one(node: Node, tmp_path: Path) -> None:
     (shared := tmp_path / "shared").mkdir()
     (shared / "a").write_text("in place")
@@ -216,6 +219,7 @@ def test_no_command_line_reveals_the_path_of_an_upload(node: Node, tmp_path: Pat
     assert upload.name not in shown
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("engine", ["podman", "apptainer"])
 def test_a_killed_agent_leaves_no_container_even_if_its_launcher_is_frozen(podman: Podman, tmp_path: Path, engine: str) -> None:
     given = in_image(tmp_path, IMAGE if engine == "podman" else sif(tmp_path))
@@ -351,6 +355,7 @@ def sif(folder: Path) -> str:
     return str(folder / "image.sif")
 
 
+@pytest.mark.exhaustive
 def test_the_scripts_of_an_image_use_the_environment_and_setup_cannot_change_the_image(node: Node, tmp_path: Path) -> None:
     runtime = node.prepare(job(tmp_path, image=IMAGE, packages=("tool",)))
     assert output(runtime, *runtime.prefix, "show-prefix") == runtime.env["VIRTUAL_ENV"]
@@ -377,6 +382,7 @@ def test_a_broken_engine_is_not_the_users_error(node: Node, tmp_path: Path) -> N
     assert not isinstance(caught.value, UnusableJob)
 
 
+@pytest.mark.exhaustive
 def test_a_job_keeps_its_image_when_the_tag_moves(podman: Podman, node: Node, tmp_path: Path) -> None:
     def get(given: GroupSpec, name: str) -> str:
         return ImagePuller(node.preparation(given), ContainerEngine(PODMAN, "podman", (), (), ()), node.env).ensure_job_image(name)[0]

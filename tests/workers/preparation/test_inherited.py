@@ -76,6 +76,7 @@ def test_a_pin_replaces_only_its_own_framework_and_is_reported(node: Node, index
     assert "need transformers 99.0, so it does not use the installed transformers 1.0." in node.preparations[-1].package_conflicts
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("bound", "expected", "warning"), [("<2", "1.0", ""), ("<3", "2.0", ""), ("<1", "2.0", "may fail without codec<1")]
 )

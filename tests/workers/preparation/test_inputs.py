@@ -79,7 +79,7 @@ def copies(node: Node) -> int:
     return sum(doing.startswith("copying inputs/data: 0.0 MiB of") for doing in node.done)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_jobs_that_start_together_share_one_read_only_copy(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     fill(bucket, {"other/x": b"x"})
     fill("s3://bucket/data2", {"neighbor": b"x"})
@@ -97,6 +97,7 @@ def test_jobs_that_start_together_share_one_read_only_copy(bucket: str, new_node
     assert (seen(node)["a.txt"], copies(node)) == (b"first", 2)
 
 
+@pytest.mark.slow
 def test_a_shared_working_directory_leads_each_node_to_its_own_cache(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     given, first, second = reading(tmp_path, bucket), new_node(), new_node()
     second.work = first.work
@@ -120,11 +121,13 @@ def test_a_path_is_used_in_place_and_through_its_links(new_node: Callable[[], No
         node.prepare(given)
 
 
+@pytest.mark.slow
 def test_a_single_file_appears_in_a_folder(place: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     (node := new_node()).prepare(reading(tmp_path, f"{place}/a.txt"))
     assert seen(node) == {"a.txt": b"first"}
 
 
+@pytest.mark.slow
 def test_a_job_does_not_resume_on_other_data_but_its_retry_does(place: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     (node := new_node()).prepare(given := reading(tmp_path, place))
     later = replace(given, attempt=2, first_generation=3)
@@ -141,6 +144,7 @@ def test_a_job_does_not_resume_on_other_data_but_its_retry_does(place: str, new_
     assert "'0' is new, and 1 more file differs. This retry uses the new data" in node.preparations[-1].changed_inputs["data"]
 
 
+@pytest.mark.slow
 def test_data_that_changes_during_the_copy_is_never_cached(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     preparation = (node := new_node()).preparation(reading(tmp_path, bucket))
     preparation._changed = lambda: preparation.activity.startswith("copying") and fill(bucket, {"a.txt": b"other"})
@@ -149,6 +153,7 @@ def test_data_that_changes_during_the_copy_is_never_cached(bucket: str, new_node
     assert not list(node.cache.root.glob("*.complete"))
 
 
+@pytest.mark.slow
 def test_a_failed_write_leaves_no_copy(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     node, given, limits = new_node(), reading(tmp_path, bucket), resource.getrlimit(resource.RLIMIT_FSIZE)
     preparation = node.preparation(given)
@@ -175,7 +180,7 @@ prepare_node(preparation, True)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_copy_of_a_killed_agent_is_made_again(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     node = new_node()
     assert subprocess.run([sys.executable, "-c", KILLED, node.folder, bucket], cwd=Path(__file__).parents[3]).returncode == -9
@@ -184,12 +189,14 @@ def test_the_copy_of_a_killed_agent_is_made_again(bucket: str, new_node: Callabl
     assert (seen(node), len(list(node.cache.root.rglob("a.txt")))) == (FILES, 1)
 
 
+@pytest.mark.slow
 def test_an_object_cannot_leave_the_copy(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     fsspec.filesystem("s3").call_s3("put_object", Bucket="bucket", Key="data/x/../../../../out", Body=b"x")
     with pytest.raises(UnusableJob, match="cannot be the name of a file"):
         new_node().prepare(reading(tmp_path, bucket))
 
 
+@pytest.mark.slow
 def test_a_forged_record_lets_no_object_leave_the_copy(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     outside, given = tmp_path / "outside", reading(tmp_path, bucket)
     fsspec.filesystem("s3").call_s3("put_object", Bucket="bucket", Key=f"data/{outside}", Body=b"x")
@@ -199,6 +206,7 @@ def test_a_forged_record_lets_no_object_leave_the_copy(bucket: str, new_node: Ca
     assert not outside.exists()
 
 
+@pytest.mark.slow
 def test_an_output_is_checked_against_its_manifest(place: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     files = [{"path": path, "bytes": len(data), "xxh3": xxhash.xxh3_64_hexdigest(data)} for path, data in FILES.items()]
     fill(place.rpartition("/")[0], {"data.json": json.dumps({"files": files}).encode()})

@@ -79,7 +79,7 @@ def test_a_runtime_has_its_packages_and_keepstep_and_nothing_of_the_node(node: N
     assert any(venv.rglob("base.*.pyc"))  # nothing has imported it
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_other_nodes_and_retries_keep_the_first_versions(new_node: Callable[..., Node], index: Index, tmp_path: Path) -> None:
     first = job(tmp_path, packages=("tool",))
     new_node().prepare(first)
@@ -139,7 +139,7 @@ def test_downloads_share_the_disk_of_the_environments(new_node: Callable[..., No
     assert set(places) == {"env", "uv"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_spare_prepares_before_it_gets_any_order(index: Index, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEEPSTEP_NODE_CACHE", str(tmp_path / "cache"))
     (data := tmp_path / "data.txt").write_text("x")
@@ -163,7 +163,7 @@ def test_a_spare_prepares_before_it_gets_any_order(index: Index, tmp_path: Path,
     assert b"inputs/data has 1 files" in spare.parts.preparation._log
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("files", "runtime"),
     [
@@ -215,7 +215,7 @@ def test_a_project_gets_the_versions_of_its_lock(node: Node, index: Index, tmp_p
         node.prepare(job(tmp_path, files, project="sub"))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_inheriting_installs_only_what_is_missing_or_differs(node: Node, index: Index, tmp_path: Path) -> None:
     index.publish("trainer", "1.0", ["torch>=2", "pathspec<0.2"])
     index.publish("torch", "99.0")
@@ -253,7 +253,7 @@ def test_the_framework_comes_in_its_tested_version_unless_the_job_chooses(node: 
         assert version(node.prepare(job(tmp_path, changes={"framework": "pytorch"}, packages=packages)), "torch") == wanted
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("runtime", "said"),
     [
@@ -295,7 +295,7 @@ def test_a_file_that_changed_in_the_index_is_refused(new_node: Callable[..., Nod
         new_node().prepare(given)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_login_for_an_index_is_a_secret_that_no_file_shows(new_node: Callable[..., Node], index: Index, tmp_path: Path) -> None:
     index.login = "me:hunter2hunter2"
     secret = {"UV_DEFAULT_INDEX": index.url.replace("//", f"//{index.login}@")}
@@ -308,7 +308,7 @@ def test_the_login_for_an_index_is_a_secret_that_no_file_shows(new_node: Callabl
     assert not any(b"hunter2" in file.read_bytes() for file in Path(given.storage_url).rglob("*.*") if file.is_file())
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("line", ["base @ {}/files/base-1.0-py3-none-any.whl", "--extra-index-url {}/simple\nbase"])
 def test_a_token_in_a_requirement_is_stored_nowhere(new_node: Callable[..., Node], index: Index, tmp_path: Path, line: str) -> None:
     with serving_index() as private:
@@ -337,7 +337,7 @@ def test_settings_that_a_stranger_put_above_the_nodes_folders_do_not_count(node:
     assert version(node.prepare(job(tmp_path, packages=("base",))), "base") == "1.0"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_result_of_setup_is_for_its_secrets_and_the_same_on_all_nodes(
     new_node: Callable[..., Node], index: Index, tmp_path: Path
 ) -> None:
@@ -361,7 +361,7 @@ def test_an_environment_that_a_job_has_changed_is_not_used_again(node: Node, tmp
     assert node.prepare(job(tmp_path, packages=("base",))).python != first.python
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("end", ["the time limit", "the job leaves", "the builder is killed"])
 def test_a_build_that_ends_early_is_never_used(node: Node, tmp_path: Path, end: str) -> None:
     pid, go = tmp_path / "pid", tmp_path / "go"

@@ -30,7 +30,7 @@ from workers.storage.owner import OWNER
 if TYPE_CHECKING:
     from tests.workers.local_group import Group
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 WAIT_S = 90.0
 
 # A rank finishes no step unless its whole state is right, and waits at the step in the file "until".
@@ -131,9 +131,7 @@ async def copied(folder: Path, patch: pytest.MonkeyPatch, script: str = PLAIN, *
     "changes",
     [
         {},
-        pytest.param(
-            {"script": LARGE_DDP, "framework": "pytorch", "strategy": "ddp", "processes_per_node": 2}, marks=pytest.mark.exhaustive
-        ),
+        {"script": LARGE_DDP, "framework": "pytorch", "strategy": "ddp", "processes_per_node": 2},
     ],
     ids=["one process", "large DDP"],
 )
@@ -156,7 +154,7 @@ def test_a_lost_node_costs_no_copied_step(tmp_path: Path, monkeypatch: pytest.Mo
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("why", ["suspended", *(pytest.param(why, marks=pytest.mark.exhaustive) for why in ("withdrawn", "full", "late"))])
+@pytest.mark.parametrize("why", ["suspended", *(why for why in ("withdrawn", "full", "late"))])
 def test_the_last_copy_becomes_a_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
     async def scenario() -> None:
         async with copied(tmp_path, monkeypatch, processes_per_node=2, replace_s=1.0 if why == "late" else 600.0) as job:
@@ -192,7 +190,6 @@ def test_a_copy_that_the_replacement_cannot_fetch_is_saved(tmp_path: Path, monke
     asyncio.run(scenario())
 
 
-@pytest.mark.exhaustive
 def test_a_copy_that_can_be_neither_fetched_nor_saved_is_fetched_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with copied(tmp_path, monkeypatch) as job:
@@ -210,7 +207,6 @@ def test_a_copy_that_can_be_neither_fetched_nor_saved_is_fetched_again(tmp_path:
     asyncio.run(scenario())
 
 
-@pytest.mark.exhaustive
 def test_the_last_copy_waits_for_storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with copied(tmp_path, monkeypatch, replace_s=1.0) as job:
@@ -225,7 +221,6 @@ def test_the_last_copy_waits_for_storage(tmp_path: Path, monkeypatch: pytest.Mon
     asyncio.run(scenario())
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("full_percent", [101.0, 0.0], ids=["late", "full"])
 def test_a_job_whose_holder_lacks_storage_takes_a_late_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, full_percent: float) -> None:
     async def scenario() -> None:
@@ -263,7 +258,6 @@ def test_a_copy_gives_way_to_the_snapshots_of_another_job(tmp_path: Path, monkey
     asyncio.run(scenario())
 
 
-@pytest.mark.exhaustive
 def test_the_last_copy_outlives_its_agent_and_the_coordinator(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with copied(tmp_path, monkeypatch) as job:
@@ -280,7 +274,6 @@ def test_the_last_copy_outlives_its_agent_and_the_coordinator(tmp_path: Path, mo
     asyncio.run(scenario())
 
 
-@pytest.mark.exhaustive
 def test_holders_come_and_go_and_a_frozen_one_delays_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with copied(tmp_path, monkeypatch) as job:
@@ -303,7 +296,6 @@ def test_holders_come_and_go_and_a_frozen_one_delays_nothing(tmp_path: Path, mon
     asyncio.run(scenario())
 
 
-@pytest.mark.exhaustive
 def test_a_single_process_that_outruns_its_copy_gets_rounds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with copied(tmp_path, monkeypatch) as job:
@@ -325,7 +317,6 @@ def test_a_single_process_that_outruns_its_copy_gets_rounds(tmp_path: Path, monk
     asyncio.run(scenario())
 
 
-@pytest.mark.exhaustive
 def test_a_drain_loses_no_step_and_ends_the_holder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with copied(tmp_path, monkeypatch, PLAIN + "    time.sleep(0.05)") as job:
@@ -338,7 +329,6 @@ def test_a_drain_loses_no_step_and_ends_the_holder(tmp_path: Path, monkeypatch: 
     asyncio.run(scenario())
 
 
-@pytest.mark.exhaustive
 def test_a_copy_has_the_earlier_stages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script = """
 import time
@@ -367,7 +357,6 @@ while True:
     asyncio.run(scenario())
 
 
-@pytest.mark.exhaustive
 def test_an_elastic_job_has_a_copy_while_it_is_on_one_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script = LARGE_DDP.replace("2.0**20", "9.0").replace("=optimizer)", "=optimizer, elastic=True)") + "    time.sleep(0.05)"
     changes: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "nodes": 2, "min_nodes": 1, "shrink_s": 0.0}

@@ -97,7 +97,7 @@ def make(tmp_path: Path) -> Iterator[Make]:
         yield lambda sizes: Nodes(stack, tmp_path, sizes)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "sizes",
     [

@@ -24,7 +24,7 @@ from workers.replication.channel import PeerChannel
 from workers.replication.parity_file import list_held_parity
 from workers.replication.round_rules import RoundRequest, RoundResponse
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 SCRIPT = """
 import os, time

@@ -273,7 +273,7 @@ def test_stalled_uploads_do_not_block_other_requests(server: Running) -> None:
         assert put(server, GOOD).status_code == 200
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_stalled_upload_times_out(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(body, "STALLED_S", 0.1)
     with stalled(server, 1) as (upload,), upload.makefile("rb") as answer:
@@ -283,7 +283,7 @@ def test_a_stalled_upload_times_out(server: Running, monkeypatch: pytest.MonkeyP
     assert left_over(server) == []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_upload_may_be_slow_but_not_drip(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(body, "STALLED_S", 1.0)
     monkeypatch.setattr(body, "STALLED_BYTES", len(GOOD) // 10)

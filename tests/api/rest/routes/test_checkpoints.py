@@ -114,7 +114,7 @@ def test_a_download_of_damaged_data_is_aborted(ask: Ask, job: tuple[str, list[Ch
     assert (refused.status_code, refused.json()["code"]) == (409, "checkpoint_damaged")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("leave", [socket.socket.close, lambda client: None], ids=["gone", "reads nothing"])
 def test_stalled_downloads_block_nothing(server: Running, leave: Callable[[socket.socket], None]) -> None:
     job_id = server.submit()["id"]

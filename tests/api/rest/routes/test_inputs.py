@@ -169,7 +169,7 @@ def test_damaged_requests_store_nothing(server: Running) -> None:
     assert server.http.put(route, content=manifest).json()["missing"] == [part_checksum(b"x")]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_uploads_work_in_a_bucket(s3_url: str) -> None:  # noqa: F811
     uploads, manifest = UploadStore(s3_url), UploadManifest({"a": 1}, 1, [part_checksum(b"x")]).encode()
     begun, (part,) = uploads.announce(make_upload_id("a", manifest), manifest)

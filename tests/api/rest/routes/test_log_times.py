@@ -122,7 +122,7 @@ def test_time_order_holds_if_a_log_rotates_while_it_is_read(server: Running) -> 
     assert (first + b"".join(sent)).split() == [b"%d" % number for number in range(1, 101)]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_memory_does_not_grow_with_the_logs(server: Running) -> None:
     logs, data = Logs(server, ranks=32), (b"x" * 9999 + b"\n") * 100
     for rank in range(32):

@@ -63,7 +63,7 @@ def test_csv_has_every_step_once_and_no_formula(job: str) -> None:
     assert [(int(row["step"]), float(row["value"])) for row in rows] == [(1, 0.1), *((step, step) for step in range(2, 101))]
 
 
-@pytest.mark.slow  # TensorBoard imports TensorFlow if it is installed
+@pytest.mark.exhaustive
 def test_tensorboard_reads_every_step_once_after_two_exports(job: str, tmp_path: Path) -> None:
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 

@@ -19,14 +19,15 @@ def runs(warm: Warm, shm: Path, tmp_path: Path) -> ShardedRuns:
     return ShardedRuns(warm, shm, tmp_path, "train_flat.py fsdp")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("options", "ranks", "kills"),
     [
         ("evaluates background", 2, {5: 5}),
-        pytest.param("orig evaluates bf16 background", 3, {5: 5}, marks=pytest.mark.exhaustive),
-        pytest.param("orig gradients_only accumulates", 2, {5: 3}, marks=pytest.mark.exhaustive),
-        pytest.param("orig", 1, {5: 5}, marks=pytest.mark.exhaustive),
-        pytest.param("critic version2", 2, {5: 3}, marks=pytest.mark.exhaustive),
+        ("orig evaluates bf16 background", 3, {5: 5}),
+        ("orig gradients_only accumulates", 2, {5: 3}),
+        ("orig", 1, {5: 5}),
+        ("critic version2", 2, {5: 3}),
     ],
 )
 def test_exact_resume_and_export(runs: ShardedRuns, options: str, ranks: int, kills: dict[int, int]) -> None:
@@ -46,6 +47,7 @@ def test_a_stop_and_a_checkpoint_wait_for_the_end_of_the_window(runs: ShardedRun
     assert pinned_steps(runs.shm, [0]) == {0: 6}
 
 
+@pytest.mark.exhaustive
 def test_extending_a_training_that_ended_inside_a_window_warns(runs: ShardedRuns) -> None:
     runs.run("accumulates", STEPS="4")
     assert not runs.warnings()

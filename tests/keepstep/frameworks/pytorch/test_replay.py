@@ -65,6 +65,7 @@ def read(loader: DataLoader[Any], saved: Any = None) -> dict[tuple[int, int], tu
     return found
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("make", [eager, masked])
 @pytest.mark.parametrize("kill", [(0, 5), (1, 2)])
 def test_the_same_batches_follow(make: Callable[[], Any], kill: tuple[int, int], capsys: pytest.CaptureFixture[str]) -> None:

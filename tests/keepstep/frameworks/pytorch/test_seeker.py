@@ -13,12 +13,13 @@ from tests.keepstep.warm import Warm
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("args", "ranks", "kills"),
     [
         ("lightning stateful stream workers", 1, [45, 48]),
         ("accelerate noise", 2, [23, 26]),  # the second is the last step of an epoch
-        pytest.param("accelerate stateful stream", 2, [22, 24], marks=pytest.mark.exhaustive),
+        ("accelerate stateful stream", 2, [22, 24]),
     ],
 )
 def test_a_restart_seeks(warm_trainers: Warm, shm: Path, tmp_path: Path, args: str, ranks: int, kills: list[int]) -> None:
@@ -30,6 +31,7 @@ def test_a_trainer_goes_on_if_the_iterator_of_torchdata_does_not_fit(warm_traine
     assert "cannot follow model.data" in note_texts(shm, "StateNotSaved")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("library", ["accelerate", "transformers", "lightning"])
 def test_a_stream_without_a_saved_position_is_named_at_once(warm_trainers: Warm, shm: Path, tmp_path: Path, library: str) -> None:
     warm_trainers.run(shm, 1, f"train_streams.py 1 {library} stream", [0], CWD=str(tmp_path))

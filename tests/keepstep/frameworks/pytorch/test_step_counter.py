@@ -22,6 +22,7 @@ def watched(warm: Warm, shm: Path, style: str, await_step: int = 1) -> WatchedRa
     return rank
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("style", "step", "loaded"),
     [

@@ -20,7 +20,7 @@ from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.warm import Warm
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_script_that_asks_for_the_step_resumes_in_every_stage(warm: Warm, shm: Path) -> None:
     kills = {3: 3, 4: 4, 5: 5, 7: 7, 9: 9}
     straight = broken_and_uninterrupted(warm, shm, 2, 10, "train_stages.py STEPS asks", kills)

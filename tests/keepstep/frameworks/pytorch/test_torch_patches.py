@@ -25,6 +25,7 @@ for patch in list_patches():
 """
 
 
+@pytest.mark.exhaustive
 def test_patches_that_do_not_fit_only_warn(shm: Path, tmp_path: Path) -> None:
     """Some of them fail in the launcher, which cannot leave a note."""
     names = {patch.name for patch in vars(pytorch).values() if isinstance(patch, LibraryPatch) and patch.optional}
@@ -38,6 +39,7 @@ def test_patches_that_do_not_fit_only_warn(shm: Path, tmp_path: Path) -> None:
     assert set(re.findall(r"its patch (\S+) failed with PatchMismatch", note_texts(shm, "UntestedVersion"))) == names
 
 
+@pytest.mark.exhaustive
 def test_all_optional_patches_can_be_turned_off(warm: Warm, shm: Path) -> None:
     broken_and_uninterrupted(warm, shm, 2, 6, "train_patched.py STEPS", {3: 3}, KEEPSTEP_OPTIONAL_PATCHES="0", KEEPSTEP_BACKGROUND_MB="0")
     assert not note_texts(shm, "UntestedVersion")
@@ -71,6 +73,7 @@ for _ in range(2):
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("late_rank", [0, 1])
 def test_a_second_default_group_gets_no_old_addresses(warm: Warm, shm: Path, tmp_path: Path, late_rank: int) -> None:
     (script := tmp_path / "twice.py").write_text(JOIN_TWICE)

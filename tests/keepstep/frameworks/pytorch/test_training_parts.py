@@ -11,7 +11,7 @@ import pytest
 from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted, trained
 from tests.keepstep.warm import Warm
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 
 def test_accumulation_windows_with_a_step_per_micro_batch(warm: Warm, shm: Path) -> None:

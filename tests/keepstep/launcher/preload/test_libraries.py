@@ -101,7 +101,7 @@ print(preloaded, sys.modules["peft"].HOME)
 JOIN = "import torch.distributed as d; d.init_process_group('gloo', store=d.HashStore(), rank=0, world_size=1)"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_variable_that_an_installed_package_sets_takes_effect(
     launch: Callable[..., Launched], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,7 +128,7 @@ def test_a_variable_that_an_installed_package_sets_takes_effect(
     assert "KeepStep" not in launcher.run("import missing")[1]  # in the traceback
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_lightning_is_preloaded_and_knows_its_rank(launch: Callable[..., Launched]) -> None:
     code = "import sys; print('lightning' in sys.modules); import lightning as L; print(L.pytorch.utilities.rank_zero_only.rank)"
     launcher = launch(["python", "-c", code], framework="pytorch")
@@ -142,7 +142,7 @@ UNSAFE = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_unsafe_library_costs_only_its_own_import(
     launch: Callable[..., Launched], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,7 +159,7 @@ def test_an_unsafe_library_costs_only_its_own_import(
         assert reason in launcher.ready.left_to_ranks[name]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_each_rank_draws_its_own_random_numbers(launch: Callable[..., Launched]) -> None:
     code = "import random, numpy, torch; print(random.random(), numpy.random.rand(), torch.rand(1, dtype=float).item())"
     launcher = launch(["python", "-c", code], framework="pytorch")

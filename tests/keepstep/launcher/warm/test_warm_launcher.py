@@ -88,11 +88,13 @@ def test_a_rank_sees_the_same_as_after_a_cold_start_and_nothing_of_the_job_befor
     assert warm.home.parent.stat().st_mode & 0o077 == 0
 
 
+@pytest.mark.exhaustive
 def test_strings_have_the_same_hash_in_every_launcher(tmp_path: Path, warm: WarmLauncher, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     assert run(tmp_path, warm, "print(hash('a'))") == run(tmp_path, None, "print(hash('a'))")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_job_needs_no_warm_launcher_and_all_its_processes_end(tmp_path: Path, warm: WarmLauncher, fault: int) -> None:
     async def job() -> None:
@@ -118,6 +120,7 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "site/sitecustomize.py"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", [lambda file: file.write_text("NEW = 1"), lambda file: file.with_name("new-1.dist-info").mkdir()])
 def test_changed_packages_end_it(tmp_path: Path, warm: WarmLauncher, package: Path, change: Callable[[Path], None]) -> None:
     package.touch()
@@ -127,6 +130,7 @@ def test_changed_packages_end_it(tmp_path: Path, warm: WarmLauncher, package: Pa
     wait_for("it ends", lambda: warm.process() is None)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("sabotage", "reason"),
     [
@@ -143,6 +147,7 @@ def test_a_broken_one_makes_the_start_cold(
     wait_for("it ends", lambda: warm.process() is None)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
 def test_a_version_that_the_adapter_cannot_load_starts_warm(tmp_path: Path, warm: WarmLauncher, package: Path) -> None:
     package.with_name("torch.py").write_text("import os, random as default_generator\nimporter = os.getpid()\ndef init_num_threads(): pass")
@@ -151,6 +156,7 @@ def test_a_version_that_the_adapter_cannot_load_starts_warm(tmp_path: Path, warm
     assert importer == warm.process().pid
 
 
+@pytest.mark.exhaustive
 def test_it_ends_with_its_last_node(tmp_path: Path, warm: WarmLauncher) -> None:
     with psutil.Popen(["cat"], stdin=subprocess.PIPE) as raylet, pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "getppid", lambda: raylet.pid)
@@ -173,6 +179,7 @@ print(len(connection.recv(1)))
     assert run(tmp_path, warm, script)[0] == 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
 def test_torch_has_the_jobs_threads_folders_and_seeds(tmp_path: Path, warm: WarmLauncher) -> None:
     job = {"framework": "pytorch", "cpus_per_node": 4}
@@ -184,6 +191,7 @@ def test_torch_has_the_jobs_threads_folders_and_seeds(tmp_path: Path, warm: Warm
     assert not set(first[0]) & set(second[0])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("warm", WARMABLE, indirect=True)
 def test_a_monitor_warms_each_framework_for_a_gpu_job(tmp_path: Path, warm: WarmLauncher, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.health.monitor.SHM", tmp_path)
@@ -199,6 +207,7 @@ def test_a_monitor_warms_each_framework_for_a_gpu_job(tmp_path: Path, warm: Warm
     wait_for("it ends when it is turned off", lambda: warm.process() is None)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
 def test_a_secret_that_a_library_reads_at_import_reaches_it(tmp_path: Path, warm: WarmLauncher) -> None:
     script = "import transformers, huggingface_hub.constants as hub; print(len(hub.ENDPOINT))"
@@ -248,6 +257,7 @@ def run_member(home: Path, warm: WarmLauncher, script: str = USES_LIBRARY, file:
     return tuple(run(home, warm, script, **{"framework": "pytorch", "project": "vision", "env": FIRST_ENV} | changes)[0])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
 @pytest.mark.parametrize("early", [{}, {"PYTHONPATH": "$PWD/src:$PYTHONPATH"}], ids=["fork of the base", "new interpreter"])
 def test_the_next_member_of_a_sweep_imports_nothing(tmp_path: Path, warm: WarmLauncher, library: Path, early: dict[str, str]) -> None:
@@ -258,6 +268,7 @@ def test_the_next_member_of_a_sweep_imports_nothing(tmp_path: Path, warm: WarmLa
     assert ("peft",) in [one.libraries for one in trim_launchers(warm.home.parent)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
 def test_a_job_that_could_notice_gets_its_own_import(
     tmp_path: Path, warm: WarmLauncher, library: Path, monkeypatch: pytest.MonkeyPatch
@@ -282,6 +293,7 @@ def test_a_job_that_could_notice_gets_its_own_import(
     assert run_member(tmp_path, warm, gpus_per_node=1) != other_gpu
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
 def test_a_job_may_name_the_folder_of_the_job_before(tmp_path: Path, warm: WarmLauncher, library: Path) -> None:
     script = "import json, os, peft; print(json.dumps([peft.setting, os.environ['SETTING']]))"
@@ -289,6 +301,7 @@ def test_a_job_may_name_the_folder_of_the_job_before(tmp_path: Path, warm: WarmL
     assert run_member(tmp_path, warm, script, env={"SETTING": cache}) == (cache, cache)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
 def test_imports_that_fit_no_later_job_do_not_pile_up(
     tmp_path: Path, warm: WarmLauncher, library: Path, monkeypatch: pytest.MonkeyPatch
@@ -310,6 +323,7 @@ def test_a_library_that_keeps_part_of_a_job_serves_no_other(tmp_path: Path, warm
     assert run_member(tmp_path, warm, **jobs[0]) != run_member(tmp_path, warm, **jobs[1])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
 @pytest.mark.parametrize(
     ("found", "first", "later"),
@@ -332,6 +346,7 @@ def test_a_library_finds_what_belongs_to_this_job(
         assert at_import == now
 
 
+@pytest.mark.exhaustive
 def test_its_folder_goes_after_its_last_fork(tmp_path: Path, warm: WarmLauncher, monkeypatch: pytest.MonkeyPatch) -> None:
     async def job() -> None:
         async with ranked(tmp_path, "", warm=warm) as one:

@@ -26,13 +26,14 @@ def warning(shm: Path) -> str:
     return note_texts(shm, "SnapshotsDegraded")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("how", "ranks"),
     [
         ("closure", 1),
         ("scaler", 1),
         ("zero", 2),
-        pytest.param("compiled", 1, marks=pytest.mark.exhaustive),
+        ("compiled", 1),
     ],
 )
 def test_the_update_waits_for_the_copy(warm: Warm, shm: Path, how: str, ranks: int) -> None:
@@ -40,6 +41,7 @@ def test_the_update_waits_for_the_copy(warm: Warm, shm: Path, how: str, ranks: i
     assert (rank["kept="], rank["threads="], warning(shm)) == (ALL, ALL, "")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["ddp", "fully_shard"])
 def test_a_job_resumes_exactly_from_a_copy_in_the_background(warm: Warm, shm: Path, how: str) -> None:
     whole = train(warm, shm, f"{how} nothing 1", 2)
@@ -47,6 +49,7 @@ def test_a_job_resumes_exactly_from_a_copy_in_the_background(warm: Warm, shm: Pa
     assert train(warm, shm, f"{how} nothing 1", 2, step=5)["weights="] == whole["weights="]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "change", ["data", "moment_data", "numpy", "dlpack", "replaced", "loaded", "evaluate", "free", "replay", "fork", "to_local"]
 )
@@ -55,6 +58,7 @@ def test_an_announced_change_waits_for_the_copy(warm: Warm, shm: Path, change: s
     assert (rank["kept="], rank["threads="], warning(shm)) == (ALL, ALL, "")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("arguments", "name"),
     [
@@ -90,6 +94,7 @@ def test_an_update_that_runs_no_hook_makes_copies_block(warm: Warm, shm: Path, h
     assert "after run.step of step 1" in warning(shm)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("end", "code"), [("fail", 1), ("exit", 0)])
 def test_the_end_of_the_script_lets_the_copy_finish(warm: Warm, shm: Path, end: str, code: int) -> None:
     train(warm, shm, f"plain {end} 4", code=code)

@@ -97,7 +97,7 @@ def assert_saved(shm: Path, step: int, model: Any, optimizer: Any, mutation: str
     assert trees_equal(found.shared["optimizer"], as_saved(optimizer.state_dict())), mutation
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["blocking", "background", "sharded"])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in (1, 2, 3))])
 def test_each_snapshot_equals_a_fresh_state_dict(shm: Path, monkeypatch: pytest.MonkeyPatch, how: str, seed: int) -> None:

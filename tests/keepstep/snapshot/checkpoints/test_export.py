@@ -53,7 +53,7 @@ def assert_both_formats(checkpoint: Any, out: Path) -> None:
     assert_expected(state, out)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_replicated_model_has_its_own_names_and_the_buffers_of_rank_0(warm: Warm, shm: Path, tmp_path: Path) -> None:
     checkpoint = keepstep.load(folder := trained(warm, shm, tmp_path, "replicated"))
     assert (checkpoint.step, checkpoint.parts) == (3, ("model", "optimizer"))
@@ -95,7 +95,7 @@ def test_the_model_of_lightning(warm_trainers: Warm, shm: Path, tmp_path: Path) 
     assert_expected(load_file(keepstep.load(trained(warm_trainers, shm, tmp_path, "lightning")).export(tmp_path)), tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_from_pretrained_reads_the_model_of_a_trainer(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
     keepstep.load(trained(warm_trainers, shm, tmp_path, "transformers")).export(tmp_path / "pretrained")
     warm_trainers.alone("train_exported.py from_pretrained", tmp_path, OUT=str(tmp_path))

@@ -113,7 +113,7 @@ LAYOUTS: dict[str, Callable[[int], list[ShardBox]]] = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_any_layout_is_found_beside_another_of_the_same_shape(job: Job, layout: str) -> None:
     job.save(OLD, lambda rank: RankLocalState({"a": shard(rows(rank, OLD), array=-WHOLE), "b": shard(*LAYOUTS[layout](rank))}))

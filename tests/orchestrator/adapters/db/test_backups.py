@@ -59,7 +59,7 @@ def backup(sqlite_store: SqlStore, tmp_path: Path) -> Path:
     return tmp_path / "backup.db"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("into", ["sqlite", "postgresql"])
 def test_every_row_comes_back_and_no_id_is_used_twice(
     url: str, engine: Engine, store: SqlStore, into: str, tmp_path: Path, request: pytest.FixtureRequest
@@ -89,7 +89,7 @@ def test_every_row_comes_back_and_no_id_is_used_twice(
     assert not list(tmp_path.rglob(".*"))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_backup_beside_a_writer_holds_one_moment(url: str, store: SqlStore, tmp_path: Path) -> None:
     enough = threading.Event()
 

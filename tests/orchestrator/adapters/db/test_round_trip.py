@@ -171,7 +171,7 @@ def test_questions_that_no_database_can_hold_find_nothing(store: SqlStore) -> No
         assert store.events(text, 5, None) == ([], None)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("zone", ["Asia/Kathmandu", "America/St_Johns"])
 def test_instants_are_the_same_in_every_time_zone(url: str, store: SqlStore, zone: str) -> None:
     job = new_job(1)

@@ -18,7 +18,7 @@ from tests.orchestrator.make import ROOTS, spec
 S = JobState
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("early", [False, True], ids=["submitted before its end", "submitted after it"])
 @pytest.mark.parametrize(("end", "run"), [(S.SUCCEEDED, "succeeded ended"), (S.FAILED, "failed ended"), (S.CANCELLED, "ended")])
 def test_the_end_of_the_parent_decides(lab: Lab, end: JobState, run: str, early: bool) -> None:
@@ -43,7 +43,7 @@ def test_the_end_of_the_parent_decides(lab: Lab, end: JobState, run: str, early:
             )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_suspension_or_restart_is_no_end_and_the_wait_is_not_time_in_the_queue(lab: Lab) -> None:
     parent = lab.submit(command=["train", "300"])
     child = lab.submit(name="b", after=[{"job": parent.id, "state": "ended"}])
@@ -67,7 +67,7 @@ def test_a_cancel_runs_down_the_chain_and_through_a_sweep(lab: Lab) -> None:
     assert (lab.get(third).reason, lab.members(second)) == ("ParentEnded", [])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_child_reads_the_output_of_the_best_member(lab: Lab) -> None:
     sweep = lab.submit(name="tune", outputs={"model": "out"}, sweep={"parameters": {"X": [1, 5]}, "metric": {"name": "loss"}})
     inputs = {"model": {"job": "tune", "output": "model"}}
@@ -89,7 +89,7 @@ def test_an_unknown_parent_is_refused(lab: Lab) -> None:
         lab.submit(after=[{"job": "a"}])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_retry_of_a_sweep_that_reads_a_winner_keeps_its_scores(lab: Lab) -> None:
     ranked = {"sweep": {"parameters": {"X": [1, 5]}, "metric": {"name": "loss"}}}
     first = lab.submit(name="tune", outputs={"model": "out"}, **ranked)

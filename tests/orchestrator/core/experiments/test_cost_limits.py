@@ -18,7 +18,7 @@ def is_stopped(job: Job) -> bool:
     return (job.state, job.reason) == (JobState.SUSPENDED, "CostLimitReached")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_job_is_warned_and_suspended_and_resumes_with_a_higher_limit(lab: Lab) -> None:
     job = lab.until(lab.submit(max_cost=60.0, **LONG), is_stopped)
     lab.restart()
@@ -35,7 +35,7 @@ def test_a_job_is_warned_and_suspended_and_resumes_with_a_higher_limit(lab: Lab)
     assert (lab.spent(job), lab.store.brief_incidents(job.id)) == (pytest.approx(124, abs=4), [])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mended", [True, False])
 def test_a_job_that_cannot_save_is_asked_again_and_stops_in_the_end(lab: Lab, mended: bool) -> None:
     job = lab.submit(max_cost=40.0, **LONG)
@@ -57,7 +57,7 @@ def test_a_retry_keeps_a_limit_that_was_set_later(lab: Lab) -> None:
     assert lab.submission.retry(lab.until(job).id)[0].cost_limit == CostLimit(500)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_higher_limit_does_not_resume_what_its_user_has_suspended(lab: Lab) -> None:
     job = lab.until(lab.submit(max_cost=20.0, **LONG), is_stopped)
     lab.service.suspend(job.id)
@@ -66,7 +66,7 @@ def test_a_higher_limit_does_not_resume_what_its_user_has_suspended(lab: Lab) ->
     assert (lab.get(job).state, lab.get(job).reason) == (JobState.SUSPENDED, "Suspended")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_members_of_a_sweep_share_its_limit(lab: Lab) -> None:
     job = lab.submit(max_cost=100.0, command=["train", "40"], sweep={"parameters": {"X": {"range": [1, 8]}}, "max_parallel": 2})
     lab.until(job, is_stopped)
@@ -75,7 +75,7 @@ def test_the_members_of_a_sweep_share_its_limit(lab: Lab) -> None:
     assert lab.until(job).message == "all 8 members succeeded"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_project_stops_until_its_next_month(lab: Lab) -> None:
     lab.store.projects.save(Project("vision", cost_limit=CostLimit(80)), ())
     jobs, other = [lab.submit(project="vision", **LONG) for _ in range(2)], lab.submit(**LONG)

@@ -34,6 +34,7 @@ def make_state(path: str, value: float = 0.0, paths: int = 1) -> StateFingerprin
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "steps", "ranks", "paths"), [("model", 4000, 1, 1), ("model", 1, 10_000, 1), ("time", 1, 1, 40_000)])
 def test_the_comparison_is_not_quadratic(path: str, steps: int, ranks: int, paths: int) -> None:
     def measure(share: float) -> float:

@@ -45,7 +45,7 @@ def test_a_colleague_changes_the_priority_but_no_secret(lab: Lab) -> None:
         colleague.change(job.id, {"secrets.TOKEN": "new-value"})
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_running_and_later_members_get_the_changes(lab: Lab) -> None:
     wanted = spec(command=["train", "40"], secrets=SECRETS, sweep={"parameters": {"X": [1, 2]}, "max_parallel": 1})
     sweep, _ = lab.submission.submit(wanted, None, "")

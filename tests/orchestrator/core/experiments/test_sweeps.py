@@ -38,7 +38,7 @@ def sweep(lab: Lab, size: int = 9, steps: int = 90, **fields: Any) -> Job:
     return lab.submit(command=["train", str(steps)], success={"steps": steps}, sweep=given)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_halving_stops_members_at_their_rungs_although_the_server_keeps_restarting(lab: Lab) -> None:
     passes = count()
     job = lab.until(sweep(lab, **HALVING), each=lambda: next(passes) % 4 or lab.restart())
@@ -58,7 +58,7 @@ def test_halving_stops_members_at_their_rungs_although_the_server_keeps_restarti
     assert report["data"]["steps"] == 9 * 10 + 3 * 20 + 60
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_members_are_compared_at_the_same_step_and_nan_ranks_last(lab: Lab) -> None:
     lab.loss = lambda x, steps: np.where(steps == 10, [np.nan, -np.inf, 1.0, 2.0][int(x)], -100 * x)
     job = lab.until(sweep(lab, 4, 30, halving={"min_steps": 10, "factor": 4}, **LOSS))
@@ -66,7 +66,7 @@ def test_members_are_compared_at_the_same_step_and_nan_ranks_last(lab: Lab) -> N
     assert "2 had NaN or no value" in job.message
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("fields", "state", "words"),
     [
@@ -82,7 +82,7 @@ def test_how_it_ends(lab: Lab, fields: dict[str, Any], state: JobState, words: s
     assert all(member.state.final for member in lab.members(job))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_suspended_sweep_loses_no_step_and_starts_nothing(lab: Lab) -> None:
     job = sweep(lab, 5, 200)
     lab.until(job, lambda _: all(member.step for member in lab.members(job) or [job]))
@@ -97,7 +97,7 @@ def test_a_suspended_sweep_loses_no_step_and_starts_nothing(lab: Lab) -> None:
     assert lab.until(job).message == "all 5 members succeeded"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_retry_of_a_cancelled_sweep_repeats_no_step(lab: Lab) -> None:
     job = sweep(lab, **HALVING)
     lab.until(job, lambda now: now.set_state and now.set_state.rung == 1)
@@ -116,7 +116,7 @@ def test_the_retry_of_a_cancelled_sweep_repeats_no_step(lab: Lab) -> None:
     assert (lab.members(job), list(lab.folder.iterdir())) == ([], [])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_array_fails_with_one_member_and_its_retry_runs_only_that_one(lab: Lab) -> None:
     job = sweep(lab, 3, 20)
     lab.look()
@@ -128,20 +128,20 @@ def test_an_array_fails_with_one_member_and_its_retry_runs_only_that_one(lab: La
     assert (retry.state, [member.name for member in lab.members(retry)]) == (S.SUCCEEDED, ["a-1"])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_broken_script_does_not_run_ten_thousand_times(lab: Lab) -> None:
     job = lab.submit(command=["train", "1"], success={"steps": 2}, sweep={"parameters": {"Y": {"range": [1, 10_000]}}})
     assert "members failed, so it starts no more" in lab.until(job).message
     assert 20 <= len(lab.members(job)) < 40
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_one_healthy_member_keeps_a_sweep_alive_while_others_fail(lab: Lab) -> None:
     job = lab.submit(command=["train", "$N"], success={"steps": 2}, sweep={"parameters": {"N": [300, *[1] * 40]}})
     assert lab.until(job).message.startswith("40 of 41 members failed")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_member_that_was_cancelled_at_its_rung_is_not_promoted(lab: Lab) -> None:
     job = sweep(lab, 3, 20, parameters={"X": [5, 6, 7]}, max_parallel=1, **HALVING)
     lab.until(job, lambda now: now.set_state and now.set_state.started == 2)
@@ -149,7 +149,7 @@ def test_a_member_that_was_cancelled_at_its_rung_is_not_promoted(lab: Lab) -> No
     assert "X=6" in lab.until(job).message
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_retry_with_other_code_keeps_no_score(lab: Lab) -> None:
     job = lab.until(sweep(lab, 2, 20, **LOSS))
     retries = [lab.until(lab.submission.retry(job.id, changes=changes)[0]) for changes in ({"priority": 7}, {"env.DATA": "v2"})]
@@ -171,7 +171,7 @@ def test_a_loss_of_nan_spoils_an_older_score(lab: Lab, loss: float, score: float
     assert lab.measurements.read_score(job, "val") == (5, score)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_refused_deletion_deletes_no_member(lab: Lab) -> None:
     job = lab.until(sweep(lab, 3, 20, **LOSS))
     lab.submit(start_from={"job": "a-1"})
@@ -180,7 +180,7 @@ def test_a_refused_deletion_deletes_no_member(lab: Lab) -> None:
     assert (len(lab.members(job)), lab.get(job).deleting_at) == (3, None)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_best_member_stays_for_a_job_that_awaits_the_sweeps_output(lab: Lab) -> None:
     job = lab.submit(success={"steps": 20}, outputs={"model": "out"}, sweep={"parameters": {"X": [0, 1]}} | LOSS)
     reader = lab.submit(after=[{"job": job.id}], inputs={"base": {"job": job.id, "output": "model"}})
@@ -210,7 +210,7 @@ def test_it_waits_for_storage_and_says_so(lab: Lab, monkeypatch: pytest.MonkeyPa
     assert lab.until(job).state is S.SUCCEEDED
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_pass_reads_only_the_active_members(lab: Lab) -> None:
     job, statements = sweep(lab, 10_000, **HALVING), Counter[int]()
     lab.until(job, lambda now: now.set_state and now.set_state.started >= 12)
@@ -226,7 +226,7 @@ def test_an_accuracy_is_not_minimized_by_default() -> None:
     assert SweepMetric(name="val_acc", goal="minimize").goal == SweepMetric(name="access_time").goal
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_members_share_one_clock(lab: Lab) -> None:
     job = lab.until(sweep(lab, 9, 40), lambda now: now.set_state and now.set_state.started > 4)
     assert job.set_state is not None
@@ -239,14 +239,14 @@ def test_members_share_one_clock(lab: Lab) -> None:
     assert lab.loop._observer.observe(None).scheduler_config.sets_run_s == {job.id: job.set_state.run_s}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_restored_database_knows_the_folders_of_members(lab: Lab, tmp_path: Path) -> None:
     job = lab.until(sweep(lab, 2, 20))
     found = update_from_storage(lab.store, str(tmp_path), lab.lease.fence or 0)
     assert (len(lab.members(job)), found.unknown, found.missing) == (2, [], [])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_next_member_waits_for_no_timer(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orchestrator.loop.experiment_loop.BUSY_S", 3600)
     lab.loop = lab.reconciler(member_ended=lab.sets.hurry)

@@ -85,7 +85,7 @@ def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> Non
     assert f"resuming from the checkpoint of step {rests.best_step}" in [e.message for e in events]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("looks", range(14))
 def test_a_job_can_suspend_and_resume_at_any_moment(place: Place, looks: int) -> None:
     job = place.submit(command=["train", "30"], timeouts={"grace_s": 2})
@@ -99,7 +99,7 @@ def test_a_job_can_suspend_and_resume_at_any_moment(place: Place, looks: int) ->
     assert place.service.job(job.id).state is JobState.SUCCEEDED
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("looks", range(8))
 def test_resume_while_it_is_being_suspended_makes_no_second_group(place: Place, looks: int) -> None:
     job = place.submit(command=["train", "60"], timeouts={"grace_s": 4})

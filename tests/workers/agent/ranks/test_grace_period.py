@@ -98,7 +98,7 @@ for batch in torch.utils.data.DataLoader(Samples(), num_workers=2):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("does", "why"),
     [

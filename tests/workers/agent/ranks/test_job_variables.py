@@ -57,7 +57,7 @@ def test_a_value_from_the_users_shell_is_not_expanded_again(monkeypatch: pytest.
     assert spec_overrides.parse_changes(["env.PRICE", "secrets.PRICE"]) == {"env.PRICE": "$$A", "secrets.PRICE": "$A"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("per_rank", [False, True])
 def test_ranks_and_commands_get_the_expanded_values(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, per_rank: bool) -> None:
     monkeypatch.setenv("RAY_HIDDEN", "of the agent")

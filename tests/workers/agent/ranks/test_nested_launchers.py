@@ -78,7 +78,7 @@ run_rank_process(sys.argv[1:], os.environ)
 exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("tool", "ranks", "expected"),
     [
@@ -107,7 +107,7 @@ def test_the_error_of_a_tool_that_runs_as_it_is_has_no_cause_of_ours(tmp_path: P
     assert "BadCommand" not in logs
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("command", "strategy", "ranks", "expected"),
     [
@@ -232,7 +232,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("script", "command", "printed"),
     [

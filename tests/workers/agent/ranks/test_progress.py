@@ -73,7 +73,7 @@ main(globals()[name])
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_only_the_thread_that_trains_shows_progress(tmp_path: Path) -> None:
     names = PROGRESS + NO_PROGRESS
 

@@ -26,7 +26,7 @@ for _ in range(3):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("end", "code", "steps"),
     [

@@ -16,7 +16,7 @@ from keepstep.system.process_tree import list_descendants
 from tests.workers.local_ranks import Ranked, ranked
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ from orchestrator.core.model.states import JobState
 from orchestrator.services.jobs.experiments import ReportService
 from tests.orchestrator.core.experiments.conftest import Lab
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.exhaustive
 
 
 def test_a_sweep_from_its_limit_to_its_retry_and_deletion(store: SqlStore, tmp_path: Path) -> None:

@@ -137,7 +137,7 @@ def test_another_user_gets_no_fork_and_cannot_end_the_template(raylet: Raylet) -
     assert raylet.start().importer == template
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_forks_get_their_own_ids_and_the_newest_storage_settings(tmp_path: Path) -> None:
     program = f"""
 import os, pathlib, fsspec, ray, {worker_template.PRELOAD}

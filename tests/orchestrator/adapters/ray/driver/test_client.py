@@ -61,6 +61,7 @@ def answers(cluster: RayCluster) -> bool:
         return False
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("keys", [1, 100_000], ids=["a message that it has taken", "one that it takes only in part"])
 def test_a_stuck_driver_is_replaced(cluster: RayCluster, keys: int) -> None:
@@ -73,6 +74,7 @@ def test_a_stuck_driver_is_replaced(cluster: RayCluster, keys: int) -> None:
     assert cluster.problem is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limits", [["MAX_RSS_BYTES"], ["MIN_LIFE_S"], ["MAX_RSS_BYTES", "MIN_LIFE_S"]])
 def test_a_driver_must_go_if_it_is_both_large_and_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limits: list[str]) -> None:
     monkeypatch.setattr(client, "PROGRAM", ["-c", PROGRAM])
