@@ -18,7 +18,7 @@ READ_A_JOB = {
     "keepstep/frameworks/attributes/kinds.py",
     "keepstep/integrations/trainers/attribute_tracking.py",
     "keepstep/frameworks/attributes/values.py",
-    "keepstep/frameworks/jax/distributed.py",
+    "keepstep/common/exit_status.py",
     "keepstep/launcher/preload/import_order.py",
     "keepstep/command/import_scan.py",
     "keepstep/launcher/preload/side_effects.py",

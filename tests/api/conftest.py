@@ -7,6 +7,7 @@ import shutil
 import socket
 import threading
 from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, partial
@@ -117,11 +118,12 @@ class Running:
 
 
 class _Thread(uvicorn.Server):
-    """A server in a thread: signals belong to the main thread."""
+    """A server in a thread: signals belong to the main thread. It stops without the pauses that would cost each test 0.2 s."""
 
     def __init__(self, config: uvicorn.Config) -> None:
         super().__init__(config)
         self.up = threading.Event()
+        self.stop_request: Future[None] = Future()
 
     def run_here(self) -> None:
         asyncio.run(self.serve())
@@ -129,6 +131,18 @@ class _Thread(uvicorn.Server):
     async def startup(self, sockets: Any = None) -> None:
         await super().startup(sockets)
         self.up.set()
+
+    async def main_loop(self) -> None:
+        await self.on_tick(0)
+        await asyncio.wrap_future(self.stop_request)
+
+    async def shutdown(self, sockets: Any = None) -> None:
+        if self.server_state.tasks:
+            return await super().shutdown(sockets)
+        self.servers[0].close()
+        for connection in list(self.server_state.connections):
+            connection.shutdown()
+        return await self.lifespan.shutdown()
 
     @property
     def port(self) -> int:
@@ -191,7 +205,7 @@ def serving(folder: Path, upgraded: Path, cluster: Any, provider: OidcProvider |
         httpx.Client(base_url=address, headers=headers, trust_env=False, verify=False, timeout=30) as http,  # certificates load slowly
     ):
         yield Running(address, control, http, folder)
-    running.should_exit = True
+    running.stop_request.set_result(None)
     thread.join(20)
     store.close()
 

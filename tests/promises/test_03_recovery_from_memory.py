@@ -15,6 +15,17 @@ pytestmark = pytest.mark.cluster
 
 
 def test_a_killed_rank_resumes_from_memory_with_default_settings(cluster: Cluster) -> None:
+    job = cluster.submit(WALK)
+    job.wait_for_new_steps(15)
+    faults.kill_rank(job, 0)
+
+    assert job.finish() == train_bare(WALK)
+    assert job.steps().count(1) == 1
+    assert [incident["restored_from"] for incident in job.incidents()] == ["memory"]
+
+
+@pytest.mark.slow
+def test_a_killed_rank_of_ddp_is_blamed_and_both_resume_from_memory(cluster: Cluster) -> None:
     job = cluster.submit(DDP, **ON_TWO_NODES)
     job.wait_for_new_steps(15)
     faults.kill_rank(job, 1)
