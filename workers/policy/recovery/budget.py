@@ -20,6 +20,7 @@ from itertools import pairwise
 from typing import Literal, NamedTuple, Protocol
 
 from keepstep.protocol.protection import ProtectionLevel
+from keepstep.protocol.report import RankPhase
 from keepstep.reasons import Reason
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Failure, FailureClass, Outcome
@@ -281,6 +282,11 @@ def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal |
         )
     if at_this_step and not _is_other_exception(verdict, at_this_step[0]):
         return RestartRefusal(reason, "a second try got no further")
+    # A finished training may train again at each restart, so new steps prove nothing here.
+    blamed = group.report_of(verdict.rank)
+    is_repeated = bool(errors) and errors[-1].signature == shorten_signature(verdict.signature)
+    if is_repeated and blamed is not None and blamed.phase is RankPhase.DONE:
+        return RestartRefusal(reason, "it failed again after its training had finished")
     # After errors at three steps in a row, no start lives long enough to leave an older state to
     # go back to. So each restart would only skip the failing code.
     if {step - 2, step - 1} <= {failure.step for failure in errors}:

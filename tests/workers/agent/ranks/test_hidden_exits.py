@@ -18,10 +18,11 @@ pytestmark = pytest.mark.slow
 SCRIPT = """
 import contextlib, multiprocessing, os, sys, keepstep
 
-def train():
+def train(steps=1):
     run = keepstep.start("plain")
     run.restore(total=0)
-    run.step()
+    for _ in range(steps):
+        run.step()
 
 def train_unadapted():
     import torch
@@ -128,3 +129,9 @@ def test_a_restart_that_never_reaches_the_killed_training_fails(tmp_path: Path) 
     line = "(mkdir once && python train.py) | tee results"
     _, classes, _ = run_job(tmp_path, KILLED_ONCE, command=("bash", "-c", line), processes_per_node=1)
     assert classes[-1] is FailureClass.USER
+
+
+def test_an_error_after_a_training_with_a_timestamp_gets_only_one_more_try(tmp_path: Path) -> None:
+    line = "python train.py 'train(6)' --out $(date +%s%N); echo export >> results; false"
+    exports, _, _ = run_job(tmp_path, SCRIPT, command=("bash", "-c", line), processes_per_node=1, max_user_errors="auto")
+    assert len(exports) == 2
