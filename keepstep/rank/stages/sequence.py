@@ -81,8 +81,8 @@ GUESSED = (
 )
 AMBIGUOUS = (  # an incident shows 300 characters
     "restore: stage {number} of {job} had another command or place, so its state may belong to "
-    "another training. Keep both as they were, or submit a new job that reads the weights with "
-    f"keepstep.load. To allow such changes, name each stage with {NAME_VARIABLE} from the start"
+    "another training. Keep both as they were. To continue a job's only training anyway, use "
+    f"`start_from`. If it has several, name each with {NAME_VARIABLE} from the start"
 )
 TRAINS_AGAIN = (
     "Stage {number} ({label}) had finished at its step {steps}, "
@@ -602,7 +602,9 @@ class StageSequence:
             return False
         if len(keys) == 1 and not restore.is_retry:  # ``start_from`` names this very state
             return False
-        if self._was_finished(index, saved) or has_finished_in_parent(shm, saved, key.job):
+        # Only an unchanged shell script can have skipped its newest stage without the user knowing.
+        may_be_skipped = key.shell == saved.shell and has_finished_in_parent(shm, saved, key.job)
+        if may_be_skipped or self._was_finished(index, saved):
             return not may_take_finished(key, saved)
         return not may_take_newest(key, saved)
 
