@@ -34,9 +34,13 @@ def find_processes(cluster: Cluster, command_part: str) -> list[psutil.Process]:
 def list_node_processes(cluster: Cluster, job: Job, rank: int) -> set[psutil.Process]:
     """Return all processes of the node that runs a rank."""
     node = job.rank(rank)["node_name"]
-    (raylet,) = [process for process in find_processes(cluster, f"--node-name={node}") if process.name() == "raylet"]
-    roots = (raylet, psutil.Process(job.rank(rank)["pid"]).parent())
-    return {process for root in roots for process in (root, *root.children(recursive=True))}
+    # A fork of the raylet has its name until it becomes a worker.
+    raylets = [process for process in find_processes(cluster, f"--node-name={node}") if process.name() == "raylet"]
+    processes = {*raylets, psutil.Process(job.rank(rank)["pid"]).parent()}
+    for root in list(processes):
+        with suppress(psutil.NoSuchProcess):
+            processes.update(root.children(recursive=True))
+    return processes
 
 
 def send_signal(processes: Iterable[psutil.Process], number: signal.Signals) -> None:

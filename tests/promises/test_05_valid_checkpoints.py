@@ -77,7 +77,7 @@ def test_a_training_does_not_get_the_state_of_the_day_before(cluster: Cluster) -
 
 
 @pytest.mark.xfail(
-    raises=pytest.RaisesExc(AssertionError, match="reached 1.00"),
+    raises=pytest.RaisesExc(AssertionError, match="reached 2.00"),
     reason="a training that is killed after its last step counts as unfinished",
 )
 def test_nor_does_it_if_the_day_before_was_killed_after_its_last_step(cluster: Cluster) -> None:
@@ -87,7 +87,7 @@ def test_nor_does_it_if_the_day_before_was_killed_after_its_last_step(cluster: C
     faults.kill_rank(job, 0)
 
     job.wait_for_end()
-    assert "2026-03-02 reached 1.00" not in job.log()
+    assert "2026-03-02 reached 2.00" in job.log()
 
 
 def test_a_retry_that_skips_a_finished_day_is_refused(cluster: Cluster, tmp_path: Path) -> None:
