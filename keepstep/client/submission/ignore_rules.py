@@ -81,6 +81,8 @@ class IgnoreRules:
             parts = path.relative_to(file.folder).parts
             for pattern in (rule.pattern for rule in file.rules if rule.pattern.startswith("!")):
                 globs = pattern[1:].strip("/").split("/")
+                if "**" in globs:  # it stands for any number of folders
+                    globs = globs[: globs.index("**")] + ["*"] * (len(parts) + 1)
                 if len(globs) > len(parts) and all(map(fnmatchcase, parts, globs)):
                     return path.name != ".git"
         return False
@@ -122,6 +124,8 @@ class IgnoreRules:
             not _is_repository(folder) and any(map(_is_repository, folder.parents))
         )
         files_above = self._ignore_files(filename, folder.parent) if is_below_top else []
+        if filename == ".gitignore" and _is_repository(folder):
+            files_above = [*self._ignore_files(".git/info/exclude", folder), *files_above]
         name = Path(os.path.relpath(folder / filename, self._root)).as_posix()
         if not os.path.isfile(self._given_root / name):
             return files_above

@@ -28,7 +28,7 @@ _MISSING_MODULE = re.compile(r"No module named '?(\w+)(?![\w.])")
 # Of one incident, from its last line back; the reconciler checks them in every pass.
 MAX_PATHS = 100
 REMEDY = (
-    "to upload it, add a line with `!` and its path to .keepstepignore; "
+    "to upload it, add `!FILE` or `!FOLDER/**` to .keepstepignore; "
     "keep large data in shared storage"
 )
 

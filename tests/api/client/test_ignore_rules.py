@@ -72,7 +72,8 @@ def test_rules_from_above_count_in_a_subfolder(project: Path) -> None:
 
 @pytest.mark.parametrize("rule", ["scratch/", "scratch/job/*", "*"])
 def test_an_ignored_job_folder_goes_without_its_secrets(project: Path, rule: str) -> None:
-    create(project, "scratch/job/.env", "scratch/job/train.py")
+    create(project, "scratch/job/.env", "scratch/job/key", "scratch/job/train.py")
+    (project / ".git/info/exclude").write_text("key\n")
     (project / ".gitignore").write_text(f".env\n{rule}\n")
     assert uploaded(project / "scratch/job") == ["train.py"]
 
@@ -103,6 +104,7 @@ def test_an_inner_repository_chooses_its_own_files(repository: Path, is_submodul
         ("!data/**", ["data/b.bin", "data/deep/c.bin", "src/a.py"]),
         ("/*\n!/src/", ["src/a.py"]),
         ("*\n!src/\n!src/**", ["src/a.py"]),
+        ("!**/*.bin", ["data/b.bin", "data/deep/c.bin", "src/a.py"]),
         ("!.git/config", ["src/a.py"]),
     ],
 )
