@@ -176,9 +176,10 @@ async def _store_submitted_code(
     """
     spec = submitted.spec
     if submitted.code is not None:
-        if key is not None and await ADMISSION.run(
+        earlier = await ADMISSION.run(
             lambda: use_cases.submission.find_submitted(spec, key, fingerprint_spec(spec))
-        ):
+        )
+        if earlier is not None:
             return spec, key
         # Check the job first, so that a refused one stores no code.
         await ADMISSION.run(use_cases.validator.check_before_storing, spec, submitted.code.files)
