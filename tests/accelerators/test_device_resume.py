@@ -51,15 +51,17 @@ def test_a_new_rank_gets_its_own_device_and_random_numbers(simulated: Warm, shm:
 
 
 def test_state_moves_from_a_device_to_a_cpu_and_back(simulated: Warm, shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    simulated.run(shm, 1, f"{PROGRAMS}/device_draws.py", [0])
+    monkeypatch.setenv("KEEPSTEP_STAGE", "moves")  # this process has another command
+    simulated.run(shm, 1, f"{PROGRAMS}/device_draws.py", [0], KEEPSTEP_STAGE="moves")
     assert keepstep.load(store_checkpoint(shm, tmp_path, 1, 1)).read("state")["new"].tolist() == [1, 1]
     assert on_cpu("device_draws.py", shm, 1, monkeypatch)["state"]["given"].tolist() == [1] * 4
-    assert simulated.run(shm, 1, f"{PROGRAMS}/device_draws.py", [0], after(2))[0]["given="] == "sim:0 6"
+    assert simulated.run(shm, 1, f"{PROGRAMS}/device_draws.py", [0], after(2), KEEPSTEP_STAGE="moves")[0]["given="] == "sim:0 6"
 
 
 def test_attributes_come_back_on_the_device_or_on_a_cpu(simulated: Warm, shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py", [0])
-    (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py", [0], after(1))
+    monkeypatch.setenv("KEEPSTEP_STAGE", "moves")  # this process has another command
+    simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py", [0], KEEPSTEP_STAGE="moves")
+    (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py", [0], after(1), KEEPSTEP_STAGE="moves")
     assert rank == {"in_place=": "True", "found=": "sim:0 [2.0, 2.0] [('sim:0', 1.0), ('sim:0', 2.0)]", "metrics=": "[]"}
     callback = on_cpu("device_attributes.py", shm, 2, monkeypatch)["callback"]
     assert (callback.device.type, [one.tolist()[0] for one in callback.history]) == ("cpu", [1, 2, 4])
