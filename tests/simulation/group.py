@@ -247,7 +247,9 @@ class SimGroup:
             self.storage.commits[self.spec.job_id].pop(url, None)
 
     def publish(self, report: GroupReport, now: float) -> None:
-        if report.phase is GroupPhase.ENDED and (self.report.phase, self.report.ended_at) != (report.phase, report.ended_at):
+        # If a coordinator dies before it has saved the end, its successor ends the group again, and later.
+        is_same_end = self.report.phase is GroupPhase.ENDED and self.report.timesheet.settled == report.timesheet.settled
+        if report.phase is GroupPhase.ENDED and not is_same_end:
             self.over_at = now
             self._check("storage that is away costs no state", self.may_drop_state or AWAY not in (report.unsaved or ""))
             self._check("every recovery gets a verdict", all(each.verification for each in report.incidents if each.recovered_at))

@@ -201,11 +201,8 @@ def check_end(story: str, fault: str, moment: int) -> None:
     assert ended.state is not JobState.SUCCEEDED or all(each.recovered_at for each in incidents(run))
 
 
-OVERBILLED = pytest.mark.xfail(raises=pytest.RaisesExc(match="buckets add up"), reason="a fault during a cancel bills 3 s too much")
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("story", [pytest.param(name, marks=OVERBILLED) if name == "cancel" else name for name in STORIES])
+@pytest.mark.parametrize("story", STORIES)
 def test_one_fault_at_each_moment(story: str) -> None:
     """The faults take turns, so the stories together have each one."""
     first_fault = 7 * list(STORIES).index(story)
