@@ -7,8 +7,9 @@ import signal
 
 import pytest
 
+from tests.promises import faults
 from tests.promises.bare import train_bare
-from tests.promises.cluster import WALK, Cluster
+from tests.promises.cluster import DDP, LIMIT_S, WALK, Cluster
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -40,3 +41,18 @@ def test_a_job_recovers_from_a_killed_rank_while_the_server_is_dead(cluster: Clu
 
     assert job.finish() == train_bare(WALK)
     assert [incident["cause"] for incident in job.incidents()] == ["signal"]
+
+
+def test_a_spare_replaces_a_lost_node_while_the_server_is_dead(cluster: Cluster) -> None:
+    job = cluster.submit(DDP, framework="pytorch", resources={"nodes": 2, "spare_nodes": 1})
+    job.wait_until("it holds all three nodes", lambda: all(node["free_cpus"] < node["cpus"] for node in cluster.client.nodes()))
+    job.wait_for_new_steps(10)
+    node_processes = faults.list_node_processes(cluster, job, rank=1)
+    cluster.kill_server()
+    faults.kill_at_once(node_processes)
+    goal = job.steps()[-1] + 10
+    wait_for("it trains again", lambda: goal in job.steps(), LIMIT_S)
+    cluster.start_server()
+
+    assert job.finish() == train_bare(DDP, ranks=2)
+    assert [incident["restored_from"] for incident in job.incidents()] == ["peer"]

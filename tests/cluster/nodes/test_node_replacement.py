@@ -51,22 +51,6 @@ def test_a_free_node_takes_over_also_under_a_new_coordinator(server: Server) -> 
     job.assert_nothing_left()
 
 
-def test_a_spare_takes_over_without_the_server(server: Server) -> None:
-    job = moving(server, {"nodes": 2, "spare_nodes": 1})
-    wait_for("the spare has an agent", lambda: len(job.actors("Agent")) == 3)
-    lost, raylet = node_of(job, 1)["id"], raylet_of(job.pid(1))
-    server.kill()
-    kill(raylet)
-    try:
-        wait_for("a step of generation 1", lambda: ", 1, 1, [" in (job.home / "work" / "samples").read_text(), 120)
-    finally:
-        server.up()
-    assert_replaced(job, 1, lost)
-    wait_event(job, "NodesChanging", "was granted", 2)  # the next spare
-    finish(job)
-    job.assert_nothing_left()
-
-
 def test_a_size_with_which_the_script_fails_is_skipped(server: Server) -> None:
     job = moving(server, {"nodes": 3, "min_nodes": 1}, env={"ELASTIC": "1", "BAD_SIZE": "2"}, timeouts={"shrink_s": 0})
     order(server, "drain", node_of(job, 1)["name"])
