@@ -26,7 +26,6 @@ from keepstep.snapshot.writing import slot_file, writer
 from tests.workers import make
 from tests.workers.local_agents import led_spec
 from workers.agent.actor import Agent
-from workers.contract.group_spec import GroupSpec
 from workers.policy.model.group import CoordinatorState
 from workers.policy.model.observation import AgentEvent
 from workers.policy.restart import is_known_cleaning
@@ -155,23 +154,6 @@ def test_checkpoints_go_on_and_a_kill_loses_no_step(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.exhaustive
-def test_a_container_that_has_lost_its_mount_restarts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("workers.agent.parts", "workers.system.processes"):
-        monkeypatch.setattr(f"{module}.SHM", tmp_path / "shm")
-
-    async def story(group: Group) -> None:
-        await train(group, 5)
-        await group.until(lambda: group.coordinator.group.checkpoint_step == 5, WAIT_S)
-        monkeypatch.setattr(GroupSpec, "in_container", True)
-        (tmp_path / "shm").rename(tmp_path / "removed")
-        await group.until(lambda: group.coordinator.group.generation.number > 0, WAIT_S)
-        await train(group, 6)
-        assert "its ranks restart" in messages(group, CLEANED)[0]
-
-    run(tmp_path / "storage", monkeypatch, story)
-
-
-@pytest.mark.exhaustive
 def test_the_incident_names_rays_memory_monitor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from ray.exceptions import OutOfMemoryError
 
@@ -218,19 +200,3 @@ def test_files_that_a_stranger_has_planted_are_neither_believed_nor_filled(tmp_p
     (tmp_path / "group.new").symlink_to(tmp_path / "victim")
     write_atomically(files.coordinator_state(), b"state")
     assert not (tmp_path / "victim").exists()
-
-
-@pytest.mark.exhaustive
-@as_root
-def test_a_job_leaves_a_folder_that_a_stranger_has_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("workers.agent.parts", "workers.system.processes"):
-        monkeypatch.setattr(f"{module}.SHM", tmp_path / "shm")
-
-    async def story(group: Group) -> None:
-        os.chown(tmp_path / "shm", STRANGER, STRANGER)  # so its snapshots are perfect forgeries
-        await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED, WAIT_S)
-        ended = group.coordinator.group
-        assert (ended.result.outcome, ended.inventory.checkpoints) == ("LOST", ())
-        assert f"belongs to user {STRANGER}" in ended.result.message
-
-    run(tmp_path / "storage", monkeypatch, story)

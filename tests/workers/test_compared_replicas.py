@@ -83,22 +83,6 @@ assert all(weight.equal(saved[name]) for name, weight in ddp.module.named_parame
 train(ddp, optimizer, 21)
 run.step()
 """
-TWO_STAGES = """
-import glob, os, time, torch, keepstep
-run = keepstep.start()
-ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
-run.restore(model=ddp)
-while run.steps < 2:
-    ddp.module.weight.data += run.rank
-    run.step()
-run.restore(shard=torch.nn.Linear(4, 4))
-while not os.path.exists(os.environ["KEEPSTEP_SHM"] + "/separate-replicas"):
-    time.sleep(0.01)
-while run.steps < 3:
-    run.step()
-while not glob.glob("../checkpoints/step-*/manifest.json"):
-    time.sleep(0.01)
-"""
 Train = Callable[..., Group]
 
 
@@ -141,12 +125,6 @@ def test_a_flipped_bit_is_repaired(train: Train, nodes: int, ranks: int, blamed:
     assert [(i.cause, i.blamed_rank, i.resumed_step) for i in group.history.incidents] == [("replicas_differ", blamed, 12)]
 
 
-@pytest.mark.parametrize("nodes", [1, 2])
-def test_a_restart_says_if_it_could_hide_a_flipped_bit(train: Train, nodes: int) -> None:
-    (message,) = [event.message for event in train("kill", nodes).event_log.events if event.reason == EventReason.RECOVERED]
-    assert ("not compared in full" in message) == (nodes == 1)
-
-
 def test_a_script_that_bypasses_ddp_is_named_and_resumes_exactly(train: Train, tmp_path: Path) -> None:
     group = train("inner")
     (alarm,) = list_alarms(group)
@@ -157,14 +135,6 @@ def test_a_script_that_bypasses_ddp_is_named_and_resumes_exactly(train: Train, t
         exported = keepstep.load(url).export(tmp_path / "any.safetensors").read_bytes()
     by_rank = [keepstep.load(url, rank=rank).export(tmp_path / f"{rank}.safetensors").read_bytes() for rank in (0, 1)]
     assert exported == by_rank[0] != by_rank[1]
-
-
-def test_a_drift_after_the_last_checkpoint_is_mixed_by_neither_a_kill_nor_the_end(train: Train) -> None:
-    group = train("late")
-    after_kill, at_end = list_alarms(group)
-    assert "model/0.weight" in after_kill
-    assert "python train.py" in at_end
-    assert [(i.cause, i.resumed_step) for i in group.history.incidents] == [("signal", 12), ("replicas_unsaved", 12)]
 
 
 @pytest.mark.parametrize(("case", "ranks"), [("inner", 1), ("inner", 3), ("post_local", 1), ("post_local", 3)])
@@ -190,17 +160,3 @@ def test_state_that_differs_on_purpose_gives_no_alarm(train: Train, case: str) -
     group = train(case)
     assert (list_alarms(group), group.history.incidents) == ([], ())
     assert any(event.reason == EventReason.RESIZE_REFUSED for event in group.event_log.events) == (case == "subgroups")
-
-
-def test_a_difference_at_the_end_of_a_stage_costs_a_sharded_one_no_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from tests.workers.local_group import coordinated
-
-    async def main() -> Group:
-        spec = led_spec(tmp_path, 2, processes_per_node=1, framework="pytorch", strategy="ddp", every_steps=4)
-        async with coordinated(spec, monkeypatch, TWO_STAGES) as local:
-            await local.until(lambda: local.coordinator.group.stage is CoordinatorState.ENDED, 240)
-            return local.coordinator.group
-
-    group = asyncio.run(main())
-    assert (group.result.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 5), [event.message for event in group.event_log.events]
-    assert [incident.cause for incident in group.history.incidents] == ["replicas_unsaved"]

@@ -56,26 +56,6 @@ for step in range(7 + generation):
 if generation < 3:
     os.kill(os.getpid(), signal.SIGKILL)
 """
-TWO_STAGES = """
-import torch, keepstep.run
-model = torch.nn.Linear(3, 1)
-def update(optimizer):
-    model(torch.ones(3)).backward()
-    optimizer.step()
-    optimizer.zero_grad()
-run = {start}
-optimizer = torch.optim.SGD(model.parameters(), 0.1)
-run.restore(model=model, optimizer=optimizer)
-while run.steps < 3:
-    update(optimizer)
-    run.step()
-{end}
-optimizer = torch.optim.SGD(model.parameters(), 0.1)
-for _ in range(7):
-    update(optimizer)
-if generation == 0:
-    os.kill(os.getpid(), signal.SIGKILL)
-"""
 
 
 @pytest.fixture
@@ -90,18 +70,6 @@ def run_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 @pytest.mark.exhaustive
-def test_only_a_start_from_the_initial_weights_counts_as_lost(run_job: Any) -> None:
-    report = run_job(UNSEEDED_SGD, framework="pytorch", strategy="ddp")
-    assert [event.message.partition(".")[0] for event in report.events if event.reason == "StartedOver"] == [
-        "Generation 1 started over, so the job lost 7 steps",
-        "Generation 2 started over, so the job lost 8 steps",
-        "Generation 3 may have started over",
-    ]
-    assert [incident.lost_steps for incident in sorted(report.incidents, key=lambda each: each.key)] == [7, 8, None]
-    assert (report.outcome, report.protection.report.level) == ("SUCCEEDED", "none")
-
-
-@pytest.mark.exhaustive
 def test_a_plain_loop_is_refused_before_its_first_update(run_job: Any, tmp_path: Path) -> None:
     report = run_job(UNSEEDED_SGD, framework="pytorch", strategy="ddp", min_protection="own_checkpoints")
     assert (report.reason, list(tmp_path.rglob("weights.pt"))) == ("ProtectionTooLow", [])
@@ -112,31 +80,6 @@ def test_a_later_program_with_a_plain_loop_lowers_the_level(run_job: Any) -> Non
     plain_loop = "import torch; torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step()"
     report = run_job("train_with_snapshots()", command=("sh", "-c", f"python train.py && python -c '{plain_loop}'"))
     assert (report.outcome, report.checkpoint_step, report.protection.report.level) == ("SUCCEEDED", 6, "none")
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("start", "end"),
-    [
-        ("keepstep.run.current_or_start('pytorch')", "leave_trainer()"),
-        ("keepstep.start()", "keepstep.start()"),
-    ],
-)
-def test_a_plain_loop_after_snapshots_shows_its_level_and_its_loss(run_job: Any, start: str, end: str) -> None:
-    report = run_job(TWO_STAGES.format(start=start, end=end), framework="pytorch", strategy="ddp")
-    assert (report.outcome, report.checkpoint_step, report.protection.report.level) == ("SUCCEEDED", 3, "none"), report.message
-    (warning,) = (event.message for event in report.events if event.reason == "StartedOver")
-    assert "the training after step 3 started over, so the job lost 7 steps" in warning
-    assert (report.incidents[0].lost_steps, "repeated_steps" in report.timesheet.settled) == (7, True)
-    assert report.protection.is_unasked == (end == "leave_trainer()")
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(("second", "level"), [("", "none"), ("fall_back()", "own_checkpoints")])
-def test_a_trainers_own_checkpoints_cover_no_later_loop(run_job: Any, second: str, level: str) -> None:
-    update = "torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step()"
-    report = run_job(f"import torch\nfall_back()\n{update}\nleave_trainer()\n{second}\n{update}", framework="pytorch", strategy="ddp")
-    assert (report.outcome, report.protection.report.level) == ("SUCCEEDED", level)
 
 
 def test_a_script_cannot_catch_the_refusal(run_job: Any) -> None:

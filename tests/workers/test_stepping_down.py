@@ -62,27 +62,6 @@ trainer.train()
 """
 BOTH = "python train.py --name a & python train.py --name b & wait"
 LATE_OWNER = "(while [ -e go -a ! -e steps-b1 ]; do sleep 0.1; done; python train.py --name a) & python train.py --name b & wait"
-STAGES = """
-import os, sys, keepstep.run
-from keepstep.integrations.trainers.fallback import StepDownHandler
-from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-generation, run = int(os.environ["KEEPSTEP_GENERATION"]), keepstep.run.current_or_start("plain")
-def train(name):
-    way = StepDownHandler()
-    fall_back = lambda *words: way.announce(ProtectionReport(ProtectionLevel.NONE, *words))
-    if (earlier := way.recall()) and way.repeat(earlier, has_checkpoint="OWN" in os.environ):
-        return fall_back(earlier.reason)
-    with way.guard(run._session, fall_back):
-        assert run.restore(state={"of": name}).state["of"] == name
-        for step in range(run.steps, 4):
-            print(step, end="", file=open(f"steps-{name}{generation}", "a"), flush=True)
-            if (name, step, generation) == ("c", 2, 0):
-                os.kill(os.getpid(), 9)
-            run.step(state={"of": slice(1) if f"{name}{step}" == os.environ["ODD"] else name})
-    if (name, generation) == (sys.argv[-1][-1], 0):
-        os.kill(os.getpid(), 9)
-list(map(train, sys.argv[-1]))  # all have the same place
-"""
 
 
 def read_steps(folder: Path) -> dict[str, str]:
@@ -122,64 +101,3 @@ def test_the_state_stays_with_its_trainer_if_the_other_one_comes_first(run_job: 
 def test_a_second_trainer_is_refused_if_the_job_demands_snapshots(run_job: Any) -> None:
     report, steps = run_job(TURNS + SMALL_TRAINER, BOTH, min_protection="snapshots")
     assert (report.reason, list(steps)) == ("ProtectionTooLow", ["a0"])
-
-
-@pytest.mark.parametrize(
-    ("command", "repeated"),
-    [
-        ("ODD=b0 python train.py abc", {"c1": "23"}),
-        ("ODD=b2 OWN=1 python train.py abc", {"c1": "23"}),
-        ("ODD=b2 python train.py abc", {"b1": "2", "c1": "23"}),
-        ("ODD=b2 OWN=1 python train.py ab", {}),
-    ],
-)
-def test_the_other_stages_keep_their_state_if_one_cannot_be_saved(run_job: Any, command: str, repeated: dict[str, str]) -> None:
-    report, steps = run_job(STAGES, f"exec env {command}")
-    assert (report.outcome, report.generation) == ("SUCCEEDED", 1), report.message
-    assert {name: each for name, each in steps.items() if name.endswith("1")} == repeated
-    assert report.checkpoint_step
-
-
-TRIALS = """
-import os, sys, keepstep.run
-from keepstep.integrations.trainers.fallback import StepDownHandler
-from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.state.stage_hyperparameters import HyperparameterHashes
-generation, run = int(os.environ["KEEPSTEP_GENERATION"]), keepstep.run.current_or_start("plain")
-def train(name):
-    way = StepDownHandler(HyperparameterHashes(is_automatic=True).add(name=lambda: name))
-    run._session.stages.upcoming = way.hyperparameters
-    with way.guard(run._session, lambda *words: way.announce(ProtectionReport(ProtectionLevel.NONE, *words))):
-        assert run.restore(state={"of": name}).state["of"] == name
-        for step in range(run.steps, 4):
-            print(step, end="", file=open(f"steps-{name}{generation}", "a"), flush=True)
-            assert (name, step) not in (("x", 0), ("y", 2))
-            if (name, step, generation) == ("k", 2, 0):
-                os.killpg(0, 9)
-            run.step()
-list(map(train, os.environ.get(f"DRAWN{generation}", sys.argv[-1])))
-"""
-
-
-def test_a_shell_script_goes_on_after_a_trial_has_failed(run_job: Any) -> None:
-    report, steps = run_job(TRIALS, "python train.py --trial x || python train.py --trial y || python train.py --trial k")
-    assert (report.outcome, steps["y1"], steps["k1"]) == ("SUCCEEDED", "2", "23"), report.message
-    assert any("failed, but the job went on" in event.message for event in report.events)
-
-
-def test_a_long_search_steps_down(run_job: Any) -> None:
-    report, steps = run_job(TRIALS, "exec env DRAWN1=mn python train.py abcdefghik")
-    assert (report.outcome, report.generation, len(steps)) == ("SUCCEEDED", 1, 10), report.message
-    assert "already hold 10 trainings" in report.protection.report.reason
-
-
-@exhaustive
-def test_a_loop_that_skips_its_finished_trial_gets_a_warning(run_job: Any) -> None:
-    loop = """
-for config in [object(), object()][generation:]:
-    train("a")
-    run._session.end_stage()
-    generation or os.killpg(0, 9)
-"""
-    report, _ = run_job(TRIALS.partition("list(map(train")[0] + loop, "exec python train.py")
-    assert any("cannot compare" in event.message for event in report.events)

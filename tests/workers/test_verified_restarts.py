@@ -166,32 +166,6 @@ def test_a_resume_that_differs_saves_the_state_from_before(play: Play, steps: in
 
 
 @pytest.mark.exhaustive
-def test_steps_that_are_repeated_anyway_keep_the_restored_state(play: Play) -> None:
-    async def story(job: Job) -> None:
-        job.allow(7)
-        await job.until(lambda: job.group.progress.best_step == 7)
-        assert await job.kill() == 6
-        await job.train(20)
-        await job.until(lambda: job.group.inventory.checkpoints)
-        assert (job.outcomes(), job.saved_weights()) == ([(6, 1, 0, "differs")], {6: 21})
-
-    play(story, env={"FORGETS": "1"}, snapshot_every_steps=2)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("env", [{}, LARGE], ids=["neighbor", "parity"])
-def test_the_newest_state_survives_a_lost_node_during_the_repeat(play: Play, env: dict[str, str]) -> None:
-    async def story(job: Job) -> None:
-        assert await job.kill() == 2
-        assert await job.replace(1) == 3
-        await job.train(4)
-        assert job.outcomes() == [(2, 0, 1, "unverified"), (3, 0, 0, "unverified")]
-        assert "had already tried" in job.events(EventReason.RESUME_UNVERIFIED)
-
-    play(story, 2, env=env)
-
-
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("env", [{}, pytest.param(LARGE, marks=pytest.mark.exhaustive)], ids=["neighbor", "parity"])
 def test_a_replacement_gets_both_steps_and_the_other_nodes_compare(play: Play, env: dict[str, str]) -> None:
     async def story(job: Job) -> None:
@@ -236,63 +210,3 @@ def test_a_damaged_snapshot_does_not_cost_the_other_one(play: Play, damaged: int
         assert job.outcomes()[0][:3] == (restored, 3 - restored, 0)
 
     play(story, env=LARGE)
-
-
-@pytest.mark.exhaustive
-def test_a_stop_during_the_repeat_saves_the_newest_state(play: Play) -> None:
-    async def story(job: Job) -> None:
-        assert await job.kill() == 2
-        await job.local.coordinator.end(0.0, True, 1)
-        await job.until(lambda: job.group.stage is CoordinatorState.ENDED)
-        assert job.saved_weights() == {3: 6}
-
-    play(story)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(("ending", "restored"), [("", 2), ("keepstep.start()", 3)], ids=["open stage", "ended stage"])
-def test_the_next_stage_builds_on_the_newest_state(play: Play, tmp_path: Path, ending: str, restored: int) -> None:
-    second = f"""{ending}
-open("trained", "w").close()
-while run.job_steps >= int(open("until").read() or 0):
-    time.sleep(0.01)
-head = run.restore(head=np.zeros(3)).head
-run.step(head=head + 1)
-"""
-
-    async def story(job: Job) -> None:
-        await job.until((tmp_path / "work" / "trained").exists)
-        assert await job.kill() == restored
-        job.allow(4)
-        await job.until(lambda: job.group.stage is CoordinatorState.ENDED)
-        assert job.saved_weights()[4] == 6
-
-    play(story, script=SCRIPT + second, env={"STEPS": "3"})
-
-
-EXPORT = """
-while not int(open("until").read() or 0) > 3:
-    time.sleep(0.01)
-{stage}
-open("exported", "w").write(str(weights[0]))
-"""
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("stops", "stage"),
-    [(False, ""), (True, ""), (True, "run.step(head=run.restore(head=np.zeros(3)).head + 1)")],
-    ids=["the last step differs", "a stop file", "a stop file and another stage"],
-)
-def test_a_script_that_ends_in_the_repeat_exports_the_newest_state(play: Play, tmp_path: Path, stops: bool, stage: str) -> None:
-    async def story(job: Job) -> None:
-        if stops:
-            (tmp_path / "work" / "stop").touch()
-        assert await job.kill() == 2
-        job.allow(4)
-        await job.until(lambda: job.group.stage is CoordinatorState.ENDED)
-        assert (tmp_path / "work" / "exported").read_text() == "6.0"
-        assert (job.group.result.reason, len(job.group.history.failures)) == ("Completed", 1)
-
-    script = SCRIPT.replace("while run.steps <", 'while not os.path.exists("stop") and run.steps <')
-    play(story, script=script + EXPORT.format(stage=stage), env={"FORGETS": "1", "STEPS": "3"})

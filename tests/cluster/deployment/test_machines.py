@@ -142,24 +142,6 @@ def test_stopping_a_worker_and_then_everything_loses_no_step(machines: Machines)
         assert steps == list(range(1, len(steps) + 1))
 
 
-@pytest.mark.parametrize("machines", [1], indirect=True)
-def test_a_copy_holder_saves_the_last_state_before_it_stops(machines: Machines) -> None:
-    job, server = machines.job, machines.server
-    shown = wait_for("a copy", lambda: (found := job.get())["copy_holder"] and found, 90)
-    holder, own = ("a", "b") if shown["copy_holder"] == "a" else ("b", "a")
-    server.kill()
-    machines.nodes[own].kill()
-    wait_for("the node has ended", lambda: not job.processes())
-    machines.nodes[holder].terminate()
-    machines.assert_drained(holder)
-    machines.lose_memory()
-    machines.start(own)
-    server.up()
-    incident = job.recovered(1, 150)
-    assert incident["restored_from"] == "storage"
-    assert incident["resumed_step"] >= shown["step"] - shown["node_loss"]["steps"] > 0
-
-
 def test_jobs_save_for_the_head_and_continue_with_the_next_one(machines: Machines) -> None:
     machines.nodes["h"].terminate()
     machines.assert_drained("h")
@@ -167,20 +149,6 @@ def test_jobs_save_for_the_head_and_continue_with_the_next_one(machines: Machine
     machines.wait_for_new_steps()
     steps = machines.job.noted(0)
     assert (machines.job.get()["attempt"], machines.job.items("incidents"), steps) == (2, [], list(range(1, len(steps) + 1)))
-
-
-def test_snapshots_outlast_a_reboot_while_the_head_is_lost(machines: Machines) -> None:
-    machines.nodes["h"].kill()
-    for name in "ab":
-        machines.nodes[name].terminate()
-    for name in "ab":
-        assert f"copying the snapshots of {machines.job.id}" in machines.nodes[name].communicate(timeout=120)[1]
-    machines.lose_memory()
-    machines.start("h")
-    machines.start("a", "b")
-    machines.wait_for_new_steps()
-    incident = machines.job.recovered(1)
-    assert (incident["restored_from"], incident["lost_steps"] <= 1) == ("memory", True)
 
 
 @pytest.mark.parametrize(

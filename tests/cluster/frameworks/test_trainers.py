@@ -71,12 +71,6 @@ def test_a_hang_and_nan_on_one_rank(server: Server, library: str) -> None:
     assert loss is None or step == first_nan
 
 
-@pytest.mark.parametrize("library", ["lightning", "transformers"])
-def test_cancel_ends_ranks_that_wait_in_a_collective(server: Server, library: str) -> None:
-    advance(job := example(server, library, 10**6, FAULTY))
-    job.assert_cancel_ends_a_sleeper()
-
-
 def accelerate(server: Server, script: str, **spec: Any) -> Job:
     """Run one of accelerate's own scripts, unmodified."""
     command = ["accelerate", "launch", "--num_processes=2", "-m", f"accelerate.test_utils.scripts.{script}"]

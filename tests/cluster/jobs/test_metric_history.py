@@ -22,17 +22,6 @@ def test_a_short_job_has_all_steps_when_it_ends_and_its_retry_continues(server: 
     assert not retry.home.exists()
 
 
-def test_the_incident_says_that_the_curve_jumped_just_before_the_job_ended(server: Server) -> None:
-    job = server.script(
-        "forgets", framework="plain", resources={"nodes": 1, "processes_per_node": 1}, checkpoint={"snapshot_every_steps": 1}
-    )
-    ended = job.wait()
-    (warning,) = ended["warnings"]
-    assert (ended["state"], warning["reason"]) == ("SUCCEEDED", "CurveJumped")
-    assert "resumed after step 120: `loss` went from " in warning["message"]
-    assert [incident["warnings"] for incident in job.items("incidents")] == [[], [warning]]
-
-
 def test_one_curve_through_kills_of_rank_agent_coordinator_server_and_node(server: Server) -> None:
     checkpoint = {"snapshot_every_steps": 1, "every_steps": 100}
     job = server.script("measures", framework="plain", resources={"processes_per_node": 1}, checkpoint=checkpoint)

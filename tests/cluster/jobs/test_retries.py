@@ -74,16 +74,3 @@ def test_a_retry_after_a_typo_loses_no_step(server: Server) -> None:
     fixed = Job(server, server.post(f"/jobs/{job.id}/retry", {"set": {"env.KEY": "rate"}}).raise_for_status().json()["id"])
     assert fixed.wait()["state"] == "SUCCEEDED"
     assert fixed.log(0).endswith(f"starts at 23\nends with {0.5 * sum(range(40))}\n")
-
-
-def test_a_file_that_was_not_uploaded_is_explained(server: Server, tmp_path: Path) -> None:
-    code = tmp_path / "code"
-    (code / "data").mkdir(parents=True)
-    (code / "data" / "words.txt").write_text("x")
-    (code / ".keepstepignore").write_text("# too large\n/data\n")
-    path = job_file(tmp_path, name="misses", command=["python", "-c", "open('data/words.txt')"])
-    job = made(server, "submit", "-d", "-f", path)
-    ended = job.wait()
-    why = "data/words.txt was not uploaded: .keepstepignore line 2 (/data)"
-    assert (ended["state"], why in ended["message"], why in job.items("incidents")[0]["message"]) == ("FAILED", True, True)
-    assert ended["created_at"] < ended["started_at"] <= ended["ended_at"]

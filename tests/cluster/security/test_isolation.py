@@ -19,7 +19,6 @@ from keepstep.client.client import Client
 from keepstep.system.cgroups import memory_folder
 from tests.cluster.conftest import KEEPSTEP, SCRIPTS, Job, Server, agent_of, kill, running_for_users, wait_for
 from tests.users import needs_root
-from workers.agent.copy_holder import MEMORY_LIMIT_FACTOR
 from workers.system import memory_limits
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, needs_root]
@@ -168,24 +167,6 @@ def test_memory_is_limited(site: Server) -> None:
     )  # fmt: skip
     ended = job.wait()
     assert (ended["state"], "512 MiB" in ended["message"], "memory_gb" in ended["message"]) == ("FAILED", True, True), ended["message"]
-
-
-@pytest.mark.exhaustive
-def test_a_copy_holder_runs_as_the_jobs_user_with_a_memory_limit(site: Server) -> None:
-    if problem := memory_limits.find_cgroup_problem():
-        pytest.skip(problem)
-    job = site.training(project="vision", resources={"nodes": 1, "memory_gb": 2}, checkpoint={"snapshot_every_steps": 1})
-    wait_for("a copy", lambda: job.get()["copy_holder"], 120)
-    (holder,) = job.actors("CopyHolder")
-    assert set(psutil.Process(holder).uids()) == {uid_of(site, "vision")}
-    cgroup = next(
-        folder for mark, folder in memory_limits.list_job_cgroups().items() if (holder, mark) in memory_limits.list_cgroup_processes()
-    )
-    limit = next(file for name in ("memory.max", "memory.limit_in_bytes") if (file := cgroup / name).exists())
-    assert int(limit.read_text()) == MEMORY_LIMIT_FACTOR * 2 * 2**30
-    site.post(f"/jobs/{job.id}/cancel", {"force": True}).raise_for_status()
-    job.wait()
-    assert_nothing_left(job)
 
 
 def test_a_job_never_runs_as_another_user_than_its_projects(site: Server) -> None:

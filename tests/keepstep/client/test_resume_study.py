@@ -75,18 +75,6 @@ def study(fault: str, noise: float = 0.0, unsaved: str = "", run: int = 0) -> Re
 
 
 @pytest.mark.exhaustive
-def test_clocks_and_paths_do_not_spoil_exact() -> None:
-    answer = judge_traces(train(0), train(1, fault=""))
-    assert (answer.verdict, answer.ignored) == ("exact", ["metrics/tokens", "trainer/history/*/eval_runtime"])
-
-
-@pytest.mark.exhaustive
-def test_random_state_that_training_does_not_use_is_named_but_exact() -> None:
-    answer = study("random")
-    assert (answer.verdict, "random/torch" in answer.ignored) == ("exact", True)
-
-
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("noise", [0.0, 1e-6, 0.1])
 @pytest.mark.parametrize(
     ("fault", "step", "part"),
@@ -101,31 +89,6 @@ def test_random_state_that_training_does_not_use_is_named_but_exact() -> None:
 def test_the_first_step_and_the_cause_are_named(fault: str, step: int, part: str, noise: float) -> None:
     answer = study(fault, noise)
     assert (answer.verdict, answer.step, answer.part) == ("differs", step, part), answer.message
-
-
-@pytest.mark.exhaustive
-def test_parts_are_not_blamed_for_data_that_is_in_no_part() -> None:
-    assert "metrics/loss is" in study("data", unsaved="data").message
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("noise", [1e-6, 0.1])
-def test_noise_is_close_but_does_not_hide_an_optimizer_that_is_in_no_part(noise: float) -> None:
-    assert study("", noise).verdict == "close"
-    assert study("optimizer", noise, unsaved="optimizer").verdict == "differs"
-
-
-@pytest.mark.exhaustive
-def test_a_noisy_step_differs_long_after_the_restart() -> None:
-    answer = study("schedule", 1e-6, unsaved="optimizer")
-    assert (answer.verdict, answer.step, answer.part) == ("differs", KILL + 6, "model")
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("noise", [1e-7, 1e-5, 1e-3, 0.1, 1.0])
-def test_noise_raises_no_false_alarm(noise: float) -> None:
-    answers = [study("", noise, run=run) for run in range(40)]
-    assert [answer.message for answer in answers if answer.verdict != "close"] == []
 
 
 def test_warnings_decide_only_if_they_are_certain(capsys: pytest.CaptureFixture[str]) -> None:

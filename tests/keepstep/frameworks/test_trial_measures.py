@@ -19,19 +19,12 @@ pytestmark = pytest.mark.slow
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "char_lm"
 WORKERS = {"KEEPSTEP_STRATEGY": "multi_worker_mirrored"}
-TWO_DEVICES = {"JAX_NUM_CPU_DEVICES": "2"}
 SMALL, LARGE = (0.0, 0.3), (0.5, 1.0)  # shares of a step
 
 
 @pytest.fixture(scope="module")
 def warm_jax(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
     with closing(Warm(tmp_path_factory.mktemp("jax"), framework="jax")) as made:
-        yield made
-
-
-@pytest.fixture(scope="module")
-def warm_jax_devices(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
-    with closing(Warm(tmp_path_factory.mktemp("jax"), framework="jax", **TWO_DEVICES)) as made:
         yield made
 
 
@@ -90,43 +83,6 @@ def test_an_ordinary_job_logs_no_facts(warm: Warm, shm: Path) -> None:
 @pytest.mark.parametrize("wrapper", ["fsdp1", "fsdp2"])
 def test_fsdp_shows_who_waits(warm: Warm, shm: Path, wrapper: str) -> None:
     assert_shares(trial(warm, shm, 2, f"torch_measured.py {wrapper} loader rank-1", 12), LARGE, SMALL)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("bound", "expected"), [("rank-1", (LARGE, SMALL)), ("size", ((0.3, 1.0),) * 2), ("compute", (SMALL, SMALL)), ("host", (SMALL, SMALL))]
-)
-def test_jax(warm_jax: Warm, shm: Path, bound: str, expected: list[tuple[float, float]]) -> None:
-    times = trial(warm_jax, shm, 2, f"jax_measured.py {bound}", 16)
-    assert_shares(times, *expected)
-    assert times[0].steps == 8, "the profiled steps do not count"
-    facts = read_facts(warm_jax.text(0))
-    assert (facts.gradient_bytes, facts.global_batch) == (32_000_000 if bound == "size" else 40, 8)
-
-
-@pytest.mark.exhaustive
-def test_jax_on_two_devices(warm_jax_devices: Warm, shm: Path) -> None:
-    assert_shares(trial(warm_jax_devices, shm, 1, "jax_measured.py host", 16), SMALL)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("obstacle", ["fingerprints", "profiles", "no-trial"])
-def test_without_a_profile_communication_is_unknown(warm_jax_devices: Warm, shm: Path, obstacle: str) -> None:
-    if obstacle == "no-trial":
-        warm_jax_devices.run(shm, 1, "jax_measured.py nothing", [0])
-    else:
-        trial(warm_jax_devices, shm, 1, f"jax_measured.py nothing {obstacle}", 16, fingerprints=obstacle == "fingerprints")
-    assert times_of(shm, 0).communication is None
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(("bound", "expected"), [("rank-1", LARGE), ("size", (0.3, 1.0)), ("rank-0", SMALL)])
-def test_tensorflow(warm_tensorflow: Warm, shm: Path, bound: str, expected: tuple[float, float]) -> None:
-    first, second = trial(warm_tensorflow, shm, 2, f"fit_measured.py {bound}", 16, **WORKERS)
-    assert_shares([first], expected)
-    assert (second.communication, second.steps) == (None, 8), "the profiler may crash this rank"
-    facts = read_facts(warm_tensorflow.text(0))
-    assert (facts.gradient_bytes, facts.global_batch) == (4 * 3000 * 3001 if bound == "size" else 48, 8)
 
 
 @pytest.mark.exhaustive

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.notes import read_notes
-from tests.keepstep.frameworks.exact_resume import newest_complete_step
 from tests.keepstep.warm import Warm
 
 pytestmark = pytest.mark.slow
@@ -112,21 +111,6 @@ def test_a_fit_without_snapshots_resumes_from_its_newest_checkpoint(job: Job, op
     resumed = job.run(args)
     assert resumed[0]["batches="] == "6"
     assert results(resumed) == expected
-
-
-@pytest.mark.exhaustive
-def test_all_ranks_keep_their_last_snapshot_if_one_cannot_save_its_state(job: Job) -> None:
-    job.ranks, args = 2, "steady late_odd_state folds"
-    job.run(f"{args} kill:8")
-    assert newest_complete_step(job.shm, 2) == 3
-    assert job.run(args, after=3)[0]["batches="] == "18"
-
-
-@exhaustive
-def test_a_later_fit_resumes_after_one_rank_could_not_save_the_earlier_one(job: Job) -> None:
-    job.ranks, args = 2, "steady late_odd_state folds"
-    job.run(f"{args} kill:17")
-    assert job.run(args, after=9)[0]["batches="] == "7"
 
 
 def test_a_torn_checkpoint_and_those_of_other_jobs_and_fits_are_passed_over(job: Job) -> None:

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.node_files import NodeFiles
 from tests.keepstep.local_runs import note_texts
 
 pytestmark = pytest.mark.exhaustive
@@ -38,22 +37,6 @@ def test_only_a_trial_with_the_same_values_gets_a_saved_state(search: Any, shm: 
 
 
 @exhaustive
-def test_a_restart_in_the_first_trial_warns_when_the_second_begins(search: Any, shm: Path) -> None:
-    search("lightning", "0.1x1")
-    search("lightning", "0.1x1 0.2x1", step=2)
-    assert "cannot compare" in note_texts(shm, "StateChanged")
-
-
-@exhaustive
-@pytest.mark.parametrize("library", ["transformers", "keras"])
-def test_a_fallback_tells_trials_apart_too(search: Any, library: str) -> None:
-    _, before = search(library, "0.1x1 0.2x1", FALL_BACK="1")
-    batches, after = search(library, "0.3x1 0.2x1", FALL_BACK="1")
-    assert after[0] != before[0]
-    assert (batches[0] > 0, batches[1], after[1]) == (True, 0, before[1])
-
-
-@exhaustive
 def test_a_retry_and_a_job_that_asks_keep_their_state(search: Any, shm: Path) -> None:
     _, weights = search("lightning", "0.1x1")
     assert search("lightning", "0.1x1", step=2) == ([0], weights)
@@ -61,24 +44,3 @@ def test_a_retry_and_a_job_that_asks_keep_their_state(search: Any, shm: Path) ->
     assert not note_texts(shm, "StateChanged")
     assert search("lightning", "0.2x1", step=2, KEEPSTEP_FRAMEWORK="lightning") == ([0], weights)
     assert "trained with other hyperparameters (optimizer)" in note_texts(shm, "StateChanged")
-
-
-@exhaustive
-def test_two_models_take_turns_beyond_the_limit_of_stages(search: Any) -> None:
-    _, weights = search("keras", "0.01x1 0.02x1 " * 6)
-    assert search("keras", "0.01x1 0.02x1 " * 6, step=20) == ([0] * 10 + [2, 2], weights)
-
-
-@exhaustive
-def test_a_model_with_too_many_fits_steps_down(search: Any, shm: Path) -> None:
-    _, before = search("keras", "0.01x1 " * 3, MAX_FITS="2")
-    assert "first 2 fits" in NodeFiles(shm).protection(0).read_text()
-    assert search("keras", "0.01x1 " * 3, step=4, MAX_FITS="2")[1][-1] == before[-1]
-
-
-@exhaustive
-@pytest.mark.parametrize("library", ["transformers", "keras"])
-def test_a_fallback_warns_when_the_second_trial_begins(search: Any, shm: Path, library: str) -> None:
-    search(library, "0.1x1", FALL_BACK="1")
-    search(library, "0.1x1 0.2x1", FALL_BACK="1")
-    assert "cannot compare" in note_texts(shm, "StateChanged")

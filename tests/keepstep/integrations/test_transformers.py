@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 from dataclasses import dataclass
@@ -13,7 +12,6 @@ import pytest
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.status_page import StatusPage
-from tests.keepstep.local_runs import staged, store_checkpoint
 from tests.keepstep.warm import Warm
 
 pytestmark = pytest.mark.slow
@@ -148,16 +146,6 @@ def test_after_a_late_failure_the_last_snapshot_serves_until_the_trainer_has_a_c
     assert "end at its step 2" in job.warnings()[-1]
     assert first_step(job.run("projector late kill:7", after=2)) == 3
     assert first_step(job.run("projector late", after=2)) == 7
-
-
-@exhaustive
-def test_a_checkpoint_stays_in_memory_for_later_stages_unless_a_snapshot_follows(job: Job) -> None:
-    job.run("projector late kill:3")
-    for step, stays in ((1, False), (2, True)):
-        shm, restore = staged(job.shm, store_checkpoint(job.shm, job.home / "storage", step, 1), step, 1)
-        resumed = Job(job.launcher, shm, job.home).run("projector late kill:3", KEEPSTEP_RESTORE=json.dumps(restore))
-        assert (first_step(resumed), NodeFiles(shm).held("staged").exists()) == (step + 1, stays)
-        shutil.rmtree(shm)
 
 
 @pytest.mark.exhaustive

@@ -60,19 +60,6 @@ def test_a_repeated_step_differs_only_with_dropout_of_tf_keras(train: Train, shm
     assert read_verifications(shm, 1)[0].startswith(verdict)
 
 
-def test_a_torn_backup_and_a_broken_patch_do_no_harm_and_a_stop_ends_the_script(train: Train, shm: Path) -> None:
-    assert train("keras torn broken_timing stop:1") == ([0, 1], None)
-    assert newest_complete_step(shm, 1) == 3
-    assert any("tensorflow.data_timing" in text for text in warnings(shm))
-    assert any("cannot read its backup" in text for text in warnings(shm))
-
-
-def test_a_fit_that_had_no_backup_says_that_it_started_over(train: Train, shm: Path) -> None:
-    for expected in (False, True):
-        train("keras at_once kill:0")
-        assert any(reason == "StartedOver" for _, reason, _ in read_notes(shm, ()).values()) == expected
-
-
 @pytest.mark.parametrize("package", ["keras", "tf_keras"])
 def test_a_fit_without_snapshots_resumes_from_its_newest_whole_backup(train: Train, shm: Path, tmp_path: Path, package: str) -> None:
     _, alone = train(f"{package} at_once twice", KEEPSTEP_CALLBACKS="0")

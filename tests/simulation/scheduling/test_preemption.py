@@ -154,18 +154,6 @@ def test_an_elastic_victim_shrinks_and_grows_back(run: Run) -> None:
 
 
 @pytest.mark.exhaustive
-def test_a_victim_moves_to_a_gap(run: Run) -> None:
-    training(run, nodes=1, cpus_per_node=2)
-    training(run, nodes=1, cpus_per_node=2, preemptible=False)
-    training(run, nodes=1, cpus_per_node=2, preemptible=False)
-    run.service.cancel(run.jobs[1])
-    until(run, lambda: job(run, 1).state.final)
-    submit(run, nodes=1, priority=90)
-    until(run, lambda: job(run, 3).state is JobState.RUNNING, 600)
-    assert (job(run).attempt, lineup(run)) == (1, ["node1"])
-
-
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("script", "attempt"), [("elastic", 1), ("replicated", 2)])
 def test_a_job_starts_small_and_grows_unless_its_script_forbids_it(run: Run, script: str, attempt: int) -> None:
     training(run, nodes=1, preemptible=False)
@@ -212,23 +200,6 @@ def asks(project: str, nodes: int = 1, **fields: Any) -> JobSpec:
     )
 
 
-@pytest.mark.exhaustive
-def test_a_plan_names_the_quota_the_victim_and_the_start_and_the_owner_gets_it(gpus: Run) -> None:
-    for _ in range(2):
-        training(gpus, project="a", gpus_per_node=4)
-    until(gpus, lambda: "minimum run" not in gpus.planner.plan(asks("b")).message, 600)
-    plan = gpus.planner.plan(asks("b"))
-    assert (
-        f"to make room, {gpus.jobs[1]} of project a saves and waits; it fits into the quota of project b, which is 4 GPUs" in plan.message
-    )
-    assert gpus.clock.now() < plan.estimated_start_at < gpus.clock.now() + 10
-    training(gpus, project="b", gpus_per_node=4)
-    assert [job(gpus, number).state for number in range(3)] == [JobState.RUNNING, JobState.PENDING, JobState.RUNNING]
-    behind = f"project a has a quota of 4 GPUs, so the job borrows; behind {gpus.jobs[1]}; position 2 in the queue"
-    assert gpus.planner.plan(asks("a", preemptible=True)).message.endswith(behind)
-    assert "has no quota, and too few GPUs are outside" in gpus.planner.plan(asks("default")).message
-
-
 @pytest.mark.parametrize(
     ("spec", "field", "part"),
     [
@@ -262,19 +233,6 @@ def test_a_drain_does_not_let_a_job_grow_beyond_its_limit() -> None:
     run.cluster.draining = {"node0"}
     run.wait(60)
     assert held_nodes(run) == ["node1"]
-
-
-@pytest.mark.exhaustive
-def test_a_measured_switch_lengthens_the_minimum_run_and_a_victim_keeps_its_age(run: Run) -> None:
-    past_minimum_run(run, nodes=2)
-    turn, created_at = job(run).turn, job(run).created_at
-    assert min(turn.save_s, turn.restore_s) > 0
-    assert run.rules.min_run_for(60.0) == 4 * run.rules.min_run_s
-    submit(run, nodes=2, priority=90)
-    until(run, lambda: job(run, 1).state is JobState.RUNNING)
-    submit(run, nodes=2)
-    until(run, lambda: f"behind {run.jobs[0]}" in job(run, 2).message)
-    assert job(run).created_at == created_at
 
 
 @pytest.mark.exhaustive

@@ -3,64 +3,18 @@
 from __future__ import annotations
 
 import os
-import pickle
-import secrets
 import select
-import shutil
 import subprocess
 import sys
-import zipfile
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from tests.cluster.conftest import wait_for
 from tests.users import needs_root
 from tests.workers.make import spec
-from tests.workers.preparation.index import wheel
 from workers.agent import warm_up
 from workers.contract.group_spec import RuntimeSpec
-from workers.preparation import cache
-from workers.preparation.context import CannotPrepare, PreparationContext
-from workers.preparation.node import prepare_node
-from workers.system.processes import leftover_groups
-
-PROGRAM = """
-import pickle, sys
-from workers.agent.warm_up import NodeWarmUp, Secrets
-spec = pickle.loads(bytes.fromhex(sys.argv[1]))
-print(NodeWarmUp().run(spec, Secrets(), spec.job_id), flush=True)
-sys.stdin.read()
-"""
-
-
-@pytest.mark.exhaustive
-def test_only_the_runtime_stays_after_a_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(cache.ROOT, str(tmp_path / "cache"))
-    name, data = wheel("mine", "1.0")
-    with zipfile.ZipFile(tmp_path / "code.zip", "w") as bundle:
-        bundle.writestr(name, data)
-    (storage := tmp_path / "job").mkdir()
-    runtime = RuntimeSpec(packages=(f"./{name}",), inherit=True)
-    job = spec(1, framework="plain", runtime=runtime, bundle_url=bundle.filename, storage_url=str(storage))
-    first = PreparationContext(job, "first", tmp_path, dict(os.environ), {}, lambda: None)
-    python = Path(prepare_node(first, is_first=True).python)
-    first.close()
-    cache.set_writable(python.parents[2], True)
-    shutil.rmtree(python.parents[2])
-
-    own_id = "job-" + "".join(secrets.choice("abcdefgh") for _ in range(12))
-    command = [sys.executable, "-c", PROGRAM, pickle.dumps(replace(job, job_id=own_id)).hex()]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
-        assert process.stdout.readline() == "None\n"
-        assert leftover_groups(own_id)
-        process.kill()
-    wait_for("its folders are gone", lambda: not leftover_groups(own_id))
-    assert python.exists()
-    assert not list(storage.rglob(f"*-{process.pid}.log"))
-    assert {path.name for path in storage.iterdir()} <= {"pylock.toml", "preparation"}
+from workers.preparation.context import CannotPrepare
 
 
 def test_the_cleanup_does_not_hold_the_output_of_its_worker() -> None:

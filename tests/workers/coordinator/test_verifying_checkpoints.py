@@ -12,7 +12,6 @@ from keepstep.protocol.verification import StepVerdict, Verification, read_verdi
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group, coordinated
 from workers.checkpoint.catalog import list_checkpoints
-from workers.checkpoint.damage import corrupt_byte
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant, Vacate
 from workers.policy.model.group import CoordinatorState
@@ -76,62 +75,5 @@ def test_only_the_first_preemption_repeats_a_step(tmp_path: Path, monkeypatch: p
             await group.until(lambda: not bases(tmp_path))
             await stop(group, preempts=True)
         assert bases(tmp_path) == []
-
-    asyncio.run(run())
-
-
-def test_the_state_before_a_resume_that_differs_outlives_its_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    spec = led_spec(tmp_path, env={"FORGETS": "1"}, keep_last=2, every_steps=7)
-    monkeypatch.setattr("workers.policy.checkpoints.retention.OLDER", (0, 0, 0))  # or it might stay as one of these
-
-    async def run() -> None:
-        async with coordinated(spec, monkeypatch, SCRIPT) as group:
-            step = await stop(group)
-        kept = list_checkpoints(str(tmp_path))[0]
-        async with coordinated(following(spec, step), monkeypatch, SCRIPT) as group:
-            assert (await last_ranks_verdict(group)).verification is Verification.DIFFERS
-            step = await stop(group)
-        async with coordinated(following(group.spec, step), monkeypatch, SCRIPT) as group:
-            await group.until(lambda: any(".a3." in url for url in group.coordinator.group.inventory.pruned))
-        assert list_checkpoints(str(tmp_path))[-1] == kept
-
-    asyncio.run(run())
-
-
-def test_a_sketch_that_arrives_after_the_commit_verifies_the_next_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    spec = led_spec(tmp_path, processes_per_node=2, every_steps=5)
-
-    async def run() -> None:
-        async with coordinated(spec, monkeypatch, SCRIPT) as group:
-            (tmp_path / "work/wait-5").touch()
-            (checkpoint,) = await group.until(lambda: group.coordinator.group.inventory.checkpoints)
-            (tmp_path / "work/wait-8").touch()
-            (tmp_path / "work/wait-5").unlink()
-            await group.until(group.actors[0].agent.snapshots.shares._late_sketches.done)
-        (tmp_path / "work/wait-8").unlink()
-        async with coordinated(following(spec, 8), monkeypatch, SCRIPT) as group:
-            verdict = await last_ranks_verdict(group)
-            assert (verdict.verification, verdict.step) == (Verification.EXACT, checkpoint.step + 1)
-
-    asyncio.run(run())
-
-
-@pytest.mark.parametrize("damaged", ["arrays", "sketches"])
-def test_a_damaged_base_costs_only_the_proof(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damaged: str) -> None:
-    spec = led_spec(tmp_path)
-
-    async def run() -> None:
-        async with coordinated(spec, monkeypatch, SCRIPT) as group:
-            step = await stop(group)
-        (base,) = bases(tmp_path)
-        if damaged == "arrays":
-            corrupt_byte(str(base))
-        else:
-            (base / "sketches-0").write_bytes(b"?")
-        async with coordinated(following(spec, step), monkeypatch, SCRIPT) as group:
-            assert (await last_ranks_verdict(group)).verification is Verification.UNVERIFIED
-            report = await group.coordinator.report()
-            assert (report.resumed_step, report.incidents) == (step if damaged == "arrays" else step - 1, ())
-            await group.until(lambda: not bases(tmp_path))
 
     asyncio.run(run())

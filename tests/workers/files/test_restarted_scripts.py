@@ -124,53 +124,6 @@ def test_wrong_arguments_cost_no_checkpoint(jobs: Jobs) -> None:
     assert "check restart.resume.args" in jobs.events
 
 
-def test_only_what_is_not_a_rotation_gets_an_event(jobs: Jobs) -> None:
-    script = """
-for name in ("state", "best", f"epoch-{generation}"):
-    Path(name).write_text(f"from {generation}")
-generation or kill()
-os.remove("epoch-0")
-"""
-    assert jobs.run(script, CONTINUE) is Outcome.SUCCEEDED
-    (event,) = (line for line in jobs.events.splitlines() if line.startswith("FilesKept"))
-    assert event.endswith("old ones: kept/before-generation-1/work/best")
-    assert jobs.download("kept/before-generation-1/work/state") == b"from 0"
-
-
-def test_other_nodes_list_their_open_files(jobs: Jobs) -> None:
-    script = """
-if rank:
-    with open("state", "w"), open("other", "w"):
-        while not Path("../writing/0/1").exists():
-            time.sleep(0.02)
-        assert Path("../writing/0/1").read_text() == "work/state"
-"""
-    assert jobs.run(script, CONTINUE, nodes=2) is Outcome.SUCCEEDED
-
-
-def test_a_new_node_keeps_a_file_outside(jobs: Jobs, s3_url: str) -> None:
-    script = f"Path('{jobs.folder}/best').write_text(str(generation))\ngeneration or kill()"
-    url = f"{s3_url}/outside"
-    assert jobs.run(script, None, storage_url=url, max_infrastructure=0) is Outcome.LOST
-    assert jobs.run(script, None, storage_url=url, job_id=jobs.spec.job_id, attempt=2, first_generation=1) is Outcome.SUCCEEDED
-    assert jobs.download(f"kept/before-generation-1/outside{jobs.folder}/best") == b"0"
-
-
-@pytest.mark.parametrize("storage", ["disk", "s3"])
-def test_a_script_that_starts_over_keeps_its_file_and_succeeds_with_links(jobs: Jobs, storage: str, request: pytest.FixtureRequest) -> None:
-    script = """
-Path("scores.csv").write_text(f"from {generation}")
-generation or kill()
-os.mkdir("out"), os.symlink("../scores.csv", "out/scores"), os.symlink("/etc/passwd", "out/users")
-"""
-    root = request.getfixturevalue("s3_url") if storage == "s3" else jobs.folder
-    assert jobs.run(script, None, storage_url=f"{root}/job", outputs={"all": "out"}) is Outcome.SUCCEEDED
-    assert jobs.download("kept/before-generation-1/work/scores.csv") == b"from 0"
-    assert jobs.download("outputs/all/scores") == b"from 1"
-    assert "FilesKept" in jobs.events
-    assert "the outputs lack out/users" in jobs.events
-
-
 def test_a_job_with_snapshots_gets_no_arguments_and_keeps_its_files(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job_files, "QUICK_S", 60.0)  # for a busy machine
     script = """

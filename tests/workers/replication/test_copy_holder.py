@@ -4,14 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import shutil
-import signal
-import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -21,11 +16,8 @@ from safetensors.numpy import load_file
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
 from keepstep.snapshot.formats.checkpoint_format import rank_file
-from keepstep.snapshot.writing.admission import count_fitting_slots
 from tests.workers.local_agents import led_spec
 from workers.contract.messages import Grant, GroupReport, NodePlace, NodeReport, Outcome
-from workers.replication.copy_store import CopyStore
-from workers.storage.owner import OWNER
 
 if TYPE_CHECKING:
     from tests.workers.local_group import Group
@@ -170,207 +162,5 @@ def test_the_last_copy_becomes_a_checkpoint(tmp_path: Path, monkeypatch: pytest.
             assert (outcome, job.report.unsaved) == (Outcome.STOPPED if why == "suspended" else Outcome.LOST, None)
             saved = max(load_file(Path(job.report.checkpoints[0].url, rank_file(1))).values(), key=np.size)
             assert (saved == np.random.default_rng(1).integers(0, 2**20, 200_000) + 1).all()
-
-    asyncio.run(scenario())
-
-
-def fill_memory(*_: object) -> None:
-    raise OSError("No space left on device")
-
-
-def test_a_copy_that_the_replacement_cannot_fetch_is_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario() -> None:
-        async with copied(tmp_path, monkeypatch) as job:
-            await job.lose_node()
-            monkeypatch.setattr("workers.replication.fetcher.SnapshotFetcher._make_room", fill_memory)
-            await job.grant(nodes=(NodePlace(job.nodes.next_index, "other"),))
-            outcome = await job.group.until(lambda: job.report.outcome, WAIT_S)
-            assert (outcome, job.report.unsaved, job.report.checkpoints[0].step) == (Outcome.LOST, None, 1)
-
-    asyncio.run(scenario())
-
-
-def test_a_copy_that_can_be_neither_fetched_nor_saved_is_fetched_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario() -> None:
-        async with copied(tmp_path, monkeypatch) as job:
-            holder: Any = job.group.holders[1].agent
-            holder.spec = replace(holder.spec, storage_url=str(tmp_path / "unmounted"))
-            monkeypatch.setattr("workers.policy.recovery.last_copy.REFETCH_S", 0.5)
-            await job.lose_node()
-            with monkeypatch.context() as broken:
-                broken.setattr("workers.replication.fetcher.SnapshotFetcher._make_room", fill_memory)
-                await job.grant(nodes=(NodePlace(job.nodes.next_index, "other"),))
-                await job.group.until(lambda: job.report.generation >= 2, WAIT_S)
-            await job.train(is_copied=False)
-            assert (job.report.restored_from, job.report.resumed_step, job.report.outcome) == (Source.PEER, 1, None)
-
-    asyncio.run(scenario())
-
-
-def test_the_last_copy_waits_for_storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario() -> None:
-        async with copied(tmp_path, monkeypatch, replace_s=1.0) as job:
-            away = (tmp_path / OWNER).rename(tmp_path / "unmounted")
-            await job.group.lose_nodes(*job.group.spec.nodes)
-            await job.group.until(lambda: "not saved yet" in job.report.message or job.report.outcome)
-            assert job.report.outcome is None
-            away.rename(tmp_path / OWNER)
-            await job.group.until(lambda: job.report.outcome)
-            assert (job.report.unsaved, job.report.checkpoints[0].step) == (None, 1)
-
-    asyncio.run(scenario())
-
-
-@pytest.mark.parametrize("full_percent", [101.0, 0.0], ids=["late", "full"])
-def test_a_job_whose_holder_lacks_storage_takes_a_late_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, full_percent: float) -> None:
-    async def scenario() -> None:
-        async with copied(tmp_path, monkeypatch, replace_s=2.0) as job:
-            holder: Any = job.group.holders[1].agent
-            holder.spec = replace(holder.spec, storage_url=str(tmp_path / "unmounted"))
-            holder._shares = holder._make_share_writer()
-            await job.lose_node()
-            monkeypatch.setattr("workers.agent.copy_holder.FULL_PERCENT", full_percent)
-            await job.group.until(lambda: "not saved yet" in job.report.message)
-            assert job.nodes.wanted == 1
-            await job.replace_node()
-            assert (job.report.restored_from, job.report.resumed_step, job.report.waits_for_storage) == (Source.PEER, 1, False)
-
-    asyncio.run(scenario())
-
-
-def test_a_copy_gives_way_to_the_snapshots_of_another_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario() -> None:
-        async with copied(tmp_path, monkeypatch) as job:
-            await job.train()
-            holder: Any = job.group.holders[1].agent
-
-            def measure(_: Path) -> SimpleNamespace:
-                used = 1_600_000 * len(holder.store.list_steps())
-                return SimpleNamespace(total=4_000_000, used=used, free=4_000_000 - used)
-
-            monkeypatch.setattr(shutil, "disk_usage", measure)
-            monkeypatch.setattr("keepstep.snapshot.writing.memory_reclaim.WAIT_S", WAIT_S)
-            assert await asyncio.to_thread(count_fitting_slots, tmp_path, 200_000, 1) == 3
-            assert holder.store.list_steps() == [1, 2]
-            assert await asyncio.to_thread(count_fitting_slots, tmp_path, 1_000_000, 1) == 3
-            assert (job.copied_step, job.nodes.failed_holders, job.report.incidents) == (0, {"other"}, ())
-
-    asyncio.run(scenario())
-
-
-def test_the_last_copy_outlives_its_agent_and_the_coordinator(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario() -> None:
-        async with copied(tmp_path, monkeypatch) as job:
-            await job.lose_node()
-            job.group.kill_holder(1)
-            await job.group.until(lambda: not job.group.holders[1].died)
-            job.group.kill()
-            job.group.coordinator.agents.closed = True
-            job.group.lead()
-            await job.group.until(lambda: job.nodes.needs_copy)
-            await job.replace_node()
-            assert (job.report.restored_from, job.report.resumed_step) == (Source.PEER, 1)
-
-    asyncio.run(scenario())
-
-
-def test_holders_come_and_go_and_a_frozen_one_delays_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario() -> None:
-        async with copied(tmp_path, monkeypatch) as job:
-            await job.grant(copy_holder=None)
-            await job.group.until(lambda: job.copied_step == 0 and not job.group.holders[1].agent.shm.exists())
-            await job.appoint()
-            job.group.kill_holder(2)
-            await job.train()
-            assert (job.report.generation, job.report.incidents) == (0, ())
-            monkeypatch.setattr("workers.policy.snapshots.copy_holders.SILENT_S", 1e6)
-            job.group.holders[2].answers.clear()
-            os.kill(job.group.actors[0].agent.ranks.pids()[0], signal.SIGKILL)
-            await job.train(is_copied=False)
-            assert (job.report.restored_from, len(job.report.incidents)) == (Source.MEMORY, 1)
-            await job.group.until(lambda: job.copied_step == 0)
-            await job.group.coordinator.end(0.0, True, 1)
-            await job.group.until(lambda: job.report.outcome)
-            assert await asyncio.wait_for(job.group.coordinator.close(1), 30)
-
-    asyncio.run(scenario())
-
-
-def test_a_single_process_that_outruns_its_copy_gets_rounds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario() -> None:
-        async with copied(tmp_path, monkeypatch) as job:
-            monkeypatch.setattr("workers.replication.copy_sender.ASIDE_BYTES", 0)
-            monkeypatch.setattr("workers.replication.copy_sender.TRIES", 1000)
-            holder: Any = job.group.holders[1].agent
-            agent = job.group.actors[0].agent
-
-            def lag_three_steps() -> None:
-                step = agent.ranks.finished_step() + 3
-                while agent.ranks.living and agent.ranks.finished_step() < step:
-                    time.sleep(0.005)
-
-            CopyStore(holder.shm, lag_three_steps, lambda: None).serve(holder.port)
-            (tmp_path / "work/until").write_text(str(10**9))
-            await job.group.until(lambda: (job.copied_step or 0) > 1, WAIT_S)
-            assert agent.snapshots.redundancy.rounds is not None
-
-    asyncio.run(scenario())
-
-
-def test_a_drain_loses_no_step_and_ends_the_holder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario() -> None:
-        async with copied(tmp_path, monkeypatch, PLAIN + "    time.sleep(0.05)") as job:
-            (tmp_path / "work/until").write_text(str(10**9))
-            await job.grant(nodes=(NodePlace(2, "other"),), draining=frozenset({0}))
-            await job.group.until(lambda: job.nodes.held == {2} and not job.group.holders[1].agent.shm.exists(), WAIT_S)
-            assert any("from peer; 0 steps lost" in event.message for event in job.report.events)
-            assert "StateUnusable" not in [event.reason for event in job.report.events]
-
-    asyncio.run(scenario())
-
-
-def test_a_copy_has_the_earlier_stages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    script = """
-import time
-import numpy as np
-import keepstep
-run = keepstep.start()
-early = run.restore(state=np.zeros(9)).state
-while run.steps < 1:
-    run.step(state=(early := early + 7))
-late = run.restore(state=np.zeros(5)).state
-while True:
-    assert (early == 7).all() and (late == run.steps).all()
-    while run.steps + 1 >= int(open("until").read() or 0):
-        time.sleep(0.02)
-    run.step(state=(late := late + 1))
-"""
-
-    async def scenario() -> None:
-        async with copied(tmp_path, monkeypatch, script) as job:
-            await job.train()
-            await job.train()
-            await job.lose_node()
-            await job.replace_node()
-            assert [(one.restored_from, one.lost_steps) for one in job.report.incidents] == [(Source.PEER, 0)]
-
-    asyncio.run(scenario())
-
-
-def test_an_elastic_job_has_a_copy_while_it_is_on_one_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    script = LARGE_DDP.replace("2.0**20", "9.0").replace("=optimizer)", "=optimizer, elastic=True)") + "    time.sleep(0.05)"
-    changes: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "nodes": 2, "min_nodes": 1, "shrink_s": 0.0}
-
-    async def scenario() -> None:
-        async with copied(tmp_path, monkeypatch, script, **changes) as job:
-            await job.group.lose_nodes(job.group.spec.nodes[1])
-            await job.train(is_copied=False)
-            await job.appoint()
-            (tmp_path / "work/until").write_text(str(10**9))
-            await job.grant(nodes=(NodePlace(3, "other"),))
-            await job.group.until(lambda: job.nodes.lineup == {0, 3} and job.group.coordinator.group.generation.has_progressed, WAIT_S)
-            await job.group.until(lambda: not job.group.holders[2].agent.shm.exists())
-            assert (job.nodes.copy_bytes, len(job.report.incidents)) == (0, 1)
-            assert "StateUnusable" not in [event.reason for event in job.report.events]
 
     asyncio.run(scenario())

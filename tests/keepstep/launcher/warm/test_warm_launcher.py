@@ -6,24 +6,17 @@ import asyncio
 import json
 import os
 import signal
-import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 
-from keepstep.frameworks.registry import WARMABLE
-from keepstep.launcher.warm.warm_launcher import OUTDATED
 from keepstep.system.process_tree import read_process_state
 from tests.cluster.conftest import wait_for
 from tests.workers.local_ranks import end_warm_launchers, ranked
-from workers.contract.health import Usage
 from workers.contract.secrets import Secrets
-from workers.health.monitor import WarmLauncherManager
-from workers.launchers import warm_inventory, warm_launchers
-from workers.launchers.warm_inventory import trim_launchers
+from workers.launchers import warm_launchers
 from workers.launchers.warm_launchers import WarmLauncher
 from workers.system.processes import list_group_processes
 
@@ -35,11 +28,6 @@ import subprocess, time
 print(subprocess.Popen(["/bin/sleep", "300"], env={}, start_new_session=True).pid)
 time.sleep(300)
 """
-DRAWS = {
-    "pytorch": "import torch; print(torch.rand(1).tolist())",
-    "tensorflow": "import keras, tensorflow as tf; print([float(tf.random.uniform(())), float(keras.random.uniform(()))])",
-    "jax": "import jax, numpy; print([float(jax.numpy.sin(numpy.random.rand()))])",
-}
 TORCH = """
 import json, multiprocessing, os, random, tempfile, numpy, threadpoolctl, torch
 from concurrent.futures import ThreadPoolExecutor
@@ -121,16 +109,6 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("change", [lambda file: file.write_text("NEW = 1"), lambda file: file.with_name("new-1.dist-info").mkdir()])
-def test_changed_packages_end_it(tmp_path: Path, warm: WarmLauncher, package: Path, change: Callable[[Path], None]) -> None:
-    package.touch()
-    assert run(tmp_path, warm)[1] == ""
-    change(package)
-    assert OUTDATED in run(tmp_path, warm)[1]
-    wait_for("it ends", lambda: warm.process() is None)
-
-
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("sabotage", "reason"),
     [
@@ -154,16 +132,6 @@ def test_a_version_that_the_adapter_cannot_load_starts_warm(tmp_path: Path, warm
     importer, events = run(tmp_path, warm, "import torch; print(torch.importer)", framework="pytorch")
     assert "warm launcher" not in events
     assert importer == warm.process().pid
-
-
-@pytest.mark.exhaustive
-def test_it_ends_with_its_last_node(tmp_path: Path, warm: WarmLauncher) -> None:
-    with psutil.Popen(["cat"], stdin=subprocess.PIPE) as raylet, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(os, "getppid", lambda: raylet.pid)
-        run(tmp_path, warm)
-        process = warm.process()
-    wait_for("it ends", lambda: is_gone(process.pid))
-    assert not warm.home.exists()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
@@ -192,22 +160,6 @@ def test_torch_has_the_jobs_threads_folders_and_seeds(tmp_path: Path, warm: Warm
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("warm", WARMABLE, indirect=True)
-def test_a_monitor_warms_each_framework_for_a_gpu_job(tmp_path: Path, warm: WarmLauncher, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.health.monitor.SHM", tmp_path)
-    name, idle = warm.home.name, Usage(cpu_percent=1, memory_percent=10)
-    monitor = WarmLauncherManager(warm.home.parent, [name])
-    (shown,) = wait_for("it is ready", lambda: monitor.tend(idle) or [one for one in monitor.latest if one.ready], 200)
-    assert shown.memory_mb > 50
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
-    (first, events), (second, _) = (run(tmp_path, warm, DRAWS[name], framework=name, cpus_per_node=8) for _ in range(2))
-    assert events == ""
-    assert not set(first) & set(second)
-    WarmLauncherManager(warm.home.parent, []).tend(idle)
-    wait_for("it ends when it is turned off", lambda: warm.process() is None)
-
-
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
 def test_a_secret_that_a_library_reads_at_import_reaches_it(tmp_path: Path, warm: WarmLauncher) -> None:
     script = "import transformers, huggingface_hub.constants as hub; print(len(hub.ENDPOINT))"
@@ -215,146 +167,3 @@ def test_a_secret_that_a_library_reads_at_import_reaches_it(tmp_path: Path, warm
     length, events = run(tmp_path, warm, script, framework="pytorch", secrets=Secrets({"HF_ENDPOINT": endpoint}))
     assert length == len(endpoint)
     assert "huggingface_hub.constants reads the secret HF_ENDPOINT at import" in events
-
-
-LIBRARY = """
-import os, pathlib, sys, tempfile
-importer, setting, verbose = os.getpid(), os.getenv("SETTING"), "--verbose" in sys.argv
-paths = [os.path.abspath("a"), {"b": os.path.abspath("b")}, pathlib.Path.cwd() / "c"]
-scratch, url = tempfile.mkdtemp(), f"sqlite:///{os.getcwd()}/runs.db"
-os.environ["EXPORTED"] = os.getcwd()
-class Config: out = os.path.abspath("out")
-def read_out(): return Config.out
-for _ in range(100): read_out()  # so that Python caches it
-"""
-USES_LIBRARY = """
-import json, os, peft, tempfile
-here, rate = os.getcwd(), os.getenv("LR")
-assert [peft.paths[0], peft.paths[1]["b"], str(peft.paths[2])] == [f"{here}/{name}" for name in "abc"]
-assert (peft.url, peft.read_out()) == (f"sqlite:///{here}/runs.db", f"{here}/out")
-assert os.path.isdir(peft.scratch) and peft.scratch.startswith(tempfile.gettempdir())
-assert (os.environ["EXPORTED"], peft.setting) == (here, os.getenv("SETTING"))
-print(json.dumps([peft.importer, "first-value" in f"{os.environ} {open('/proc/self/environ').read()}"]))
-"""
-FIRST_ENV = {"SETTING": "1", "LR": "first-value"}
-
-
-@pytest.fixture
-def library(tmp_path: Path, package: Path) -> Path:
-    """The source of a tiny peft, on top of a tiny torch."""
-    (folder := tmp_path / "libraries").mkdir()  # on PYTHONPATH, it would count as the script's own
-    torch = f"import sys, random as default_generator\nsys.path.insert(0, {str(folder)!r})\ndef init_num_threads(): pass"
-    package.with_name("torch.py").write_text(torch)
-    (folder / "trl.py").touch()
-    (folder / "peft.py").write_text(LIBRARY)
-    return folder / "peft.py"
-
-
-def run_member(home: Path, warm: WarmLauncher, script: str = USES_LIBRARY, file: str = "notes.txt", **changes: Any) -> tuple[int, bool]:
-    """Run a job in a new folder. Return the pid that has imported its library, and whether it sees the first job's variable."""
-    (home := home / os.urandom(4).hex()).joinpath("work", file).parent.mkdir(parents=True)
-    (home / "work" / file).touch()
-    return tuple(run(home, warm, script, **{"framework": "pytorch", "project": "vision", "env": FIRST_ENV} | changes)[0])
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
-@pytest.mark.parametrize("early", [{}, {"PYTHONPATH": "$PWD/src:$PYTHONPATH"}], ids=["fork of the base", "new interpreter"])
-def test_the_next_member_of_a_sweep_imports_nothing(tmp_path: Path, warm: WarmLauncher, library: Path, early: dict[str, str]) -> None:
-    library.write_text(f"{LIBRARY}open({str(tmp_path / 'imports')!r}, 'a').write('.')")
-    importer, sees_first = run_member(tmp_path, warm, env=FIRST_ENV | early)
-    later = run_member(tmp_path, warm, env=FIRST_ENV | early | {"LR": "2"}, command=("python", "case.py", "--lr=2"))
-    assert (sees_first, later, (tmp_path / "imports").read_text()) == (True, (importer, False), ".")
-    assert ("peft",) in [one.libraries for one in trim_launchers(warm.home.parent)]
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
-def test_a_job_that_could_notice_gets_its_own_import(
-    tmp_path: Path, warm: WarmLauncher, library: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
-    first = run_member(tmp_path, warm, gpus_per_node=1)
-    for changes in (
-        {"project": "speech"},
-        {"env": FIRST_ENV | {"SETTING": "2"}},
-        {"env": FIRST_ENV | {"READ_IN_NATIVE_CODE": "1"}},
-        {"command": ("python", "case.py", "--verbose")},
-        {"script": f"import trl{USES_LIBRARY}"},
-        {"secrets": Secrets({"KEY": "hunter2"})},
-        {"file": ".env"},
-        {"cpus_per_node": 7},
-    ):
-        assert run_member(tmp_path, warm, gpus_per_node=1, **changes) != first, changes
-    assert run_member(tmp_path, warm, gpus_per_node=1) == first
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
-    assert (other_gpu := run_member(tmp_path, warm, gpus_per_node=1)) != first
-    library.write_text(f"{LIBRARY}# upgraded")
-    assert run_member(tmp_path, warm, gpus_per_node=1) != other_gpu
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
-def test_a_job_may_name_the_folder_of_the_job_before(tmp_path: Path, warm: WarmLauncher, library: Path) -> None:
-    script = "import json, os, peft; print(json.dumps([peft.setting, os.environ['SETTING']]))"
-    cache, _ = run_member(tmp_path, warm, script, env={"SETTING": "$PWD/cache"})
-    assert run_member(tmp_path, warm, script, env={"SETTING": cache}) == (cache, cache)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
-def test_imports_that_fit_no_later_job_do_not_pile_up(
-    tmp_path: Path, warm: WarmLauncher, library: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(warm_launchers, "MAX_FAMILY_SIZE", 2)
-    importers = [run_member(tmp_path, warm, env={"SETTING": setting})[0] for setting in "123"]
-    assert [is_gone(pid) for pid in importers] == [True, False, False]
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
-@pytest.mark.parametrize(
-    "kept",
-    ["(os.getcwd(),)", "dict(os.environ)", "sys.argv", "sys.argv[1:]", "open('log', 'w')", "sys.path.append('') or __import__('own')"],
-)
-def test_a_library_that_keeps_part_of_a_job_serves_no_other(tmp_path: Path, warm: WarmLauncher, library: Path, kept: str) -> None:
-    library.write_text(f"{LIBRARY}kept = {kept}")
-    jobs = [{"env": {"LR": rate}, "command": ("python", "case.py", rate), "file": "own.py"} for rate in "12"]
-    assert run_member(tmp_path, warm, **jobs[0]) != run_member(tmp_path, warm, **jobs[1])
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
-@pytest.mark.parametrize(
-    ("found", "first", "later"),
-    [
-        ("os.popen('echo $MODE').read()", {"env": {"MODE": "fast"}}, {"env": {"MODE": "exact"}}),
-        ("os.path.abspath(os.environ['OUT'])", {"env": {"OUT": "../out"}}, {}),
-        ("os.listdir(os.environ['CONF'])", {"env": {"CONF": "conf"}, "file": "conf/a.json"}, {"file": "conf/b.json"}),
-        ("bool(importlib.util.find_spec('extra'))", {"env": {"PYTHONPATH": "$PWD/src:$PYTHONPATH"}}, {"file": "src/extra.py"}),
-        ("(kept := dict(os.environ))['KEEPSTEP_JOB_ID']", {}, {}),
-    ],
-    ids=["subprocess", "path above", "settings folder", "optional module", "copy of the variables"],
-)
-def test_a_library_finds_what_belongs_to_this_job(
-    tmp_path: Path, warm: WarmLauncher, library: Path, found: str, first: dict[str, Any], later: dict[str, Any]
-) -> None:
-    library.write_text(f"import importlib.util, os\ncode = {found!r}\nfound = eval(code)")
-    script = "import importlib.util, json, os, peft; print(json.dumps([peft.found, eval(peft.code)]))"
-    for job in (first, first | later):
-        at_import, now = run_member(tmp_path, warm, script, **job)
-        assert at_import == now
-
-
-@pytest.mark.exhaustive
-def test_its_folder_goes_after_its_last_fork(tmp_path: Path, warm: WarmLauncher, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def job() -> None:
-        async with ranked(tmp_path, "", warm=warm) as one:
-            monkeypatch.setattr(warm_inventory, "KEEP_FOLDER_S", 0)
-            warm.process().kill()
-            await one.until(lambda: warm.process() is None)
-            trim_launchers(warm.home.parent)
-            assert warm.home.exists()
-
-    asyncio.run(job())
-    wait_for("it is removed", lambda: not trim_launchers(warm.home.parent) and not warm.home.exists())

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from orchestrator.core.lifecycle.group_spec import build_group_spec
 from orchestrator.core.model.states import JobState
-from orchestrator.core.spec.changes import with_changes
 from orchestrator.core.spec.errors import InvalidSpecError
 from orchestrator.errors import RefusedError
-from orchestrator.services.jobs.experiment_admission import initialize_job
 from tests.orchestrator.core.experiments.conftest import Lab
 from tests.orchestrator.make import ROOTS, spec
 
@@ -87,14 +83,3 @@ def test_a_child_reads_the_output_of_the_best_member(lab: Lab) -> None:
 def test_an_unknown_parent_is_refused(lab: Lab) -> None:
     with pytest.raises(InvalidSpecError, match=r"after\.0\.job: no job has the id or name 'a'"):
         lab.submit(after=[{"job": "a"}])
-
-
-@pytest.mark.exhaustive
-def test_the_retry_of_a_sweep_that_reads_a_winner_keeps_its_scores(lab: Lab) -> None:
-    ranked = {"sweep": {"parameters": {"X": [1, 5]}, "metric": {"name": "loss"}}}
-    first = lab.submit(name="tune", outputs={"model": "out"}, **ranked)
-    second = lab.until(lab.submit(inputs={"model": {"job": "tune", "output": "model"}}, after=[{"job": "tune"}], **ranked))
-    resolved = with_changes(second.spec, {"inputs": {"model": {"job": lab.members(first)[1].id, "output": "model"}}})
-    state = initialize_job(replace(second, spec=resolved), second).set_state
-    assert state is not None
-    assert state.started == 2

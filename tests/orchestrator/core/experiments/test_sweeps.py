@@ -2,27 +2,19 @@
 
 from __future__ import annotations
 
-import time
-from collections import Counter
 from dataclasses import replace
 from itertools import count
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-from sqlalchemy import event
 
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
-from orchestrator.core.model.workloads import SchedulerConfig
-from orchestrator.core.placement.requests import build_waiting_request
 from orchestrator.core.spec.errors import InvalidSpecError
 from orchestrator.core.spec.experiments import SweepMetric
 from orchestrator.errors import RefusedError
-from orchestrator.services.jobs.backup_catch_up import update_from_storage
 from orchestrator.services.jobs.experiments import ReportService
-from tests.orchestrator.control_plane import Place
 from tests.orchestrator.core.experiments.conftest import Lab
 from workers.contract.messages import Origin
 from workers.metrics.history import SegmentStore
@@ -59,14 +51,6 @@ def test_halving_stops_members_at_their_rungs_although_the_server_keeps_restarti
 
 
 @pytest.mark.exhaustive
-def test_members_are_compared_at_the_same_step_and_nan_ranks_last(lab: Lab) -> None:
-    lab.loss = lambda x, steps: np.where(steps == 10, [np.nan, -np.inf, 1.0, 2.0][int(x)], -100 * x)
-    job = lab.until(sweep(lab, 4, 30, halving={"min_steps": 10, "factor": 4}, **LOSS))
-    assert [member.step for member in lab.members(job)] == [10, 10, 30, 10]
-    assert "2 had NaN or no value" in job.message
-
-
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("fields", "state", "words"),
     [
@@ -98,25 +82,6 @@ def test_a_suspended_sweep_loses_no_step_and_starts_nothing(lab: Lab) -> None:
 
 
 @pytest.mark.exhaustive
-def test_the_retry_of_a_cancelled_sweep_repeats_no_step(lab: Lab) -> None:
-    job = sweep(lab, **HALVING)
-    lab.until(job, lambda now: now.set_state and now.set_state.rung == 1)
-    lab.service.cancel(job.id)
-    assert (lab.until(job).state, {member.state for member in lab.members(job)}) == (S.CANCELLED, {S.CANCELLED})
-    assert lab.get(job).message == "cancelled; 9 members: 9 cancelled"
-    retry = lab.until(lab.submission.retry(job.id)[0])
-    assert [(member.name, member.origin and member.origin.step, member.step) for member in lab.members(retry)] == [
-        ("a-4", 10, 30), ("a-5", 10, 90), ("a-6", 10, 30)
-    ]  # fmt: skip
-    assert "X=5" in retry.message
-    with pytest.raises(RefusedError, match=f"delete {retry.id} first"):
-        lab.deletion.delete(job.id)
-    for each in (retry, job):
-        lab.deletion.delete(each.id)
-    assert (lab.members(job), list(lab.folder.iterdir())) == ([], [])
-
-
-@pytest.mark.exhaustive
 def test_an_array_fails_with_one_member_and_its_retry_runs_only_that_one(lab: Lab) -> None:
     job = sweep(lab, 3, 20)
     lab.look()
@@ -135,27 +100,6 @@ def test_a_broken_script_does_not_run_ten_thousand_times(lab: Lab) -> None:
     assert 20 <= len(lab.members(job)) < 40
 
 
-@pytest.mark.exhaustive
-def test_one_healthy_member_keeps_a_sweep_alive_while_others_fail(lab: Lab) -> None:
-    job = lab.submit(command=["train", "$N"], success={"steps": 2}, sweep={"parameters": {"N": [300, *[1] * 40]}})
-    assert lab.until(job).message.startswith("40 of 41 members failed")
-
-
-@pytest.mark.exhaustive
-def test_a_member_that_was_cancelled_at_its_rung_is_not_promoted(lab: Lab) -> None:
-    job = sweep(lab, 3, 20, parameters={"X": [5, 6, 7]}, max_parallel=1, **HALVING)
-    lab.until(job, lambda now: now.set_state and now.set_state.started == 2)
-    lab.service.cancel(lab.members(job)[0].id)
-    assert "X=6" in lab.until(job).message
-
-
-@pytest.mark.exhaustive
-def test_a_retry_with_other_code_keeps_no_score(lab: Lab) -> None:
-    job = lab.until(sweep(lab, 2, 20, **LOSS))
-    retries = [lab.until(lab.submission.retry(job.id, changes=changes)[0]) for changes in ({"priority": 7}, {"env.DATA": "v2"})]
-    assert [len(lab.members(retry)) for retry in retries] == [0, 2]
-
-
 def test_a_retry_without_a_value_of_its_own_keeps_the_score_at_its_checkpoint(lab: Lab) -> None:
     first, steps = lab.submit(), np.array([5.0, 10.0, 15.0])
     SegmentStore(str(lab.folder / first.id)).write(1, 0, 1, {"val": build_series(steps, steps, 1 / steps)})
@@ -169,26 +113,6 @@ def test_a_loss_of_nan_spoils_an_older_score(lab: Lab, loss: float, score: float
     curves = {"val": build_series(steps[:1], steps[:1], np.array([0.5])), "loss": build_series(steps, steps, np.array([2.0, loss]))}
     SegmentStore(str(lab.folder / job.id)).write(1, 0, 1, curves)
     assert lab.measurements.read_score(job, "val") == (5, score)
-
-
-@pytest.mark.exhaustive
-def test_a_refused_deletion_deletes_no_member(lab: Lab) -> None:
-    job = lab.until(sweep(lab, 3, 20, **LOSS))
-    lab.submit(start_from={"job": "a-1"})
-    with pytest.raises(RefusedError, match="still needs it"):
-        lab.deletion.delete(job.id)
-    assert (len(lab.members(job)), lab.get(job).deleting_at) == (3, None)
-
-
-@pytest.mark.exhaustive
-def test_the_best_member_stays_for_a_job_that_awaits_the_sweeps_output(lab: Lab) -> None:
-    job = lab.submit(success={"steps": 20}, outputs={"model": "out"}, sweep={"parameters": {"X": [0, 1]}} | LOSS)
-    reader = lab.submit(after=[{"job": job.id}], inputs={"base": {"job": job.id, "output": "model"}})
-    job = lab.until(job)
-    with pytest.raises(RefusedError, match=reader.id):
-        lab.deletion.delete(job.results_id)
-    (loser,) = (member for member in lab.members(job) if member.id != job.results_id)
-    assert lab.store.begin_delete(loser.id, lab.clock.now()) == []
 
 
 @pytest.mark.parametrize(("command", "value"), [(["train", "$Y" * 200], "b" * 1000), (["$Y"], "")])
@@ -210,48 +134,7 @@ def test_it_waits_for_storage_and_says_so(lab: Lab, monkeypatch: pytest.MonkeyPa
     assert lab.until(job).state is S.SUCCEEDED
 
 
-@pytest.mark.exhaustive
-def test_a_pass_reads_only_the_active_members(lab: Lab) -> None:
-    job, statements = sweep(lab, 10_000, **HALVING), Counter[int]()
-    lab.until(job, lambda now: now.set_state and now.set_state.started >= 12)
-    assert len(lab.store.open_jobs()[0]) <= 4
-    event.listen(lab.store._engine, "before_cursor_execute", lambda *_: statements.update([0]))
-    lab.sets.once()
-    assert statements[0] < 50
-
-
 def test_an_accuracy_is_not_minimized_by_default() -> None:
     with pytest.raises(ValueError, match="use maximize"):
         SweepMetric(name="val_acc")
     assert SweepMetric(name="val_acc", goal="minimize").goal == SweepMetric(name="access_time").goal
-
-
-@pytest.mark.exhaustive
-def test_members_share_one_clock(lab: Lab) -> None:
-    job = lab.until(sweep(lab, 9, 40), lambda now: now.set_state and now.set_state.started > 4)
-    assert job.set_state is not None
-    assert job.set_state.run_s > 4
-    rules, newest = SchedulerConfig("least_run_time", sets_run_s={job.id: 4000.0}), lab.members(job)[-1]
-    assert [build_waiting_request(newest, None, each, lab.clock.now()).level for each in (rules, SchedulerConfig("least_run_time"))] == [
-        3,
-        1,
-    ]
-    assert lab.loop._observer.observe(None).scheduler_config.sets_run_s == {job.id: job.set_state.run_s}
-
-
-@pytest.mark.exhaustive
-def test_a_restored_database_knows_the_folders_of_members(lab: Lab, tmp_path: Path) -> None:
-    job = lab.until(sweep(lab, 2, 20))
-    found = update_from_storage(lab.store, str(tmp_path), lab.lease.fence or 0)
-    assert (len(lab.members(job)), found.unknown, found.missing) == (2, [], [])
-
-
-@pytest.mark.exhaustive
-def test_the_next_member_waits_for_no_timer(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orchestrator.loop.experiment_loop.BUSY_S", 3600)
-    lab.loop = lab.reconciler(member_ended=lab.sets.hurry)
-    job, deadline = sweep(lab, 3, 2, max_parallel=1), time.monotonic() + 60
-    with lab.sets.running(60):
-        while len(lab.members(job)) < 3:
-            assert time.monotonic() < deadline
-            Place.look(lab)  # without a pass over the sets

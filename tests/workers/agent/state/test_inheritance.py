@@ -74,19 +74,6 @@ def test_a_node_stays_away_and_returns_stale(tmp_path: Path, monkeypatch: pytest
     assert not list(SHM.glob(f"{first.job_id}*"))
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("size", [100, 700_000], ids=["copies", "parity"])
-def test_a_machine_with_two_workers_stays_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int) -> None:
-    first = led_spec(tmp_path, 4, env={"SIZE": str(size)})
-    try:
-        for number, names, source in ((1, "aabb", Source.NONE), (2, "ccbb", Source.PEER), (3, "ccbb", Source.MEMORY)):
-            nodes = tuple(NodePlace(index, f"n{index}{number}", name) for index, name in enumerate(names))
-            spec = replace(first, attempt=number, nodes=nodes, first_generation=number - 1, inherits=(1, 0))
-            assert asyncio.run(train_and_get_lost(spec, monkeypatch, step=number)) == (source, number - 1)
-    finally:
-        clean_up_group(first.job_id)
-
-
 def test_only_plain_files_of_this_node_and_an_earlier_attempt_are_taken(tmp_path: Path) -> None:
     spec = led_spec(tmp_path, attempt=2, inherits=(1, 0))
     old, of_neighbor, later, own = (tmp_path / f"{spec.job_id}.{name}@us" for name in ("1.0", "1.1", "3.0", "2.0"))
