@@ -31,6 +31,16 @@ def test_a_training_below_a_shell_ends_before_its_restart_begins(cluster: Cluste
     assert not job.has_run_twice()
 
 
+def test_a_detached_program_without_keepstep_ends_before_its_restart_begins(cluster: Cluster) -> None:
+    program = "import witness; [witness.note_step(step) for step in range(1, 400)]"
+    job = cluster.submit(f"setsid python -c '{program}' & wait")
+    job.wait_for_new_steps()
+    faults.kill_rank(job, 0)
+    job.wait_until("it has started again", lambda: job.steps().count(1) == 2)
+
+    assert not job.has_run_twice()
+
+
 def test_a_rank_whose_supervisors_freeze_gets_no_twin(cluster: Cluster) -> None:
     job = cluster.submit(WALK)
     job.wait_for_new_steps()
