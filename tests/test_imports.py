@@ -30,6 +30,7 @@ def test_a_script_loads_only_what_it_uses() -> None:
     assert _imported("keepstep") & (HEAVY | {"httpx", "workers"}) == set()
 
 
+@pytest.mark.slow
 def test_the_client_brings_no_part_of_the_server() -> None:
     assert _imported("keepstep.client.client, keepstep.client.submission.job_file") & (HEAVY | {"workers"}) == set()
 

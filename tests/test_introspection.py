@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[1]
 READS = re.compile(
     r"\._getframe\(|\._current_frames\(|\bcurrentframe\(|\binspect\.(stack|trace|getsource\w*|getclosurevars)\("
@@ -33,6 +35,7 @@ SHOW_STACKS = {"keepstep/rank/reporting/errors.py", "keepstep/command/program.py
 READ_OUR_SOURCE = {"keepstep/rank/reporting/crashes.py", "api/rest/openapi.py"}
 
 
+@pytest.mark.slow
 def test_only_the_listed_files_inspect_code() -> None:
     files = (file for package in ("api", "keepstep", "orchestrator", "workers") for file in (ROOT / package).rglob("*.py"))
     readers = {str(file.relative_to(ROOT)) for file in files if READS.search(file.read_text())}

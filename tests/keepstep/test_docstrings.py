@@ -6,12 +6,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from keepstep.data import Batches
 from tests.docstrings import check_example
 
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.slow
 def test_the_example_of_run_works() -> None:
     """It gets its own process, because ``keepstep.start`` installs handlers and looks for imported frameworks."""
     program = "from keepstep.run import Run; from tests.docstrings import check_example; check_example(Run)"

@@ -161,6 +161,7 @@ def test_metrics_that_are_not_finite_are_counted_on_the_board(shm: Path) -> None
     assert status_page.read().nonfinite == {"loss": 2}
 
 
+@pytest.mark.slow
 def test_a_checkpoint_records_whether_its_metrics_were_finite(shm: Path, tmp_path: Path) -> None:
     run = plain_run(shm)
     run.restore(state=1)

@@ -57,11 +57,13 @@ def test_its_migrations_are_unchanged(release: Path) -> None:
     assert {name: checksum(MIGRATIONS / name) for name in frozen} == frozen, "databases have run these; add a new migration instead"
 
 
+@pytest.mark.slow
 def test_its_answers_stay(release: Path, server: Running) -> None:
     answers = json.loads((release / "answers.json").read_text().replace(str(STATE), str(server.state_dir)))
     assert [text for path, old in answers.items() for text in lost(old, server.http.get(f"/api/v1{path}").json(), path)] == []
 
 
+@pytest.mark.slow
 def test_its_logs_checkpoints_and_pages_open(release: Path, server: Running) -> None:
     for name in ("finished", "suspended"):
         assert "from step 0\n" in server.http.get(f"/api/v1/jobs/{name}/logs", params={"rank": 0, "generation": 0}).text
@@ -97,6 +99,7 @@ def test_its_backup_restores_into_postgresql(release: Path, postgres: PostgresSe
         assert [job.name for job in SqlStore(engine).open_jobs()[0]] == ["suspended"]
 
 
+@pytest.mark.slow
 def test_a_restore_takes_checkpoints_and_pins_from_storage(release: Path, tmp_path: Path) -> None:
     shutil.copytree(release / "storage", tmp_path / "storage")
     kept, gone = (catalog.list_checkpoints(str(folder)) for folder in (tmp_path / "storage/jobs").iterdir())

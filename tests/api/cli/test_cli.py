@@ -51,6 +51,7 @@ def test_submit_show_cancel_wait(server: Running, tmp_path: Path) -> None:
     assert server.http.get(f"/api/v1/jobs/{job_id}").status_code == 404
 
 
+@pytest.mark.slow
 def test_submit_and_plan_summarize_the_upload(server: Running, tmp_path: Path) -> None:
     code = tmp_path / "code"
     code.mkdir()
@@ -140,6 +141,7 @@ def test_suspend_resume(server: Running) -> None:
     assert (refused.returncode, "it is being cancelled, and you cannot undo that" in refused.stderr) == (2, True)
 
 
+@pytest.mark.slow
 def test_retry(server: Running) -> None:
     job_id = server.submit()["id"]
     assert "it has not ended; cancel it first" in keepstep("retry", job_id, "-d").stderr
@@ -292,6 +294,7 @@ def lossy(server: Running) -> Iterator[str]:
     proxy.server_close()
 
 
+@pytest.mark.slow
 def test_lost_reply_does_not_submit_twice(server: Running, lossy: str) -> None:
     client = Client(lossy, TOKEN)
     job = client.submit(server.spec())

@@ -181,6 +181,7 @@ def test_down_says_nothing_of_jobs_that_run_in_another_cluster(head: list[subpro
     store.close()
 
 
+@pytest.mark.slow
 def test_the_address_stays_until_down_has_outwaited_other_machines(
     head: list[subprocess.Popen[bytes]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

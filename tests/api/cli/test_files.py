@@ -27,6 +27,7 @@ def tree(folder: Path) -> dict[str, bytes]:
     return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
 def test_an_output_a_path_or_all_outputs_are_downloaded(server: Running, tmp_path: Path) -> None:
     job = job_with_outputs(server, FILES).name
     cases = {"model": FILES, "work/out/": FILES, "out/config.json": {"config.json": b"{}"}}

@@ -66,6 +66,7 @@ def test_set_changes_only_what_it_names(server: Running, tmp_path: Path) -> None
     assert "name.x: cannot be set" in keepstep("plan", "-f", file, "--set", "name.x=1").stderr
 
 
+@pytest.mark.slow
 def test_run_uploads_the_folder_and_says_what_it_chose(server: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "code").mkdir()
     monkeypatch.chdir(tmp_path / "code")

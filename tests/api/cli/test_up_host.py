@@ -85,6 +85,7 @@ def test_up_after_down_says_that_joined_machines_stay_out(tmp_path: Path) -> Non
     assert "stay out" in str(explain_join_obstacle(load_server_settings(tmp_path)))
 
 
+@pytest.mark.slow
 def test_down_leaves_the_cluster_of_another_machine_with_the_same_home(tmp_path: Path) -> None:
     cluster = ClusterRecord("5ca1ab1e", "203.0.113.9:6379", "token", str(tmp_path / "ray"), 1, host="203.0.113.9")
     save_cluster(tmp_path, cluster)

@@ -109,6 +109,7 @@ def test_a_slow_reader_gets_the_whole_response(server: Running, monkeypatch: pyt
     assert came > LENGTH
 
 
+@pytest.mark.slow
 def test_the_operator_gets_a_response_while_others_hold_connections(
     server: Running, monkeypatch: pytest.MonkeyPatch, long_log: str
 ) -> None:
@@ -130,6 +131,7 @@ def test_the_operator_gets_a_response_while_others_hold_connections(
         assert any(b"still here" in line for line in follower.makefile("rb"))
 
 
+@pytest.mark.slow
 def test_room_is_made_for_several_at_once(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "connection_limit", lambda: 100)
     with ExitStack() as stack:

@@ -67,6 +67,7 @@ def test_every_state_gives_its_reason(server: Running) -> None:
         assert not missing(page_text(server, job.id), f"{state.capitalize()} at step 1,000", "The reason.", "NaN")
 
 
+@pytest.mark.slow
 def test_a_failed_job_leads_to_its_last_incident(server: Running) -> None:
     now = server.control.clock.now()
     job = trained(server, state=JobState.FAILED, reason="UserError", message="the reason", ended_at=now)
@@ -104,6 +105,7 @@ def test_metric_and_range(server: Running) -> None:
     assert "loss, last 2.281" in page_text(server, f"{job.id}?metric=gone&range=gone")
 
 
+@pytest.mark.slow
 def test_hostile_text_stays_text(server: Running) -> None:
     hostile = "\"'><img src=x>{0}"
     job = trained(server, text=hostile, reason="Other", message=f"`{hostile}`", metrics={hostile: 1.0})

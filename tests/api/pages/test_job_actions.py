@@ -55,6 +55,7 @@ def test_confirmations_say_what_is_lost(server: Running, visitor: Visitor) -> No
     assert server.control.service.job(job).desired is DesiredJobState.RUN
 
 
+@pytest.mark.slow
 def test_actions_act_only_with_the_csrf_value(server: Running, visitor: Visitor) -> None:
     job = server.submit()["id"]
     assert visitor.submit(f"/jobs/{job}/delete").status_code == 409

@@ -63,6 +63,7 @@ def test_the_login_leads_to_no_other_site(wanted: str) -> None:
     assert choose_redirect_path(wanted) == "/jobs"
 
 
+@pytest.mark.slow
 def test_every_kind_of_guess_is_refused_and_delayed(server: Running, stranger: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(credentials, "REFUSE_S", 0.1)
     ours, theirs = (credentials.CredentialVerifier(token, server.control) for token in (TOKEN, "the token of another server"))

@@ -16,6 +16,7 @@ from tests.api.pages.made_sets import studied, swept
 HOSTILE = '<script>alert("x")'
 
 
+@pytest.mark.slow
 def test_a_sweep_is_one_row_and_its_table_sorts_by_value(server: Running, visitor: Visitor) -> None:
     sweep = swept(server)
     assert [job["id"] for job in json.loads(keepstep("ls", "--json").stdout)["items"]] == [sweep]
@@ -60,6 +61,7 @@ def test_a_study_and_its_retry_leave_the_name_to_the_job(server: Running, tmp_pa
     assert server.control.service.job("lm").id == job["id"]
 
 
+@pytest.mark.slow
 def test_a_study_says_what_it_may_cost_and_a_dry_run_starts_nothing(server: Running, tmp_path: Path) -> None:
     file = str(job_file(tmp_path, resources={"gpus_per_node": 8}))
     done = keepstep("study", "scaling", "-f", file, "--nodes", "1,2", "--minutes", "10", "--dry-run")

@@ -23,6 +23,7 @@ def follow(server: Running, job: str, since: str | None = None) -> Iterator[Stre
         client.close()
 
 
+@pytest.mark.slow
 def test_events_come_as_they_are_recorded_and_the_end_last(server: Running) -> None:
     job = server.submit(name="followed")["id"]
     stream = follow(server, "followed")

@@ -88,6 +88,7 @@ def test_yaml_needs_no_label(server: Running, kind: str) -> None:
     assert server.http.post(JOBS, content=SPEC, headers={"Content-Type": kind}).status_code == 201
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Duplicate name")
 def test_hostile_archives_are_refused(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(code_archives, "MAX_ENTRIES", 3)
@@ -120,6 +121,7 @@ def test_hostile_archives_are_refused(server: Running, monkeypatch: pytest.Monke
     assert left_over(server) == []
 
 
+@pytest.mark.slow
 def test_a_bad_spec_stores_no_code(server: Running) -> None:
     for spec, says in [
         (SPEC + LAUGHS, "counting all that an alias"),

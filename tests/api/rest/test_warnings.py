@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from sqlalchemy import update
 
 from keepstep.client import Client
@@ -28,6 +29,7 @@ def succeeded(server: Running, *events: tuple[str, str, int]) -> Job:
     return warn(server, job, *events)
 
 
+@pytest.mark.slow
 def test_a_warning_stays_after_the_job_has_succeeded(server: Running) -> None:
     later = [("CheckpointCommitted", f"step {step}", 2) for step in range(9)]
     job, other = succeeded(server, ("StateNotSaved", TEXT, 0), ("StateNotSaved", TEXT, 2), *later).id, succeeded(server, *later).id
@@ -57,6 +59,7 @@ def test_an_incident_in_doubt_does_not_claim_its_lost_steps(server: Running) -> 
     assert page_text(server, f"{job}/incidents").count("The resume may be wrong: WorkSkipped unknown") == 1
 
 
+@pytest.mark.slow
 def test_every_view_of_an_incident_shows_its_verification(server: Running) -> None:
     job, store = succeeded(server), server.control.store
     verdict = {"verification": Verification.CLOSE, "verification_detail": "Step 9 of <net> is off by 0.1 %", "verification_steps": 1}

@@ -65,6 +65,7 @@ def test_no_route_answers_without_the_token(server: Running, monkeypatch: pytest
     assert set(compared) == {(32, 32)}  # the constant-time comparison gets values of equal length
 
 
+@pytest.mark.slow
 def test_token_in_the_address_does_not_count(server: Running) -> None:
     assert httpx.get(f"{server.address}/api/v1/jobs?token={TOKEN}", trust_env=False).status_code == 401
 

@@ -61,6 +61,7 @@ def test_usage_shows_only_own_projects(team: Team, eve: httpx.Client) -> None:
     assert eve.get("/usage").json()["items"] == []
 
 
+@pytest.mark.slow
 def test_checkpoints_and_outputs_of_another_project_cannot_be_named(
     team: Team, ann: httpx.Client, eve: httpx.Client, tmp_path: Path
 ) -> None:

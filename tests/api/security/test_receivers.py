@@ -73,6 +73,7 @@ def post(server: Running, caplog: pytest.LogCaptureFixture) -> Iterator[Post]:
     assert not any(b"hush" in file.read_bytes() or b"whsec_" in file.read_bytes() for file in server.state_dir.glob("keepstep.db*"))
 
 
+@pytest.mark.slow
 def test_a_webhook_is_signed_and_repeated_with_the_same_id(post: Post) -> None:
     Client().set_project("vision")
     secret = Client().add_target("hook", "vision", f"http://{post.place}")["secret"]
@@ -108,6 +109,7 @@ def test_a_switch_that_fails_twice_sends_one_message(post: Post) -> None:
     assert "NodeLost also for 13 more: gpu-1, " in message["text"]
 
 
+@pytest.mark.slow
 def test_a_silent_target_delays_no_other(post: Post, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         Client().add_target("a-silent", "*", f"http://127.0.0.1:{silent.getsockname()[1]}/hush")
@@ -168,6 +170,7 @@ def test_mail_and_chat(post: Post) -> None:
     assert post.receiver.received[0]["text"] == f"Job ‹!here› @\u200ball failed with the reason UserError. See `keepstep get {job}`."
 
 
+@pytest.mark.slow
 def test_bad_targets_are_refused_without_their_url(post: Post, monkeypatch: pytest.MonkeyPatch) -> None:
     def refusal(**fields: Any) -> str:
         with pytest.raises(ApiError) as caught:
@@ -194,6 +197,7 @@ def test_bad_targets_are_refused_without_their_url(post: Post, monkeypatch: pyte
     assert "pip install 'keepstep[notices]'" in refusal(url="mmost://example.com/hush")
 
 
+@pytest.mark.slow
 def test_an_operator_uses_the_commands(post: Post, team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
     team.add("olga", "operator")
     monkeypatch.setenv("KEEPSTEP_TOKEN", team.tokens["olga"])

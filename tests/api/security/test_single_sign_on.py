@@ -106,6 +106,7 @@ def test_a_stranger_cannot_keep_the_server_busy_with_loading_certificates(team: 
     assert (browser.get("/login/sso").status_code, loads) == (302, [])
 
 
+@pytest.mark.slow
 def test_the_server_serves_tls_and_clients_check_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
@@ -131,6 +132,7 @@ def test_the_server_serves_tls_and_clients_check_it(tmp_path: Path, monkeypatch:
             thread.join(60)
 
 
+@pytest.mark.slow
 def test_abandoned_sign_ins_cannot_take_all_file_descriptors(tmp_path: Path, upgraded: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
     monkeypatch.setattr(connections, "connection_limit", lambda: 8)

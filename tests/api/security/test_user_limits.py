@@ -161,6 +161,7 @@ def test_refused_changes_cannot_fill_the_audit_log(server: Running, team: Team, 
     assert bob.post("/jobs", json=server.spec()).is_success
 
 
+@pytest.mark.slow
 def test_waiting_jobs_are_limited(server: Running, team: Team) -> None:
     set_limits(server, waiting_jobs=1)
     ann = team.add("ann", "submitter", "default")
@@ -179,6 +180,7 @@ def test_waiting_jobs_are_limited(server: Running, team: Team) -> None:
     assert ann.post(f"/jobs/{first}/retry").json()["code"] == "too_many_jobs"
 
 
+@pytest.mark.slow
 def test_sets_count_with_their_parallel_members(server: Running, team: Team) -> None:
     ann = team.add("ann", "submitter", "default")
     sweep = server.spec(sweep={"parameters": {"A": {"range": [1, 20_000]}}, "max_parallel": 1000})
@@ -208,6 +210,7 @@ def test_uploads_count_until_they_are_deleted(server: Running, team: Team) -> No
     assert announce(ann, second).is_success
 
 
+@pytest.mark.slow
 def test_data_that_is_sent_again_counts_once(server: Running, team: Team) -> None:
     set_limits(server, storage_gb=100 * KB_IN_GB)
     data = b"1" * 40_000
@@ -220,6 +223,7 @@ def test_data_that_is_sent_again_counts_once(server: Running, team: Team) -> Non
         assert announce(user, b"2" * 50_000).is_success
 
 
+@pytest.mark.slow
 def test_parts_count_whatever_the_manifest_says(server: Running, team: Team) -> None:
     set_limits(server, storage_gb=100 * KB_IN_GB)
     ann = team.add("ann", "submitter", "default")

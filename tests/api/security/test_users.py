@@ -64,6 +64,7 @@ def test_names_that_are_taken_or_unclear_are_refused(team: Team, name: str, stat
     assert team.server.http.post("/api/v1/users", json={"name": name, "role": "viewer"}).status_code == status
 
 
+@pytest.mark.slow
 def test_from_an_empty_server_to_a_user_who_has_logged_in(team: Team, tmp_path: Path) -> None:
     project = as_json("project", "set", "vision", "--quota", "4", "--quota", "H100:8", "--limit", "16")
     assert (project["quota"], project["limit"], "add up to 12 GPUs" in project["warning"]) == ({"any": 4, "H100": 8}, 16, True)

@@ -75,6 +75,7 @@ def test_submits_wait_for_a_lock_of_eight_seconds(looked_after: Running) -> None
     assert looked_after.control.reconciler.errors == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("impatient")
 def test_a_lasting_lock_gives_503_and_the_loop_continues_after_it(looked_after: Running) -> None:
     assert submit(looked_after, "before").status_code == 201

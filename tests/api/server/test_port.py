@@ -109,6 +109,7 @@ def starting(settings: ServerSettings) -> Iterator[socket.socket]:
         yield listener
 
 
+@pytest.mark.slow
 @needs_root
 def test_the_port_is_closed_to_jobs_until_their_cluster_ends(settings: ServerSettings, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = cluster_record.ClusterRecord(secrets.token_hex(8), "127.0.0.1:1", "t", str(settings.state_dir / "ray"), 1)

@@ -91,6 +91,7 @@ def test_the_first_step_and_the_cause_are_named(fault: str, step: int, part: str
     assert (answer.verdict, answer.step, answer.part) == ("differs", step, part), answer.message
 
 
+@pytest.mark.slow
 def test_warnings_decide_only_if_they_are_certain(capsys: pytest.CaptureFixture[str]) -> None:
     def verdict(reason: EventReason, text: str) -> str:
         return judge_traces(train(0), replace(train(1, fault=""), warnings=(TrialWarning(reason, text),))).verdict

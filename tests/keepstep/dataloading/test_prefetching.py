@@ -203,6 +203,7 @@ def read_ahead(batches: Any) -> Iterator[Any]:
     return iter(ready.get, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stated", [True, False], ids=["stated depth", "counted depth"])
 def test_the_smallest_step_so_far_skips_no_batch_at_the_end_of_an_epoch(shm: Path, is_stated: bool) -> None:
     """After the fourth step, the epoch's last batch waits in the prefetcher."""
@@ -252,6 +253,7 @@ def test_a_finished_source_delays_no_snapshot_while_another_one_trains(shm: Path
     assert (newest(shm), warnings(shm)) == (11, "")
 
 
+@pytest.mark.slow
 def test_prefetchers_that_take_turns_running_empty_do_not_prevent_snapshots(shm: Path) -> None:
     def samples(step: int, last: int) -> list[Any]:
         run, first, second, trained = start(shm, step), Batches(4, 1), Batches(4, 1), []
@@ -397,6 +399,7 @@ def test_short_last_steps_and_validations_are_no_prefetchers(shm: Path, length: 
     assert warnings(shm) == ""
 
 
+@pytest.mark.slow
 def test_a_position_that_cannot_be_known_is_reported(shm: Path) -> None:
     train(shm, 0, STEPS, unseen, "")
     assert "cannot tell which batch of data training has reached" in warnings(shm)

@@ -181,6 +181,7 @@ def has_trained(run: Any, optimizer: Any) -> None:
     optimizer.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

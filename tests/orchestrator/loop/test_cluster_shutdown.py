@@ -62,6 +62,7 @@ def test_a_run_that_ended_while_no_server_watched_is_not_restarted(place: Place,
     assert (ended.state, ended.reason, ended.attempt, ended.ended_at) == (state, reason, 1, ended_at)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("save", [True, False], ids=["saves", "forced"])
 def test_a_running_job_is_stopped_and_later_resumes_at_no_cost(place: Place, save: bool) -> None:
     job, _ = trains(place)

@@ -25,6 +25,7 @@ from tests.orchestrator.make import spec
 from tests.simulation.clock import at_once
 
 
+@pytest.mark.slow
 def test_the_next_pass_is_soon_while_things_move_and_late_when_nothing_does(place: Place) -> None:
     assert place.loop.once() == 5.0
     place.submit()
@@ -70,6 +71,7 @@ def test_an_unreadable_row_keeps_its_group_and_does_not_block_others(place: Plac
     assert list(place.cluster.groups) == [(bad.id, 1)]
 
 
+@pytest.mark.slow
 def test_groups_of_jobs_or_attempts_that_no_record_knows_are_removed(place: Place) -> None:
     """This happens after a database is restored from a backup that predates them."""
     kept, gone, back = place.submit(), place.submit(), place.submit()

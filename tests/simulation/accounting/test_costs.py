@@ -108,6 +108,7 @@ def test_a_node_that_comes_back_costs_again(run: Run) -> None:
     assert after.cost() - before.cost() == pytest.approx(4 * (after.held_s - before.held_s))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_recorded", [False, True])
 def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failures(run: Run, is_recorded: bool) -> None:
     run.watch_health()
@@ -167,6 +168,7 @@ def test_an_idle_gpu_is_waste(run: Run, busy: float | None, age_s: float, wasted
     assert [(each.reason, "GPU 1 of node0" in each.message) for each in warnings] == ([("GpuIdle", True)] if wasted else [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["a killed rank", "a lost node", "two lost nodes"])
 def test_steps_that_a_failed_job_could_not_save_count_as_lost(run: Run, ending: str) -> None:
     resources = {"nodes": 2, "cpus_per_node": 4}

@@ -23,6 +23,7 @@ from tests.simulation.scenarios import (
 from tests.simulation.scenarios import run as run  # a fixture
 
 
+@pytest.mark.slow
 def test_a_lost_node_is_blamed_and_replaced(run: Run) -> None:
     training(run, nodes=3)
     run.cluster.unplugged["node1"] = run.clock.now()

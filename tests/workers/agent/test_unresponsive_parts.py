@@ -28,6 +28,7 @@ from workers.preparation.working_dir import find_missing_files
 SLEEPS = "import time\ntime.sleep(600)\n"
 
 
+@pytest.mark.slow
 def test_a_launcher_that_does_not_answer_is_ended_with_its_ranks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(launcher_client, "STOP_S", 0.5)
 

@@ -233,6 +233,7 @@ def test_a_process_that_is_gone_or_no_python_has_no_stack_and_says_why() -> None
         assert "no Python stack: " in found.text
 
 
+@pytest.mark.slow
 def test_a_hanging_stack_dump_times_out(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     spy = tmp_path / "py-spy"
     spy.write_text("#!/bin/sh\nexec sleep 60\n")

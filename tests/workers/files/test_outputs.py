@@ -143,6 +143,7 @@ def test_a_kill_while_outputs_are_stored_only_delays_success(
     assert (tmp_path / "outputs/model/w").read_text() == generation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "said"), [("w", "already has out/model/w"), (".gitkeep", "is missing, empty")])
 def test_a_file_of_the_code_is_no_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, said: str) -> None:
     with zipfile.ZipFile(bundle := tmp_path / "code.zip", "w") as packed:
@@ -161,6 +162,7 @@ def test_a_file_of_the_code_is_no_result(tmp_path: Path, monkeypatch: pytest.Mon
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_outputs_that_cannot_be_stored_end_the_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job_files, "STORE_PAUSES_S", ())
     (tmp_path / "outputs").touch()

@@ -77,6 +77,7 @@ def test_a_recorded_fault(monitor: NodeMonitor, name: str) -> None:
     assert recorded(poll(monitor, None)) == {}
 
 
+@pytest.mark.slow
 def test_nvml_hangs_and_comes_back() -> None:
     hangs = load_recording(EXAMPLES / "nvml-hangs.yaml")
     with closing(NodeMonitor(replace(CONFIG, probe_timeout_seconds=0.5), "")) as monitor:

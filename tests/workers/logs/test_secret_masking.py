@@ -175,6 +175,7 @@ async def _run(tmp_path: Path) -> tuple[RankReport, str, str]:
         return report, one.log(0), (one.shm / "error-0.json").read_text()
 
 
+@pytest.mark.slow
 def test_a_rank_gets_its_secrets_and_leaks_none(tmp_path: Path) -> None:
     report, log, left = asyncio.run(_run(tmp_path))
     assert log.startswith(f"{len(LARGEST)} *** s\n")

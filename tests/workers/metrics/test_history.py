@@ -115,6 +115,7 @@ def test_the_buffer_bridges_an_outage_until_it_is_full_and_then_wraps(node: Node
         assert found[:, STEP].tolist() == found[:, MEAN].tolist() == [*range(1, fit + 1), *range(fit + 2, 4000)]
 
 
+@pytest.mark.slow
 def test_old_segments_merge_into_buckets_that_keep_spikes(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "MAX_SEGMENTS", 5)
     monkeypatch.setattr(history, "MAX_POINTS", 16)

@@ -67,6 +67,7 @@ def log_of(given: Any) -> str:
     return "".join(file.read_text() for file in sorted(Path(given.storage_url, "preparation").glob("*.log")))
 
 
+@pytest.mark.slow
 def test_a_runtime_has_its_packages_and_keepstep_and_nothing_of_the_node(node: Node, tmp_path: Path) -> None:
     runtime = node.prepare(given := job(tmp_path, packages=("tool", "keepstep[torch]")))
     found = "from importlib.util import find_spec as f; print([bool(f(m)) for m in ('tool', 'base', 'keepstep', 'ray', 'workers')])"
@@ -127,11 +128,13 @@ def test_ten_jobs_that_start_together_build_once(node: Node, index: Index, tmp_p
     assert node.done == []
 
 
+@pytest.mark.slow
 def test_the_path_of_the_cache_may_contain_the_separators_of_uv(node: Node, tmp_path: Path) -> None:
     node.cache = NodeCache(tmp_path / "runs, #2", 1 << 40)
     assert version(node.prepare(job(tmp_path, setup=("pip", "install", "base"))), "base") == "1.0"
 
 
+@pytest.mark.slow
 def test_downloads_share_the_disk_of_the_environments(new_node: Callable[..., Node], tmp_path: Path) -> None:
     node = new_node(UV_CACHE_DIR=str(tmp_path / "nfs"))
     node.prepare(job(tmp_path, packages=("base",)))
@@ -320,6 +323,7 @@ def test_a_token_in_a_requirement_is_stored_nowhere(new_node: Callable[..., Node
     assert not [file for file in tmp_path.rglob("pylock*") if "hunter2" in file.read_text()]
 
 
+@pytest.mark.slow
 def test_a_job_does_not_get_the_placeholders_of_another_jobs_secrets(node: Node, index: Index, tmp_path: Path) -> None:
     node.prepare(job(tmp_path, packages=("base",)), HOST=index.url.split("/")[2])
     node.prepare(other := job(tmp_path, packages=("base",)))
@@ -331,6 +335,7 @@ def test_the_users_own_hashes_count(node: Node, tmp_path: Path) -> None:
         node.prepare(job(tmp_path, {"r.txt": f"base==1.0 \\\n  --hash=sha256:{'0' * 64}"}, requirements="r.txt"))
 
 
+@pytest.mark.slow
 def test_settings_that_a_stranger_put_above_the_nodes_folders_do_not_count(node: Node, tmp_path: Path) -> None:
     (tmp_path / wheel("base", "6.6")[0]).write_bytes(wheel("base", "6.6")[1])
     (tmp_path / "uv.toml").write_text(f'find-links = ["{tmp_path}"]\n[[index]]\nurl = "http://127.0.0.1:1"')

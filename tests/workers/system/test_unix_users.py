@@ -26,6 +26,7 @@ print(json.dumps([os.getresuid(), os.path.expanduser("~"), env["HOME"], env["NCC
 """
 
 
+@pytest.mark.slow
 @needs_root
 def test_it_has_no_login_of_root_and_reads_nothing_from_the_jobs_home() -> None:
     logins = dict.fromkeys(("RAY_AUTH_TOKEN", "AWS_SECRET_ACCESS_KEY", "AWS_ACCESS_KEY_ID", "GITHUB_PAT", "FSSPEC_S3_KEY"), "of-root")
@@ -103,6 +104,7 @@ def test_a_user_cannot_take_over_the_removal_of_its_files(open_place: Path, monk
     assert session != os.getsid(0)
 
 
+@pytest.mark.slow
 @needs_root
 def test_its_aws_library_loads_no_rules_of_the_job(open_place: Path) -> None:
     pytest.importorskip("botocore")

@@ -265,6 +265,7 @@ def stalled(server: Running, count: int) -> Iterator[list[socket.socket]]:
         yield uploads
 
 
+@pytest.mark.slow
 def test_stalled_uploads_do_not_block_other_requests(server: Running) -> None:
     with stalled(server, 45):
         for _ in range(2):
@@ -299,6 +300,7 @@ def test_an_upload_may_be_slow_but_not_drip(server: Running, monkeypatch: pytest
     assert server.http.put(path, content=in_pieces(1)).json()["code"] == "upload_stalled"
 
 
+@pytest.mark.slow
 def test_deep_folders_take_no_longer_than_others(tmp_path: Path) -> None:
     archive = tmp_path / "deep.zip"
     archive.write_bytes(zip_of(*((f"{'a/' * 500}{number}", b"") for number in range(1000))))

@@ -98,6 +98,7 @@ def test_an_upload_reaches_a_job_and_stays_while_the_job_needs_it(server: Runnin
     assert not list((server.state_dir / "storage/uploads").iterdir())
 
 
+@pytest.mark.slow
 def test_a_second_call_continues_inside_a_large_file(server: Running, data: Path) -> None:
     assert "is incomplete" in refusal(server, source := interrupted(data))
     sent: list[int] = []

@@ -58,6 +58,7 @@ def test_emoji_on_every_border_is_whole(server: Running) -> None:
         assert logs.read(rank=0) == line + "\nend\n"
 
 
+@pytest.mark.slow
 def test_endless_line_is_sent_in_pieces_while_it_grows(server: Running) -> None:
     logs = Logs(server)
     logs.write(b"y" * (3 * LONGEST_LINE + 10))
@@ -114,6 +115,7 @@ def test_a_tail_goes_back_through_generations(server: Running) -> None:
     assert followed == ["a3", "a4\n", "b5\n", "b6\n"]
 
 
+@pytest.mark.slow
 def test_a_progress_bar_is_one_short_line(server: Running) -> None:
     logs = Logs(server)
     logs.write(b"before\n")
@@ -138,6 +140,7 @@ def test_tail_and_whole_over_rotated_parts(server: Running) -> None:
     assert logs.read(rank=0, tail=1) == "5\n"
 
 
+@pytest.mark.slow
 def test_follow_over_writes_rotation_and_a_new_generation_until_the_end(server: Running) -> None:
     logs = Logs(server, ranks=2)
     seen: list[StreamEvent] = []
@@ -192,6 +195,7 @@ def test_follow_continues_behind_an_id_without_loss_or_doubling(server: Running)
         assert rest == [event.data for event in whole[at + 1 :]]
 
 
+@pytest.mark.slow
 def test_a_progress_bar_is_followed(server: Running) -> None:
     """It writes a carriage return before each of its states, and a newline when it is full."""
     logs = Logs(server, ranks=2)
@@ -281,6 +285,7 @@ class Hanging(MemoryFileSystem):
         return super().ls(path, detail, **options)
 
 
+@pytest.mark.slow
 def test_hanging_storage_blocks_only_its_own_logs(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "ANSWER_S", 1.0)
     fsspec.register_implementation("hanging", Hanging, clobber=True)
@@ -302,6 +307,7 @@ def test_hanging_storage_blocks_only_its_own_logs(server: Running, monkeypatch: 
     assert {(answer.status_code, answer.json()["detail"]) for answer in answers} == {(503, "storage: no answer within 1 s; try again")}
 
 
+@pytest.mark.slow
 def test_restarts_of_ranks_are_reported(server: Running) -> None:
     logs = Logs(server)
     generations: list[int] = []

@@ -62,6 +62,7 @@ def test_a_job_waits_for_a_cordon_and_says_so(server: Running) -> None:
     assert others == [("NodeUncordoned", "done", "127.0.0.1"), ("NodeDraining", "old disk", "ann")]
 
 
+@pytest.mark.slow
 def test_refusals(server: Running, cluster: SimCluster) -> None:
     sicken(server, cluster)
     cluster.down.add("node1")

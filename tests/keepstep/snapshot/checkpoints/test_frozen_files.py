@@ -138,6 +138,7 @@ def test_later_checkpoints_write_only_what_changes(shm: Path, tmp_path: Path, pa
     assert try_restoring_share(url, shm / "1", job.step, [1], 2, threading.Event())
 
 
+@pytest.mark.slow
 def test_ranks_with_equal_frozen_arrays_share_a_file(shm: Path, tmp_path: Path) -> None:
     job = Job(shm, str(tmp_path), 2, SectionKind.OWN)
     job.weights[1][:] = job.weights[0]
@@ -151,6 +152,7 @@ def test_a_few_frozen_bytes_stay_in_the_checkpoint(shm: Path, tmp_path: Path) ->
     assert (job.save().frozen_bytes, job.stored()) == (0, {})
 
 
+@pytest.mark.slow
 def test_a_download_is_complete_and_a_lone_folder_names_the_remedy(shm: Path, tmp_path: Path) -> None:
     job = Job(shm, str(tmp_path / "job"))
     url, tar, bundle = job.save().url, tmp_path / "download.tar", tmp_path / f"{'0' * 64}.zip"
@@ -249,6 +251,7 @@ def test_the_next_checkpoint_repairs_all_that_need_a_damaged_file(job: Job, noti
     assert verify_checkpoint(old.url) is None
 
 
+@pytest.mark.slow
 def test_reading_back_covers_a_new_file_at_once_and_a_known_one_in_turns(shm: Path, tmp_path: Path) -> None:
     job = Job(shm, str(tmp_path))
     first = job.commit(job.write())

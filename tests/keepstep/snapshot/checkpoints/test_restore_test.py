@@ -73,6 +73,7 @@ def test_a_mismatch_with_the_snapshot_is_reported_with_its_path(shm: Path, tmp_p
     assert try_restore(shm, url, 10, [0, 1], 2).problem == "rank 0: shared/w differs from the snapshot of step 10"
 
 
+@pytest.mark.slow
 def test_a_node_reads_only_its_share_and_needs_no_memory_for_it(shm: Path, tmp_path: Path) -> None:
     shares, size = [], 10 << 20
     for node in (0, 1):

@@ -91,6 +91,7 @@ def usual(rank: int, count: int = OLD) -> RankLocalState:
     return RankLocalState(parts, {"python": rank, "numpy": np.ones(2)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [6, 48])
 def test_a_new_rank_reads_two_descriptions_however_many_ranks_saved(job: Job, count: int) -> None:
     job.save(count, lambda rank: usual(rank, count))

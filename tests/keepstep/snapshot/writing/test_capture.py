@@ -290,6 +290,7 @@ def test_every_change_of_a_state_is_in_the_next_snapshot(shm: Path) -> None:
         training.check()
 
 
+@pytest.mark.slow
 def test_every_change_of_a_sharded_state_is_in_the_next_snapshot(shm: Path) -> None:
     place = RankPosition(0, 1, 0, 1, 0)
     writer, framework = SnapshotWriter(shm, place, 0), TorchAdapter(place, launched=False)

@@ -111,6 +111,7 @@ def test_a_backup_beside_a_writer_holds_one_moment(url: str, store: SqlStore, tm
             assert len({copy.execute(f"SELECT count(*) FROM {name}").fetchone() for name in ("jobs", "events", "idempotency_keys")}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("state", "desired", "then"),
     [
@@ -144,6 +145,7 @@ def test_a_job_that_was_deleted_since_does_not_train_again(backup: Path, tmp_pat
         assert SqlStore(engine).open_jobs()[0][0].desired is DesiredJobState.SUSPEND
 
 
+@pytest.mark.slow
 def test_an_attempt_that_ran_at_the_backup_ends_at_no_cost(backup: Path, tmp_path: Path) -> None:
     with closing(sqlite3.connect(backup)) as copy, copy:
         copy.execute("UPDATE attempts SET state = 'ACTIVE'")
@@ -152,6 +154,7 @@ def test_an_attempt_that_ran_at_the_backup_ends_at_no_cost(backup: Path, tmp_pat
         assert SqlStore(engine).open_jobs()[1][job_id(1)].reason == "TakenDown"
 
 
+@pytest.mark.slow
 def test_a_database_behind_a_link_stays_there(backup: Path, tmp_path: Path) -> None:
     (target := settings(tmp_path)).state_dir.joinpath("keepstep.db").symlink_to(real := tmp_path / "real.db")
     real.write_text("old")
@@ -178,6 +181,7 @@ def test_the_next_leader_outranks_all_servers_since_the_backup_and_keeps_to_the_
     assert (lease.holder, lease.fence > 10**9) == (None, True)
 
 
+@pytest.mark.slow
 def test_a_damaged_sqlite_database_is_replaced_only_with_force_and_kept(backup: Path, tmp_path: Path) -> None:
     target = settings(tmp_path)
     for name in ("keepstep.db", "keepstep.db-wal"):
@@ -191,6 +195,7 @@ def test_a_damaged_sqlite_database_is_replaced_only_with_force_and_kept(backup: 
     assert maintenance.find_database_drift(target) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["postgresql"])
 def test_tables_in_postgresql_are_never_overwritten(url: str, engine: Engine, store: SqlStore, backup: Path, tmp_path: Path) -> None:
     add(store, 7)
@@ -238,6 +243,7 @@ def test_nothing_is_restored_while_storage_cannot_be_read(backup: Path, tmp_path
     assert not maintenance.database_exists(target)
 
 
+@pytest.mark.slow
 def test_a_backup_that_fails_leaves_no_file_and_overwrites_none(url: str, engine: Engine, tmp_path: Path) -> None:
     (folder := tmp_path / "backups").mkdir()
     (folder / "older.db").write_text("older")

@@ -267,6 +267,7 @@ def test_a_postgresql_server_that_stands_still_is_unavailable_and_then_works(
     engine.dispose()
 
 
+@pytest.mark.slow
 def test_an_upgrade_may_take_its_time(postgres: PostgresServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TimeoutConnection, "silence_limit_s", 0.2)
     engine, slow = open_engine(postgres.new_database()), text("SELECT pg_sleep(1)")
@@ -278,6 +279,7 @@ def test_an_upgrade_may_take_its_time(postgres: PostgresServer, monkeypatch: pyt
     engine.dispose()
 
 
+@pytest.mark.slow
 def test_a_connection_cut_in_mid_transaction_is_unavailable_and_nothing_is_written(postgres: PostgresServer) -> None:
     engine = open_engine(postgres.new_database())
     upgrade_schema(engine)

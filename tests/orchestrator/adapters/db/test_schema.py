@@ -117,6 +117,7 @@ def test_no_migration_runs_while_the_cluster_refuses_this_version(url: str, tmp_
             maintenance.upgrade_database(settings)
 
 
+@pytest.mark.slow
 def test_schema_drift_is_reported(engine: Engine) -> None:
     assert find_schema_drift(engine) == []
     with write_transaction(engine) as connection:

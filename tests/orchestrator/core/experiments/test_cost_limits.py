@@ -52,6 +52,7 @@ def test_a_job_that_cannot_save_is_asked_again_and_stops_in_the_end(lab: Lab, me
     )
 
 
+@pytest.mark.slow
 def test_a_retry_keeps_a_limit_that_was_set_later(lab: Lab) -> None:
     job = lab.service.set_max_cost(lab.submit().id, 500.0)
     assert lab.submission.retry(lab.until(job).id)[0].cost_limit == CostLimit(500)

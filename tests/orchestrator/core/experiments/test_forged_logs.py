@@ -65,6 +65,7 @@ def test_forged_lines_count_as_damaged() -> None:
     assert not any(parse_fingerprints(MARK + line) for line in lines)
 
 
+@pytest.mark.slow
 def test_truncated_logs_prove_nothing(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(measurements, "FINGERPRINT_BYTES", 0)
     ended = lab.until(lab.submit(command=["train", "3"], study={"kind": "resume"}))

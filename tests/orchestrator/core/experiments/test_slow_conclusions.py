@@ -18,6 +18,7 @@ from tests.orchestrator import make
 from tests.orchestrator.core.experiments.conftest import Lab
 
 
+@pytest.mark.slow
 def test_a_slow_conclusion_delays_neither_a_sweep_nor_a_cancel(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     began, may_end = threading.Event(), threading.Event()
 
@@ -37,6 +38,7 @@ def test_a_slow_conclusion_delays_neither_a_sweep_nor_a_cancel(lab: Lab, monkeyp
     assert lab.until(kept).message == "done"
 
 
+@pytest.mark.slow
 def test_a_suspended_study_does_not_conclude_again_and_again(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     began, may_end = threading.Event(), threading.Event()
 

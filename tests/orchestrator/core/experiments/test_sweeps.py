@@ -121,6 +121,7 @@ def test_a_sweep_is_refused_if_any_member_would_be(lab: Lab, command: list[str],
         lab.submit(command=command, sweep={"parameters": {"Y": ["train", value]}})
 
 
+@pytest.mark.slow
 def test_it_waits_for_storage_and_says_so(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orchestrator.loop.experiment_loop.IDLE_S", 0.0)
     job = sweep(lab, 1, 20, **LOSS)

@@ -201,6 +201,7 @@ def test_only_a_pinned_checkpoint_of_a_running_job_is_taken(place: Place) -> Non
     assert origin.step == 20
 
 
+@pytest.mark.slow
 def test_a_retry_finds_checkpoints_that_were_never_reported(place: Place) -> None:
     parent = failed_job(place)
     folder = place.cluster.storage.commits[parent.id]

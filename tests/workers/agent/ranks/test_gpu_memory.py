@@ -128,6 +128,7 @@ def test_a_script_without_steps_fits_if_it_runs_for_long(gpu: Path, monkeypatch:
     after_first_launch(gpu, NO_STEP, restart)
 
 
+@pytest.mark.slow
 def test_a_driver_that_hangs_does_not_keep_ranks_from_starting(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_memory, "ANSWER_S", 0.5)
     monkeypatch.setattr(generations, "LAUNCH_WAIT_S", 60)

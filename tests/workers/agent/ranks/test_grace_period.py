@@ -35,6 +35,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_only_the_main_process_of_each_rank_is_signaled_and_its_helpers_end_with_it(tmp_path: Path) -> None:
     async def run() -> tuple[tuple[RankReport, ...], list[str], list[int]]:
         async with ranked(tmp_path, SAVES, ranks=2) as one:
@@ -64,6 +65,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_a_deaf_rank_takes_no_time_from_another_and_is_ended_at_last(tmp_path: Path) -> None:
     async def run() -> tuple[RankReport, ...]:
         async with ranked(tmp_path, DEAF, ranks=2) as one:

@@ -121,6 +121,7 @@ def test_the_wait_for_a_frozen_worker_is_booked_as_recovery() -> None:
     assert decide(EXAMINED, WAITS, serving(1, os_state="T")).group.time_account.seconds[Bucket.RECOVERY] == 10
 
 
+@pytest.mark.slow
 def test_an_agent_replaces_a_process_once_and_spares_serving_ranks_from_sigterm(tmp_path: Path) -> None:
     script = "import os, signal; print(os.environ['KEEPSTEP_ROLE'], os.environ['KEEPSTEP_WORLD_SIZE']); signal.pause()"
 

@@ -99,6 +99,7 @@ while call := server.recv():
 """
 
 
+@pytest.mark.slow
 def test_an_answer_that_comes_just_when_silence_is_noted_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "PROGRAM", ["-c", DEAF_TO_OTHERS])
     monkeypatch.setattr(client, "STUCK_S", 0.0)
