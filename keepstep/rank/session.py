@@ -18,6 +18,7 @@ Scripts never see it. The callbacks for Keras, Lightning and Transformers reach 
 from __future__ import annotations
 
 import atexit
+import multiprocessing
 import sys
 import threading
 import time
@@ -558,7 +559,10 @@ class RankSession:
         sys.excepthook = mark_failed
         # ``launched``: a launcher has started this process. Python lets only the main thread
         # install a signal handler.
-        if self.config.launched and threading.current_thread() is threading.main_thread():
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        # A pool ends its daemonic workers with SIGTERM, and would wait forever for this one.
+        is_daemon = multiprocessing.current_process().daemon
+        if self.config.launched and is_main_thread and not is_daemon:
             self.stop.handle_sigterm(self._prepare_termination)
         call_after_fork(self._forget_in_child)
 

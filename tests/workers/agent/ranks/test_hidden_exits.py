@@ -16,7 +16,7 @@ from workers.policy.diagnosis.verdict import judge_failure
 pytestmark = pytest.mark.slow
 
 SCRIPT = """
-import contextlib, multiprocessing, os, sys, keepstep
+import contextlib, multiprocessing, os, sys, time, keepstep
 
 def train(steps=1):
     run = keepstep.start("plain")
@@ -31,6 +31,12 @@ def train_unadapted():
 def train_in_worker():
     with multiprocessing.get_context("fork").Pool(1) as pool:
         pool.apply(train)
+
+def terminate_busy_worker():
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        pool.apply(train)
+        pool.apply_async(time.sleep, [600])
+        time.sleep(0.5)
 
 def die(signal=9):
     os.kill(os.getpid(), signal)
@@ -64,6 +70,7 @@ def run_shell(home: Path, line: str, ranks: int = 1) -> list[RankReport]:
         ("with contextlib.suppress(ArithmeticError): train(); 1 / 0", 0),
         ("with contextlib.suppress(SystemExit): train(); sys.exit(3)", 0),
         ("train_in_worker()", 0),
+        ("terminate_busy_worker()", 0),
         ("1 / 0", 0),
     ],
 )
