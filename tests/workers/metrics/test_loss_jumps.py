@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 import random
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 import pytest
 
-from tests.workers.metrics.trainings import Array, Recipe, Training, recipes
+from tests.workers.metrics.trainings import STEPS, Array, Recipe, Training, recipes
 from workers.metrics.loss_jumps import WINDOWS, LossJump, ResumePoint, find_jumps, is_loss
 from workers.metrics.series import SeriesArray, build_series
 
@@ -121,3 +122,17 @@ def test_random_kills_on_noisy_curves_raise_no_alarm() -> None:
 def test_lost_weights_are_caught() -> None:
     found = kills(Recipe("classes", "adam", 256, "cosine"), (180, 240, 300), ["lost weights"])
     assert [jumped for _, jumped in found] == [True] * 3
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(1800)
+def test_rates_over_many_trainings() -> None:
+    """With ``-s``, it prints the figures of docs/benchmarks.md."""
+    alarms = defaultdict[str, list[bool]](list)
+    for recipe in recipes(seed=7):
+        for kind, jumped in kills(recipe, random.Random(recipe.seed).sample(range(1, STEPS), 10), [*RESUMES]):
+            alarms[kind].append(jumped)
+    for kind, found in alarms.items():
+        print(f"{kind}: {sum(found)} of {len(found)}")
+    assert max(np.mean(alarms[kind]) for kind in CORRECT) < 0.002
+    assert np.mean(alarms["lost weights"]) > 0.65

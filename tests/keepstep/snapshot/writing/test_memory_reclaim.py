@@ -1,4 +1,4 @@
-"""A job's side of taking memory back. ``tests/workers/replication/test_copy_holder.py`` has a real holder."""
+"""A job's side of taking memory back."""
 
 from __future__ import annotations
 
