@@ -211,7 +211,8 @@ class DriverClient:
         # Without its socket, the driver is useless even if it still runs.
         self._process.kill()
         self._process.wait()
-        self._connection.close()
+        with self._send_lock:  # a sender may be in the middle of a long message
+            self._connection.close()
         for response in list(self._pending_responses.values()):
             response.put((False, Unavailable(_EXITED)))
         if not self._closing:
