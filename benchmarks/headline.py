@@ -23,7 +23,6 @@ from pathlib import Path
 
 import frameworks
 import idle
-import one_node
 import overhead
 import recovery
 import scale
@@ -91,13 +90,6 @@ def measure_sharded(rounds: int) -> Samples:
     return samples
 
 
-def measure_one_node(name: str, rounds: int) -> Samples:
-    costs, is_equal = one_node.measure(one_node.JOBS[name], rounds)
-    if not is_equal:
-        raise WeightsDiffer
-    return {"lost_steps": [cost.again for cost in costs], "node": [cost.seconds for cost in costs]}
-
-
 def measure_small(rounds: int) -> Samples:
     """Run the same small script in a row, and kill a rank of the last job. The first start and the first kill do not count."""
     samples = {}
@@ -135,7 +127,6 @@ def measure_queue(rounds: int) -> Samples:
 PARTS: dict[str, Callable[[int], Samples]] = {
     **{name: partial(measure_stack, name) for name in STACKS},
     "sharded": measure_sharded,
-    **{name: partial(measure_one_node, name) for name in one_node.JOBS},
     "small": measure_small,
     "two_ranks": partial(measure_undisturbed, 2),
     "idle": measure_idle,

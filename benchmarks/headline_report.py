@@ -11,7 +11,6 @@ Samples = dict[str, list[float]]  # of one part, by name
 Results = Mapping[str, Samples]  # by part
 
 STACKS = {"trl": "TRL", "trainer_fsdp": "Trainer with FSDP", "lightning_fsdp": "Lightning", "deepspeed": "DeepSpeed"}
-ONE_NODE = {"ddp": "DDP", "mirrored": "MirroredStrategy"}
 HEADER = "| | KeepStep | compared to | result | goal |\n|---|---|---|---|---|"
 PHASES = ("detect", "stop", "launch", "load", "restore", "first_step")
 OUR_COLOR, PEER_COLOR = "#2563eb", "#9ca3af"
@@ -59,7 +58,6 @@ COMPARISONS = tuple(_list_comparisons())
 def format_table(results: Results) -> str:
     """Return Markdown with the rows of all parts that have samples. A goal that was missed is bold."""
     rows = [_format_comparison(one, results[one.part]) for one in COMPARISONS if one.part in results]
-    rows += [_format_lost_steps(name, results[part]) for part, name in ONE_NODE.items() if part in results]
     return "\n".join([HEADER, *(f"| {' | '.join(cells)} |" for cells in rows)])
 
 
@@ -82,12 +80,6 @@ def _format_comparison(comparison: Comparison, samples: Samples) -> list[str]:
         result, is_met = f"{ratio:.{3 if abs(ratio - 1) < 0.1 else 2}f} times", goal is None or ratio <= goal
     compared = f"{comparison.reference_name}: {_format_samples(reference, comparison.unit)}"
     return [comparison.title, _format_samples(ours, comparison.unit), compared, result, _format_goal(goal, is_met)]
-
-
-def _format_lost_steps(name: str, samples: Samples) -> list[str]:
-    most = max(samples["lost_steps"])
-    title = f"{name}, 1 GB on one node: lost node"
-    return [title, _format_samples(samples["node"], "s"), "", f"steps lost: at most {most:g}", _format_goal(1, most <= 1)]
 
 
 def _format_samples(values: list[float], unit: str) -> str:

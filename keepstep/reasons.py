@@ -184,9 +184,7 @@ class EventReason(StrEnum):
 
     # Changing nodes
     NODES_CHANGING = "NodesChanging"
-    """a node is drained, granted or taken back, ranks pause to move, or the job's copy moves or
-    ends
-    """
+    """a node is drained, granted or taken back, or ranks pause to move"""
     PREEMPTING = "Preempting"
     """other jobs make room for this one"""
     NODES_CHANGED = "NodesChanged"

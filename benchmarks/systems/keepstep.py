@@ -118,18 +118,13 @@ class FreeNode:
         self._warm_ups = 0
 
     def await_ready(self) -> None:
-        """Wait for the next warm-up, and for the copy of a job on one node. Call it once before each kill. Raises TimeoutError."""
+        """Wait for the next warm-up. Call it once before each kill. Raises TimeoutError."""
         repair(self._client)
         wait_for(lambda: self._count_warm_ups() > self._warm_ups, WARM_UP_LIMIT_S, "the warm-up of the free node", POLL_S)
         self._warm_ups = self._count_warm_ups()
-        wait_for(self._is_protected, WARM_UP_LIMIT_S, "the copy on another node", POLL_S)
 
     def _count_warm_ups(self) -> int:
         return sum(self._job_id in line and "is warm for this job" in line for line in self._log.read_text().splitlines())
-
-    def _is_protected(self) -> bool:
-        job = self._client.get(self._job_id)
-        return job["copy_message"] is None or job["copy_holder"] is not None
 
 
 def repair(client: Client) -> None:

@@ -43,10 +43,6 @@ class NodeFiles:
         """A folder with copies of snapshots."""
         return self.shm / f"copies-{step}"
 
-    def arriving_copy(self) -> Path:
-        """On a copy holder, the folder of a step that is not whole yet."""
-        return self.copies("arriving")
-
     def parity(self, local_rank: int | str, slot: int | str) -> Path:
         return self.shm / f"parity-{local_rank}-{slot}"
 

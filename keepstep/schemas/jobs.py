@@ -231,12 +231,6 @@ class Job(TypedDict):
     """
     node_loss: Loss | None
     """The same for a node and its memory."""
-    copy_holder: str | None
-    """For a job that trains on one node: the name of the other node that has a copy of its newest
-    snapshot.
-    """
-    copy_message: str | None
-    """For such a job: where that copy is, or why there is none and what to do."""
     estimated_end_at: Time | None
     """When a running job will reach `success.steps`, from its recent speed and the time that
     failures have cost so far. At most its time limit, or the time of `cost_stop`. null without

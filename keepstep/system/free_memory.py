@@ -36,16 +36,13 @@ _CGROUP_VERSIONS = (
 )
 
 
-def free_bytes(shm: Path, evict: bool = False, *, skip_own_cgroup: bool = False) -> int:
+def free_bytes(shm: Path, evict: bool = False) -> int:
     """Return how many bytes can be added to ``shm`` now. Raises OSError if it does not exist.
 
     ``evict``: also count the cached files that a cgroup still uses, which it would then have to
     read again.
-    ``skip_own_cgroup``: ignore the limit of this process's innermost cgroup.
     """
-    return min(
-        [shutil.disk_usage(shm).free, *_read_meminfo(), *_free_in_cgroups(evict, skip_own_cgroup)]
-    )
+    return min([shutil.disk_usage(shm).free, *_read_meminfo(), *_free_in_cgroups(evict)])
 
 
 def free_memory() -> int:
@@ -70,35 +67,16 @@ def cgroup_percent() -> float:
     return 100 * max(shares)
 
 
-def fullest_percent(shm: Path) -> float:
-    """Return how full the fullest of these is: the file system of ``shm``, the machine's memory,
-    and the process's cgroups.
-    """
-    shares = [0.0]
-    with contextlib.suppress(OSError, ZeroDivisionError):
-        usage = shutil.disk_usage(shm)
-        shares.append(usage.used / usage.total)
-    # ``_read_meminfo`` returns one value (by default MemAvailable), or none if it is unknown.
-    shares += [
-        1 - available / total
-        for available in _read_meminfo()
-        for total in _read_meminfo("MemTotal")
-    ]
-    return max(100 * max(shares), cgroup_percent())
-
-
-def _read_meminfo(field: str = "MemAvailable") -> list[int]:
-    """Return a field of /proc/meminfo in bytes as a list of one, or an empty list if unknown."""
+def _read_meminfo() -> list[int]:
+    """Return the machine's available bytes as a list of one, or an empty list if unknown."""
     with contextlib.suppress(OSError, ValueError):
         lines = dict(line.split(":", 1) for line in MEMINFO.read_text().splitlines())
-        return [int(lines[field].split()[0]) * 1024] if field in lines else []
+        return [int(lines["MemAvailable"].split()[0]) * 1024] if "MemAvailable" in lines else []
     return []
 
 
-def _free_in_cgroups(evict: bool, skip_own_cgroup: bool = False) -> list[int]:
+def _free_in_cgroups(evict: bool) -> list[int]:
     folders = find_memory_cgroups(os.getpid())
-    if skip_own_cgroup:
-        folders = folders[1:]
     return [left for folder in folders for left in _free_in_cgroup(folder, evict)]
 
 

@@ -28,7 +28,6 @@ from orchestrator.core.model.entities import ClusterView, Job
 from orchestrator.core.model.holds import find_hold
 from orchestrator.core.model.rule_errors import NO_JOB, guard_rule
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
-from orchestrator.core.placement.copy_holders import assign_holders
 from orchestrator.core.placement.grants import grant_nodes, with_claim_event
 from orchestrator.core.placement.queue import QueueDecision, decide_queue
 from orchestrator.core.placement.unchanged_jobs import RestingJobs
@@ -74,9 +73,6 @@ def plan_jobs(
             job.id: JobUpdate(job, cluster.attempts.get(job.id), changed=False) for job in woken
         }
     # Add the scheduler's results, the ledger's bookings and long pauses to the updates.
-    with guard_rule(broken, NO_JOB, "choose copy holders"):
-        placed = queue_decision.schedule.placed if queue_decision.schedule else {}
-        updates |= assign_holders(updates, cluster, placed, now)
     updates |= _share_nodes(updates, broken, cluster, queue_decision, now, layout)
     decided_jobs = [job for job in awake if job.id in updates]
     _add_bookings(decided_jobs, updates, broken, cluster, now, book_all)

@@ -115,15 +115,10 @@ class NodePass:
         cluster = apply_cordons(
             cluster, records, now, monitored=self._monitors is not None, proofs=observed.proofs
         )
-        # The rest is bookkeeping: the cluster's GPU time, and the use of memory and GPUs.
+        # The rest is bookkeeping: the cluster's GPU time, and the use of GPUs.
         self._capacity.update(cluster, fence, now)
-        memory_percent = {
-            name: report.usage.memory_percent
-            for name, report in self._reports.items()
-            if report.usage.memory_percent
-        }
         idle_gpus = self._usage.update(cluster, records, self._reports, fence, now)
-        return replace(cluster, memory_percent=memory_percent, idle_gpus=idle_gpus)
+        return replace(cluster, idle_gpus=idle_gpus)
 
     def _observe(
         self,

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,26 +12,11 @@ import psutil
 
 from tests.cluster.conftest import FINAL, Job, Server, kill, raylet_above, wait_for
 from tests.cluster.inspecting import raylet_of
-from workers.system.processes import SHARED
 
 
 def order(server: Server, verb: str, name: str) -> None:
     answer = server.post(f"/nodes/{name}/{verb}", {"reason": "a test"})
     assert answer.is_success, answer.text
-
-
-@contextmanager
-def without_copy(job: Job) -> Iterator[None]:
-    """Keep a job on one node from having a copy, however long it has trained."""
-    own = job.items("attempts")[0]["nodes"][0]["name"]
-    others = [node["name"] for node in job.server.get("/nodes")["items"] if node["name"] != own]
-    for name in others:
-        order(job.server, "cordon", name)
-    wait_for("no copy", lambda: (job.get()["copy_message"] or "").startswith("none"))
-    wait_for("its memory is free", lambda: len({folder.name for folder in SHARED.glob(f"*/{job.id}.*")}) <= 1)
-    yield
-    for name in others:
-        order(job.server, "uncordon", name)
 
 
 def kill_everything(job: Job, rank: int) -> None:

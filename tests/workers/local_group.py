@@ -18,7 +18,6 @@ from ray.exceptions import ActorDiedError, RayTaskError
 from tests.workers.local_agents import NO_SECRETS, SCRIPT
 from workers.agent.actor import Agent
 from workers.agent.address import NodeGone
-from workers.agent.copy_holder import CopyHolder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 from workers.contract.orders import CloseAgent
@@ -63,10 +62,6 @@ class Group:
         self.placed.set()
         self._loop = asyncio.get_running_loop()
         patch.setattr(agents, "make_agent", self._make_agent)
-        self.holders: dict[int, Actor] = {}
-        patch.setattr(agents, "make_holder", self._make_holder)
-        patch.setattr(agents, "kill_holder", lambda key, place: self._loop.call_soon_threadsafe(self.kill_holder, place.index))
-        patch.setattr(agents, "find_holders", lambda key, known: [actor for actor in self.holders.values() if not actor.died])
         self._lost: set[str] = set()
         patch.setattr(agents, "find_node_address", self._address_of)
         patch.setattr(agents, "release_node", lambda key, place: None)
@@ -83,22 +78,6 @@ class Group:
         """Called in a thread; the agent's tasks belong to the loop."""
         self._address_of(place.node_id)
         return asyncio.run_coroutine_threadsafe(self._agent(pickle.loads(pickle.dumps(spec)), place, secrets), self._loop).result()
-
-    def _make_holder(self, spec: PickledArgument[GroupSpec], place: NodePlace) -> Actor:
-        async def make() -> Actor:
-            if place.index not in self.holders or self.holders[place.index].died:
-                holder: Any = CopyHolder(spec.value, place, "127.0.0.1", "tests")
-                self.actors[place.index] = self.holders[place.index] = Actor(holder)
-            return self.holders[place.index]
-
-        self._address_of(place.node_id)
-        return asyncio.run_coroutine_threadsafe(make(), self._loop).result()
-
-    def kill_holder(self, index: int) -> None:
-        """Its files in shared memory stay."""
-        self.holders[index].died = True
-        for task in self.holders[index].agent._tasks:
-            task.cancel()
 
     def _address_of(self, node_id: str) -> str:
         if node_id in self._lost:

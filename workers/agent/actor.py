@@ -65,7 +65,6 @@ from workers.policy.model.actions import (
     DropSnapshots,
     PauseRanks,
     RestartRank,
-    SendCopies,
     StageCheckpoint,
     StopRanks,
     StoreOutputs,
@@ -279,12 +278,6 @@ class Agent:
     @_handles(AllowRestore)
     async def allow_restore(self, order: AllowRestore) -> AgentStatus:
         self._generations.allow_restore(order.generation)
-        return self.status()
-
-    @_handles(SendCopies)
-    async def send_copies(self, order: SendCopies) -> AgentStatus:
-        self.snapshots.redundancy.send_copies(order.to, self.incarnation)
-        self._changes.notify()
         return self.status()
 
     @_handles(WriteShare)

@@ -47,9 +47,8 @@ from keepstep.snapshot.formats.checkpoint_format import (
     parse_folder_name,
     parse_manifest,
 )
-from keepstep.snapshot.writing.memory_reclaim import reclaim_memory
 from keepstep.state.tree import StateError
-from keepstep.system.free_memory import MARGIN
+from keepstep.system.free_memory import MARGIN, free_bytes
 from workers.checkpoint.external_checkpoints import CheckpointFolder, OpenBundles, open_checkpoint
 from workers.checkpoint.frozen_files import FrozenFiles, frozen_url, remove_unneeded
 from workers.checkpoint.manifest_scan import scan_manifest
@@ -403,11 +402,11 @@ def stage_checkpoint(
         # of the ranks that wrote the checkpoint whose state this node takes over. MARGIN adds
         # headroom, so that the node does not hit its memory limit.
         needed_bytes = round(MARGIN * size_of_share(contents, old_ranks))
-        free_bytes = reclaim_memory(shm, needed_bytes)
-        if needed_bytes > free_bytes:
+        free = free_bytes(shm)
+        if needed_bytes > free:
             remedy = "enlarge shared memory or the memory limit, or use more nodes"
             raise StagingMemoryError(
-                f"it needs {needed_bytes} bytes in {shm}, but only {free_bytes} are free; {remedy}"
+                f"it needs {needed_bytes} bytes in {shm}, but only {free} are free; {remedy}"
             )
         # The folder gets a unique name, because an earlier call may still hang in storage.
         temporary_folder = Path(tempfile.mkdtemp(prefix=f".{name}.", dir=shm))

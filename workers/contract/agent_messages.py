@@ -237,28 +237,6 @@ class LossRise:
 
 
 @dataclass(frozen=True)
-class AgentEnd:
-    """The process of an agent ended ``age_s`` seconds ago."""
-
-    incarnation: Identifier
-    age_s: float
-
-
-@dataclass(frozen=True)
-class CopyStatus:
-    """One end of the copy of a job on one node.
-
-    ``problem``: why the training node has given up, or why the holder gives way.
-    """
-
-    step: int = 0  # from the holder: its newest whole one
-    bytes: int = 0  # from the training node: of one step of all ranks
-    to: PeerAddress | None = None  # from the training node: as in the last ``SendCopies``
-    problem: str | None = None
-    sender_end: AgentEnd | None = None  # from the holder
-
-
-@dataclass(frozen=True)
 class AgentStatus:
     """The state of a node. ``version`` grows with each change within an incarnation."""
 
@@ -297,7 +275,6 @@ class AgentStatus:
     copies: tuple[SnapshotCopy, ...] = ()  # reported as long as ``own_snapshots``
     parity: tuple[HeldParity, ...] = ()  # the same
     sketches: tuple[SketchHeader, ...] = ()  # the same
-    copy: CopyStatus = CopyStatus()
     lineage: SnapshotLineage | None = None
     verdict: MergedVerdict | None = None
     replicas: RankDigests = ()  # read after ``pinned``

@@ -130,13 +130,7 @@ class Vacate:
 
 @dataclass(frozen=True)
 class Grant:
-    """From the server: new ``nodes`` for a group, and by index the nodes that it should give up.
-
-    ``copy_holder``: where a job that trains on one node keeps a copy of its newest snapshot. Every
-    grant repeats it, and None or another place withdraws it. Each appointment takes a new index
-    from the attempt's counter, also on the node of a spare. The holder has no reservation. The
-    coordinator creates and ends its agent, which is named like the others.
-    """
+    """From the server: new ``nodes`` for a group, and by index the nodes that it should give up."""
 
     nodes: tuple[NodePlace, ...] = ()
     draining: frozenset[int] = frozenset()
@@ -144,18 +138,11 @@ class Grant:
     recalled: frozenset[int] = frozenset()  # only if they are still idle spares
     vacate: Vacate | None = None
     unwanted: int | None = None  # only if a spare takes its place, and that loses no work
-    copy_holder: NodePlace | None = None
 
 
 @dataclass(frozen=True)
 class NodeReport:
-    """For the server: which nodes a group holds, and how many more it wants.
-
-    A copy holder is in none of the sets of indexes, but ``next_index`` counts it. If a holder gives
-    way or fails, the coordinator ends it and lists its node in ``failed_holders`` for a while. It
-    never uses an index twice: it sets ``copy_bytes`` to 0 until a holder that it has ended for
-    another reason is withdrawn. Only ``SafeSteps.on_peers`` says whether the holder has a step.
-    """
+    """For the server: which nodes a group holds, and how many more it wants."""
 
     held: frozenset[int]  # indexes; the group has released all others below ``next_index``
     next_index: int  # it has not heard of nodes from this index on
@@ -171,19 +158,6 @@ class NodeReport:
     refusal: str = ""  # why it keeps running instead
     lineup: frozenset[int] = frozenset()  # the nodes that train
     unwanted: int | None = None  # as in the last grant
-    copy_holder: NodePlace | None = None  # likewise
-    # Of shared memory on a holder, for one step and the next. 0: it wants none, as in its first
-    # 20 s of training.
-    copy_bytes: Serial = 0
-    # Ids of nodes that were short of memory, or did not respond.
-    failed_holders: frozenset[str] = frozenset()
-    # Node id of a holder with the last good state. Even if withdrawn, it stays until that is safe.
-    last_state_on: str | None = None
-
-    @property
-    def needs_copy(self) -> bool:
-        """Whether a copy holder has the job's last good state, and so must stay."""
-        return self.last_state_on is not None
 
 
 @dataclass(frozen=True)

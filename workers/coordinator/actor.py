@@ -264,8 +264,7 @@ class Coordinator:
 
     def _save_progress(self) -> SaveProgress | None:
         """Return how much of the current checkpoint all nodes have written, or None."""
-        observation = self._observation()
-        return sum_save_progress((*observation.agents, *observation.inactive_agents))
+        return sum_save_progress(self._observation().agents)
 
     # agents
 
@@ -572,14 +571,12 @@ class Coordinator:
         Returns whether nothing is left to clean up on any node. The caller removes this actor.
 
         ``fence`` is the calling server's fencing token. With ``keep_snapshots``, the nodes keep
-        their snapshots. Holders are released too: these extra machines keep a backup of the
-        snapshots of a single-node job.
+        their snapshots.
         """
         self._follow_server(fence)
         self.agents.closed = True
-        surviving_pids_by_node, holders_are_clean = await asyncio.gather(
-            self.agents.broadcast(CloseAgent(keep_snapshots), everyone=True),
-            self.agents.release_holders(),
+        surviving_pids_by_node = await self.agents.broadcast(
+            CloseAgent(keep_snapshots), everyone=True
         )
         await self.agents.leave()
         # Only root can remove the cgroups of a job with a Unix user, so that work is still left.
@@ -588,7 +585,7 @@ class Coordinator:
         # clean.
         all_answered = surviving_pids_by_node.keys() >= build_node_report(self.group).held
         nodes_are_clean = all_answered and not any(surviving_pids_by_node.values())
-        return nodes_are_clean and holders_are_clean and not needs_root
+        return nodes_are_clean and not needs_root
 
 
 def _will_save_state(

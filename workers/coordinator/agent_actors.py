@@ -2,30 +2,26 @@
 
 Each has a reservation (a placement group of one bundle) and an agent (a named actor in that
 bundle). The server makes reservations, and the coordinator releases them one by one. Their names
-tell a restarted coordinator which nodes it has. A copy holder has only an agent.
+tell a restarted coordinator which nodes it has.
 
 One placement group for all would keep a drained node reserved: Ray cannot release one bundle.
 
-A copy holder is an extra machine with a backup of the snapshots of a job on one node. ``key`` is
-the name of the group.
+``key`` is the name of the group.
 """
 
 from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 import ray
 from ray.util.scheduling_strategies import (
-    NodeAffinitySchedulingStrategy,
     PlacementGroupSchedulingStrategy,
 )
 
 from workers.agent.actor import Agent
 from workers.agent.address import NodeGone, find_node_address
-from workers.agent.copy_holder import CopyHolder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 from workers.contract.names import agent_name, reservation_name
@@ -96,39 +92,6 @@ def make_agent(pickled: PickledArgument[GroupSpec], place: NodePlace, secrets: S
     owner = ray.get_runtime_context().namespace
     actor_class = make_remote(Agent).options(**options)
     return actor_class.remote(pickled, place, address, adopts=True, secrets=secrets, owner=owner)
-
-
-def make_holder(pickled: PickledArgument[GroupSpec], place: NodePlace) -> Any:
-    """Return the agent of a copy holder. Create it if it does not exist. Raises NodeGone."""
-    options: dict[str, Any] = {
-        "name": agent_name(pickled.value.key, place.index),
-        "lifetime": "detached",
-        "get_if_exists": True,
-        "num_cpus": 0,
-        "max_restarts": 0,
-        "scheduling_strategy": NodeAffinitySchedulingStrategy(place.node_id, soft=False),
-    }
-    address = find_node_address(place.node_id, NODE_LIST_AGE_S)
-    owner = ray.get_runtime_context().namespace
-    return make_remote(CopyHolder).options(**options).remote(pickled, place, address, owner)
-
-
-def find_holders(key: str, reserved_indexes: Collection[int]) -> list[Any]:
-    """Return the agents of the group's copy holders: those of nodes without a reservation."""
-    prefix = agent_name(key, 0).removesuffix("0")  # the name without an index
-    reserved_names = {agent_name(key, index) for index in reserved_indexes}
-    names = ray.util.list_named_actors() if ray.is_initialized() else []
-    return [
-        ray.get_actor(name)
-        for name in names
-        if name.startswith(prefix) and name not in reserved_names
-    ]
-
-
-def kill_holder(key: str, place: NodePlace) -> None:
-    """Kill the agent of a copy holder, if it still exists."""
-    with contextlib.suppress(ValueError):  # Ray has no actor of that name
-        ray.kill(ray.get_actor(agent_name(key, place.index)))
 
 
 def release_node(key: str, place: NodePlace) -> None:

@@ -1,8 +1,7 @@
 """Finds, creates, polls and replaces a coordinator's agents, and sends them orders.
 
 An agent follows the coordinator with the highest term. ``follow(0)`` only asks for its status and
-the saved state that it keeps. A copy holder is an extra machine with a backup of the snapshots of a
-job on one node. An incarnation is one process of an agent.
+the saved state that it keeps. An incarnation is one process of an agent.
 """
 
 from __future__ import annotations
@@ -34,11 +33,8 @@ from workers.contract.orders import (
 from workers.contract.secrets import Secrets
 from workers.coordinator.agent_actors import (
     clean_up_machine,
-    find_holders,
-    kill_holder,
     list_reserved_nodes,
     make_agent,
-    make_holder,
     release_node,
 )
 from workers.coordinator.arguments import PickledArgument
@@ -60,7 +56,6 @@ POLL_S = 2.5  # an agent whose heartbeat is this late is missing
 RAY_TIMEOUT_S = 2.0  # for Ray to report on a node
 ORDER_S = 60.0
 CLOSE_S = 15.0  # for the agent of a retired node to clean up
-HOLDER_S = 0.5  # the same for a copy holder; then it is killed, and its node is swept
 RETURN_CHECK_S = 15.0  # between checks whether a lost machine is back
 
 StatePayload = PickledArgument[SavedGroup] | StateStamp | None  # what an order carries
@@ -97,15 +92,10 @@ class AgentPool:
         self._saves: list[asyncio.Task[None]] = []
         self._cleanup_tasks: list[asyncio.Task[None]] = []
         self._offsets: dict[int, ClockOffset] = {}  # clock offsets of the nodes
-        self._holders: set[int] = set()  # indexes of all copy holders so far
-        self._leaving_holders: list[int] = []  # the copy holder, if it hands over its copy
         self._add_nodes(spec.nodes)
 
     def _get_or_create_agent(self, index: int) -> Any:
-        place = self._places[index]
-        if index in self._holders:
-            return make_holder(self._spec, place)
-        return make_agent(self._spec, place, self.secrets)
+        return make_agent(self._spec, self._places[index], self.secrets)
 
     def _add_nodes(self, places: Iterable[NodePlace]) -> None:
         """Register the nodes that are new. Their agents count as missing until they answer."""
@@ -148,35 +138,6 @@ class AgentPool:
                 for index in answers:
                     self._agents[index].follow.remote(0)
                 await asyncio.sleep(0.4 * self._heartbeat_s)
-        # If nodes are missing and no other has the saved state, a copy holder may have it.
-        has_state = any(response.state for response in answers.values())
-        if len(answers) < len(self.observations) and not has_state:
-            answers |= await self._find_holders()
-        return answers
-
-    async def _find_holders(self) -> dict[int, FollowResponse]:
-        """Find the group's copy holder by its actor's name, and return its answer by node index.
-
-        Unlike other nodes, a holder has no Ray placement group that names its node. So we read the
-        node from the saved state that the holder keeps.
-        """
-        try:
-            agents = await asyncio.to_thread(find_holders, self._key, set(self.observations))
-        except Exception as error:
-            _log.warning("the copy holders cannot be listed: %s", error)
-            return {}
-        calls = (asyncio.wait_for(agent.follow.remote(0), FIND_S) for agent in agents)
-        responses = await asyncio.gather(*calls, return_exceptions=True)
-        answers: dict[int, FollowResponse] = {}
-        for agent, answer in zip(agents, responses, strict=True):
-            if isinstance(answer, BaseException):
-                _log.warning("a copy holder does not respond: %s", answer)
-                continue
-            place = answer.state.group.membership.copy.holder if answer.state else None
-            if place and place.index == answer.status.index:  # it is not an earlier holder
-                self._add_nodes([place])
-                self._agents[place.index] = agent
-                answers[place.index] = answer
         return answers
 
     async def _find_agent(self, index: int) -> FollowResponse | None:
@@ -215,12 +176,6 @@ class AgentPool:
         if group.spec is not self._spec.value:
             self._spec = PickledArgument(group.spec)
         self._add_nodes(group.members)
-        self._holders |= group.membership.copy.indexes
-        # Leaving nodes offer their snapshots until the active nodes have the state. Remember a copy
-        # holder among them, because ``broadcast`` falls back to it.
-        self._leaving_holders = [
-            place.index for place in group.membership.leaving if place.index in self._holders
-        ]
         members = {place.index for place in group.members}
         for index in self._watchers.keys() - members:
             self._watchers.pop(index).cancel()
@@ -295,9 +250,8 @@ class AgentPool:
         """Try once to create the agent of a node that has none, and make it follow our term."""
         if self.closed:  # the agent has ended on request
             return
-        # An agent with a status has run before. Users get an event about its restart, unless it is
-        # only a copy holder.
-        is_restart = self.observations[index].status is not None and index not in self._holders
+        # An agent with a status has run before. Users get an event about its restart.
+        is_restart = self.observations[index].status is not None
         try:
             self._agents[index] = await asyncio.to_thread(self._get_or_create_agent, index)
             answer = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
@@ -445,16 +399,13 @@ class AgentPool:
     ) -> Mapping[int, ResponseT]:
         """Send one order to the active nodes except ``without``, and return the answers by node.
 
-        If ``without`` has all active nodes, the order goes to a copy holder that is handing over
-        its snapshots, so that the holder can write the checkpoint. With ``everyone``, the order
-        goes to all agents but copy holders. Raises the first error after all have answered.
+        With ``everyone``, the order goes to all agents. Raises the first error after all have
+        answered.
         """
         if everyone:
-            return await self.call_each(
-                {index: order for index in self._agents if index not in self._holders}
-            )
+            return await self.call_each(dict.fromkeys(self._agents, order))
         nodes = [index for index in self._spec.value.active_indexes if index not in without]
-        return await self.call_each(dict.fromkeys(nodes or self._leaving_holders, order))
+        return await self.call_each(dict.fromkeys(nodes, order))
 
     async def call_each(
         self, orders: Mapping[int, AgentOrder[ResponseT]], state: StatePayload = None
@@ -505,33 +456,18 @@ class AgentPool:
         If its agent fails to clean up, we try without the agent. That raises an error while the
         node is cut off, so the node does not count as released, and is not granted again yet.
         """
-        is_holder = place.index in self._holders
-        timeout_s = HOLDER_S if is_holder else CLOSE_S
         try:
-            await asyncio.wait_for(self.call_one(place.index, CloseAgent()), timeout_s)
+            await asyncio.wait_for(self.call_one(place.index, CloseAgent()), CLOSE_S)
             is_clean = True
         except Exception:
             is_clean = False
-        remove_from_ray = kill_holder if is_holder else release_node
-        await asyncio.to_thread(remove_from_ray, self._key, place)
+        await asyncio.to_thread(release_node, self._key, place)
         self._agents.pop(place.index, None)
         # ``_clean_up_node`` returns False if the machine has left the cluster. Then we clean up
         # when it is back.
         if not is_clean and not await self._clean_up_node(place):
             self._cleanup_tasks.append(asyncio.create_task(self._clean_up_when_back(place)))
         self.released.add(place.index)
-
-    async def release_holders(self) -> bool:
-        """Release the remaining copy holders, without waiting for long.
-
-        Return whether all are cleaned up.
-        """
-        places = [
-            self._places[index] for index in self._holders - self.released if index in self._places
-        ]
-        with contextlib.suppress(Exception):
-            await asyncio.wait_for(asyncio.gather(*map(self.release, places)), 2 * HOLDER_S)
-        return all(place.index in self.released for place in places)
 
     async def _clean_up_node(self, place: NodePlace) -> bool:
         """Clean up a node without its agent. Return False if its machine is gone."""
@@ -553,9 +489,7 @@ class AgentPool:
 
     async def leave(self) -> None:
         """End the agents' processes. Their ranks must have ended."""
-        # ``release_holders`` ends the copy holders.
-        agents = [agent for index, agent in self._agents.items() if index not in self._holders]
         await asyncio.gather(
-            *(asyncio.wait_for(agent.leave.remote(), ORDER_S) for agent in agents),
+            *(asyncio.wait_for(agent.leave.remote(), ORDER_S) for agent in self._agents.values()),
             return_exceptions=True,
         )

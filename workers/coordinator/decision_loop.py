@@ -47,7 +47,6 @@ from workers.policy.model.observation import AgentObservation, GroupObservation,
 from workers.policy.model.saved_group import FollowResponse, SavedGroup
 from workers.policy.recovery.node_shutdowns import have_all_ranks_ended
 from workers.policy.restart import decide_group
-from workers.policy.snapshots.copy_holders import correct_safe_steps
 
 KEEPERS = 8
 RANKS_PER_SECOND = 256  # in reports to the server, on average
@@ -256,14 +255,8 @@ class CoordinatorCore:
         spec = self.group.spec
         if isinstance(action, RestartRank):
             return (spec.active_indexes[action.rank // spec.resources.processes_per_node],)
-        # All members must learn the new active nodes, except a copy holder that only receives
-        # backups.
         if isinstance(action, ChangeActiveNodes):
-            return tuple(
-                place.index
-                for place in self.group.members
-                if place not in self.group.membership.bystanders
-            )
+            return tuple(place.index for place in self.group.members)
         return spec.active_indexes
 
     def carries_state(self, recipients: Collection[int]) -> bool:
@@ -365,7 +358,7 @@ class CoordinatorCore:
             reason=group.result.reason,
             message=message,
             waits_for_storage=group.storage_wait is not None,
-            ranks=correct_safe_steps(group, reported_ranks),
+            ranks=reported_ranks,
             step=_find_slowest_step(group, ranks),
             best_step=group.progress.best_step,
             counted_step=group.progress.counted_step,
@@ -377,7 +370,7 @@ class CoordinatorCore:
             checkpoints=group.inventory.checkpoints,
             pruned=group.inventory.pruned,
             checks=group.inventory.checks,
-            saving=sum_save_progress((*observation.agents, *observation.inactive_agents)),
+            saving=sum_save_progress(observation.agents),
             started_at=group.started_at,
             resumed_step=_find_resumed_step(group, ranks),
             restored_from=group.restore.source if group.restore else Source.NONE,

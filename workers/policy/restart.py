@@ -86,11 +86,9 @@ from workers.policy.model.observation import (
 from workers.policy.preemption import (
     end_undersized_group,
     has_started_small,
-    is_at_rung,
     save_and_vacate,
 )
 from workers.policy.recovery.hang_check import check_hang
-from workers.policy.recovery.last_copy import save_copy
 from workers.policy.recovery.node_replacement import (
     begin_move,
     finish_move,
@@ -136,7 +134,6 @@ from workers.policy.shutdown import (
     finish_group,
     lose_group,
 )
-from workers.policy.snapshots.copy_holders import direct_copies, update_copy_holder
 
 REAL_CAUSE_S = 0.3  # wait this long for the real cause while all failures are secondary
 PLACING_S = 600.0  # for agents to start; generous, because Ray reports dead ones at once
@@ -155,7 +152,6 @@ def decide_group(group: Group, observation: GroupObservation, now: float) -> Gro
     before, observation = follow_shutdowns(group, observation, now)
     group = _record_observation(before, observation, now)
     group = update_membership(group, observation, now)
-    group = update_copy_holder(group, observation, now)
     group, new_tasks = apply_task_results(group, observation, now)
     group, naming_tasks = compare_replicas(group, observation, now)
     new_tasks += naming_tasks
@@ -175,14 +171,12 @@ def decide_group(group: Group, observation: GroupObservation, now: float) -> Gro
     group = judge_resume(group, observation, now, is_over=group.stage is CoordinatorState.ENDED)
     group = complete_incidents(group)
     group, checkpoint_actions = decide_checkpointing(group, observation, now)
-    group, copy_actions = direct_copies(group, observation, now)
     actions = (
         *transition.actions,
         *rank_restarts,
         *new_tasks,
         *checkpoint_actions,
         *separate_replicas(group, observation),
-        *copy_actions,
         *release_held(group, observation),
         *map(ReleaseNode, group.membership.retired),
     )
@@ -218,7 +212,7 @@ def _decide_transition(group: Group, observation: GroupObservation, now: float) 
     is_idle = group.stage in _BETWEEN_GENERATIONS
     # The group must give up its nodes, and has no training ranks to pause. So it saves at once,
     # unless new nodes must first receive the state that they are to save.
-    if group.membership.should_vacate and is_idle and not _is_state_on_its_way(group):
+    if group.membership.should_vacate and is_idle and not group.membership.has_just_changed:
         group = group.enter_stage(CoordinatorState.SAVING, now)
     if must_save_now(group, observation, now):  # a node shuts down
         group = group.stop_training(CoordinatorState.SAVING, now)
@@ -234,18 +228,6 @@ def _decide_transition(group: Group, observation: GroupObservation, now: float) 
         return handle_failure(group, now, crash)
     # A wait for storage comes before the stage's own rule.
     return await_storage(group, observation, now) or _HANDLERS[group.stage](group, observation, now)
-
-
-def _is_state_on_its_way(group: Group) -> bool:
-    """Return whether new active nodes must first get the state before it can be saved.
-
-    ``has_just_changed`` means that the job has new nodes that have not trained yet. There is no
-    need to wait for them if they are lost too and only the copy holder, a machine with a backup of
-    the snapshots, has the state. That holder can save the state itself.
-    """
-    return group.membership.has_just_changed and not (
-        group.depends_on_holder and group.membership.lost
-    )
 
 
 def _end_must_wait(group: Group, observation: GroupObservation, now: float) -> bool:
@@ -666,14 +648,11 @@ def _decide_stopping(group: Group, observation: GroupObservation, now: float) ->
 def _decide_saving_stage(group: Group, observation: GroupObservation, now: float) -> Transition:
     """Save the newest state, by the rule that fits the reason for the save.
 
-    There are three: the group is ending, only the copy holder has the state of a lost node, or the
-    group gives up its nodes. It does the last for a preemption, or at a rung, the step where a
-    sweep compares its jobs.
+    The group is either ending, or gives up its nodes. It does the latter for a preemption, or at a
+    rung, the step where a sweep compares its jobs.
     """
     if group.end_request is not None or group.result.outcome is not None:
         return decide_saving(group, observation, now)
-    if group.depends_on_holder and not (group.membership.should_vacate or is_at_rung(group)):
-        return save_copy(group, observation, now)
     return save_and_vacate(group, observation, now)
 
 

@@ -109,16 +109,6 @@ class PeerChannel:
                     raise ConnectionError("the file was truncated while it was sent")
                 start += count
 
-    def await_close(self) -> bool:
-        """Wait for the other end to close, without a time limit.
-
-        Return True if the other end closes in good order, and False if it sends a byte.
-        """
-        with _as_connection_error():
-            while True:
-                with contextlib.suppress(BlockingIOError):  # the socket's timeout has expired
-                    return not self._socket.recv(1)
-
     def receive_bytes(self, size: int) -> bytes:
         data = bytearray(size)
         self.receive_into(memoryview(data))

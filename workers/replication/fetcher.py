@@ -18,9 +18,7 @@ empty file. A header's ``sequence`` orders a rank's slots by age.
 from __future__ import annotations
 
 import contextlib
-import mmap
 import os
-import random
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -31,7 +29,7 @@ from typing import TypeVar
 import xxhash
 
 from keepstep.protocol.node_files import open_job_file
-from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES, matches_checksums
+from keepstep.snapshot.formats.blocks import BLOCK, matches_checksums
 from keepstep.snapshot.formats.slots import (
     COMPLETE,
     NOTHING,
@@ -44,18 +42,12 @@ from keepstep.snapshot.formats.slots import (
     read_header,
     slot_path,
 )
-from keepstep.snapshot.writing.memory_reclaim import reclaim_memory
 from keepstep.snapshot.writing.plan import empty_replicated_section
 from keepstep.state.tree import StateError
-from keepstep.system.free_memory import MARGIN
 from workers.replication.sources import SectionAddress, SnapshotSource
 
 UNREACHABLE_S = 30.0  # how long we retry an unreachable source
 RETRY_S = 0.5
-STAT_BLOCK_BYTES = 512  # the unit of ``st_blocks``
-MAPPED_BYTES = 64 * BLOCK  # at a time
-# ``overwrite`` verifies this share of the blocks that it keeps, so that damage does not last.
-RECHECKED_SHARE = 1 / 16
 
 T = TypeVar("T")
 
@@ -103,7 +95,6 @@ class SnapshotFetcher:
         self._on_write = wrote
         self._cancelled = threading.Event()
         self._files: list[_CancellableFile] = []
-        self._final_size_by_path: dict[Path, int] = {}
 
     def cancel(self) -> None:
         """Write nothing after this call.
@@ -151,26 +142,6 @@ class SnapshotFetcher:
         path = copy_path(self._shm, request.rank, request.step)
         return self._complete_file(path, request, sequence=0)
 
-    def overwrite(self, path: Path, request: FetchRequest) -> None:
-        """Write the wanted snapshot to ``path``, which may hold a verified copy of another step.
-
-        Blocks whose checksum has not changed stay, and are not fetched.
-        """
-        previous_header = read_header(path) or NOTHING
-        header = self._fetch_header(request, sequence=0)
-        file = _CancellableFile(self._cancelled, self._on_write)
-        self._files.append(file)
-        with file.opened(path, header):
-            own_part = _PartInFile(file, header, request.address(SectionKind.OWN))
-            shared_part = _PartInFile(file, header, request.address(SectionKind.SHARED))
-            # Read both old descriptions before anything is written, because new data may overwrite
-            # them.
-            own_part.inherit(previous_header)
-            shared_part.inherit(previous_header)
-            self._complete_part(own_part, request.own)
-            self._complete_part(shared_part, request.shared or ())
-            file.write(replace(header, state=COMPLETE).pack(), 0)
-
     def _fetch_header(self, request: FetchRequest, sequence: int) -> SlotHeader:
         """Get the snapshot's header from a source, and mark it as being written."""
         address = request.address(SectionKind.OWN)
@@ -178,19 +149,6 @@ class SnapshotFetcher:
         if not request.matches_header(header):
             raise StateError(f"the header of rank {request.rank} was damaged during the transfer")
         return replace(header, state=WRITING, pinned=False, sequence=sequence)
-
-    def _make_room(self, path: Path, size: int) -> None:
-        """Reclaim the memory that this file and those of the other threads still need.
-
-        ``size`` is the number of bytes that the file will have.
-        """
-        self._final_size_by_path[path] = size
-        with contextlib.suppress(OSError):  # the write reports a lack of memory
-            missing_bytes = 0
-            for file, final_size in self._final_size_by_path.copy().items():
-                allocated_bytes = file.stat().st_blocks * STAT_BLOCK_BYTES if file.exists() else 0
-                missing_bytes += max(0, final_size - allocated_bytes)
-            reclaim_memory(self._shm, MARGIN * missing_bytes)
 
     def _complete_file(self, path: Path, request: FetchRequest, sequence: int) -> bool:
         """Make the file hold the wanted snapshot, verified. Return whether that needed a source.
@@ -200,8 +158,6 @@ class SnapshotFetcher:
         header = read_header(path) or NOTHING
         if not request.matches_header(header):
             header = self._fetch_header(request, sequence)
-        if not header.complete:
-            self._make_room(path, header.own_bytes if request.shared is None else header.end)
         file = _CancellableFile(self._cancelled, self._on_write)
         # ``cancel`` waits for the writes to the files in this list.
         self._files.append(file)
@@ -295,19 +251,6 @@ class _CancellableFile:
         with self._unless_cancelled():
             return target[: os.preadv(self._fd, [target], offset)]
 
-    def map_blocks(self, start: int, size: int) -> Iterator[memoryview]:
-        """Yield each block of a range as a writable mapping. The range must have no holes.
-
-        ``cancel`` does not wait for writes through these mappings.
-        """
-        for offset in range(start, start + size, MAPPED_BYTES):
-            padding = offset % mmap.ALLOCATIONGRANULARITY  # a mapping must begin at a page
-            length = padding + min(MAPPED_BYTES, start + size - offset)
-            flags = mmap.MAP_SHARED | mmap.MAP_POPULATE
-            mapped = memoryview(mmap.mmap(self._fd, length, flags, offset=offset - padding))
-            for block_start in range(padding, length, BLOCK):
-                yield mapped[block_start : block_start + BLOCK]
-
     def write(self, data: bytes | memoryview, offset: int) -> None:
         with self._unless_cancelled():
             while data:
@@ -345,18 +288,6 @@ class _PartInFile:
         )
         self._has_description = False
         self._missing_blocks = set(range(0, self._image_bytes, BLOCK))
-        self._previous_description = b""  # of the image that the file had in this place
-
-    def inherit(self, before: SlotHeader) -> None:
-        """Keep the checksums of the file's previous snapshot, whose header was ``before``.
-
-        Blocks that have not changed can then stay, if the image is in the same place. Call it
-        before any part is written.
-        """
-        image, description = before.sections(self.address.part)
-        if before.complete and image == self._image_range:
-            buffer = memoryview(bytearray(description.stop - description.start))
-            self._previous_description = bytes(self._file.read(buffer, description.start))
 
     def verify(self) -> bool:
         """Check what the file has of the part, and return whether all of it is there and intact."""
@@ -406,27 +337,14 @@ class _PartInFile:
             raise StateError("the data from another node does not match its checksum")
 
     def _take_blocks(self, source: SnapshotSource, offsets: list[int]) -> None:
-        """Fetch a run of adjacent blocks, and accept those that match their checksums.
-
-        If the file had an image in this place, its pages exist, and receive the bytes directly.
-        That saves a fifth of a transfer's CPU time. Otherwise each block passes through the buffer.
-        """
+        """Fetch a run of adjacent blocks, and accept those that match their checksums."""
         size = min(offsets[-1] + BLOCK, self._image_bytes) - offsets[0]
-        mapped_blocks = None
-        # This is set only if the file held a complete image of an earlier snapshot in this place.
-        if self._previous_description:
-            mapped_blocks = self._file.map_blocks(self._image_range.start + offsets[0], size)
         with source.read(self.address, offsets[0], size) as fill:
             for offset in offsets:
-                block = (
-                    next(mapped_blocks)
-                    if mapped_blocks
-                    else self._buffer[: self._image_bytes - offset]
-                )
+                block = self._buffer[: self._image_bytes - offset]
                 fill(block)
                 if matches_checksums(block, self._description_bytes, offset):
-                    if not mapped_blocks:
-                        self._file.write(block, self._image_range.start + offset)
+                    self._file.write(block, self._image_range.start + offset)
                     self._missing_blocks.remove(offset)
 
     def _accept_description(self, text: memoryview) -> bool:
@@ -437,29 +355,12 @@ class _PartInFile:
         self._has_description = xxhash.xxh3_64_intdigest(text) == self._header.checksum(
             self.address.part
         )
-        # In a repair, read each block to see whether it is intact. In a file that held another
-        # step, compare the old checksums with the new ones instead.
+        # In a repair, read each block to see whether it is intact.
         if self._has_description and not self._is_new:
             self._missing_blocks = {
                 offset for offset in sorted(self._missing_blocks) if not self._has_block(offset)
             }
-        elif self._has_description and self._previous_description:
-            self._missing_blocks = {
-                offset for offset in self._missing_blocks if not self._is_unchanged(offset)
-            }
         return self._has_description
-
-    def _is_unchanged(self, offset: int) -> bool:
-        """Return whether a block of the file's previous snapshot can stay, by its checksum.
-
-        A random few are read too, so that damage to a block that never changes does not last.
-        """
-        checksum_range = slice(
-            offset // BLOCK * CHECKSUM_BYTES, (offset // BLOCK + 1) * CHECKSUM_BYTES
-        )
-        if self._previous_description[checksum_range] != self._description_bytes[checksum_range]:
-            return False
-        return random.random() >= RECHECKED_SHARE or self._has_block(offset)
 
     def _has_block(self, offset: int) -> bool:
         """Read a block from the file, and return whether it matches its checksum."""

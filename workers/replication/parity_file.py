@@ -24,9 +24,8 @@ from pydantic import TypeAdapter
 from keepstep.protocol.node_files import NodeFiles, open_job_file
 from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES
 from keepstep.snapshot.formats.slots import SlotHeader
-from keepstep.snapshot.writing.memory_reclaim import reclaim_memory
 from keepstep.snapshot.writing.slot_file import SPARE, padded_size
-from keepstep.system.free_memory import MARGIN
+from keepstep.system.free_memory import MARGIN, free_bytes
 from workers.contract.agent_messages import HeldParity
 from workers.replication.stripes import ParityStripe
 
@@ -193,11 +192,11 @@ class ParityFile:
 
 def _check_free_bytes(shm: Path, size: int) -> None:
     """Raise OSError unless ``size`` more bytes, with a margin, fit into shared memory."""
-    free_bytes = reclaim_memory(shm, size * MARGIN)
-    if free_bytes < size * MARGIN:
+    free = free_bytes(shm)
+    if free < size * MARGIN:
         sizes = (
             f"parity needs {size * MARGIN / 2**20:,.0f} MiB more for a rank, "
-            f"but only {free_bytes / 2**20:,.0f} MiB are free"
+            f"but only {free / 2**20:,.0f} MiB are free"
         )
         raise OSError(
             errno.ENOSPC,

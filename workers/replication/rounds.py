@@ -16,7 +16,7 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
@@ -115,7 +115,6 @@ class RoundRunner:
         self._parity_write: Future[None] | None = None  # of ``request.verdict.agreed``
         # One parity write at a time: that of a step which the root has given up may still run.
         self._protecting = threading.Lock()
-        self._held_steps: list[int] = []  # steps that are being sent to a copy holder
         self._bell = self._files.install_bell()
         if any(
             header.complete and header.large
@@ -140,23 +139,6 @@ class RoundRunner:
             channel.interrupt()
         if self._parity:
             self._parity.interrupt()
-
-    @contextlib.contextmanager
-    def holding(self) -> Iterator[int]:
-        """Yield the agreed step, or 0, and let no later step become safe until the block ends.
-
-        So the ranks keep that step while it is sent to a copy holder. This is for a job on one
-        node.
-        """
-        with self._changed:
-            step = self.request.verdict.agreed if self.request else 0
-            self._held_steps.append(step)
-        try:
-            yield step
-        finally:
-            with self._changed:
-                self._held_steps.remove(step)
-                self._changed.notify_all()
 
     def list_files(self) -> list[Path]:
         """Return the files that must exist."""
@@ -350,11 +332,8 @@ class RoundRunner:
             return collect_steps(
                 self._read_slot_headers(), request.verdict, self._oldest_usable_step
             )
-        # A job on one node has no parity. Instead it sends its safe step to a copy holder, which is
-        # another machine. The ranks must keep that step meanwhile, so no newer one may become safe.
         if self._parity is None:
-            is_advancing = 0 < request.verdict.safe < request.verdict.agreed
-            return RoundResponse(waiting=is_advancing and request.verdict.safe in self._held_steps)
+            return RoundResponse()
         write = self._parity_write
         if write is None or not write.done():
             return RoundResponse(waiting=True)

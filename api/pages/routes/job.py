@@ -37,7 +37,6 @@ from keepstep.common.formatting.failure_cost import describe_lost_work
 from orchestrator.core.insights import job_warnings
 from orchestrator.core.insights.failure_advice import advise_after_failure
 from orchestrator.core.insights.work_at_risk import (
-    describe_copy,
     describe_cost,
     estimate_work_at_risk,
 )
@@ -330,7 +329,6 @@ def _render_overview(
             describe_lost_work(loss.steps, loss.seconds, loss.source, loss.shares_machine)
             for loss in estimate_work_at_risk(job) or ()
         ],
-        copy_message=describe_copy(job),
     )
 
 

@@ -16,10 +16,8 @@ from orchestrator.core.insights.failure_advice import advise_after_failure
 from orchestrator.core.insights.recovery_advice import advise_on_recovery
 from orchestrator.core.insights.work_at_risk import (
     WorkAtRisk,
-    describe_copy,
     describe_cost,
     estimate_work_at_risk,
-    find_copy_holder,
 )
 from orchestrator.core.ledger.cost_forecast import CostForecast, estimate_stop_time
 from orchestrator.core.lifecycle.lost_attempts import count_budget_use
@@ -88,8 +86,6 @@ def serialize_job(
         node_loss=_serialize_loss(node_loss),
         cost_stop=_serialize_cost_stop(forecast),
         next_step=advise_after_failure(job),
-        copy_holder=find_copy_holder(job),
-        copy_message=describe_copy(job),
         estimated_end_at=format_optional_utc(estimate_stop_time(job, forecast, now)),
         estimated_start_at=format_optional_utc(estimated_start(job, now)),
         chosen=chosen_values(job.spec, job.chosen),

@@ -144,7 +144,6 @@ def _describe_recovery(job: Job) -> FactRows:
                     loss["steps"], loss["seconds"], loss["source"], shares_machine
                 )
                 yield label, text
-    yield "snapshot copy", job.get("copy_message")
     yield "restarts", job["restarts"]
     # Each class of failure has its own budget of restarts. Show only those that the job has drawn
     # on.

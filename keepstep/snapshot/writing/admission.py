@@ -13,7 +13,6 @@ from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.formats.slots import SLOTS
-from keepstep.snapshot.writing.memory_reclaim import reclaim_memory
 from keepstep.state.tree import StateError
 from keepstep.system.free_memory import MARGIN, free_bytes
 
@@ -44,9 +43,6 @@ def count_fitting_slots(shm: Path, size: int, local_ranks: int) -> int:
     That includes existing ones. Raises OSError.
     """
     node_bytes = size * max(1, local_ranks)
-    missing_bytes = SLOTS * node_bytes - _count_slot_bytes(shm)
-    # Other jobs may keep copies of their snapshots on this machine. Ask for that memory first.
-    reclaim_memory(shm, missing_bytes * MARGIN)
     slots = min(SLOTS, int(_capacity_bytes(shm) // node_bytes))
     # Without any slot, the job would fail. So for one slot, count cached files as free too.
     if slots == 0 and _capacity_bytes(shm, evict=True) >= node_bytes:
@@ -67,8 +63,7 @@ def check_parity_capacity(shm: Path, sizes: Mapping[int, int], parity: int) -> N
         existing = [slot for slot in range(SLOTS) if files.snapshot(rank, slot).exists()]
         missing_slot_bytes += size * max(0, 2 - len(existing))
     wanted = (missing_slot_bytes + parity) * MARGIN
-    # This asks the holders of other jobs' copies for memory, and returns the free bytes.
-    missing = wanted - reclaim_memory(shm, wanted)
+    missing = wanted - free_bytes(shm)
     if missing > 0:
         remedy = f"Enlarge shared memory ({shm.parent}) and the memory limit, or use more nodes"
         raise StateError(

@@ -2,8 +2,7 @@
 
 A job resumes from a snapshot in its nodes' memory, from a peer's copy of that snapshot, or from a
 checkpoint in storage, whose step is ``job.stored_step``. ``job.protection.report`` says whether the
-script has snapshots, only its own checkpoints, or nothing. A job on one node keeps its copy on
-another machine, the holder of its ``copy_site``.
+script has snapshots, only its own checkpoints, or nothing.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ from dataclasses import dataclass, replace
 from keepstep.common.formatting.failure_cost import format_steps
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.report import Source
-from orchestrator.core.model.claims import CopyObstacle, CopySite
 from orchestrator.core.model.entities import Job, is_training
 
 
@@ -57,75 +55,10 @@ def estimate_work_at_risk(job: Job) -> tuple[WorkAtRisk, WorkAtRisk] | None:
             source = Source.STORAGE if job.stored_step else Source.NONE
         return WorkAtRisk(steps, steps / speed if speed else None, source)
 
-    # Peers are of no help if they are on the same machine, or if the job's copy has not arrived.
-    lacks_copy = job.copy_site is not None and not job.has_copy
-    peer_lag = None if lag.shares_machine or lacks_copy else lag.on_peers
+    peer_lag = None if lag.shares_machine else lag.on_peers
     node_loss = replace(estimate_loss(peer_lag, Source.PEER), shares_machine=lag.shares_machine)
     rank_loss = estimate_loss(lag.in_memory, Source.MEMORY)
     return rank_loss, node_loss
-
-
-def find_copy_holder(job: Job) -> str | None:
-    """Return the name of the node that has a copy of a training job's snapshot."""
-    site = job.copy_site
-    return site.holder.label if site and site.holder and job.has_copy and is_training(job) else None
-
-
-def describe_copy(job: Job) -> str | None:
-    """Say where a job on one node has the copy of its snapshot, or why it has none and what to do.
-
-    The text has no final period. None if the job needs no copy, or does not train with snapshots.
-    """
-    report = job.protection.report
-    site = job.copy_site
-    if (
-        job.spec.trial
-        or estimate_work_at_risk(job) is None
-        or (report is not None and report.level is not ProtectionLevel.SNAPSHOTS)
-    ):
-        return None
-    if site is None:
-        not_yet = (
-            "none yet. A job asks for one after 20 s of training with snapshots, "
-            "and again on a new node"
-        )
-        return not_yet if job.spec.resources.nodes == 1 else None
-    if site.holder is None:
-        return f"none. {explain_missing_copy(job, site)}"
-    if not job.has_copy:
-        return (
-            f"on its way to node {site.holder.label}. "
-            "If that takes minutes, check the network between the nodes"
-        )
-    caveat = (
-        ". Both nodes are on one machine. If that fails, only checkpoints survive"
-        if site.shares_machine
-        else ""
-    )
-    return f"on node {site.holder.label}, in {site.memory_gb:g} GiB of spare memory{caveat}"
-
-
-def explain_missing_copy(job: Job, site: CopySite) -> str:
-    """Say why a job has no copy holder, and what to do. The text has no final period."""
-    labeled = " with the job's node_labels" if job.spec.resources.node_labels else ""
-    size = f"{site.memory_gb:g} GiB"
-    return {
-        None: "KeepStep is looking for a node",
-        CopyObstacle.NO_NODE: (
-            f"No other machine{labeled} takes jobs. Add one, or write checkpoints more often"
-        ),
-        CopyObstacle.NO_MEMORY: (
-            f"No other machine{labeled} has room for a copy of {size}. "
-            "Add one, or lower memory_gb of other jobs"
-        ),
-        CopyObstacle.FAILED: (
-            "The other nodes could not keep it, and KeepStep tries again later. "
-            "Check their shared memory and network"
-        ),
-        CopyObstacle.TOO_LARGE: (
-            f"It would take {size}, more than twice the job's memory. Raise resources.memory_gb"
-        ),
-    }[site.obstacle]
 
 
 def describe_cost(job: Job) -> str | None:

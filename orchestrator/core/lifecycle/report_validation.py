@@ -199,11 +199,6 @@ class _ReportValidator:
         if report.nodes is not None and not self._fits_spec(report.nodes, report.phase):
             self._problems.append("its number of nodes does not fit the job's resources")
             report = replace(report, nodes=None)
-        if report.nodes is not None and report.nodes.copy_bytes and len(report.nodes.lineup) != 1:
-            # ``copy_bytes`` asks for memory on another machine, for a copy of the snapshot. Only a
-            # job that trains on one node may ask, and ``lineup`` has the nodes that train. The size
-            # of an allowed request is limited later, in ``copy_holders``.
-            report = replace(report, nodes=replace(report.nodes, copy_bytes=0))
         restore = report.first_restore
         if restore and (
             restore.step < 0

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from orchestrator.core.model.node_history import NodeHistory
-from workers.contract.messages import Incident, NodePlace
+from workers.contract.messages import Incident
 
 
 class EvictionKind(StrEnum):
@@ -66,36 +66,6 @@ class SnapshotSite:
         return self.waits_since is not None
 
 
-class CopyObstacle(StrEnum):
-    """Why a job has no copy holder."""
-
-    NO_NODE = "no_node"
-    NO_MEMORY = "no_memory"
-    FAILED = "failed"  # all nodes with enough memory have recently failed as its holder
-    TOO_LARGE = "too_large"
-
-
-@dataclass(frozen=True)
-class CopySite:
-    """Where a job on one node keeps a copy of its newest snapshot, or why it cannot.
-
-    See ``copy_holders``.
-    """
-
-    attempt: int
-    memory_gb: float
-    holder: NodePlace | None = None
-    is_acknowledged: bool = False  # False: the job's reports are still about the previous holder
-    obstacle: CopyObstacle | None = None
-    # The holder is on the same machine as the node that trains, as with `keepstep up`'s local
-    # nodes.
-    shares_machine: bool = False
-    # Ids of earlier holders, whose copy the job may need until the new one has a step.
-    withdrawn: tuple[str, ...] = ()
-    # Id of the node with the job's last good state; it stays set after that holder is withdrawn.
-    last_state_on: str | None = None
-
-
 @dataclass(frozen=True)
 class SchedulingStatus:
     """A job's state in the scheduler."""
@@ -117,7 +87,6 @@ class SchedulingStatus:
     revision: int = 0
     node_history: NodeHistory = field(default_factory=NodeHistory)
     site: SnapshotSite | None = None
-    copy: CopySite | None = None
 
     @property
     def kept_site(self) -> SnapshotSite | None:

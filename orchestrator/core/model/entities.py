@@ -11,7 +11,7 @@ from typing import Literal
 
 from keepstep.reasons import CONTROL
 from orchestrator.core.model.absence import GroupAbsence
-from orchestrator.core.model.claims import CopySite, SchedulingStatus
+from orchestrator.core.model.claims import SchedulingStatus
 from orchestrator.core.model.cost_limits import CostLimit
 from orchestrator.core.model.experiment_state import ExperimentState
 from orchestrator.core.model.node_labels import GPU_TYPE, get_label
@@ -220,26 +220,6 @@ class Job:
         return self.spec.preemptible
 
     @property
-    def copy_site(self) -> CopySite | None:
-        """Its snapshot's copy site; None unless the newest attempt wants one on another node."""
-        site = self.turn.copy
-        return site if site and site.attempt == self.attempt else None
-
-    @property
-    def has_copy(self) -> bool:
-        """Whether its copy holder, another node that backs up its snapshots, has a whole step."""
-        # ``on_peers`` is None if no snapshot would survive the loss of a node. Until the site is
-        # acknowledged, that value still describes the previous holder.
-        site = self.copy_site
-        lag = self.pace.behind
-        return (
-            site is not None
-            and site.is_acknowledged
-            and lag is not None
-            and lag.on_peers is not None
-        )
-
-    @property
     def stored_step(self) -> int | None:
         """Step of the checkpoint from which the next attempt would continue; None: it has none."""
         if self.checkpoint_step is None and self.origin is not None:
@@ -293,7 +273,7 @@ class Attempt:
     message: str = ""
     started_at: float | None = None
     ended_at: float | None = None
-    nodes_added: int = 0  # after its start, as replacements, spares and copy holders
+    nodes_added: int = 0  # after its start, as replacements and spares
     meter: AttemptMeter | None = None
     intake: ReportIntake = ReportIntake()
 
@@ -450,8 +430,6 @@ class ClusterView:
     # Project -> ids of suspect nodes on which its jobs could not start.
     barred_nodes_by_project: dict[str, set[str]] = field(default_factory=dict)
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
-    # In use, by the name of each node whose monitor says so.
-    memory_percent: dict[str, float] = field(default_factory=dict)
     # Job id -> ids of the free nodes that are ready to take over.
     warm_nodes: dict[str, list[str]] = field(default_factory=dict)
     scheduler_config: SchedulerConfig = field(default_factory=SchedulerConfig)

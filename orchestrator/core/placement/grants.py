@@ -91,8 +91,6 @@ def grant_nodes(
                 _build_base_grant(attempt, report, nodes, cluster.fault_by_node),
                 # The job may want another node in place of one that is slow or keeps failing.
                 unwanted=find_unwanted_node(job, attempt, now),
-                # The node on which a single-node job keeps a copy of its snapshot.
-                copy_holder=job.copy_site.holder if job.copy_site else None,
             )
             if job_id in evictions:
                 eviction, claimant = evictions[job_id]
@@ -190,11 +188,6 @@ def _is_undisturbed(
     )
     if has_open_request or job.turn.node_history.move:
         return False
-    # A job on one node keeps a copy of its snapshot on another, the holder. The coordinator must
-    # learn of a new holder.
-    site = job.copy_site
-    if report.copy_holder != (site.holder if site else None):
-        return False
     # The coordinator must have heard of each node.
     return all(
         place.index < report.next_index and place.node_id not in closing for place in attempt.nodes
@@ -226,7 +219,6 @@ def _acknowledged_grant(report: NodeReport) -> Grant:
         sick=report.sick,
         vacate=report.vacate,
         unwanted=report.unwanted,
-        copy_holder=report.copy_holder,
     )
 
 

@@ -160,9 +160,6 @@ def build_running_request(
         # A job never gets a barred node, and gets an avoided one only if no other is free.
         barred_nodes=report.shunned | {place.node_id for place in attempt.nodes},
         avoided_nodes=job.turn.node_history.avoided | of_other_types,
-        # The node with a copy of the job's snapshot is preferred only if that copy is its last good
-        # state.
-        preferred_nodes=_prefer_copy_holder(job, cluster, nodes) & {report.last_state_on},
         # The scheduler spreads a job over machines, so it needs those on which the job stays.
         machines=tuple(
             place.name
@@ -190,25 +187,6 @@ def _count_replacements(job: Job, attempt: Attempt, report: NodeReport, missing:
     current_size = len({rank.node_index for rank in attempt.ranks})
     below_full_size = job.spec.resources.nodes - current_size
     return missing - below_full_size
-
-
-def _prefer_copy_holder(job: Job, cluster: ClusterView, nodes: NodesById) -> frozenset[str]:
-    """Return a set with the id of the job's copy holder if that is a good replacement; else empty.
-
-    The copy holder is the node that keeps a copy of the job's snapshots, so the job can restore
-    there without a transfer over the network. Still, we don't prefer it if it lacks memory, or if
-    only other nodes are "warm", which means ready to take over.
-    """
-    site = job.copy_site
-    if site is None or site.holder is None or site.holder.node_id not in nodes:
-        return frozenset()
-    node = nodes[site.holder.node_id]
-    has_memory = node.free_memory_gb >= job.spec.resources.memory_gb + site.memory_gb
-    warm_nodes = cluster.warm_nodes.get(job.id)
-    only_others_are_warm = warm_nodes and node.id not in warm_nodes
-    if has_memory and not only_others_are_warm:
-        return frozenset({node.id})
-    return frozenset()
 
 
 def build_running_job(

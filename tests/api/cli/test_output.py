@@ -11,14 +11,12 @@ from keepstep.cli.commands.job_details import list_job_facts
 from keepstep.client import Client
 from keepstep.common.formatting.speed import format_speed
 from orchestrator.core.actions import JobUpdate
-from orchestrator.core.model.claims import CopySite, SchedulingStatus
 from orchestrator.core.model.entities import JobEvent
 from orchestrator.core.model.pace import SnapshotLag
 from orchestrator.core.model.states import JobState
 from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
 from tests.api.pages.histories import trained
-from workers.contract.messages import NodePlace
 
 LONG = "llama_70b_continued_pretraining_lr3e4_warmup2000_seed17"
 
@@ -66,13 +64,6 @@ def test_get_says_what_a_failure_would_cost(server: Running) -> None:
     assert shown["if a rank fails"] == "repeats 1 step (about 4 s), and resumes from memory"
     assert shown["if a node fails"] == "repeats 100 steps (about 6 min), and resumes from the newest checkpoint"
     assert Client().get(job.id)["node_loss"] == {"steps": 100, "seconds": pytest.approx(360), "source": "storage", "shares_machine": False}
-
-
-def test_get_says_where_the_copy_is(server: Running) -> None:
-    turn = SchedulingStatus(copy=CopySite(trained(server).attempt, 2.1, NodePlace(4, "id", "gpu-7"), is_acknowledged=True))
-    job = trained(server, pace=replace(trained(server).pace, behind=SnapshotLag(0, 1)), turn=turn)
-    assert facts(job.id)["snapshot copy"] == "on node gpu-7, in 2.1 GiB of spare memory"
-    assert Client().get(job.id)["copy_holder"] == "gpu-7"
 
 
 def test_get_does_not_take_old_rank_reports_for_a_stall(server: Running) -> None:

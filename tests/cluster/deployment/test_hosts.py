@@ -18,7 +18,6 @@ import pytest
 from orchestrator.core.placement.snapshot_affinity import REJOIN_S
 from tests.cluster.conftest import SCRIPTS, Job, Server, wait_for
 from tests.cluster.deployed import BUCKET, STATE_DIR, Deployed
-from tests.cluster.disturbing import without_copy
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 from tests.cluster.moving import assert_replaced, assert_undisturbed, moving, node_of, wait_event
 from tests.cluster.sharding import Kill, assert_exact, kill_at_random, sharded
@@ -197,9 +196,8 @@ def test_jobs_on_a_lost_machine_are_placed_again_or_cancelled_only_when_their_ra
     machines = {number_of(server, node_of(each, 0)["id"]) for each in (job, cancelled)}
     ranks = {each: each.processes() for each in (job, cancelled)}
     assert min(map(len, ranks.values())) >= 2
-    with without_copy(job):
-        for number in machines:
-            hosts.cut(number)
+    for number in machines:
+        hosts.cut(number)
     assert server.post(f"/jobs/{cancelled.id}/cancel", {"grace_s": 0}).status_code == 200
     changed = wait_for("the loss is reported", lambda: (now := job.get())["state"] != "RUNNING" and now, 30)
     assert (changed["state"], changed["attempt"]) == ("RECOVERING", 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.conftest import Job, Server, kill, wait_for
-from tests.cluster.disturbing import kill_everything, without_copy
+from tests.cluster.disturbing import kill_everything
 from tests.cluster.moving import curve, expected, wait_event
 from workers.metrics.history import SegmentStore
 
@@ -40,9 +40,8 @@ def test_one_curve_through_kills_of_rank_agent_coordinator_server_and_node(serve
     before = curve(job)
     assert before == expected(1, len(before))
 
-    with without_copy(job):
-        wait_for("a new checkpoint", lambda: any(found["step"] > len(before) for found in job.items("checkpoints")))
-        kill_everything(job, 0)
+    wait_for("a new checkpoint", lambda: any(found["step"] > len(before) for found in job.items("checkpoints")))
+    kill_everything(job, 0)
     job.recovered(3, 120)
     job.let_finish()
     ended = job.wait()

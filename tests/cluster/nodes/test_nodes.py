@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from tests.cluster.conftest import Server, kill, raylet_above, wait_for
-from tests.cluster.disturbing import without_copy
 from tests.cluster.inspecting import raylet_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
@@ -18,9 +17,8 @@ def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_when_it_is_back(server
     (first,) = job.items("attempts")
     (coordinator,) = job.actors("Coordinator")
     assert raylet_above(coordinator).pid != raylet_of(job.pid(0))
-    with without_copy(job):
-        kill(raylet_of(job.pid(0)))
-        kill(coordinator)
+    kill(raylet_of(job.pid(0)))
+    kill(coordinator)
     wait_for("the relaunch", lambda: [i for i in job.items("incidents") if i["recovery_seconds"]], 90)
     job.let_finish()
     ended = job.wait()

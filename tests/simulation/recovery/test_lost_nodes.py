@@ -46,6 +46,30 @@ def test_one_fault_is_one_incident_and_costs_no_step(run: Run, script: str, faul
     assert lost_steps(run) == 0
 
 
+@pytest.mark.parametrize("spare_nodes", [0, 1])
+def test_a_job_whose_only_node_dies_goes_back_to_its_checkpoint(run: Run, spare_nodes: int) -> None:
+    training(run, nodes=1, spare_nodes=spare_nodes)
+    stored = stored_step(run)
+    run.cluster.down.add("node0")
+    trains_again(run)
+    (incident,) = incidents(run)
+    assert (incident.restored_from, incident.resumed_step) == ("storage", stored)
+    assert incident.lost_steps == lost_steps(run) > 0
+    assert job(run).attempt == (1 if spare_nodes else 2)
+
+
+@pytest.mark.parametrize("spare_nodes", [0, 1])
+def test_a_job_on_one_node_takes_its_state_along_from_a_dead_gpu(run: Run, spare_nodes: int) -> None:
+    run.cluster.labels = {node: {"gpu_type": "H100"} for node in run.cluster.node_ids}
+    run.watch_health()
+    training(run, nodes=1, spare_nodes=spare_nodes, gpus_per_node=4)
+    run.cluster.flaws["node0"] = "dead gpu"
+    run.monitors.xid("node0")
+    trains_again(run)
+    assert starts(run)[-1].source == "peer"
+    assert lost_steps(run) == 0
+
+
 def test_a_lost_coordinator_restarts_no_rank(run: Run) -> None:
     training(run, nodes=2).coordinator.dies(run.clock.now(), back_in=5)
     until(run, lambda: job(run).checkpoint_step >= 60)

@@ -119,6 +119,6 @@ def test_queued_suspended_and_awaiting_jobs_are_not_decided_again() -> None:
 
 
 def test_the_shortcut_for_grants_knows_all_their_fields() -> None:
-    known = {"nodes", "draining", "sick", "recalled", "vacate", "unwanted", "copy_holder"}
+    known = {"nodes", "draining", "sick", "recalled", "vacate", "unwanted"}
     advice = "teach the new field to grants._is_undisturbed and to disturb(), or most jobs will never get it"
     assert {field.name for field in fields(Grant)} == known, advice

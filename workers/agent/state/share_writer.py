@@ -190,7 +190,7 @@ class ShareWriter:
         spec = self._spec
         order = writing.order
         repairs = [repair for repair in order.repairs if repair.writer == self._index]
-        # A node without training ranks, such as a copy holder, has no share of its own.
+        # A node without training ranks has no share of its own.
         candidates = dict.fromkeys((self._index, *(repair.node for repair in repairs)))
         nodes = [node for node in candidates if spec.ranks_on(node)]
         try:

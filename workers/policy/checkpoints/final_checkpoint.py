@@ -2,7 +2,7 @@
 
 It saves the step that a restart would choose, and ``checkpointing`` takes the results of its tasks.
 A node is absent if the save no longer waits for it. Another node then rebuilds its share and writes
-it too. The copy holder is a machine with a backup of the snapshots of a job on one node.
+it too.
 
 If the job will resume, a base checkpoint may follow. It holds a slightly older step, from which the
 next attempt repeats a step to verify its resume. See
@@ -27,7 +27,6 @@ from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.observation import (
     AGENT_RETURN_S,
     GroupObservation,
-    list_checkpoint_writers,
     list_lost_agents,
     list_state_holders,
 )
@@ -126,7 +125,7 @@ def _save_newest(group: Group, observation: GroupObservation, now: float) -> Fin
     )
     # ``newest`` stays None if no node is left to write, or if no step is complete in memory.
     newest = None
-    if list_checkpoint_writers(group, observation):
+    if observation.agents:
         newest = find_state_in_memory(group, observation, group.checkpointing.last_unusable)
     # Snapshots that are inherited from an earlier attempt may have a checkpoint of that attempt.
     earlier_stored_step = group.spec.committed_step if has_inherited(group, observation) else 0
@@ -181,10 +180,6 @@ def _find_absent_nodes(group: Group, observation: GroupObservation, now: float) 
     If the group ends because of a lost or stuck node, it has waited already. Then these nodes are
     absent at once, and so is any node whose ranks have not stopped.
     """
-    # The job's only node was replaced, and the new one lacks the state. Count it as absent, so that
-    # the copy holder saves the state instead.
-    if group.depends_on_holder and group.membership.has_just_changed:
-        return dict.fromkeys(group.spec.active_indexes, GONE)
     has_waited_before = group.result.reason in AFTER_WAITING
     is_late = has_waited_before or now - group.stage_since > AGENT_RETURN_S
     absent = {}
@@ -236,9 +231,6 @@ def _plan_preparation(
             return (StopRanks(group.generation.number),)
     if has_running_task(observation):
         return ()
-    for agent in list_checkpoint_writers(group, observation):
-        if agent.status is None or agent.missing_since is not None:
-            return ()
     for agent in list_state_holders(group, observation):
         # When a node learns the active nodes, it sets aside the snapshots of ranks that now run
         # elsewhere. ``active_nodes_hash`` is the hash of the active nodes for which it last did so.

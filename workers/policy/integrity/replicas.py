@@ -265,16 +265,9 @@ def is_uncompared(group: Group, observation: GroupObservation, step: int) -> boo
     """
     by_step = _collect_digests(group, observation)
     statuses = [agent.status for agent in list_state_holders(group, observation) if agent.status]
-    # Any digest shows that the job has replicas at all. A copy holder, the machine with the backup
-    # of a lost node's snapshots, can digest only the samples in its sketches. If it has no
-    # sketches, we cannot tell, so we assume that a job with several ranks has replicas.
+    # Any digest shows that the job has replicas at all.
     has_digests = any(status.replicas or status.replica_samples for status in statuses)
-    may_have_replicas = has_digests or (
-        group.membership.needs_copy
-        and group.spec.world_size > 1
-        and not any(status.sketches for status in statuses)
-    )
-    if not may_have_replicas or group.stage is CoordinatorState.TRAINING:
+    if not has_digests or group.stage is CoordinatorState.TRAINING:
         return False
     return not (_has_separate_replicas(by_step) or _covers_all_ranks(group, by_step.get(step, {})))
 

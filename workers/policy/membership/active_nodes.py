@@ -8,7 +8,6 @@ with empty memory.
 ``group.spec.nodes`` are the active nodes. A grant is the server's message with new nodes and with
 those to give up. A draining node still works, but the job should leave it. An ``unwanted`` one
 seems slow or keeps failing. To shun a node is to ask the server not to grant it again for a while.
-The copy holder is a machine with a backup of the snapshots of a job on one node.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from dataclasses import replace
 from keepstep.reasons import EventReason
 from workers.contract.messages import Grant, NodePlace, NodeReport
 from workers.policy.membership.lost_nodes import find_lost_nodes
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group import Group
 from workers.policy.model.membership import GroupMembership, SpareNode
 from workers.policy.model.observation import AGENT_RETURN_S, AgentObservation, GroupObservation
 
@@ -117,28 +116,10 @@ def _retire_gone_nodes(group: Group, agents: Mapping[int, AgentObservation], now
     """Give up on leaving nodes that can no longer hand over their state."""
     membership = group.membership
     gone = tuple(place for place in membership.leaving if _explain_gone(agents[place.index], now))
-    # If only the copy holder has the job's state, and the job has no node to train on yet, waiting
-    # costs nothing. Then keep a holder that is merely silent, and give it up only if its node has
-    # left the cluster.
-    if _can_await_holder(group):
-        gone = tuple(place for place in gone if agents[place.index].node_lost)
     return group.with_membership(
         leaving=tuple(place for place in membership.leaving if place not in gone),
         retired=membership.retired + gone,
     )
-
-
-def _can_await_holder(group: Group) -> bool:
-    """Return whether the job should keep waiting for a copy holder that does not answer.
-
-    It should if only the holder has the job's state, and waiting delays nothing: the job has lost
-    its node, and no spare is ready to replace it yet.
-    """
-    membership = group.membership
-    all_warming = all(spare.warming_since is not None for spare in membership.spares)
-    has_no_node = bool(membership.lost) and all_warming
-    is_waiting = group.stage in (CoordinatorState.REPLACING, CoordinatorState.SAVING)
-    return group.depends_on_holder and has_no_node and is_waiting and not _is_ending(group)
 
 
 def _is_ending(group: Group) -> bool:
@@ -225,19 +206,16 @@ def shun_node(group: Group, place: NodePlace, now: float) -> Group:
 def build_node_report(group: Group) -> NodeReport:
     """Return which nodes the group holds and how many more it wants.
 
-    The report also repeats parts of the last grant, such as ``draining`` and ``vacate``, and says
-    what the job needs from a copy holder. The server reserves no resources for a copy holder, so
-    the holders' indexes are left out of ``held`` and ``gone``. A group that is ending asks for no
-    nodes.
+    The report also repeats parts of the last grant, such as ``draining`` and ``vacate``. A group
+    that is ending asks for no nodes.
     """
     membership = group.membership
     missing_count = _count_missing_nodes(group)
     is_ending = _is_ending(group)
     members = frozenset(place.index for place in group.members)
     retired = frozenset(place.index for place in membership.retired)
-    holder = membership.copy.holder
     return NodeReport(
-        held=(members | retired) - membership.copy.indexes,
+        held=members | retired,
         next_index=membership.next_index,
         draining=membership.draining,
         sick=membership.fault_by_index,
@@ -245,15 +223,11 @@ def build_node_report(group: Group) -> NodeReport:
         missing=0 if is_ending else max(0, missing_count),
         wanted=0 if is_ending else max(0, missing_count + _count_wanted_spares(group)),
         shunned=frozenset(membership.avoided_until),
-        gone=membership.lost | (retired - membership.copy.indexes),
+        gone=membership.lost | retired,
         vacate=membership.vacate,
         refusal=membership.vacate_refusal,
         unwanted=membership.suspect_index,
         lineup=frozenset(place.index for place in group.spec.nodes),
-        copy_holder=membership.copy.granted,
-        copy_bytes=membership.copy.wanted_bytes,
-        failed_holders=frozenset(membership.copy.failed),
-        last_state_on=holder.node_id if holder and membership.needs_copy else None,
     )
 
 

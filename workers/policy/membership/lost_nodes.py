@@ -3,8 +3,7 @@
 Only then may another node run these ranks. Ray needs up to 30 s to notice a node that is cut off.
 Its neighbors know sooner: an agent ends its ranks when it cannot reach a neighbor for
 ``timeouts.network_s``. A broken link fails at both ends, so the end that we hear tells us when the
-other one ended its ranks. A job on one node has no such link, because a lost copy holder must not
-end its ranks. That holder only sees when the agent's process ends.
+other one ended its ranks. A job on one node has no such link, so it waits for Ray.
 
 A witness is the agent that reports a broken link, and the peer is the node at its other end.
 """
@@ -83,7 +82,6 @@ def find_lost_nodes(group: Group, observation: GroupObservation, now: float) -> 
         broken_links = failures_by_peer.get(agent.index, [])
         if agent.node_lost:
             ranks_ended = _have_ranks_ended(group, agent, broken_links, now)
-            ranks_ended = ranks_ended or _has_holder_seen_end(group, observation, agent, now)
             evidence = f"node {_node_label(group, agent)} left the cluster"
             losses[agent.index] = NodeLoss(evidence, ranks_ended)
         # If only the agent's process has died, a new agent replaces it, and the node is not lost.
@@ -153,28 +151,6 @@ def _have_ranks_ended(
     has_launched = status.generation == group.generation.number
     limit_s = status.network_s + FENCE_MARGIN_S
     return has_launched and any(failure.link.silent_s >= limit_s for failure in broken)
-
-
-def _has_holder_seen_end(
-    group: Group, observation: GroupObservation, agent: AgentObservation, now: float
-) -> bool:
-    """Return whether the copy holder has seen the end of the agent process that ran the ranks.
-
-    The copy holder is another node, to which the agent of a one-node job sends its snapshots. It
-    notices when that connection closes. If the agent answered us after that, a proxy has closed the
-    connection, which proves nothing.
-    """
-    for holder in observation.inactive_agents:
-        agent_end = holder.status.copy.sender_end if holder.status else None
-        if not (agent_end and holder.heard_at and agent.heard_at):
-            continue
-        # An incarnation is one process of an agent. It must be the one that has launched the ranks.
-        if agent_end.incarnation == group.incarnations.get(agent.index):
-            ended_at = holder.heard_at - agent_end.age_s
-            # The end must come after the agent's last answer, and its ranks get a margin to end
-            # too.
-            return agent.heard_at <= ended_at <= now - FENCE_MARGIN_S
-    return False
 
 
 def _is_responsive(agent: AgentObservation, observation: GroupObservation, now: float) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from keepstep.protocol.peer_address import PeerAddress
 from workers.contract.agent_messages import (
     AgentStatus,
     GenerationId,
@@ -133,16 +132,6 @@ class AllowRestore(AgentOrder[AgentStatus]):
 
 
 @dataclass(frozen=True)
-class SendCopies(AgentOrder[AgentStatus]):
-    """Send the newest snapshots to the copy holder at ``to``, also in later generations.
-
-    None: stop.
-    """
-
-    to: PeerAddress | None
-
-
-@dataclass(frozen=True)
 class StoreOutputs(AgentOrder[OutputsResult]):
     """Copy the outputs that the ranks of ``generation`` have left to storage."""
 
@@ -152,13 +141,7 @@ class StoreOutputs(AgentOrder[OutputsResult]):
 
 RankAction = StopRanks | TerminateRanks | RestartRank | PauseRanks | TakeStacks | LaunchGeneration
 StateAction = (
-    ReadCatalog
-    | StageCheckpoint
-    | UnstageCheckpoints
-    | DropSnapshots
-    | FetchState
-    | AllowRestore
-    | SendCopies
+    ReadCatalog | StageCheckpoint | UnstageCheckpoints | DropSnapshots | FetchState | AllowRestore
 )
 CoordinatorAction = (
     RankAction

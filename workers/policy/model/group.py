@@ -136,27 +136,8 @@ class Group:
         # The ranks have succeeded, or the attempt has its outcome, so the group cannot train on.
         if self.stage is CoordinatorState.FINISHING or self.result.outcome is not None:
             return True
-        # The state exists only on the machine that keeps a copy of the job's snapshots. So keep
-        # trying, unless the group must give up all its nodes.
-        if self.depends_on_holder:
-            return not self.membership.should_vacate
         # ``vacate`` is the request to free nodes.
         return self.membership.vacate is None
-
-    @property
-    def depends_on_holder(self) -> bool:
-        """Whether only the copy holder has the job's state.
-
-        The copy holder is a machine that keeps the snapshots of a single-node job. Only it has the
-        state if the job's node is lost, or if the replacement has not fetched the copy yet.
-        """
-        membership = self.membership
-        # ``last_trained_size`` is the previous number of nodes, until the new nodes have trained.
-        # ``leaving`` has the nodes that offer their snapshots to the new ones, and ``needs_copy``
-        # says that the holder is among them. Any second node there would have the state too.
-        is_replaced = membership.last_trained_size == 1 and len(membership.leaving) == 1
-        lacks_state = bool(membership.lost) or is_replaced
-        return membership.needs_copy and len(self.spec.nodes) == 1 and lacks_state
 
     def with_generation(self, **changes: Any) -> Group:
         return replace(self, generation=replace(self.generation, **changes))
@@ -178,13 +159,6 @@ class Group:
 
     def with_membership(self, **changes: Any) -> Group:
         return replace(self, membership=replace(self.membership, **changes))
-
-    def with_copy(self, **changes: Any) -> Group:
-        """Change fields of the copy holder's state. Returns this very group if none differs."""
-        copy = self.membership.copy
-        if all(getattr(copy, name) == value for name, value in changes.items()):
-            return self
-        return self.with_membership(copy=replace(copy, **changes))
 
     def with_replicas(self, **changes: Any) -> Group:
         return replace(self, replicas=replace(self.replicas, **changes))
@@ -220,13 +194,12 @@ class Group:
     def members(self) -> tuple[NodePlace, ...]:
         """All nodes that need an agent, with the active ones first.
 
-        Leaving nodes still offer their snapshots. A bystander only receives copies of snapshots.
+        Leaving nodes still offer their snapshots.
         """
         return (
             *self.spec.nodes,
             *(spare.place for spare in self.membership.spares),
             *self.membership.leaving,
-            *self.membership.bystanders,
         )
 
     def place(self, index: int) -> NodePlace:

@@ -1,8 +1,4 @@
-"""PURE: a group's spares, leaving nodes and copy holder.
-
-A copy holder is another machine that keeps the snapshots of a job on one node. The server grants
-it, each time with a new node index.
-"""
+"""PURE: a group's spares and leaving nodes."""
 
 from __future__ import annotations
 
@@ -20,47 +16,6 @@ class SpareNode:
 
     place: NodePlace
     warming_since: float | None
-
-
-@dataclass(frozen=True)
-class CopyState:
-    """What a group knows about its copy holder. See ``workers.policy.snapshots.copy_holders``."""
-
-    bytes: int = 0  # that a holder needs; 0: the group wants none
-    granted: NodePlace | None = None  # as in the last grant
-    holder: NodePlace | None = None  # until it is retired
-    # Indexes of the newest holder, and of earlier ones that may not be released yet.
-    indexes: frozenset[int] = frozenset()
-    has_step: bool = False  # when the holder last answered
-    is_usable: bool = False  # the job can promise that copy
-    must_go: bool = False  # the holder is withdrawn or has failed
-    is_urgent: bool = False  # its node is short of memory, or shuts down
-    # Node id -> until when it should hold no copy.
-    failed: dict[str, float] = field(default_factory=dict)
-    failures: int = 0  # of holders, without a long calm in between
-    failed_at: float = 0.0  # of the last one
-
-    @property
-    def last_index(self) -> int:
-        """The node index of the newest holder that was appointed, or -1."""
-        return max(self.indexes, default=-1)
-
-    @property
-    def wanted_bytes(self) -> int:
-        """The bytes of shared memory to request for a copy holder.
-
-        If we have retired a holder without a fault, the server may still grant that holder. We then
-        request 0, so that the server withdraws the old grant and can make a new one.
-        """
-        granted = self.granted
-        if self.holder is not None or granted is None:
-            return self.bytes
-        # There is a grant but no holder. An index up to ``last_index`` shows that we have used this
-        # grant already; a higher one is a new grant.
-        has_ended_without_fault = (
-            granted.index <= self.last_index and granted.node_id not in self.failed
-        )
-        return 0 if has_ended_without_fault else self.bytes
 
 
 @dataclass(frozen=True)
@@ -89,20 +44,6 @@ class GroupMembership:
     vacate: Vacate | None = None
     vacate_refusal: str = ""  # why the group does not follow ``vacate``
     suspect_index: int | None = None  # index of a node that seems slow or keeps failing
-    copy: CopyState = field(default_factory=CopyState)
-
-    @property
-    def needs_copy(self) -> bool:
-        """Whether the job needs the copy holder's state. The holder is then among ``leaving``."""
-        return self.copy.holder in self.leaving
-
-    @property
-    def bystanders(self) -> tuple[NodePlace, ...]:
-        """The copy holder while it only receives copies, and nothing waits for it. Else empty."""
-        holder = self.copy.holder
-        if holder is None or holder in (*self.leaving, *self.retired):
-            return ()
-        return (holder,)
 
     @property
     def should_vacate(self) -> bool:

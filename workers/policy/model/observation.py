@@ -83,9 +83,7 @@ class GroupObservation:
     tasks: frozenset[CheckpointTask] = frozenset()  # running checkpoint tasks
     storage_hangs: bool = False  # an abandoned call to storage has not returned
     fence: int = 0  # fencing token of the newest server
-    inactive_agents: tuple[
-        AgentObservation, ...
-    ] = ()  # agents of spares, leaving nodes and the copy holder
+    inactive_agents: tuple[AgentObservation, ...] = ()  # of spares and leaving nodes
     grant: Grant | None = None  # the newest one
     released: frozenset[int] = frozenset()  # retired nodes of which nothing is left
     outputs: OutputsResult | None = None
@@ -113,16 +111,6 @@ def list_state_holders(group: Group, observation: GroupObservation) -> tuple[Age
         *observation.agents,
         *(agent for agent in observation.inactive_agents if agent.index in leaving),
     )
-
-
-def list_checkpoint_writers(
-    group: Group, observation: GroupObservation
-) -> tuple[AgentObservation, ...]:
-    """Return who can write a final checkpoint: the active nodes' agents, else the copy holder."""
-    if observation.agents:
-        return observation.agents
-    holders = list_state_holders(group, observation)
-    return tuple(agent for agent in holders if agent.index in group.membership.copy.indexes)
 
 
 def _is_silent(agent: AgentObservation, now: float) -> bool:

@@ -11,8 +11,8 @@ Survivors don't wait forever: two jobs that each lost a node could wait for each
 
 The active nodes are those that train, and ``group.recovery`` is the open incident. A draining node
 still works, but the job should leave it. A sick one is draining because of a fault. A leaving one
-no longer trains, but still offers its snapshots. The copy holder is a machine with a backup of the
-snapshots of a job on one node. ``lose_group`` ends the attempt, and the server then starts another.
+no longer trains, but still offers its snapshots. ``lose_group`` ends the attempt, and the server
+then starts another.
 """
 
 from __future__ import annotations
@@ -51,7 +51,6 @@ from workers.policy.preemption import (
     refuse_if_saving_would_fail,
 )
 from workers.policy.recovery.budget import BUDGET_BY_CLASS
-from workers.policy.recovery.last_copy import must_save_copy
 from workers.policy.recovery.on_failure import (
     format_node_names,
     handle_failure,
@@ -103,22 +102,9 @@ def handle_lost_nodes(group: Group, observation: GroupObservation, now: float) -
         return lose_with_incident(group, now, verdict, verdict.node, Reason.NODE_LOST, text)
     if group.recovery is None:
         return handle_failure(group, now, verdict)
-    # The copy holder cannot keep its backup until a replacement arrives, for example because it is
-    # shutting down. It must write the backup to storage instead.
-    if must_save_copy(group, now):
-        return _give_up_replacement(
-            group, now, f"{evidence}, and the node with the copy of its state cannot keep that"
-        )
     if group.stage is not CoordinatorState.REPLACING:
         group = group.enter_stage(CoordinatorState.REPLACING, now)
     return replace_nodes(group, observation, now)
-
-
-def _give_up_replacement(group: Group, now: float, why: str) -> Transition:
-    """End the attempt. If only a copy holder has the state, let it write that to storage first."""
-    if group.depends_on_holder:
-        return group.enter_stage(CoordinatorState.SAVING, now)
-    return lose_group(group, now, Reason.NODE_LOST, why)
 
 
 def _has_lost_all_snapshots(group: Group) -> bool:
@@ -209,7 +195,7 @@ def replace_nodes(group: Group, observation: GroupObservation, now: float) -> Tr
             f"no replacement was free within timeouts.replace_s = {replace_s:g} s, "
             "so the job frees its other nodes"
         )
-        return _give_up_replacement(group, now, text)
+        return lose_group(group, now, Reason.NODE_LOST, text)
     return GroupDecision(group, (), "WaitingForReplacement", now + REPEAT_S)
 
 
@@ -314,10 +300,7 @@ def _activate_nodes(group: Group, chosen: ActiveNodes, now: float) -> Group:
     uses_object_store = "://" in group.spec.storage_url.removeprefix("file://")
     if membership.lost and group.may_hold_state and uses_object_store:
         group = group.with_event(now, EventReason.WORK_SKIPPED, FILES_LOST)
-    # Outgoing nodes that are not lost can hand over state, unless only the copy holder has it.
-    with_state = []
-    if not group.depends_on_holder:
-        with_state = [place for place in outgoing if place.index not in membership.lost]
+    with_state = [place for place in outgoing if place.index not in membership.lost]
     group = group.with_membership(
         spares=tuple(spare for spare in membership.spares if spare.place not in incoming),
         leaving=(*membership.leaving, *with_state),
@@ -325,14 +308,8 @@ def _activate_nodes(group: Group, chosen: ActiveNodes, now: float) -> Group:
         lost=frozenset(),
         last_trained_size=membership.last_trained_size or len(before),
     )
-    # The new nodes get a fresh start: forget failed fetches, and a copy holder's failed saves.
-    checkpointing = group.checkpointing.without_failed_final_save()
-    group = replace(
-        group,
-        spec=replace(group.spec, nodes=chosen),
-        unfetchable_steps=(),
-        checkpointing=checkpointing,
-    )
+    # The new nodes get a fresh start, so forget failed fetches.
+    group = replace(group, spec=replace(group.spec, nodes=chosen), unfetchable_steps=())
     return group.with_event(now, EventReason.NODES_CHANGED, text)
 
 

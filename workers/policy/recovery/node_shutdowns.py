@@ -44,11 +44,8 @@ def follow_shutdowns(
         sick=membership.fault_by_index,
         vacate=membership.vacate,
         unwanted=membership.suspect_index,
-        copy_holder=membership.copy.granted,
     )
     stopping = {place.index for place in group.members if place.node_id in observation.shutdowns}
-    # A machine that only holds a backup copy is not drained. ``copy_holders`` deals with it.
-    stopping -= membership.copy.indexes
     grant = replace(grant, draining=grant.draining | stopping)
     if _list_pressing_shutdowns(group, observation):
         grant = replace(grant, vacate=_choose_vacate(group, observation, grant, now))

@@ -9,8 +9,7 @@ of the job: it costs no restart budget and blames no node. It cannot repeat, bec
 chosen again.
 
 ``group.restore`` is ``pending`` until every node has the step. An agent's status has a ``fetch``
-for as long as its ranks wait. The copy holder is a machine with a backup of the snapshots of a job
-on one node.
+for as long as its ranks wait.
 """
 
 from __future__ import annotations
@@ -72,15 +71,6 @@ def _handle_failed_fetch(
     # This older step was chosen only to verify the resume, so restart from the newest one.
     if restore.newest_step is not None:
         return abandon_repeat(group, now, problem)
-    # Only the copy holder has the state. The node that replaces the job's own may be at fault, so
-    # don't give the step up: let the holder write it to storage.
-    if group.depends_on_holder:
-        text = (
-            f"the replacement could not get the copy of step {restore.step}, "
-            f"so its holder writes it to storage: {problem}"
-        )
-        group = group.with_event(now, EventReason.STATE_UNUSABLE, text)
-        return group.enter_stage(CoordinatorState.SAVING, now)
     text = (
         f"step {restore.step} cannot be restored from the nodes' memory, "
         f"so the ranks restart from the next best state: {problem}"
@@ -122,18 +112,13 @@ def mark_state_ready(group: Group) -> Group:
     """Note that every node has the state of ``group.restore``, and let leaving nodes go.
 
     Those nodes stayed only to offer their snapshots. As ``retired``, they get removed. The job now
-    trains on, so also forget the steps that could not be fetched, and a failed final checkpoint.
+    trains on, so also forget the steps that could not be fetched.
     """
     group = group.with_membership(
         leaving=(), retired=(*group.membership.retired, *group.membership.leaving)
     )
     restore = replace(group.restore, pending=False) if group.restore else None
-    return replace(
-        group,
-        restore=restore,
-        unfetchable_steps=(),
-        checkpointing=group.checkpointing.without_failed_final_save(),
-    )
+    return replace(group, restore=restore, unfetchable_steps=())
 
 
 def _report_source(group: Group, restore: RestoreOrder, from_peers: bool, now: float) -> Group:

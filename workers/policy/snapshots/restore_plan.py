@@ -35,11 +35,7 @@ from workers.contract.agent_messages import (
     SnapshotHolder,
 )
 from workers.policy.model.group import Group
-from workers.policy.model.observation import (
-    GroupObservation,
-    list_checkpoint_writers,
-    list_state_holders,
-)
+from workers.policy.model.observation import GroupObservation, list_state_holders
 
 # A node, and the ranks that one of its parity files covers, by stripe.
 ParityCoverage = tuple[PeerAddress, tuple[int | None, ...]]
@@ -183,9 +179,7 @@ def plan_repairs(group: Group, observation: GroupObservation, step: int) -> tupl
     turns to fetch and write its share.
     """
     spec = group.spec
-    present_nodes = dict.fromkeys(
-        agent.index for agent in list_checkpoint_writers(group, observation)
-    )
+    present_nodes = dict.fromkeys(agent.index for agent in observation.agents)
     parts = _locate_parts(group, observation)[step, spec.world_size]
     plan_rank = _make_fetch_planner(group, observation, parts, spec.world_size)
     stand_ins = cycle(present_nodes)

@@ -71,11 +71,6 @@ _IS_OPEN = ATTEMPTS.c.state.in_(
 _PLACES = select(
     func.aggregate_strings('["' + ATTEMPTS.c.job_id + '",' + ATTEMPTS.c.nodes + "]", ",")
 ).where(_IS_OPEN)
-_LAST_STATES = (
-    select(JOBS.c.id, ATTEMPTS.c.number, JOBS.c.turn)
-    .join(ATTEMPTS, ATTEMPTS.c.job_id == JOBS.c.id)
-    .where(_IS_OPEN, JOBS.c.turn.like('%"last_state_on":"%'))
-)
 _ALARMS = select(META).where(META.c.key.in_(list(vars(ClusterAlarms()))))
 _BLAMING_INCIDENTS = (
     select(INCIDENTS)
@@ -157,18 +152,10 @@ class SqlNodes:
         with read_transaction(self._engine) as connection:
             # One text of JSON arrays with commas between them: [job id, the attempt's nodes].
             pairs = connection.execute(_PLACES).scalar() or ""
-            last_states = connection.execute(_LAST_STATES).all()
         jobs: dict[str, list[str]] = {}
         for job_id, places in sorted(json.loads(f"[{pairs}]"), key=lambda pair: pair[0]):
             for place in places:
                 jobs.setdefault(place["node_id"], []).append(job_id)
-        # A job on one node keeps a copy of its snapshots on another. If only that copy is left, the
-        # job holds the other node too, which must not count as drained. ``turn`` is the job's
-        # SchedulingStatus as JSON, and ``last_state_on`` is that node's id.
-        for job_id, attempt, turn in last_states:
-            copy = json.loads(turn)["copy"]
-            if copy["attempt"] == attempt:  # else it is about an earlier attempt
-                jobs.setdefault(copy["last_state_on"], []).append(job_id)
         return jobs
 
     def history(self, name: str | None, limit: int) -> list[NodeEventRecord]:

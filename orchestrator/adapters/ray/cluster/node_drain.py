@@ -2,13 +2,11 @@
 needs the node.
 
 The coordinators do the rest: see ``workers.policy.recovery.node_shutdowns``. A job needs a node
-while it has a reservation or a copy holder there, and has not confirmed its end. All jobs need the
-head.
+while it has a reservation there, and has not confirmed its end. All jobs need the head.
 
 A "group" is the Ray actors of one attempt of a job, and its key is ``<job>.<attempt>``. It has a
-reservation, a Ray placement group, on each of its nodes. A copy holder is an agent without a
-reservation that keeps a copy of the snapshots of a job on another node. To "park" snapshots is to
-copy them from shared memory to disk, so that they survive a reboot.
+reservation, a Ray placement group, on each of its nodes. To "park" snapshots is to copy them from
+shared memory to disk, so that they survive a reboot.
 """
 
 from __future__ import annotations
@@ -48,7 +46,6 @@ SILENT_S = 45.0  # without an answer of the head; by then, Ray has given up on t
 RANKS_END_S = 3.0  # after their raylet
 ASK_S = 5.0  # between questions whether a copy may go on; an answer may take seconds
 _RESERVATION = re.compile(rf"(?P<group>{JOB}\.\d+)\.node\.\d+\.(?P<node_id>\w+)")
-_AGENT = re.compile(rf"(?P<group>{JOB}\.\d+)\.agent\.\d+")
 
 
 def read_drain_seconds() -> float:
@@ -282,17 +279,16 @@ class _ReservationCache:
 
         self.has_seen_any = False
         self._node = node
-        # Open our own connection to the head's tables of placement groups and actors.
+        # Open our own connection to the head's table of placement groups.
         self._state = GlobalState()
         options = GcsClientOptions.create(
             node.gcs_address, None, allow_cluster_id_nil=True, fetch_cluster_id_if_nil=False
         )
         self._state._initialize_global_state(options)
         self._group_by_reservation: dict[str, str] = {}  # by the id of the placement group
-        self._copy_holders: dict[str, str] | None = None  # groups, by the id of the actor
 
     def list_groups(self) -> set[str]:
-        """Return the groups with a reservation or a copy holder here, or all for the head."""
+        """Return the groups with a reservation here, or all for the head."""
         from ray import PlacementGroupID
 
         # The full table is expensive. A draining worker gets no new jobs, so once it has found its
@@ -315,30 +311,4 @@ class _ReservationCache:
         self._group_by_reservation = group_by_reservation
         if group_by_reservation:
             self.has_seen_any = True
-        groups = set(group_by_reservation.values())
-        return groups if self._node.head else groups | self._list_groups_with_copy()
-
-    def _list_groups_with_copy(self) -> set[str]:
-        """Return the groups that have a living copy holder here: an agent without a reservation.
-
-        After the announcement, a coordinator ends its copy holder at once, unless that has the
-        job's last good state.
-        """
-        # List all actors of the cluster only once. Later calls ask only about those found here.
-        if self._copy_holders is None:
-            rows = self._state.actor_table(None, actor_state_name="ALIVE").values()
-            agent_names = {
-                row["ActorID"]: _AGENT.fullmatch(row["Name"])
-                for row in rows
-                if row["Address"]["NodeID"] == self._node.node_id
-            }
-            self._copy_holders = {
-                actor_id: name["group"]
-                for actor_id, name in agent_names.items()
-                if name and name["group"] not in self._group_by_reservation.values()
-            }
-        return {
-            group
-            for actor_id, group in self._copy_holders.items()
-            if self._state.actor_table(actor_id).get("State") == "ALIVE"
-        }
+        return set(group_by_reservation.values())

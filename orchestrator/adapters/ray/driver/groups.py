@@ -11,9 +11,8 @@ Import this module only after ``session.connect``, because Ray reads its setting
 imported.
 
 The coordinator leads the attempt, and an agent runs its ranks on each node. A placement group is
-also called a reservation. A copy holder is an agent without one, which keeps a copy of the
-snapshots of a job on another node. ``key`` is ``<job>.<attempt>`` or that pair. ``fence`` is the
-number of this server's lease: a coordinator that has seen a higher one refuses the call.
+also called a reservation. ``key`` is ``<job>.<attempt>`` or that pair. ``fence`` is the number of
+this server's lease: a coordinator that has seen a higher one refuses the call.
 """
 
 from __future__ import annotations
@@ -109,8 +108,6 @@ class RayGroups:
         # By group that is being removed: the ids of its nodes. Its placement groups are released
         # before the nodes are cleaned up, so a second try could not look them up.
         self._reserved_node_ids: dict[str, set[str]] = {}
-        # By group: the ids of its copy holders' nodes, which have no placement group.
-        self._copy_holder_ids: dict[str, set[str]] = {}
         # By group: the monotonic time since which its processes have survived SIGKILL.
         self._killed_since: dict[str, float] = {}
         # The coordinators that answered the last ``observe``, by group.
@@ -277,10 +274,6 @@ class RayGroups:
 
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
         """Reserve new nodes for a running group, and tell its coordinator about them."""
-        # A copy holder has no reservation. Remember its node for the group's removal, because its
-        # agent may be dead by then.
-        if grant.copy_holder is not None:
-            self._copy_holder_ids[spec.key] = {grant.copy_holder.node_id}
 
         def ask() -> None:
             coordinator = _find_coordinator(spec.key)
@@ -387,8 +380,6 @@ class RayGroups:
         places = list_reserved_nodes(key)
         # If this try fails, the next one finds no reservations, but must still sweep these nodes.
         self._reserved_node_ids.setdefault(key, set()).update(place.node_id for place in places)
-        # Find the copy holders now, because closing the coordinator ends them.
-        self._copy_holder_ids.setdefault(key, set()).update(_find_copy_holders(key, places))
         has_cleaned_up = False
         if coordinator is not None:
             has_cleaned_up = _close_coordinator(coordinator, fence, keep_snapshots)
@@ -408,7 +399,6 @@ class RayGroups:
                 self._orphans.removed(key)
                 self._killed_since.pop(key, None)
                 self._reserved_node_ids.pop(key, None)
-                self._copy_holder_ids.pop(key, None)
                 return True
             time.sleep(0.05)
         return False
@@ -416,9 +406,8 @@ class RayGroups:
     def _sweep(self, key: str, node_ids: set[str], keep_snapshots: bool) -> None:
         """End a group's processes and free its shared memory without the help of its agents.
 
-        Covers those of ``node_ids`` that still live, or all living nodes if there are none, and
-        the nodes of its copy holders. Raises Unavailable while a node has not finished, so that
-        the caller tries again.
+        Covers those of ``node_ids`` that still live, or all living nodes if there are none. Raises
+        Unavailable while a node has not finished, so that the caller tries again.
 
         A process that survives SIGKILL hangs in the kernel, in a driver or file system. We raise
         for KERNEL_S, and then count it as ended, because it executes no more code. A later search
@@ -427,7 +416,6 @@ class RayGroups:
         # Nodes that share processes and shared memory have the same site, and need one cleanup.
         living_sites = {node["NodeID"]: cleanup_site(node) for node in ray.nodes() if node["Alive"]}
         swept_ids = (node_ids & living_sites.keys()) or set(living_sites)
-        swept_ids |= self._copy_holder_ids.get(key, set()) & living_sites.keys()
         survivors, late_sites = self._cleanups[keep_snapshots].sweep(
             key, {living_sites[node_id] for node_id in swept_ids}, SWEEP_S
         )
@@ -468,23 +456,14 @@ def _find_coordinator(key: str) -> ActorHandle | None:
     return _find_actor(coordinator_name(key))
 
 
-def _list_agents(key: str, except_on: Sequence[NodePlace] = ()) -> list[ActorHandle]:
+def _list_agents(key: str) -> list[ActorHandle]:
     """Return the living agents of the group."""
-    skipped = {agent_name(key, place.index) for place in except_on}
     agents = [
         _find_actor(name)
         for name in ray.util.list_named_actors()
-        if name.startswith(f"{key}.agent.") and name not in skipped
+        if name.startswith(f"{key}.agent.")
     ]
     return [actor for actor in agents if actor is not None]
-
-
-def _find_copy_holders(key: str, reservations: Sequence[NodePlace]) -> set[str]:
-    """Return the ids of the nodes where a group has an agent without a reservation."""
-    return {
-        actors(agent._actor_id.hex()).get("Address", {}).get("NodeID", "")
-        for agent in _list_agents(key, except_on=reservations)
-    }
 
 
 def _is_ours(placement_group: str) -> bool:

@@ -10,7 +10,6 @@ import pytest
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobUpdate
-from orchestrator.core.model.claims import CopySite, SchedulingStatus
 from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.errors import BadCursorError
@@ -60,14 +59,6 @@ def test_nodes_list_the_jobs_that_hold_them(store: SqlStore) -> None:
     for job, state in zip(jobs, (AttemptState.ACTIVE, AttemptState.PLANNED, AttemptState.ENDED), strict=True):
         store.save_update(JobUpdate(job, make.attempt(state, job_id=job.id)), FENCE)
     assert store.nodes.jobs() == {"n1": sorted(job.id for job in jobs[:2])}
-
-
-def test_a_node_lists_the_job_whose_last_state_it_has(store: SqlStore) -> None:
-    jobs = [_add(store, number) for number in range(2)]
-    for job, attempt in zip(jobs, (1, 0), strict=True):  # the second copy has ended with its attempt
-        turn = SchedulingStatus(copy=CopySite(attempt, 1.0, last_state_on="holder"))
-        store.save_update(JobUpdate(replace(job, turn=turn), make.attempt(AttemptState.ACTIVE, job_id=job.id)), FENCE)
-    assert store.nodes.jobs()["holder"] == [jobs[0].id]
 
 
 def test_a_search_ignores_case_and_has_no_wildcards(store: SqlStore) -> None:
