@@ -14,6 +14,7 @@ from pydantic.fields import FieldInfo
 
 from orchestrator.core.spec.experiments import After
 from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.spec.removed import REMEDY_BY_REMOVED_FIELD
 from orchestrator.core.spec.sections import public_fields
 from orchestrator.core.spec.value_types import is_env_name
 
@@ -143,6 +144,8 @@ def _describe_error(item: Any, info: FieldInfo | None, section: type[BaseModel])
     if item["type"] == "keepstep":  # from ``make_spec_error``
         return str(item["msg"])
     if item["type"] == "extra_forbidden":
+        if remedy := REMEDY_BY_REMOVED_FIELD.get(".".join(map(str, item["loc"]))):
+            return f"was removed in 0.4; {remedy}"
         return _describe_unknown_field(str(item["loc"][-1]), section)
     if item["type"] in ("model_type", "model_attributes_type") and info is None:
         return f"{'the job spec' if section is JobSpec else 'the body'} must be a mapping of fields"

@@ -31,7 +31,7 @@ from orchestrator.errors import Unavailable
 from orchestrator.settings import ServerSettings
 from tests.orchestrator.adapters.db.values import new_job, submitted
 
-NEWEST = "0017"
+NEWEST = "0018"
 
 
 def test_the_migrated_schema_is_the_one_in_the_code(engine: Engine) -> None:

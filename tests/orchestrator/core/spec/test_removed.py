@@ -1,0 +1,16 @@
+"""A submission with a field of 0.3 learns what to do instead."""
+
+import pytest
+from pydantic import ValidationError
+
+from orchestrator.core.spec.errors import FieldError, list_field_errors
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.spec.removed import REMEDY_BY_REMOVED_FIELD
+
+
+@pytest.mark.parametrize(("name", "remedy"), REMEDY_BY_REMOVED_FIELD.items())
+def test_a_removed_field_is_refused_with_its_remedy(name: str, remedy: str) -> None:
+    section, field = name.split(".")
+    with pytest.raises(ValidationError) as refusal:
+        JobSpec.model_validate({"name": "old", "command": ["true"], section: {field: 1}})
+    assert list_field_errors(refusal.value) == [FieldError(name, f"was removed in 0.4; {remedy}")]
