@@ -29,16 +29,14 @@ from ray import cloudpickle
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import RankPhase, StepTimes
 from keepstep.snapshot.formats.slots import StoredSnapshot
-from workers.agent.coordinator_state import CoordinatorBackup
 from workers.contract.agent_messages import AgentStatus, FetchStatus, HeldParity
 from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Timeouts
 from workers.contract.messages import NodePlace, RankReport, RankState, SafeSteps
-from workers.contract.orders import FetchParts, KeepState, LaunchRanks, OpenRendezvous, PrepareFiles
+from workers.contract.orders import FetchParts, LaunchRanks, OpenRendezvous, PrepareFiles
 from workers.contract.secrets import Secrets
-from workers.coordinator import actor, agents, checkpoint_listing
+from workers.coordinator import actor, agents, checkpoint_listing, state_store
 from workers.coordinator.arguments import split_arguments
 from workers.policy.model.actions import AllowRestore, StopRanks
-from workers.policy.model.saved_group import FollowResponse
 from workers.system import clock
 
 PER_NODE = 8
@@ -77,8 +75,8 @@ class Agent:
     """Answers as an agent does through Ray. Its ranks take one step a second, and have a large, sharded state."""
 
     def __init__(self, job: Job, place: NodePlace) -> None:
-        self.job, self.place, self.kept = job, place, CoordinatorBackup()
-        self.version, self.term, self.generation, self.fenced, self.restored = 1, 0, -1, -1, 0
+        self.job, self.place = job, place
+        self.version, self.generation, self.fenced, self.restored = 1, -1, -1, 0
         self.started_at = 0.0
         self.ended_at: float | None = None
         self.killed = False  # its first rank
@@ -94,9 +92,7 @@ class Agent:
         data, answer = cloudpickle.dumps(args), asyncio.get_running_loop().create_future()
         with self.job.machine.elsewhere():
             name = type(args[1].value).__name__ if method == "apply" else method
-            self.job.calls[name] += 1
-            self.job.sent[name] += len(data)
-            self.job.largest[name] = max(self.job.largest[name], len(data))
+            self.job.count_call(name, data)
             getattr(self, f"_{method}")(answer, *pickle.loads(data))
         return answer
 
@@ -113,18 +109,14 @@ class Agent:
         asyncio.get_running_loop().call_later(after_s, arrive)
 
     def _follow(self, answer: asyncio.Future[Any], term: int) -> None:
-        before, self.term = self.term, max(term, self.term)
-        self._answer(answer, lambda: FollowResponse(self.status(), before, self.kept.state, self.kept.stamp))
+        self._answer(answer, self.status)
 
     def _poll(self, answer: asyncio.Future[Any], term: int, version: int, heartbeat_s: float) -> None:
         self._waiting = [answer]
         self._answer(answer, self.status, heartbeat_s if self.version <= max(version, self._answered) else 0.0)
 
-    def _apply(self, answer: asyncio.Future[Any], term: int, order: object, state: Any) -> None:
-        self.kept = self.kept if state is None else self.kept.after(state)
+    def _apply(self, answer: asyncio.Future[Any], term: int, order: object) -> None:
         match order:
-            case KeepState():
-                self._answer(answer, lambda: None)
             case PrepareFiles():
                 self._answer(answer, tuple)
             case OpenRendezvous():
@@ -220,6 +212,23 @@ class Agent:
         return replace(report, state=RankState.EXITED, ended_at=now, signal=9, signaled_by_us=not victim, tail=f"{TAIL}{number}")
 
 
+class Store:
+    """Answers as Ray's key-value store does."""
+
+    def __init__(self, job: Job) -> None:
+        self._job, self._values = job, dict[bytes, bytes]()
+
+    async def async_internal_kv_keys(self, prefix: bytes, namespace: bytes) -> list[bytes]:
+        return list(self._values)
+
+    async def async_internal_kv_get(self, name: bytes, namespace: bytes) -> bytes:
+        return self._values[name]
+
+    async def async_internal_kv_put(self, name: bytes, value: bytes, overwrite: bool, namespace: bytes) -> None:
+        self._values[name] = value
+        self._job.count_call("state", value)
+
+
 class Job:
     """A coordinator, its agents, and counts of what it has sent since ``count`` began, by order or method."""
 
@@ -242,6 +251,11 @@ class Job:
     def count(self) -> None:
         self.calls, self.sent, self.largest, self.unpickling_s = Counter[str](), Counter[str](), Counter[str](), 0.0
         self._since = self.machine.cpu_s(), self.machine.now()
+
+    def count_call(self, name: str, data: bytes) -> None:
+        self.calls[name] += 1
+        self.sent[name] += len(data)
+        self.largest[name] = max(self.largest[name], len(data))
 
     def cost(self) -> Cost:
         cpu_s, seconds = self.machine.cpu_s() - self._since[0], self.machine.now() - self._since[1]
@@ -310,9 +324,9 @@ async def _at_once(call: Callable[..., T], *args: Any, limit_s: float | None = N
 async def _training(nodes: int, machine: Machine) -> AsyncIterator[Job]:
     with tempfile.TemporaryDirectory() as storage:
         job = Job(nodes, storage, machine)
-        instead_of_ray = {"make_agent": lambda spec, place, secrets: job.agents[place.index], "list_reserved_nodes": lambda key: []}
         with (
-            patch.multiple(agents, **instead_of_ray),
+            patch.object(agents, "make_agent", lambda spec, place, secrets: job.agents[place.index]),
+            patch.object(state_store, "internal_kv_get_gcs_client", return_value=Store(job)),
             patch.object(actor, "copy_parent_settings"),
             patch.object(asyncio, "to_thread", _at_once),
             patch.object(checkpoint_listing, "run_in_thread", _at_once),

@@ -32,9 +32,6 @@ class NodeFiles:
     def launcher_config(self) -> Path:
         return self.shm / "launcher.json"
 
-    def coordinator_state(self) -> Path:
-        return self.shm / "group.json"
-
     def trusted(self) -> Path:
         """Two lines: the addresses and the networks that may connect to ranks."""
         return self.shm / "trusted"

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
-from typing import Any
 
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.replicas import ReplicaDigest
@@ -147,7 +146,6 @@ class SimAgent:
     reads: dict[str, float] = field(default_factory=dict)  # when it began to stage each checkpoint
     saving: SaveProgress | None = None
     stacks_of: float | None = None  # the request for stacks that it has answered
-    backup: Any = None  # of its coordinator's state
 
     @property
     def answers(self) -> bool:
@@ -182,7 +180,7 @@ class SimAgent:
         """It ends, and nothing is left on its node."""
         self.loses_memory()
         self.dies(now, 0.0)
-        self.backup, self.stuck_until = None, 0.0
+        self.stuck_until = 0.0
 
     def loses_memory(self) -> None:
         """Its machine went away, or its shared memory was lost for good."""

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 from keepstep.snapshot.formats.checkpoint_format import folder_name
 from tests.simulation.agents import SimAgent
 from tests.simulation.storage import AWAY
-from workers.agent.coordinator_state import CoordinatorBackup
 from workers.contract.agent_messages import AgentStatus, CatalogEntry, OutputsResult, RestoreTestResult
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant, GroupReport, SaveProgress
-from workers.coordinator.decision_loop import CoordinatorCore, FollowsState, takeover_timeout_s
+from workers.coordinator.agents import TAKE_OVER_S
+from workers.coordinator.decision_loop import CoordinatorCore, begin_term
 from workers.policy.checkpoints.checkpointing import committing_generation
 from workers.policy.diagnosis.incidents import needs_last_step
 from workers.policy.membership.lost_nodes import RANKS_END_S
@@ -26,7 +26,7 @@ from workers.policy.model import actions as orders
 from workers.policy.model import checkpoint_actions as tasks
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.observation import AgentObservation, GroupObservation, NodeShutdown
-from workers.policy.model.saved_group import FollowResponse, SavedGroup, StateStamp
+from workers.policy.model.saved_group import SavedGroup
 from workers.policy.snapshots.restore_plan import plan_fetches
 
 if TYPE_CHECKING:
@@ -40,17 +40,19 @@ SHARE_BYTES = 10**9  # of each node in a checkpoint
 class SimCoordinator:
     def __init__(self, group: SimGroup, fence: int, now: float) -> None:
         self._group, self._storage, self._fence = group, group.storage, fence
-        self._start((), now)
+        self._saved: SavedGroup | None = None
+        self._saving: SavedGroup | None = None  # on its way to the store
+        self._start(now)
 
-    def _start(self, found: Collection[FollowResponse], now: float) -> None:
+    def _start(self, now: float) -> None:
         self._core = CoordinatorCore(self._group.spec, self._fence, now)
-        self._core.take_over(found, now)
+        self._saved = begin_term(self._core.group, self._saved, now)
+        self._core.take_over(self._saved)
         self._back_at: float | None = None
         self._heard: dict[int, tuple[AgentStatus, float]] = {}
         self._catalog: tuple[CatalogEntry, ...] | None = None
         self._past_generation = -1  # as of the last listing
         self._late: list[tuple[float, Callable[[float], None]]] = []  # agents refuse those of an old term
-        self._saving: tuple[SavedGroup, Collection[int]] | None = None  # on its way to these agents
         self._tasks: dict[tasks.CheckpointTask, float] = {}  # when each begins to use the storage
         self._last_orders: set[type] = set()
 
@@ -87,23 +89,11 @@ class SimCoordinator:
         self._finish_saving()
 
     def _take_over(self, waited_s: float, now: float) -> None:
-        agents = self._group.reserved
-        found = [FollowResponse(a.status(now), 0, _backup(a).state, _backup(a).stamp) for a in agents if a.answers]
-        missing = [agent.index for agent in agents if not agent.answers and agent.lost_at is None]
-        if not missing or waited_s >= takeover_timeout_s(found, missing, ending=False):
-            self._start(found, now)
-
-    def _keep(self, state: SavedGroup | StateStamp, nodes: Collection[int]) -> bool:
-        """Return whether an agent got the state."""
-        reached = self._reach(nodes)
-        for agent in reached:
-            agent.backup = _backup(agent).after(state)
-        return bool(reached)
+        if waited_s >= TAKE_OVER_S or all(agent.answers or agent.lost_at is not None for agent in self._group.reserved):
+            self._start(now)
 
     def _finish_saving(self) -> None:
-        if self._saving is not None:
-            self._keep(*self._saving)
-        self._saving = None
+        self._saved, self._saving = self._saving or self._saved, None
 
     # decisions
 
@@ -124,10 +114,8 @@ class SimCoordinator:
     def _decide(self, results: tuple[tasks.TaskResult, ...], now: float) -> bool:
         """Return whether to decide again at once."""
         group, core = self._group, self._core
-        self._finish_saving()
         before, seen = core.group, self._observe(now, results)
-        decision, is_unsaved = core.decide(seen, now)
-        self._saving = (core.build_saved_state(now), core.keepers) if is_unsaved else None
+        decision, self._saving = core.decide(seen, now)
         is_current = (core.group.members, core.group.generation.number) == (before.members, before.generation.number)
         group.publish(core.report(seen, now, stored=True) if is_current else self.report(now), now)
         kinds = set(map(type, decision.actions))
@@ -137,6 +125,7 @@ class SimCoordinator:
             group.watch(group, False)
         if not self.is_alive:
             return False
+        self._finish_saving()
         for action in decision.actions:
             self._send(action, now)
         if is_news:
@@ -178,17 +167,9 @@ class SimCoordinator:
         return [agent for agent in map(self._group.everyone.get, nodes) if agent and agent.answers]
 
     def _send(self, action: orders.CoordinatorAction, now: float) -> None:
-        core, fate = self._core, self._group.orders
-        spec, recipients = core.group.spec, core.list_recipients(action)
-        state: SavedGroup | StateStamp | None = core.build_saved_state(now) if isinstance(action, FollowsState) else None
-        if isinstance(state, SavedGroup) and not core.carries_state(recipients):
-            if not self._keep(state, core.keepers):
-                return
-            state = state.stamp
+        spec, fate = self._core.group.spec, self._group.orders
 
         def arrive(at: float) -> None:
-            if state is not None:
-                self._keep(state, recipients)
             self._do(action, spec, at)
 
         if fate == "late":
@@ -310,7 +291,3 @@ class SimCoordinator:
             name = folder_name(task.step, spec.attempt, task.generation, is_base=True)
             return tasks.CheckpointSaved(replace(record, url=f"{spec.storage_url}/{name}"))
         return tasks.CheckpointSaved(group.commit(record, writers))
-
-
-def _backup(agent: SimAgent) -> CoordinatorBackup:
-    return agent.backup or CoordinatorBackup()

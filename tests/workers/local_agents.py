@@ -30,7 +30,6 @@ from workers.policy.model.actions import CoordinatorAction, StopRanks
 from workers.policy.model.checkpoint_actions import CheckpointTask
 from workers.policy.model.group import CoordinatorState, Group, new_group
 from workers.policy.model.observation import AgentObservation, GroupObservation, list_rank_reports
-from workers.policy.model.saved_group import SavedGroup
 
 NO_SECRETS = Secrets()
 SCRIPT = """
@@ -138,11 +137,11 @@ class Led:
         order = LaunchOrder(self.generation, restore, restore.step + 1, "127.0.0.1", 1, False)
         orders = build_launch_orders(order, self.spec, [agent.parts.peer_server.address for agent in self.agents])
         for agent, own in zip(self.agents, orders, strict=True):
-            await agent.apply(1, LaunchRanks(own), SavedGroup(1, self.generation, self.group))
+            await agent.apply(1, LaunchRanks(own))
 
     async def stop(self) -> None:
         for agent in self.agents:
-            await agent.apply(1, StopRanks(self.generation), SavedGroup(1, self.generation, self.group))
+            await agent.apply(1, StopRanks(self.generation))
 
     def steps(self) -> int:
         found = [r.step or 0 for a in self.agents for r in a.ranks.reports()]

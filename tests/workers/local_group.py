@@ -22,9 +22,10 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 from workers.contract.orders import CloseAgent
 from workers.contract.secrets import Secrets
-from workers.coordinator import agents
+from workers.coordinator import agents, state_store
 from workers.coordinator.actor import Coordinator
 from workers.coordinator.arguments import PickledArgument, split_arguments
+from workers.policy.model.saved_group import SavedGroup
 
 
 class Actor:
@@ -53,6 +54,25 @@ class Actor:
         return answer
 
 
+class KeyValueStore:
+    """The calls of Ray's store that a coordinator makes. They wait until ``answers`` is set."""
+
+    def __init__(self) -> None:
+        self._values: dict[bytes, bytes] = {}
+        self.answers = asyncio.Event()
+        self.answers.set()
+
+    async def async_internal_kv_keys(self, prefix: bytes, namespace: bytes) -> list[bytes]:
+        return [name for name in self._values if name.startswith(prefix)]
+
+    async def async_internal_kv_get(self, name: bytes, namespace: bytes) -> bytes:
+        return self._values[name]
+
+    async def async_internal_kv_put(self, name: bytes, value: bytes, overwrite: bool, namespace: bytes) -> None:
+        await self.answers.wait()
+        self._values[name] = value
+
+
 class Group:
     """``coordinator``: the newest; ``exits``: how coordinators have ended themselves."""
 
@@ -67,12 +87,18 @@ class Group:
         patch.setattr(agents, "release_node", lambda key, place: None)
         patch.setattr(agents, "clean_up_machine", lambda key, place: True)
         patch.setattr(agents, "RANKS_END_S", 0.0)
-        patch.setattr(agents, "list_reserved_nodes", lambda key: spec.nodes)
+        self.store = KeyValueStore()
+        patch.setattr(state_store, "internal_kv_get_gcs_client", lambda: self.store)
         patch.setattr(os, "_exit", self._exit)
         self.lead()
 
     def lead(self, fence: int = 1) -> None:
         self.coordinator = Coordinator(*split_arguments(self.spec, NO_SECRETS, fence))
+
+    async def saved_state(self) -> SavedGroup:
+        state = await state_store.StateStore(self.spec.key).load()
+        assert state is not None
+        return state
 
     def _make_agent(self, spec: PickledArgument[GroupSpec], place: NodePlace, secrets: Secrets) -> Actor:
         """Called in a thread; the agent's tasks belong to the loop."""
@@ -101,7 +127,6 @@ class Group:
             task.cancel()
 
     async def lose_agents(self) -> None:
-        """With all that they kept."""
         for actor in self.actors.values():
             await actor.close_agent()
             actor.died = True

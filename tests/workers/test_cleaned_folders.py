@@ -197,6 +197,6 @@ def test_files_that_a_stranger_has_planted_are_neither_believed_nor_filled(tmp_p
     assert not _is_trusted(tmp_path, ip_address("127.0.0.1"), is_local=True)
     with pytest.raises(PermissionError):
         slot_file.SlotFile(files.snapshot(0, 0))._map(100)
-    (tmp_path / "group.new").symlink_to(tmp_path / "victim")
-    write_atomically(files.coordinator_state(), b"state")
+    (tmp_path / "launcher.new").symlink_to(tmp_path / "victim")
+    write_atomically(files.launcher_config(), b"state")
     assert not (tmp_path / "victim").exists()

@@ -43,7 +43,6 @@ from workers.contract.orders import (
     CloseAgent,
     FetchParts,
     InjectFault,
-    KeepState,
     LaunchRanks,
     OpenExec,
     OpenRendezvous,
@@ -77,7 +76,6 @@ from workers.policy.model.checkpoint_actions import (
     SeparateReplicas,
     UnpinSnapshots,
 )
-from workers.policy.model.saved_group import FollowResponse, SavedGroup, StateStamp
 from workers.system.background import BackgroundTasks, run_in_thread
 
 # Short orders that change the status of all nodes at once. Their answer already carries the new
@@ -141,17 +139,12 @@ class Agent:
 
     # calls of the coordinator
 
-    async def follow(self, term: int) -> FollowResponse:
-        """Accept the coordinator of ``term`` as the leader, and return the state that we keep.
-
-        A lower term than the current one, such as 0, only asks and replaces no leader.
-        """
-        previous_term = self.leader.term
-        self.leader.accept(max(term, previous_term))
+    async def follow(self, term: int) -> AgentStatus:
+        """Accept the coordinator of ``term`` as the leader. Raises StaleLeader."""
+        self.leader.accept(term)
         # The coordinator needs to know which snapshots an earlier agent has left on this node.
         await self._generations.survey_earlier_snapshots()
-        kept = self.parts.keeper.kept
-        return FollowResponse(self.status(), previous_term, kept.state, kept.stamp)
+        return self.status()
 
     async def poll(self, term: int, version: int, heartbeat_s: float) -> AgentStatus:
         """Return the status at the next change after ``version``, or after ``heartbeat_s``.
@@ -162,19 +155,9 @@ class Agent:
         await self._changes.wait_for_change(version, heartbeat_s)
         return self.status()
 
-    async def apply(
-        self, term: int, order: AgentOrder[ResponseT], state: SavedGroup | StateStamp | None = None
-    ) -> ResponseT:
-        """Carry out an order, and return its answer.
-
-        ``state`` is the coordinator's state that led to the order, or only its stamp, which is its
-        version. We keep it for the next coordinator. Raises StaleLeader if a newer coordinator has
-        taken over.
-        """
+    async def apply(self, term: int, order: AgentOrder[ResponseT]) -> ResponseT:
+        """Carry out an order, and return its answer. Raises StaleLeader."""
         self.leader.accept(term)
-        if state is not None:
-            self.parts.keeper.update(state)
-            self._wake_supervisor.set()  # the supervisor writes the state to a file
         handler = getattr(self, _HANDLER_NAMES[type(order)])
         work = handler(order)
         # These orders answer with the new status, so a waiting ``poll`` need not send it too.
@@ -184,10 +167,6 @@ class Agent:
         return answer
 
     # orders
-
-    @_handles(KeepState)
-    async def keep(self, order: KeepState) -> None:
-        """Do nothing. This order only carries a state, which ``apply`` has already kept."""
 
     @_handles(OpenRendezvous)
     async def open_rendezvous(self, order: OpenRendezvous) -> tuple[str, int, bool, str]:

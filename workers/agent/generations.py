@@ -153,9 +153,6 @@ class GenerationController:
                 context.storage.expect_owner()
             await self._snapshots.staging.clear()
             context.adopt_active_nodes(nodes)
-            # The keeper holds what the coordinator's successor must know, including the active
-            # nodes.
-            self._parts.keeper.adopt(nodes)
             self._snapshots.reset_for_new_ranks()
             await self._snapshots.take_survey(self._ranks.generation)
             context.notify_change()

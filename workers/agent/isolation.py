@@ -24,7 +24,7 @@ from workers.system import memory_limits
 from workers.system.memory_limits import LauncherCgroups
 from workers.system.private_files import claim_folder, make_private
 from workers.system.processes import LINKS, SHM, TMP, USERS_TMP, make_folders, record_group
-from workers.system.ray_token import derive_key, read_token
+from workers.system.ray_token import read_token
 from workers.system.unix_users import (
     CODE_FOLDERS,
     MOVE_CODE,
@@ -52,14 +52,12 @@ class IsolationResult:
 
     ``problem``: why the job must not run here.
     ``warning``: what is not enforced.
-    ``key``: signs files that the job must not forge.
     ``is_transient``: the problem may be an outage or a fault of this node, so the job deserves
     another attempt.
     """
 
     problem: str | None = None
     warning: str | None = None
-    key: bytes = b""
     cgroups: LauncherCgroups | None = None
     is_transient: bool = False
 
@@ -93,22 +91,18 @@ def isolate_process(spec: GroupSpec, mark: str | None = None) -> IsolationResult
     if os.geteuid() == 0:
         with contextlib.suppress(OSError, UserSwitchError):
             switch_user(make_nobody())
-    # With a random signing key, no state that the job has planted is valid.
-    return IsolationResult(problem, key=os.urandom(32), is_transient=is_transient)
+    return IsolationResult(problem, is_transient=is_transient)
 
 
 def _keep_user(mark: str | None) -> IsolationResult:
     """Stay the current user. In an agent, also create its private folders on the node.
 
-    That must happen before the agent reads a saved state from these folders, because another user
-    could have planted one. If we cannot create them, return a random signing key, so that no state
-    there has a valid signature.
+    That must happen before the agent reads from these folders, where another user could have
+    planted files.
     """
-    try:
-        if mark:
+    if mark:
+        with contextlib.suppress(OSError):  # the agent tries again, and reports it
             make_folders(mark)
-    except OSError:  # the agent tries again, and reports it
-        return IsolationResult(key=os.urandom(32))
     return IsolationResult()
 
 
@@ -143,8 +137,6 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
         # No other user may own the home. Cloud credentials in it can name programs, and even a
         # coordinator or a refused agent would run those.
         _hold_folder(home, account)
-    # This key signs files that the job must not forge. Only root can read Ray's token.
-    key = derive_key(read_token(), mark or spec.key)
     _hand_over_with_retries(user, spec, account)
     cgroups = None
     warning = None
@@ -168,7 +160,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     _check_rights(cache_of_root, Path(spec.storage_url) if user.gets_folder else None)
     if mark and home:
         make_private(home)
-    return IsolationResult(warning=warning, key=key, cgroups=cgroups)
+    return IsolationResult(warning=warning, cgroups=cgroups)
 
 
 def _switch_to_client_certificate() -> bool:

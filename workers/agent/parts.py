@@ -9,7 +9,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from keepstep.reasons import EventReason
-from workers.agent.coordinator_state import StateKeeper
 from workers.agent.files.compiled_kernels import CompiledKernels
 from workers.agent.files.folder_watch import FolderWatch
 from workers.agent.files.job_files import JobFileManager
@@ -57,7 +56,6 @@ class AgentParts:
     """Everything that an agent manages on its node."""
 
     context: NodeContext
-    keeper: StateKeeper
     # Processes
     preparation: PreparationContext
     setup: NodeSetup
@@ -152,11 +150,6 @@ def open_parts(
     inherited = inheritance.take_over(spec) if may_inherit else None
     # Remove the checkpoints that a killed agent had loaded into shared memory for a restore.
     clear_staged(context.shm)
-    keeper = StateKeeper(context.shm, isolation.key)
-    # The active nodes may have changed since ``spec`` was made. If so, the earlier agent has left
-    # the newer list in the keeper's file.
-    context.adopt_active_nodes(keeper.kept.nodes or spec.nodes)
-    keeper.adopt(context.spec.nodes)
 
     # Get ready to run processes.
     environment = JobEnvironment(context, find_interface(address))
@@ -186,7 +179,6 @@ def open_parts(
 
     return AgentParts(
         context=context,
-        keeper=keeper,
         preparation=preparation,
         setup=NodeSetup(context, isolation, preparation, folders, launcher),
         environment=environment,

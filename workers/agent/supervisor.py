@@ -72,7 +72,6 @@ class AgentSupervisor:
                     read_progress(self._parts, only_urgent=True)
                 await self._generations.free_old_copies()
                 await self._generations.check_success_files()
-                await self._save_coordinator_state()
                 await self._parts.setup.replace_exited_launcher()
             except Exception:  # this task must not end
                 _log.exception("checking the ranks failed; trying again")
@@ -91,12 +90,6 @@ class AgentSupervisor:
             await self._wake_up.wait()
             timer.cancel()
         self._wake_up.clear()
-
-    async def _save_coordinator_state(self) -> None:
-        keeper = self._parts.keeper
-        if keeper.is_file_outdated and not self._context.is_closed:
-            with contextlib.suppress(OSError):
-                await asyncio.to_thread(keeper.write)
 
     async def _watch_links(self) -> None:
         """End the ranks when a link to a neighbor breaks."""
@@ -139,7 +132,6 @@ class AgentSupervisor:
         """Write the agent's own files again, and reconnect the ranks to the new folders."""
         snapshots = self._parts.snapshots
         self._parts.network.recreate_files()
-        self._parts.keeper.forget_file()  # so that the coordinator's state is written again
         # Rewrite the lineage file, without which no later attempt inherits the snapshots.
         snapshots.inheritance.record(snapshots.inheritance.lineage)
         # If the agents agree on snapshots in rounds, that has its own files.

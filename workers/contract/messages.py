@@ -423,10 +423,6 @@ class ResumeResult:
     verification_steps: int = 0
 
 
-STATE_LOST = (
-    "the coordinator was lost together with all nodes that kept its state, "
-    "so the job starts another attempt"
-)
 TERM_NUMBERS = 1_000_000_000  # report and event numbers per coordinator term
 
 
@@ -533,17 +529,4 @@ class GroupReport:
     # Of this attempt, oldest first.
     resumes: Annotated[tuple[ResumeResult, ...], ValueLimits(200)] = ()
     first_restore: FirstRestore | None = None
-    # Of the saved state that this coordinator began with, if any.
-    takeover_generation: int | None = None
     all_ranks_ended: bool = False  # it has ended, and each node has confirmed that no rank is left
-
-    def without_history(self) -> GroupReport:
-        """Return the report without steps, checkpoints, checks, incidents and protection.
-
-        An outdated state must not overwrite what the server knows. The next attempt might repeat an
-        old rollback, for example.
-        """
-        without_steps = replace(
-            self, step=None, best_step=None, resumed_step=None, checkpoint_step=None
-        )
-        return replace(without_steps, checkpoints=(), checks=(), incidents=(), protection=None)

@@ -37,16 +37,11 @@ class AgentOrder(Generic[ResponseT]):
 
 
 @dataclass(frozen=True)
-class KeepState(AgentOrder[None]):
-    """Only keep the coordinator's state that comes with this order."""
-
-
-@dataclass(frozen=True)
 class AdoptActiveNodes(AgentOrder[AgentStatus]):
     """Take the node's place among the new active nodes, unless ranks run.
 
     ``newcomers``: those that were not active when the group started.
-    ``stamp``: of the state that has these active nodes.
+    ``stamp``: the term and version of the state that has these active nodes.
     """
 
     stamp: tuple[int, int]

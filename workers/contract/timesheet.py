@@ -58,6 +58,6 @@ class Timesheet:
     pending_s: Seconds = 0.0
     age_s: Seconds = 0.0
     steps: int = 0
-    # That start, on the node's clock; it changes if all saved state was lost.
+    # That start, on the node's clock.
     opened_at: float = field(default=0.0, compare=False)
     drill_s: float = 0.0  # the part of the settled recovery and repeated steps that drills caused

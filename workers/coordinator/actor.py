@@ -2,14 +2,13 @@
 
 It observes the agents, lets its ``CoordinatorCore`` decide, saves the state, then acts.
 
-- Agents save the new state before, or together with, the orders that follow from it.
+- It saves each new state before it sends the orders that follow from it.
 - Orders carry the coordinator's term or the server's fencing token. Replaced coordinators and
   servers are refused.
 - It recovers a group without server and database.
 
-A generation is one start of all ranks, and the active nodes are those that train. A keeper is one
-of the few agents that store the state for a successor. The term grows with each new coordinator,
-and the fencing token with each new server. A state's stamp is its (term, sequence).
+A generation is one start of all ranks, and the active nodes are those that train. The term grows
+with each new coordinator, and the fencing token with each new server.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ import gc
 import logging
 import os
 import time
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -52,14 +51,15 @@ from workers.contract.orders import (
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.coordinator.agents import AgentPool
-from workers.coordinator.arguments import PickledArgument, join_arguments
+from workers.coordinator.arguments import join_arguments
 from workers.coordinator.change_notifier import ChangeNotifier
 from workers.coordinator.checkpoint_listing import CatalogReader
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
-from workers.coordinator.decision_loop import CoordinatorCore, FollowsState
+from workers.coordinator.decision_loop import CoordinatorCore, begin_term
 from workers.coordinator.decision_pacing import DecisionPacer
 from workers.coordinator.peer_addresses import build_launch_orders
 from workers.coordinator.shutdown_watch import POLL_S, ShutdownWatch
+from workers.coordinator.state_store import StateStore
 from workers.policy.checkpoints.checkpointing import committing_generation
 from workers.policy.checkpoints.schedule import sum_save_progress
 from workers.policy.membership.active_nodes import build_node_report
@@ -70,12 +70,13 @@ from workers.policy.model.actions import (
     LaunchGeneration,
     ReadCatalog,
     ReleaseNode,
-    StopRanks,
+    RestartRank,
     StoreOutputs,
 )
 from workers.policy.model.checkpoint_actions import CheckpointTask
 from workers.policy.model.group import REPEAT_S, CoordinatorState, Group
 from workers.policy.model.observation import AgentEvent, AgentObservation, GroupObservation
+from workers.policy.model.saved_group import SavedGroup
 from workers.policy.recovery.script_checkpoints import find_rejected
 from workers.policy.snapshots.restore_plan import plan_fetches
 from workers.system.clock import StallDetector, SteadyClock
@@ -85,7 +86,6 @@ _log = logging.getLogger(__name__)
 STALL_CHECK_S = 0.5  # interval of the check for stalls of this process
 SHOW_STACKS_S = 12.0  # for a node's answer; the server waits longer
 GC_THRESHOLD_PER_RANK = 20  # allocations between two young garbage collections
-SAVE_S = 5.0  # for a keeper to accept the state; then the order that waits for it is repeated
 
 
 class Coordinator:
@@ -111,6 +111,7 @@ class Coordinator:
         gc.set_threshold(max(gc.get_threshold()[0], GC_THRESHOLD_PER_RANK * spec.processes))
         self.clock = SteadyClock()
         self.core = CoordinatorCore(spec, fence, self.clock.now())
+        self._store = StateStore(spec.key)
         self._stalls = StallDetector(STALL_CHECK_S)
         self._pace = DecisionPacer()
         self.agents = AgentPool(
@@ -155,11 +156,10 @@ class Coordinator:
         # Read the notices before any decision, so that a node that has shut down gets no blame.
         await self._shutdowns.read(self.group)
         self._tasks.append(asyncio.create_task(self._watch_shutdowns()))
-        self.agents.track(self.group)
         while not self.agents.closed:
             cpu_time_before = time.thread_time()
             try:
-                look_again_at = self._decide()
+                look_again_at = await self._decide()
             except Exception:  # a bug must not leave the ranks without a coordinator
                 _log.exception("the decision failed; trying again in 1 s")
                 look_again_at = self.clock.now() + 1.0
@@ -197,7 +197,7 @@ class Coordinator:
             self.agents.discount_stall(lapse_s)
             self._lapse_s += lapse_s
 
-    def _decide(self) -> float | None:
+    async def _decide(self) -> float | None:
         """Make one decision: observe, let the policy decide, save the state, start the actions.
 
         Returns the Unix time at which to decide again even if nothing changes, or None.
@@ -214,15 +214,17 @@ class Coordinator:
         # Clear these first. If one of them makes the policy raise, it must not do so forever.
         self._notes = []
         self._lapse_s = 0.0
-        decision, must_save = self.core.decide(observation, self.clock.now())
-        # Pass the new state on: which agents to watch, which generation may commit checkpoints, and
-        # what to read or mark in storage.
-        self.agents.track(self.group)
+        decision, unsaved = self.core.decide(observation, self.clock.now())
+        # A generation that has just ended must commit no more checkpoints, even while we save.
         self.checkpoints.committer.spec = self.group.spec
         self.checkpoints.committer.committing_generation = committing_generation(self.group)
+        if unsaved:
+            await self._save(unsaved)
+        if self.agents.closed:
+            return None
+        # Pass the new state on: which agents to watch, and what to read or mark in storage.
+        self.agents.track(self.group)
         self.listing.follow_decision()
-        if must_save and not _will_save_state(decision.actions, self._running):
-            self.agents.save(self.core.build_saved_state(self.clock.now()), self.core.keepers)
         if self.core.version != version_before:
             # Wakes the server if the change is important.
             self._notifier.notify_if_changed(self.group)
@@ -237,6 +239,13 @@ class Coordinator:
                 self._running[action] = asyncio.create_task(self._do(action))
         self._tasks = [task for task in self._tasks if not task.done()]
         return decision.look_again_at
+
+    async def _save(self, state: SavedGroup) -> None:
+        """Save the state. No order leaves meanwhile, so a long wait extends all deadlines."""
+        await self._store.save(state)
+        waited_s = self.clock.now() - state.at
+        if waited_s > REPEAT_S:
+            self._lapse_s = max(self._lapse_s, waited_s)
 
     def _observation(self) -> GroupObservation:
         """Return what the agents, storage and the running tasks have reported so far."""
@@ -269,19 +278,18 @@ class Coordinator:
     # agents
 
     async def _take_over(self) -> None:
-        """Find or create the agents, restore the newest state, and lead with a higher term."""
-        responses = await self.agents.find(lambda: self.core.end_request is not None)
-        # The deadlines in the saved state use the previous coordinator's clock, so move ours
-        # forward to it.
-        continue_at = self.core.take_over(responses.values(), self.clock.now())
-        self.clock.reach(continue_at)
+        """Continue from the saved state with a higher term, and find or create the agents."""
+        state = begin_term(self.group, await self._store.load(), self.clock.now())
+        await self._store.save(state)
+        self.core.take_over(state)
+        self.clock.reach(state.at)
         # The attempt cannot run if this process could not be isolated as the job demands.
         if self._isolation.problem and self.group.result.outcome is None:
             outcome = Outcome.LOST if self._isolation.is_transient else Outcome.FAILED
             self.core.group = self.group.close(
                 self.clock.now(), outcome, Reason.CANNOT_START, self._isolation.problem
             )
-        await self.agents.lead(self.core.term, responses)
+        await self.agents.lead(state.term, self.group)
 
     # orders
 
@@ -294,7 +302,7 @@ class Coordinator:
             match action:
                 case ChangeActiveNodes():
                     recipients = self.core.list_recipients(action)
-                    await self._send_with_state(dict.fromkeys(recipients, self._adoption()))
+                    await self.agents.call_each(dict.fromkeys(recipients, self._adoption()))
                 case ReleaseNode(place):
                     await self.agents.release(place)
                 case LaunchGeneration():
@@ -305,10 +313,9 @@ class Coordinator:
                     await self.listing.read(asked_at)
                 case StoreOutputs():
                     await self._store_outputs(action)
-                # A successor must learn of the state from which these orders follow.
-                case AgentOrder() if isinstance(action, FollowsState):
+                case RestartRank():
                     recipients = self.core.list_recipients(action)
-                    await self._send_with_state(dict.fromkeys(recipients, action))
+                    await self.agents.call_each(dict.fromkeys(recipients, action))
                 case AgentOrder():
                     order: AgentOrder[Any] = action
                     await self.agents.broadcast(order)
@@ -319,28 +326,13 @@ class Coordinator:
         self._running.pop(action, None)
         self._pace.wake()
 
-    async def _send_with_state(
-        self, orders: Mapping[int, AgentOrder[ResponseT]]
-    ) -> Mapping[int, ResponseT]:
-        """Send each node its order, in a way that lets a successor learn of the newest state.
-
-        The state either travels with the orders, or a keeper must accept it first. Returns the
-        answers by node.
-        """
-        state = self.core.build_saved_state(self.clock.now())
-        # If all recipients are keepers, they store the state as they get the order.
-        if self.core.carries_state(orders):
-            return await self.agents.call_each(orders, PickledArgument(state))
-        await asyncio.wait_for(self.agents.save(state, self.core.keepers).wait(), SAVE_S)
-        return await self.agents.call_each(orders, state.stamp)
-
     def _adoption(self) -> AdoptActiveNodes:
         """Return the order that tells the agents which nodes are active now."""
         spec = self.group.spec
         # Agents know the nodes with which the attempt began, and ``self.spec`` still has those. So
         # the order describes only the nodes that have joined since.
         newcomers = tuple(place for place in spec.nodes if place.index not in self.spec.positions)
-        stamp = (self.core.term, self.core.sequence)
+        stamp = (self.core.term, self.core.version)
         return AdoptActiveNodes(stamp, spec.active_indexes, newcomers, spec.owns_folder)
 
     async def _launch(self, action: LaunchGeneration) -> None:
@@ -361,12 +353,10 @@ class Coordinator:
             needs_arguments=self.group.protection.needs_resume_arguments,
         )
         first_node = spec.active_indexes[0]  # it has rank 0
-        rendezvous, arguments_by_node = await asyncio.gather(
+        rendezvous, resume_arguments = await asyncio.gather(
             self.agents.call_one(first_node, OpenRendezvous(action.generation, hosts)),
-            # A node prepares each generation only once, so a successor must continue this launch.
-            self._send_with_state({first_node: prepare_files}),
+            self.agents.call_one(first_node, prepare_files),
         )
-        resume_arguments = arguments_by_node[first_node]
         if resume_arguments is None:  # the files are not ready yet
             return
         peers: tuple[str, ...] = ()
@@ -415,7 +405,7 @@ class Coordinator:
             )
             for index, order in orders.items()
         }
-        answers = await self._send_with_state(launches)
+        answers = await self.agents.call_each(launches)
         # An agent has the hosts only if it has really launched this generation.
         incarnations_with_hosts.update(
             status.incarnation
@@ -586,13 +576,3 @@ class Coordinator:
         all_answered = surviving_pids_by_node.keys() >= build_node_report(self.group).held
         nodes_are_clean = all_answered and not any(surviving_pids_by_node.values())
         return nodes_are_clean and not needs_root
-
-
-def _will_save_state(
-    actions: Iterable[CoordinatorAction], running: Container[CoordinatorAction]
-) -> bool:
-    """Return whether a stop or a launch is about to begin. Both save the state themselves."""
-    return any(
-        isinstance(action, StopRanks | LaunchGeneration) and action not in running
-        for action in actions
-    )

@@ -1,8 +1,7 @@
 """The nodes of a group in Ray.
 
 Each has a reservation (a placement group of one bundle) and an agent (a named actor in that
-bundle). The server makes reservations, and the coordinator releases them one by one. Their names
-tell a restarted coordinator which nodes it has.
+bundle). The server makes reservations, and the coordinator releases them one by one.
 
 One placement group for all would keep a drained node reserved: Ray cannot release one bundle.
 

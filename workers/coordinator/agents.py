@@ -1,7 +1,6 @@
 """Finds, creates, polls and replaces a coordinator's agents, and sends them orders.
 
-An agent follows the coordinator with the highest term. ``follow(0)`` only asks for its status and
-the saved state that it keeps. An incarnation is one process of an agent.
+An agent follows the coordinator with the highest term. An incarnation is one process of an agent.
 """
 
 from __future__ import annotations
@@ -27,38 +26,33 @@ from workers.contract.messages import NodePlace
 from workers.contract.orders import (
     AgentOrder,
     CloseAgent,
-    KeepState,
     ResponseT,
 )
 from workers.contract.secrets import Secrets
 from workers.coordinator.agent_actors import (
     clean_up_machine,
-    list_reserved_nodes,
     make_agent,
     release_node,
 )
 from workers.coordinator.arguments import PickledArgument
 from workers.coordinator.clock_offsets import ClockOffset, shift_to_local_clock
-from workers.coordinator.decision_loop import FIND_S, takeover_timeout_s
 from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
 from workers.policy.membership.lost_nodes import RANKS_END_S
 from workers.policy.model.group import Group
 from workers.policy.model.observation import AgentEvent, AgentObservation
-from workers.policy.model.saved_group import FollowResponse, SavedGroup, StateStamp
 from workers.system.background import run_in_thread
 from workers.system.clock import SteadyClock
 from workers.system.processes import clean_up_group, is_only_machine
 
 _log = logging.getLogger(__name__)
 
+TAKE_OVER_S = 10.0  # for all agents to answer a new coordinator; then the silent ones are missing
 FOLLOW_S = 5.0  # for an agent to accept a new coordinator; then try again
 POLL_S = 2.5  # an agent whose heartbeat is this late is missing
 RAY_TIMEOUT_S = 2.0  # for Ray to report on a node
 ORDER_S = 60.0
 CLOSE_S = 15.0  # for the agent of a retired node to clean up
 RETURN_CHECK_S = 15.0  # between checks whether a lost machine is back
-
-StatePayload = PickledArgument[SavedGroup] | StateStamp | None  # what an order carries
 
 
 class AgentPool:
@@ -89,10 +83,8 @@ class AgentPool:
         self._places: dict[int, NodePlace] = {}
         self._agents: dict[int, Any] = {}
         self._watchers: dict[int, asyncio.Task[None]] = {}  # one for each member
-        self._saves: list[asyncio.Task[None]] = []
         self._cleanup_tasks: list[asyncio.Task[None]] = []
         self._offsets: dict[int, ClockOffset] = {}  # clock offsets of the nodes
-        self._add_nodes(spec.nodes)
 
     def _get_or_create_agent(self, index: int) -> Any:
         return make_agent(self._spec, self._places[index], self.secrets)
@@ -108,65 +100,15 @@ class AgentPool:
 
     # taking over
 
-    async def find(self, ending: Callable[[], bool]) -> dict[int, FollowResponse]:
-        """Find or create the agents for a takeover, and return the answers that arrive in time.
-
-        The result is by node. ``ending`` says whether the group was asked to end, which shortens
-        the wait.
-        """
-        answers: dict[int, FollowResponse] = {}
-        started = time.monotonic()
-        # The group may have got more nodes since its spec was made. Each node has a reservation (a
-        # Ray placement group), so list those.
-        self._add_nodes(await asyncio.to_thread(list_reserved_nodes, self._key))
-        missing = list(self.observations)
-        limit_s = FIND_S
-        while missing and not self.closed and time.monotonic() - started < limit_s:
-            responses = await asyncio.gather(*(self._find_agent(i) for i in missing))
-            for index, response in zip(missing, responses, strict=True):
-                if response is not None:
-                    answers[index] = response
-            missing = [
-                i for i in missing if i not in answers and not self.observations[i].node_lost
-            ]
-            # Wait longer while a missing agent may have a newer state than those that have
-            # answered.
-            limit_s = takeover_timeout_s(answers.values(), missing, ending())
-            if missing:
-                # Agents that hear from no coordinator end themselves, so keep calling those that
-                # have answered. Term 0 does not make them follow us yet.
-                for index in answers:
-                    self._agents[index].follow.remote(0)
-                await asyncio.sleep(0.4 * self._heartbeat_s)
-        return answers
-
-    async def _find_agent(self, index: int) -> FollowResponse | None:
-        """Return the agent's answer; None if it does not respond yet or its node is lost."""
-        try:
-            self._agents[index] = await asyncio.to_thread(self._get_or_create_agent, index)
-            response: FollowResponse = await asyncio.wait_for(
-                self._agents[index].follow.remote(0), FOLLOW_S
-            )
-            return response
-        except NodeGone:
-            await self._mark_node_lost(index)
-            return None
-        except Exception as error:
-            _log.warning("agent %s does not respond yet: %s", index, error)
-            return None
-
-    async def lead(self, term: int, responses: Mapping[int, FollowResponse]) -> None:
-        """Record the ``responses`` from ``find``, and make those agents follow ``term``.
-
-        Failed calls are ignored here, because ``_watch`` deals with agents that do not answer.
-        """
+    async def lead(self, term: int, group: Group) -> None:
+        """Make the members' agents follow ``term``, and wait a while for their first answers."""
         self.term = term
-        for index, response in responses.items():
-            self.record_status(index, response.status)
-        await asyncio.gather(
-            *(asyncio.wait_for(self._agents[i].follow.remote(term), FOLLOW_S) for i in responses),
-            return_exceptions=True,
-        )
+        self.track(group)
+        deadline = time.monotonic() + TAKE_OVER_S
+        while not self.closed and time.monotonic() < deadline:
+            if all(agent.status or agent.node_lost for agent in self.observations.values()):
+                return
+            await asyncio.sleep(0.01)
 
     # watching
 
@@ -195,7 +137,6 @@ class AgentPool:
             agent = self._agents.get(index)
             # The node is new, or its agent could not be created yet.
             if agent is None:
-                self._mark_missing(index, died=True)
                 await self._replace_agent(index)
                 continue
             try:
@@ -254,12 +195,12 @@ class AgentPool:
         is_restart = self.observations[index].status is not None
         try:
             self._agents[index] = await asyncio.to_thread(self._get_or_create_agent, index)
-            answer = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
+            status = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
             if is_restart:
                 label = self._places[index].label
                 text = f"node {label} has a new agent; its launcher is warming up"
                 self._record_event(AgentEvent(EventReason.COMPONENT_RESTARTED, text))
-            self.record_status(index, answer.status)
+            self.record_status(index, status)
         except NodeGone:
             await self._mark_node_lost(index)
         except Exception as error:
@@ -367,28 +308,19 @@ class AgentPool:
 
     # orders
 
-    async def call_one(
-        self, index: int, order: AgentOrder[ResponseT], state: StatePayload = None
-    ) -> ResponseT:
+    async def call_one(self, index: int, order: AgentOrder[ResponseT]) -> ResponseT:
         """Send an order to one agent and return its answer.
 
         Raises Ray's errors and TimeoutError.
         """
-        return await self._send(index, PickledArgument(order), state)
+        return await self._send(index, PickledArgument(order))
 
-    async def _send(
-        self, index: int, order: PickledArgument[AgentOrder[ResponseT]], state: StatePayload
-    ) -> ResponseT:
-        """Send a pickled order and return the answer. If that is a status, record it too.
-
-        ``state`` is the group's saved state or its stamp, if the order carries one.
-        """
+    async def _send(self, index: int, order: PickledArgument[AgentOrder[ResponseT]]) -> ResponseT:
+        """Send a pickled order and return the answer. If that is a status, record it too."""
         agent = self._agents[index]
         # A ``long`` order takes as long as its data needs.
         timeout_s = None if order.value.long else ORDER_S
-        answer: ResponseT = await asyncio.wait_for(
-            agent.apply.remote(self.term, order, state), timeout_s
-        )
+        answer: ResponseT = await asyncio.wait_for(agent.apply.remote(self.term, order), timeout_s)
         # The agent may have been replaced while we waited.
         if isinstance(answer, AgentStatus) and self._agents[index] is agent:
             self.record_status(index, answer)
@@ -408,7 +340,7 @@ class AgentPool:
         return await self.call_each(dict.fromkeys(nodes, order))
 
     async def call_each(
-        self, orders: Mapping[int, AgentOrder[ResponseT]], state: StatePayload = None
+        self, orders: Mapping[int, AgentOrder[ResponseT]]
     ) -> Mapping[int, ResponseT]:
         """Send each node that has an agent its order, and return the answers by node.
 
@@ -418,7 +350,7 @@ class AgentPool:
         # Many nodes get the same order, so pickle each distinct one only once.
         orders_by_id = {id(order): order for order in orders.values()}
         pickled_by_id = {key: PickledArgument(order) for key, order in orders_by_id.items()}
-        calls = (self._send(index, pickled_by_id[id(orders[index])], state) for index in indexes)
+        calls = (self._send(index, pickled_by_id[id(orders[index])]) for index in indexes)
         answers = await asyncio.gather(*calls, return_exceptions=True)
         by_node: dict[int, ResponseT] = {}
         for index, answer in zip(indexes, answers, strict=True):
@@ -430,23 +362,6 @@ class AgentPool:
     def list_senders(self) -> list[Callable[[AgentOrder[Any]], Awaitable[Any]]]:
         """Return for each active node, in their order, a function that sends it an order."""
         return [partial(self.call_one, index) for index in self._spec.value.active_indexes]
-
-    def save(self, state: SavedGroup, keepers: Iterable[int]) -> asyncio.Event:
-        """Send a state to the agents that keep it, in the background.
-
-        Returns an event that is set once one of them has accepted it.
-        """
-        pickled = PickledArgument(state)
-        accepted = asyncio.Event()
-
-        async def send(index: int) -> None:
-            with contextlib.suppress(Exception):
-                await self.call_one(index, KeepState(), pickled)
-                accepted.set()
-
-        self._saves = [task for task in self._saves if not task.done()]
-        self._saves += [asyncio.create_task(send(index)) for index in keepers]
-        return accepted
 
     # ending
 

@@ -347,11 +347,9 @@ def _adopt(meter: AttemptMeter, timesheet: Timesheet, created_at: float) -> Atte
     """Replace the meter's unreported time with what ``timesheet`` says about it.
 
     Time that the sheet does not cover goes into ``lead_in``. For the attempt's first sheet, that is
-    the time since the attempt's creation. For a sheet that has started again from zero, it is the
-    old sheet and the gap after it. An update of the known sheet simply replaces it.
+    the time since the attempt's creation. An update of the known sheet simply replaces it.
     """
-    old_timesheet = meter.sheet
-    if old_timesheet is None:
+    if meter.sheet is None:
         # There are two ways to measure how long the coordinator took to start. The node's clock may
         # be wrong, and the report may have been slow. In doubt, the job pays less.
         by_node_clock_s = timesheet.opened_at - created_at
@@ -363,20 +361,6 @@ def _adopt(meter: AttemptMeter, timesheet: Timesheet, created_at: float) -> Atte
         watched_s = max(0.0, meter.unreported_s - timesheet.age_s)
         billed_s = min(start_s, max(watched_s, UNWATCHED_START_S))
         meter = replace(meter, lead_in=add_buckets({_first_bucket(timesheet): billed_s}))
-    elif timesheet.opened_at != old_timesheet.opened_at:
-        # A new coordinator found no saved state. The old sheet and the gap after it become lead-in.
-        watched_s = meter.unreported_s - timesheet.age_s
-        between_s = timesheet.opened_at - old_timesheet.opened_at - old_timesheet.age_s
-        # Prefer the gap between the sheets if it is shorter, because the report may have been slow.
-        gap = {Bucket.RECOVERY: between_s if 0 <= between_s < watched_s else watched_s}
-        old_pending = {old_timesheet.pending: old_timesheet.pending_s}
-        meter = replace(
-            meter,
-            lead_in=add_buckets(meter.lead_in, old_timesheet.settled, old_pending, gap),
-            # ``meter.steps`` is how many of the sheet's steps are posted. The new sheet counts from
-            # 0, so start below 0 by the old sheet's unposted steps. The next posting adds them.
-            steps=min(0, meter.steps - old_timesheet.steps),
-        )
     return replace(meter, sheet=timesheet, unreported_s=0.0)
 
 

@@ -16,17 +16,16 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TypeVar
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.reasons import EventReason
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.overdue_saves import watch_saving
 from orchestrator.core.lifecycle.preemptibility import update_scheduling_status
 from orchestrator.core.lifecycle.trial_moves import watch_nodes
 from orchestrator.core.lifecycle.verification import pause_if_differs, record_incidents
-from orchestrator.core.model.entities import Attempt, Job, JobEvent, attempt_source
+from orchestrator.core.model.entities import Job, JobEvent, attempt_source
 from orchestrator.core.model.pace import SnapshotLag
 from orchestrator.core.model.states import AttemptState, JobState
 from workers.contract.messages import (
-    STATE_LOST,
     TERM_NUMBERS,
     Failure,
     GroupEvent,
@@ -62,34 +61,6 @@ def record_report_problem(decision: JobDecision, problem: str) -> None:
             f"{problem}",
         )
         decision.update_attempt(intake=replace(intake, problems=(*intake.problems, problem)))
-
-
-def refuse_outdated(report: GroupReport, job: Job, attempt: Attempt) -> GroupReport:
-    """Return the report, without its history if a new coordinator began with an outdated state.
-
-    A coordinator that takes over begins with the state that the agents have kept. Agents get that
-    state with each launch, so it may lag a little. It is outdated only if it is from before the
-    newest generation that has trained. Its history must then not overwrite what the server knows.
-
-    Such a report counts the attempt as lost, unless it has an outcome already. A report of success
-    or failure is returned unchanged.
-    """
-    # The site names the newest attempt and generation that have trained with snapshots.
-    trained_site = job.turn.site
-    takeover_generation = report.takeover_generation
-    is_new_coordinator = report.version // TERM_NUMBERS > attempt.report_version // TERM_NUMBERS
-    is_outdated = (
-        is_new_coordinator
-        and trained_site
-        and takeover_generation is not None
-        and (report.attempt, takeover_generation) < (trained_site.attempt, trained_site.generation)
-    )
-    if not is_outdated or report.outcome in (Outcome.SUCCEEDED, Outcome.FAILED):
-        return report
-    report = replace(report.without_history(), ranks=())
-    if report.outcome:
-        return report
-    return replace(report, outcome=Outcome.LOST, reason=Reason.NODE_LOST, message=STATE_LOST)
 
 
 def apply_report(decision: JobDecision, report: GroupReport) -> None:

@@ -59,7 +59,7 @@ from orchestrator.core.lifecycle.lost_attempts import (
     relaunch_job,
 )
 from orchestrator.core.lifecycle.preemptibility import EXCUSED_S
-from orchestrator.core.lifecycle.reports import apply_report, record_report_problem, refuse_outdated
+from orchestrator.core.lifecycle.reports import apply_report, record_report_problem
 from orchestrator.core.lifecycle.unsaved_work import unsaved_remark
 from orchestrator.core.lifecycle.verification import WHY_PAUSED, give_up_verdicts
 from orchestrator.core.model.absence import AbsenceKind
@@ -156,7 +156,7 @@ def decide_job(
     if report is not None:
         # Count the attempt as lost if a new coordinator has begun with an outdated state. Then add
         # remedies to the incidents that a missing file has caused.
-        report = explain_missing_files(refuse_outdated(report, job, attempt), job)
+        report = explain_missing_files(report, job)
     # A new coordinator sends only stale reports until it finds its agents, so it counts as silent.
     is_report_stale = view.presence is GroupPresence.PRESENT and report is None
     presence = GroupPresence.SILENT if is_report_stale else view.presence

@@ -93,8 +93,6 @@ class JobPace:
     counted: ProgressTotals = ProgressTotals()
     attempt: int = 0
     ranks: int = 0
-    # Of the counted timesheet; a coordinator that finds no saved state opens a new one.
-    opened_at: float = 0.0
     behind: SnapshotLag | None = None
     # For a script that reports no steps; see ``workers.policy.model.group_state.StepProgress``.
     counted_step: int | None = None
@@ -137,8 +135,7 @@ class JobPace:
             - timesheet.drill_s,  # drills predict no failures
         )
         # ``self.counted`` has what was taken from this sheet before, so only the difference is new.
-        is_same_sheet = (attempt, timesheet.opened_at) == (self.attempt, self.opened_at)
-        added = counted.plus(self.counted, weight=-1.0) if is_same_sheet else counted
+        added = counted.plus(self.counted, weight=-1.0) if attempt == self.attempt else counted
         # A restarted coordinator may report lower totals than we have counted. Wait until it has
         # caught up.
         if added.steps < 0 or added.stepping_s < 0:
@@ -155,5 +152,4 @@ class JobPace:
             counted=counted,
             attempt=attempt,
             ranks=ranks,
-            opened_at=timesheet.opened_at,
         )

@@ -13,14 +13,12 @@ from keepstep.protocol.report import Source
 from keepstep.system.process_tree import read_process_state
 from tests.workers.local_ranks import ranked
 from tests.workers.make import NOW, ended, group, look, rank, short, spec, status
-from workers.agent.coordinator_state import StateKeeper
 from workers.agent.ranks import launcher_client
 from workers.checkpoint.catalog import clear_staged
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import FailureClass, Outcome
 from workers.contract.secrets import Secrets
 from workers.policy.model.group import CoordinatorState
-from workers.policy.model.saved_group import SavedGroup
 from workers.policy.restart import FILES_S, decide_group
 from workers.policy.shutdown import STOP_LIMIT_S
 from workers.preparation.working_dir import find_missing_files
@@ -84,17 +82,11 @@ def test_a_launcher_that_keeps_exiting_is_given_up_even_if_its_output_was_delete
 
 
 @pytest.mark.slow
-def test_an_exception_with_undecodable_bytes_is_saved_and_reported(tmp_path: Path) -> None:
+def test_an_exception_with_undecodable_bytes_is_reported(tmp_path: Path) -> None:
     async def run() -> str:
         async with ranked(tmp_path, "raise FileNotFoundError('caf\\udce9.txt')\n") as one:
             (report,) = await one.all_ended()
             assert report.error is not None
-            keeper = StateKeeper(one.shm)
-            keeper.update(SavedGroup(1, 1, group(CoordinatorState.STOPPING, ranks=(report,))))
-            keeper.write()
-            kept = StateKeeper(one.shm).kept.state
-            assert kept is not None
-            assert kept.group.ranks == (report,)
             return report.error.message
 
     assert asyncio.run(run()) == "caf\\udce9.txt"

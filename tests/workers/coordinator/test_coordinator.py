@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -20,6 +18,7 @@ from workers.contract.messages import GroupPhase, StaleServer
 from workers.contract.orders import PrepareFiles
 from workers.contract.secrets import Secrets
 from workers.coordinator.arguments import join_arguments, split_arguments
+from workers.coordinator.state_store import StateStore
 from workers.policy.model.group import CoordinatorState
 from workers.policy.model.saved_group import SavedGroup
 from workers.system import clock
@@ -51,20 +50,17 @@ def test_ray_sends_all_that_a_coordinator_is_made_with(tmp_path: Path) -> None:
     assert (same, secrets.values, fence) == (spec, values, 7)
 
 
-def test_report_and_event_numbers_keep_rising_after_all_state_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_report_and_event_numbers_keep_rising_after_a_takeover(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:
             await trains(group)
             before, unused = await group.coordinator.report(), group.coordinator.group.event_log.next_seq
             group.kill()
-            await group.lose_agents()
-            a_minute_later = SimpleNamespace(**vars(time) | {"time": lambda: time.time() + 60})
-            monkeypatch.setattr(clock, "time", a_minute_later)
             group.lead()
             await trains(group)
             after = await group.coordinator.report()
             assert after.version > before.version
-            assert min([group.coordinator.group.event_log.next_seq, *(e.seq for e in after.events)]) > unused
+            assert after.events[-1].seq > unused
 
     asyncio.run(run())
 
@@ -100,11 +96,11 @@ def test_a_successor_continues_a_launch_that_has_only_prepared_the_files(tmp_pat
         async with coordinated(led_spec(tmp_path, 1), monkeypatch) as group:
             await trains(group)
             agent = group.actors[0].agent
-            kept: list[SavedGroup | None] = []
+            kept: list[SavedGroup] = []
 
             async def kill_the_coordinator_and_prepare(order: PrepareFiles) -> tuple[str, ...] | None:
                 if not kept:
-                    kept.append(agent.parts.keeper.kept.state)
+                    kept.append(await group.saved_state())
                     group.kill()
                 return await type(agent).prepare_files(agent, order)
 
@@ -119,18 +115,30 @@ def test_a_successor_continues_a_launch_that_has_only_prepared_the_files(tmp_pat
     asyncio.run(run())
 
 
-def test_a_restart_does_not_wait_for_files_that_were_prepared_in_vain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As after a takeover that this agent has missed, together with the only copy of the newest state."""
-
+def test_no_order_leaves_before_its_state_is_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         async with coordinated(led_spec(tmp_path, 1), monkeypatch) as group:
             await trains(group)
-            assert await group.actors[0].agent.prepare_files(PrepareFiles(1, has_state=True)) == ()
-            status = group.actors[0].agent.status()
-            assert (status.awaits_launch, status.copying) == (True, False)
+            group.store.answers.clear()
             kill_the_rank(group)
-            await group.until(lambda: group.coordinator.group.generation.number == 1)
+            await asyncio.sleep(1.0)
+            assert group.actors[0].agent.status().fenced_generation < 0
+            group.store.answers.set()
+            await group.until(lambda: group.actors[0].agent.status().generation == 1)
+
+    asyncio.run(run())
+
+
+def test_a_late_write_of_a_dead_coordinator_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path), monkeypatch) as group:
             await trains(group)
+            late = await group.saved_state()
+            group.kill()
+            group.lead()
+            await trains(group)
+            await StateStore(group.spec.key).save(late)
+            assert (await group.saved_state()).term == late.term + 1
 
     asyncio.run(run())
 
@@ -204,8 +212,7 @@ def test_a_server_that_does_not_lead_any_more_is_refused(tmp_path: Path, monkeyp
             for order in orders:
                 with pytest.raises(StaleServer, match="lease 4 of this server has expired; the server with lease 5 leads"):
                     await order(4)
-            (agent,) = group.actors.values()
-            await group.until(lambda: agent.agent.parts.keeper.kept.state.group.fence == 5)
+            await group.until(lambda: coordinator.group.fence == 5)
             group.kill()
             group.lead(fence=1)
             await trains(group)

@@ -1,4 +1,4 @@
-"""A coordinator of many nodes: what it sends, who keeps its state, and what its successor makes of that."""
+"""A coordinator of many nodes: what it sends, and what it saves for its successor."""
 
 from __future__ import annotations
 
@@ -16,19 +16,17 @@ from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import RankPhase
 from tests.workers.local_agents import led, led_spec
 from tests.workers.make import GENERATION, NOTHING, NOW, VICTIM, group, look, rank, spec, status
-from workers.agent.coordinator_state import CoordinatorBackup, StateKeeper
 from workers.agent.ranks.rank_reports import urgent_fields
 from workers.contract.agent_messages import BrokenLink, LaunchOrder
-from workers.contract.messages import NodePlace, Outcome
+from workers.contract.messages import NodePlace
 from workers.contract.orders import AdoptActiveNodes, LaunchRanks
 from workers.coordinator import decision_loop
-from workers.coordinator.decision_loop import FIND_S, KEEPERS, CoordinatorCore, takeover_timeout_s
+from workers.coordinator.decision_loop import CoordinatorCore
 from workers.policy.checkpoints.schedule import choose_future_step
 from workers.policy.membership.lost_nodes import find_lost_nodes
 from workers.policy.model.actions import StopRanks, UnstageCheckpoints
 from workers.policy.model.group import CoordinatorState
 from workers.policy.model.observation import AgentObservation, GroupObservation
-from workers.policy.model.saved_group import FollowResponse, SavedGroup
 from workers.policy.restart import decide_group
 
 
@@ -54,54 +52,31 @@ def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
         assert job.calls["StopRanks"] == 512
         assert job.largest["StopRanks"] < 300
         assert job.largest["LaunchRanks"] < 4000  # a few ports, but not all hosts
-        assert job.largest["KeepState"] < 512 * 150 + 10_000
-        assert sum(agent.kept.state is not None for agent in job.agents) == KEEPERS
+        assert job.largest["state"] < 512 * 150 + 10_000
 
     bench.with_job(512, work)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("forgetful", "outcome"), [(KEEPERS - 1, None), (KEEPERS, Outcome.LOST)])
-def test_a_successor_needs_one_keeper(bench: ModuleType, forgetful: int, outcome: Outcome | None) -> None:
+def test_a_successor_continues_from_the_saved_state(bench: ModuleType) -> None:
     async def work(job: Any) -> None:
         await job.restart()
         await job.until(lambda: job.coordinator.group.generation.has_progressed)
-        await job.train(0.5)
         before = job.coordinator.group
         job.kill()
-        for index in list(job.coordinator.core.keepers)[:forgetful]:
-            job.agents[index].kept = CoordinatorBackup()
         job.lead()
         await job.until(lambda: job.coordinator.group.ranks)
         after = job.coordinator.group
-        assert (after.result.outcome, after.generation.number) == (outcome, 1)
-        if outcome is None:
-            assert (after.stage, after.history.incidents, len(after.ranks)) == (CoordinatorState.TRAINING, before.history.incidents, 20 * 8)
+        assert (after.stage, after.generation.number, len(after.ranks)) == (CoordinatorState.TRAINING, 1, 20 * 8)
+        assert after.history.incidents == before.history.incidents
 
     bench.with_job(20, work)
-
-
-def test_an_outdated_state_is_not_continued() -> None:
-    """A former keeper still has it, and may know other active nodes."""
-    old = SavedGroup(5, 2, group(CoordinatorState.TRAINING))
-    found = [FollowResponse(status(0), 5, old, (5, 3))]
-    assert takeover_timeout_s(found, [1], ending=False) == FIND_S
-    successor = CoordinatorCore(spec(), 1, NOW)
-    successor.take_over(found, NOW)
-    assert successor.group.result.outcome is Outcome.LOST
 
 
 def training(nodes: int) -> tuple[CoordinatorCore, GroupObservation]:
     leader = CoordinatorCore(spec(nodes), 1, NOW)
     leader.group = group(CoordinatorState.TRAINING, given=spec(nodes), has_progressed=True, incarnations={n: f"i{n}" for n in range(nodes)})
     return leader, look(*(status(n, rank(n)) for n in range(nodes)))
-
-
-def test_a_silent_keeper_is_replaced() -> None:
-    leader, seen = training(32)
-    assert [leader.decide(seen, NOW)[1] for _ in range(2)] == [True, False]
-    assert leader.decide(replace(seen, agents=(replace(seen.agents[0], missing_since=NOW), *seen.agents[1:])), NOW)[1]
-    assert list(leader.keepers) == [1, 4, 8, 12, 16, 20, 24, 28]
 
 
 def test_the_server_gets_many_ranks_seldom_but_at_once_in_a_new_phase() -> None:
@@ -174,7 +149,6 @@ def test_an_agent_remembers_its_lineup_and_hosts(tmp_path: Path) -> None:
             await agent.apply(1, AdoptActiveNodes((1, 9), (0, 1), (new,)))
             late = await agent.apply(1, AdoptActiveNodes((1, 8), (0,), ()))
             assert late.active_nodes_hash == replace(one.spec, nodes=(first, new)).active_nodes_hash
-            await one.until(lambda: StateKeeper(agent.context.shm).kept.nodes == (first, new), look=False)
             for one.generation, hosts in ((GENERATION, ("10.9.9.9",)), (GENERATION + 1, ())):
                 launched = await agent.apply(1, LaunchRanks(LaunchOrder(one.generation, NOTHING, 1, "127.0.0.1", 1, False, hosts=hosts)))
                 assert launched.generation == one.generation

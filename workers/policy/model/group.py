@@ -1,7 +1,7 @@
 """PURE: the state of a group, and the decision that leads to its next state.
 
-The coordinator saves the Group with its agents before it acts, so that a restarted coordinator
-continues where the last one stopped.
+The coordinator saves the Group before it acts, so that a restarted coordinator continues where the
+last one stopped.
 """
 
 from __future__ import annotations

@@ -210,4 +210,3 @@ class GroupResult:
     message: str = ""
     unsaved: str | None = None  # why the final state is not in storage
     ended_at: float | None = None
-    is_outdated: bool = False  # a newer state was lost, so the attempt ends

@@ -188,9 +188,7 @@ def would_strand_files(group: Group, observation: GroupObservation) -> bool:
 
 def have_all_ranks_ended(group: Group, observation: GroupObservation) -> bool:
     """Return whether the group has ended, and all nodes confirm that no rank runs or will start."""
-    result = group.result
-    # ``is_outdated``: the coordinator's newest state was lost, so what it knows may be stale.
-    if group.stage is not CoordinatorState.ENDED or result.is_outdated or result.outcome is None:
+    if group.stage is not CoordinatorState.ENDED or group.result.outcome is None:
         return False
     # An attempt that has never launched has no ranks. That counts only if it gave up its nodes.
     if group.generation.number < group.spec.first_generation:

@@ -53,6 +53,7 @@ from workers.coordinator.agent_actors import (
     reserve_node,
 )
 from workers.coordinator.arguments import PickledArgument, split_arguments
+from workers.coordinator.state_store import StateStore
 from workers.system.node_tasks import cleanup_site, list_cleanup_sites, make_remote, start_on_node
 from workers.system.processes import clean_up_groups
 
@@ -396,6 +397,7 @@ class RayGroups:
                 and not _list_agents(key)
                 and not list_reserved_nodes(key)
             ):
+                StateStore(key).delete()
                 self._orphans.removed(key)
                 self._killed_since.pop(key, None)
                 self._reserved_node_ids.pop(key, None)

@@ -11,7 +11,6 @@ from keepstep.protocol.verification import Verification
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.group_spec import build_group_spec
 from orchestrator.core.lifecycle.transitions import decide_job
-from orchestrator.core.model.claims import SnapshotSite
 from orchestrator.core.model.entities import Attempt, Job
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, seen, spec
@@ -56,24 +55,6 @@ def incident(generation: int, recovered_at: float | None = None) -> Incident:
         "job-aaaaaaaaaaaa", 1, generation, NOW, "signal", FailureClass.UNKNOWN, "x", "restart_in_place", recovered_at=recovered_at
     )
     return replace(failure, verification=Verification.EXACT) if recovered_at else failure
-
-
-@pytest.mark.parametrize(
-    ("term", "found", "outcome", "expected"),
-    [
-        pytest.param(1, 0, None, (Outcome.LOST, 80), id="outdated"),
-        pytest.param(1, 0, Outcome.SUCCEEDED, (Outcome.SUCCEEDED, 20), id="too late"),
-        pytest.param(1, 1, None, (None, 20), id="it misses only a launch"),
-        pytest.param(1, None, None, (None, 20), id="no state"),
-        pytest.param(0, 0, None, (None, 20), id="it has led the later generations itself"),
-    ],
-)
-def test_a_successors_state(term: int, found: int | None, outcome: Outcome | None, expected: tuple[Outcome | None, int]) -> None:
-    training = TrainingJob()
-    known = replace(training.job, checkpoint_step=80, turn=replace(training.job.turn, site=SnapshotSite(1, 1, ("a",))))
-    view = seen(GroupPhase.RUNNING, version=term * TERM_NUMBERS + 99, takeover_generation=found, outcome=outcome, checkpoint_step=20)
-    step = decide_job(known, training.attempt, view, False, NOW, ROOTS)
-    assert (step.attempt.outcome, step.job.checkpoint_step) == expected
 
 
 def test_checkpoints_of_an_earlier_clock_are_saved_too() -> None:
