@@ -232,9 +232,7 @@ class EventReason(StrEnum):
     RANKS_NOT_JOINED = "RanksNotJoined"
     """each JAX rank seems to train its own model"""
     WORK_SKIPPED = "WorkSkipped"
-    """a restart can skip work after `run.step()` or code that failed, cut repeated steps short, or
-    lose files
-    """
+    """a restart can skip work after `run.step()` or code that failed, or lose files"""
     RESUME_VERIFIED = "ResumeVerified"
     """a step that was repeated after a restart had the same result in samples of the state"""
     RESUME_UNVERIFIED = "ResumeUnverified"

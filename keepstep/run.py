@@ -105,9 +105,8 @@ class Run:
         stop = self._session.stop
         stage = self._session.stage
         # Train on past the last step of an epoch, because a restart from there would skip the
-        # script's work between epochs. Also finish the steps that a restart repeats to verify
-        # itself, or the script's own files would stay at an older step.
-        is_delayed = stage.epoch_ends.delays_stop() or self._session.snapshots.is_repeating
+        # script's work between epochs.
+        is_delayed = stage.epoch_ends.delays_stop()
         # Once this property has returned True, the delay no longer applies. A script that leaves
         # its loop only between epochs must still see the stop there.
         if is_delayed and not stop.is_seen_by_script:
@@ -193,9 +192,9 @@ class Run:
         if is_first:
             session.release_staged()  # frees the restored checkpoint in shared memory
         snapshots.agree_on_interval()
-        # After SIGTERM, the ranks agree on a last step, but not while they repeat steps to verify a
-        # resume. ``backlog_s`` is the device's time per step that the host did not see.
-        if session.stop.requested and not snapshots.is_repeating:
+        # After SIGTERM, the ranks agree on a last step. ``backlog_s`` is the device's time per
+        # step that the host did not see.
+        if session.stop.requested:
             session.agreement.agree_on_stop(
                 stage.job_steps, self._step_seconds + snapshots.interval.backlog_s
             )

@@ -85,7 +85,7 @@ class GroupBackend(Protocol):
         """Ask the coordinator, if there is one, to end its ranks.
 
         They get SIGTERM, and SIGKILL after ``grace_s``. ``save``: afterwards, write the newest
-        training state to storage. ``will_resume``: also save what verifies that resume.
+        training state to storage. ``will_resume``: wait for that storage if it is away.
         """
         ...
 

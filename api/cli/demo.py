@@ -382,8 +382,7 @@ class _DemoTraining:
 
     def _show_verification(self, incident: Incident) -> None:
         color = "green" if incident["verification"] == "exact" else "yellow"
-        repeated = f"{_format_steps(incident['verification_steps'])} repeated on purpose"
-        self._console.print(f"   [{color}]verification: {incident['verification']}[/], {repeated}")
+        self._console.print(f"   [{color}]verification: {incident['verification']}[/]")
         self._console.print(f"   {escape_markup(incident['verification_detail'])}")
 
     def _collect_result(self) -> DemoResult:

@@ -43,9 +43,6 @@ class RestoreConfig:
     world_size: int | None = None  # if another number of ranks took the snapshots
     # For the state of ``start_from``: where the files that it names may be.
     source_folders: list[str] | None = None
-    # The step of a newer state, which is kept while the steps up to it are repeated to verify the
-    # resume.
-    newest_step: int | None = None
     is_retry: bool = False  # the job retries another one
 
 
@@ -168,9 +165,7 @@ def _parse_whole_number(text: str) -> int:
 
 def _parse_restore(text: str) -> RestoreConfig:
     value = json.loads(text)
-    optional = {
-        name: value.get(name) for name in ("staged", "world_size", "source_folders", "newest_step")
-    }
+    optional = {name: value.get(name) for name in ("staged", "world_size", "source_folders")}
     return RestoreConfig(
         int(value["step"]), str(value["source"]), **optional, is_retry=bool(value.get("is_retry"))
     )

@@ -120,7 +120,7 @@ class RankSession:
             saved = stage.load(parts, elastic, config.position.rank)
             # Outside a job, there is no shared memory, and so no snapshot to prepare.
             if config.shm:
-                self.snapshots.open_writer(is_resumed=saved is not None)
+                self.snapshots.open_writer()
                 # If the script has not asked for snapshots, it may train on when none fits into
                 # memory. That does not hold for a resume, a study's trial, or a job with several
                 # stages.

@@ -26,8 +26,8 @@ class Totals(TypedDict):
     """How long nodes were held, regardless of their number."""
     buckets: dict[str, float]
     """Seconds that add up to `held_seconds`: preparing, startup, first_step, productive, data_wait,
-    communication, checkpoint, between_steps, repeated_steps, verification, recovery, moving,
-    ending, unmeasured, spare, idle_gpus. The last two have a cost, but no seconds.
+    communication, checkpoint, between_steps, repeated_steps, recovery, moving, ending,
+    unmeasured, spare, idle_gpus. The last two have a cost, but no seconds.
     """
     gpu_hours: float
     """Reserved GPUs times hours, including spare nodes."""

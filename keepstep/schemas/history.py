@@ -56,9 +56,7 @@ class Incident(_Blame):
     resumed_step: int | None
     """The step from which training resumed."""
     lost_steps: int | None
-    """Finished steps that were repeated or never saved, apart from `verification_steps`. With
-    `warnings`, more may be lost.
-    """
+    """Finished steps that were repeated or never saved. With `warnings`, more may be lost."""
     at_least: bool
     """No agent saw the ranks end. `lost_steps` and `recovery_seconds` then rest on the metric
     history and the last reports, and may be too low.
@@ -70,10 +68,6 @@ class Incident(_Blame):
     """
     verification_detail: str
     """What was compared, which part differs first, or why the resume is unverified."""
-    verification_steps: int
-    """Steps that were saved, and repeated on purpose: for the comparison, or to run failed code
-    again.
-    """
     warnings: list[Event]
     """The job's warnings that say that this resume may be wrong. `message` names them too."""
     restored_from: Source

@@ -16,6 +16,7 @@ REMOVED_FIELDS: list[tuple[str, str]] = []
 
 def upgrade() -> None:
     _migrate_specs()
+    _merge_verification_steps()
 
 
 def _migrate_specs() -> None:
@@ -30,3 +31,25 @@ def _migrate_spec(spec: dict[str, Any]) -> None:
     # Older jobs lack the sections and fields that came later.
     for section, field in REMOVED_FIELDS:
         spec.get(section, {}).pop(field, None)
+
+
+def _merge_verification_steps() -> None:
+    """Count the steps that were repeated on purpose as lost, and their time as repeated."""
+    op.execute("UPDATE incidents SET lost_steps = lost_steps + verification_steps")
+    op.execute("ALTER TABLE incidents DROP COLUMN verification_steps")
+    op.execute("UPDATE periods SET repeated_steps = repeated_steps + verification")
+    op.execute("ALTER TABLE periods DROP COLUMN verification")
+    connection = op.get_bind()
+    attempts = sa.table("attempts", sa.column("job_id"), sa.column("number"), sa.column("meter"))
+    query = sa.select(attempts).where(attempts.c.meter.contains('"verification"'))
+    for job_id, number, meter in connection.execute(query).all():
+        merged = json.dumps(json.loads(meter, object_hook=_merge_verification_bucket))
+        connection.execute(sa.update(attempts).filter_by(job_id=job_id, number=number).values(meter=merged))
+
+
+def _merge_verification_bucket(part: dict[str, Any]) -> dict[str, Any]:
+    if "verification" in part:
+        part["repeated_steps"] = part.get("repeated_steps", 0.0) + part.pop("verification")
+    if part.get("pending") == "verification":
+        part["pending"] = "repeated_steps"
+    return part

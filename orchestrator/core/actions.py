@@ -47,7 +47,7 @@ class EndGroup:
     attempt: int
     grace_s: float
     save: bool = False
-    will_resume: bool = False  # so the group also saves what verifies that resume
+    will_resume: bool = False  # so the group may wait for its storage
 
 
 @dataclass(frozen=True)

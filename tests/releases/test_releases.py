@@ -22,13 +22,16 @@ from workers.checkpoint import catalog
 
 pytestmark = pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
 CLOCK_FIELDS = {"suspended_seconds", "used"}  # of answers; they change while a job waits, as its restarts leave the window of a budget
-REMOVED_FIELDS = {"ettr", "copy_holder", "copy_message"}  # the changelog names what replaces each
+REMOVED_FIELDS = {"ettr", "copy_holder", "copy_message", "verification_steps"}  # the changelog names what replaces each
 ADVICE = ("largest_waste.message", ".next_step")  # each release words these itself
 
 
 def lost(old: Any, new: Any, path: str = "") -> Iterator[str]:
     """Yield the values of an old answer that the new one lacks or has changed. It may have more fields."""
     if isinstance(old, dict) and isinstance(new, dict):
+        if "repeated_steps" in old:  # that bucket has taken in another
+            old = old | {"repeated_steps": old["repeated_steps"] + old["verification"]}
+            del old["verification"]
         for key in old.keys() - CLOCK_FIELDS - REMOVED_FIELDS:
             yield from lost(old[key], new.get(key, "<missing>"), f"{path}.{key}")
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):

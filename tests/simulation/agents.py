@@ -226,7 +226,7 @@ class SimAgent:
         """Give the verdict of this generation's first step."""
         if self.verdict or self.restore is None or self.restore.source is Source.NONE:
             return
-        step = self.sketch.step if self.sketch and self.sketch.base_step == self.restore.step and self.restore.held_step else None
+        step = self.sketch.step if self.sketch and self.sketch.base_step == self.restore.step else None
         self.last_verification = result if step else self.last_verification
         verdict = StepVerdict(self.generation, result if step else Verification.UNVERIFIED, step, "As simulated")
         self.verdict = MergedVerdict(verdict, self.numbers[0], len(self.numbers), len(self.numbers) if step else 0)
@@ -259,22 +259,20 @@ class SimAgent:
         if not (self.generation == generation > self.fenced and self.fetching == FetchStatus() and self.restore):
             return
         step, gather, has_own = self.restore.step, self.restore.world_size is not None, self.restore.step in self.steps
-        newest = self.restore.reached_step
         if has_own and not self.damaged and not gather:
             self.fetching = FetchStatus(done=True)
             return
         if any(not node.answers for f in fetches for source in (*f.own, *f.shared)[:1] for node in _nodes(source, agents)):
             return  # it tries again, until an order names other sources
-        wanted = [(f, newest if f.is_newest else step) for f in fetches]
-        own = has_own or all(_has(f.own, at, agents, False) or _rebuilds(f, at, agents) for f, at in wanted)
-        if not (own and all(_has(f.shared, at, agents, True) for f, at in wanted if f.shared or not gather)):
+        own = has_own or all(_has(f.own, step, agents, False) or _rebuilds(f, step, agents) for f in fetches)
+        if not (own and all(_has(f.shared, step, agents, True) for f in fetches if f.shared or not gather)):
             self.fetching = FetchStatus(problem="it is gone")
             return
         if gather:
             self.copies |= {SnapshotCopy(f.rank, step, bool(f.shared), self.restore.world_size or 0) for f in fetches}
             self.gathered = step
         else:
-            self.snapshot, self.older, self.damaged = max(at for _, at in wanted), self.older | {step}, False
+            self.snapshot, self.older, self.damaged = max(step, self.snapshot or 0), self.older | {step}, False
         self.fetching = FetchStatus(done=True, from_peers=True)
 
     @property
@@ -284,17 +282,17 @@ class SimAgent:
             return True
         if self.restore.world_size:
             return self.restore.step == self.gathered
-        return not self.damaged and {self.restore.step, self.restore.reached_step} <= self.steps
+        return not self.damaged and self.restore.step in self.steps
 
     def allow_restore(self) -> None:
         restore = self.restore
         assert restore is not None
-        restored = restore.reached_step if restore.source in (Source.MEMORY, Source.PEER) else 0
+        restored = restore.step if restore.source in (Source.MEMORY, Source.PEER) else 0
         self.lineage = SnapshotLineage((self.spec.attempt, self.generation), self.lineage and self.lineage.generation, restored)
         self.authors = {step: author for step, author in self.authors.items() if step <= restored}
-        self.snapshot = restore.reached_step if restore.source in (Source.MEMORY, Source.PEER) and restore.world_size is None else None
-        self.older, self.pinned = {step for step in self.older if step < (self.snapshot or 0)}, restore.held_step
-        self.copies, self.fetching = {copy for copy in self.copies if copy.step <= restore.reached_step}, None
+        self.snapshot = restore.step if restore.source in (Source.MEMORY, Source.PEER) and restore.world_size is None else None
+        self.older, self.pinned = {step for step in self.older if step < (self.snapshot or 0)}, None
+        self.copies, self.fetching = {copy for copy in self.copies if copy.step <= restore.step}, None
         if self.parity and (self.parity.step, self.parity.world_size) != (self.snapshot, self.spec.world_size):
             self.parity = None
 
@@ -326,8 +324,8 @@ class SimAgent:
     def launch(self, generation: int, restore: RestoreOrder, await_step: int, neighbors: list[SimAgent], now: float) -> None:
         self.generation, self.neighbors = generation, {other.inbox: other for other in neighbors if other is not self}
         self.restore, self.fetching = restore, FetchStatus()
-        self.digests, self.separate_from = {}, restore.reached_step + 1 if restore.separates_replicas else None
-        self.flipped_at = self.flipped_at if self.replica_at(restore.reached_step) else None
+        self.digests, self.separate_from = {}, restore.step + 1 if restore.separates_replicas else None
+        self.flipped_at = self.flipped_at if self.replica_at(restore.step) else None
         self.wiped = self.wiped and not restore.pending
         self.stacks_of = self.gathered = self.severed = self.received = self.verdict = None
         self.ranks = [SimRank(number, n, now, restore.step, await_step) for n, number in enumerate(self.numbers)]

@@ -7,10 +7,8 @@ sees the reports that it publishes, and what its orders do to agents and storage
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from keepstep.snapshot.formats.checkpoint_format import folder_name
 from tests.simulation.agents import SimAgent
 from tests.simulation.storage import AWAY
 from workers.contract.agent_messages import AgentStatus, CatalogEntry, OutputsResult, RestoreTestResult
@@ -287,7 +285,4 @@ class SimCoordinator:
         if group.dice.fault(0.1) or spec.job_id in storage.full:
             return tasks.TaskFailed(task, "storage is full", is_full=True)
         record = group.describe_checkpoint(task.generation, task.step, now)
-        if task.is_base:  # no list shows it
-            name = folder_name(task.step, spec.attempt, task.generation, is_base=True)
-            return tasks.CheckpointSaved(replace(record, url=f"{spec.storage_url}/{name}"))
         return tasks.CheckpointSaved(group.commit(record, writers))

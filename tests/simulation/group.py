@@ -129,7 +129,7 @@ class SimGroup:
         self.storage.logs.add(self.spec, self.agents[0].generation, after, now)
         for agent in self.agents:
             agent.compare(self.repeats_as)
-        reached = max(before, *(agent.restore.reached_step for agent in self.agents if agent.restore))
+        reached = max(before, *(agent.restore.step for agent in self.agents if agent.restore))
         for agent in self.agents if after > reached else ():
             agent.take_snapshot(after)
             agent.damaged, agent.received = False, None if self.sharded else after
@@ -176,7 +176,7 @@ class SimGroup:
         if restore and self.ranks[0].first_step_at is None:
             if any(c.ruined and c.url == restore.url for c in self.storage.found(job_id)):
                 nan_steps[job_id] = restore.step
-            elif restore.reached_step < nan_steps.get(job_id, 0):
+            elif restore.step < nan_steps.get(job_id, 0):
                 del nan_steps[job_id]
             for rollback in self.report.protection.rollbacks[-1:] if job_id in nan_steps else ():
                 self._check("an abandoned state is never restored", rollback.is_done or restore.step < rollback.bad_step, restore)

@@ -42,6 +42,6 @@ def _key(agent: SimAgent) -> Key:
 
 def is_one_history(lineup: Sequence[SimAgent], restore: RestoreOrder) -> bool:
     """Whether one generation has computed all snapshots of the step to restore."""
-    step = restore.reached_step
+    step = restore.step
     holding = (agent for agent in lineup if step in agent.steps or any(copy.step == step for copy in agent.copies))
     return restore.source not in (Source.MEMORY, Source.PEER) or len({agent.authors.get(step) for agent in holding} - {None}) <= 1

@@ -31,7 +31,7 @@ class StepLogs:
         self._starts: dict[str, dict[tuple[int, int], Start]] = defaultdict(dict)  # by job, and by (attempt, generation)
 
     def launch(self, spec: GroupSpec, generation: int, restore: RestoreOrder) -> None:
-        start = Start([place.node_id for place in spec.nodes], restore.source, restore.reached_step)
+        start = Start([place.node_id for place in spec.nodes], restore.source, restore.step)
         self._starts[spec.job_id].setdefault((spec.attempt, generation), start)
 
     def add(self, spec: GroupSpec, generation: int, step: int, now: float) -> None:

@@ -147,7 +147,7 @@ def test_checkpoints_go_on_and_a_kill_loses_no_step(tmp_path: Path, monkeypatch:
         await group.until(lambda: group.coordinator.group.generation.number == 1, WAIT_S)
         await train(group, 8)
         restore = group.coordinator.group.restore
-        assert (restore.source, restore.reached_step) == (Source.MEMORY, 7)
+        assert (restore.source, restore.step) == (Source.MEMORY, 7)
         assert len(messages(group, CLEANED)) == 1
 
     run(tmp_path, monkeypatch, story)

@@ -91,7 +91,7 @@ def run_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 )
 def test_the_state_stays_with_its_trainer_if_the_other_one_comes_first(run_job: Any, script: str, command: str, repeated: str) -> None:
     report, steps = run_job(TURNS + script, command)
-    resumed = "234" if report.incidents[0].verification_steps else "34"
+    resumed = "234" if report.incidents[0].lost_steps else "34"
     assert (report.outcome, steps["a1"], steps["b1"]) == ("SUCCEEDED", resumed, repeated), report.message
     assert "at the same time" in report.protection.report.reason
     assert any(event.reason == "StartedOver" for event in report.events) == (repeated == "01234")

@@ -66,7 +66,7 @@ def test_ranks_train_unseen_and_are_lost_with_their_agent(tmp_path: Path, allow:
             )
             (incident,) = local.coordinator.group.history.incidents
         log = (tmp_path / "work" / "log").read_text().splitlines()
-        assert incident.lost_steps + incident.verification_steps == len(log) - 36 == 15
+        assert incident.lost_steps == len(log) - 36 == 15
         assert float(log[33].split()[1]) < incident.at < seen_at + 0.001
         assert incident.at_least
 

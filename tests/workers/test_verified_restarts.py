@@ -1,4 +1,4 @@
-"""A real coordinator, agents and ranks repeat a step after a kill, a lost node or a move, and never risk the newest state for it."""
+"""A real coordinator, agents and ranks repeat a step after a kill, a lost node or a move."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ from tests.workers.local_agents import led_spec
 from tests.workers.replication.ports import flip
 from workers.agent.actor import Agent
 from workers.contract.messages import Grant, NodePlace
-from workers.contract.timesheet import Bucket
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group import Group
 
 if TYPE_CHECKING:
     from tests.workers import local_group
@@ -37,11 +36,9 @@ import keepstep
 run = keepstep.start()
 weights = run.restore(state=np.zeros(int(os.environ.get("SIZE", 100)))).state
 rate = 0 if "FORGETS" in os.environ else run.steps
-while run.steps < int(os.environ.get("STEPS", 10**6)):
+while run.steps < 10**6:
     while run.steps >= int(open("until").read() or 0):
         time.sleep(0.01)
-    if "ONCE" in os.environ:
-        os.mkdir(f"samples-{run.steps}")
     rate += 1
     run.step(state=(weights := weights + rate))
 """
@@ -96,7 +93,7 @@ class Job:
         return await self.restored(generation)
 
     def outcomes(self) -> list[tuple[Any, ...]]:
-        return [(i.resumed_step, i.lost_steps, i.verification_steps, i.verification) for i in self.group.history.incidents]
+        return [(i.resumed_step, i.lost_steps, i.verification) for i in self.group.history.incidents]
 
     def events(self, reason: EventReason) -> str:
         return "\n".join(event.message for event in self.group.event_log.events if event.reason == reason)
@@ -136,44 +133,31 @@ def test_only_the_first_recovery_repeats_a_step_and_no_checkpoint_is_missed(play
         await job.until(lambda: job.group.inventory.checkpoints)
         assert await job.kill() == 5
         await job.train(6)
-        assert job.outcomes() == [(2, 0, 1, "exact"), (5, 0, 0, "unverified")]
-        assert "0 steps lost, 1 repeated on purpose; verification: exact" in job.events(EventReason.RECOVERED)
+        assert job.outcomes() == [(2, 1, "exact"), (5, 0, "unverified")]
+        assert "1 step lost; verification: exact" in job.events(EventReason.RECOVERED)
         assert job.saved_weights() == {4: 10}
-        assert job.group.time_account.seconds[Bucket.VERIFICATION] > 0
-        assert Bucket.REPEATED_STEPS not in job.group.time_account.seconds
 
     play(story, 2, every_steps=4)
 
 
-@pytest.mark.parametrize("steps", [1000, pytest.param(6, marks=pytest.mark.exhaustive)], ids=["trains on", "ends at once"])
-def test_a_resume_that_differs_saves_the_state_from_before(play: Play, steps: int) -> None:
+def test_a_resume_that_forgets_state_differs(play: Play) -> None:
     async def story(job: Job) -> None:
         assert await job.kill() == 2
-        job.allow(6)
-        await job.until(
-            lambda: (
-                job.group.inventory.checkpoints
-                and job.group.generation.has_progressed
-                and (steps > 6 or job.group.stage is CoordinatorState.ENDED)
-            )
-        )
-        assert job.outcomes() == [(2, 0, 1, "differs")]
-        assert job.saved_weights() == ({3: 6} if steps > 6 else {3: 6, 6: 13})
-        assert job.group.inventory.kept_step == 3
-        assert "lost" not in job.events(EventReason.RECOVERED)
+        await job.train(4)
+        await job.until(lambda: job.events(EventReason.RESUME_DIFFERS))
+        assert job.outcomes() == [(2, 1, "differs")]
 
-    play(story, env={"FORGETS": "1", "STEPS": str(steps)})
+    play(story, env={"FORGETS": "1"})
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("env", [{}, pytest.param(LARGE, marks=pytest.mark.exhaustive)], ids=["neighbor", "parity"])
-def test_a_replacement_gets_both_steps_and_the_other_nodes_compare(play: Play, env: dict[str, str]) -> None:
+def test_a_replacement_goes_back_and_the_other_nodes_compare(play: Play, env: dict[str, str]) -> None:
     async def story(job: Job) -> None:
         assert await job.replace(1) == 2
-        assert {header.step: header.pinned for *_, header in iter_headers(job.agents[1].context.shm, [1])} == {2: False, 3: True}
         await job.train(4)
         await job.train(5)
-        assert job.outcomes() == [(2, 0, 1, "exact")]
+        assert job.outcomes() == [(2, 1, "exact")]
         assert job.events(EventReason.RESUME_VERIFIED).endswith("(on 1 of 2 ranks)")
 
     play(story, 2, env=env)
@@ -184,20 +168,10 @@ def test_a_sketch_moves_with_the_only_node(play: Play) -> None:
         job.allow(10**6)
         await job.local.coordinator.grant(Grant((NodePlace(1, "n1"),), draining=frozenset({0})), 1)
         await job.until(lambda: job.group.generation.number == 1 and job.group.generation.has_progressed)
-        assert [(each.verification, each.verification_steps) for each in job.group.verification.resumes] == [("exact", 1)]
-        assert "0 steps lost" in job.events(EventReason.RESTORING)
+        assert [each.verification for each in job.group.resumes] == ["exact"]
+        assert "1 step lost" in job.events(EventReason.RESTORING)
 
     play(story, script=SCRIPT + "    time.sleep(0.02)")
-
-
-def test_a_step_that_fails_when_repeated_costs_nothing(play: Play) -> None:
-    async def story(job: Job) -> None:
-        assert await job.kill() == 2
-        await job.train(4)
-        assert (job.outcomes(), len(job.group.history.failures)) == ([(3, 0, 0, "unverified")], 1)
-        assert "FileExistsError" in job.events(EventReason.RESTORING)
-
-    play(story, env={"ONCE": "1"})
 
 
 @pytest.mark.exhaustive
@@ -207,6 +181,6 @@ def test_a_damaged_snapshot_does_not_cost_the_other_one(play: Play, damaged: int
         flip(next(path for *_, path, header in iter_headers(job.agents[0].context.shm, [0]) if header.step == damaged), 10**7)
         assert await job.kill() == restored
         await job.train(4)
-        assert job.outcomes()[0][:3] == (restored, 3 - restored, 0)
+        assert job.outcomes()[0][:2] == (restored, 3 - restored)
 
     play(story, env=LARGE)

@@ -279,18 +279,13 @@ def has_ever_committed(storage_url: str) -> bool:
 
 
 def find_committed_checkpoint(
-    storage_url: str, job_id: str, step: int, attempt: int, generation: int, is_base: bool = False
+    storage_url: str, job_id: str, step: int, attempt: int, generation: int
 ) -> CheckpointRecord | None:
     """Return the checkpoint of ``step`` that this generation of the job has committed.
 
-    Returns None if there is no valid one. ``is_base`` looks for a base checkpoint, which serves
-    only to verify a resume. Raises OSError.
+    Returns None if there is no valid one. Raises OSError.
     """
-    folder = (
-        open_folder(storage_url)
-        .child(FOLDER)
-        .child(folder_name(step, attempt, generation, is_base))
-    )
+    folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation))
     with suppress(StateError):
         record = _read_record(folder)
         return record if record.job_id == job_id else None
@@ -457,15 +452,9 @@ def remove_uncommitted(storage_url: str, attempt: int, generation: int) -> list[
     return removed_urls
 
 
-def discard_failed_write(
-    storage_url: str, step: int, attempt: int, generation: int, is_base: bool = False
-) -> None:
+def discard_failed_write(storage_url: str, step: int, attempt: int, generation: int) -> None:
     """Delete the remains of a failed write, but never a committed checkpoint. Raises OSError."""
-    folder = (
-        open_folder(storage_url)
-        .child(FOLDER)
-        .child(folder_name(step, attempt, generation, is_base))
-    )
+    folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation))
     if folder.size(MANIFEST) is None:
         folder.remove_all()
         # The write may also have left frozen files, which are outside its folder.

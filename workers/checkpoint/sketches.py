@@ -57,7 +57,3 @@ def deliver_sketches(url: str, shm: Path, ranks: Sequence[int]) -> None:
         sketch = parse_sketch(content.read(size))
         if sketch:
             write_sketch(shm, rank, DELIVERED_SLOT, sketch)
-
-
-def has_sketches(url: str) -> bool:
-    return any(file.name.startswith(PREFIX) for file in open_folder(url).files())

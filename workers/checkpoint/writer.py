@@ -124,7 +124,6 @@ def write_share(
     node_count: int,
     ranks: Sequence[int],
     progress: ProgressCallback = lambda written, total: None,
-    is_base: bool = False,
 ) -> NodeShare:
     """Write this node's share of the checkpoint of ``step``, and describe it for the commit.
 
@@ -132,11 +131,7 @@ def write_share(
     ``ranks`` must be pinned at that step. Raises UnusableSnapshot, StateError (storage full,
     already committed), OSError.
     """
-    folder = (
-        open_folder(storage_url)
-        .child(FOLDER)
-        .child(folder_name(step, attempt, generation, is_base))
-    )
+    folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation))
     if folder.size(MANIFEST) is not None:
         raise StateError(
             f"{folder.url} is committed already; KeepStep never overwrites a checkpoint"
@@ -273,7 +268,6 @@ def commit_checkpoint(
     shares: Sequence[NodeShare],
     started_at: float,
     now: float,
-    is_base: bool = False,
     *,
     wanted: Callable[[], bool] = lambda: True,
 ) -> CheckpointRecord:
@@ -285,7 +279,7 @@ def commit_checkpoint(
     OSError.
     """
     root = open_folder(storage_url).child(FOLDER)
-    folder = root.child(folder_name(step, attempt, generation, is_base))
+    folder = root.child(folder_name(step, attempt, generation))
     nodes, files = merge_shares(shares, world_size)
     if _mixes_replicas(shares):
         raise UnusableSnapshot(

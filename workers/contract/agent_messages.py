@@ -141,7 +141,6 @@ class FetchPlan:
     rank: int
     own: tuple[LocalStateSource, ...]
     shared: tuple[SnapshotHolder, ...]
-    is_newest: bool = False  # of ``RestoreOrder.newest_step``, instead of the restored step
 
 
 @dataclass(frozen=True)
@@ -335,15 +334,7 @@ class RestoreOrder:
     url: str | None = None  # checkpoint folder, if the source is storage
     world_size: int | None = None  # if another number of ranks saved it
     pending: bool = False
-    newest_step: int | None = None  # see ``RestoreConfig``
-    # Agents pin its snapshots, which become a checkpoint if the resume differs.
-    held_step: int | None = None
     separates_replicas: bool = False  # each rank saves its whole replica from its first snapshot on
-
-    @property
-    def reached_step(self) -> int:
-        """The step of the newest state. Only later steps are lost."""
-        return self.newest_step or self.step
 
 
 @dataclass(frozen=True)
@@ -407,8 +398,6 @@ class CatalogEntry:
     finite: bool = True  # False: metrics were NaN or infinite at this step
     manifest: bool = True  # False: left from an interrupted write or removal
     world_size: int | None = None  # of the job that wrote it
-    # Its base checkpoint, see ``keepstep.snapshot.formats.checkpoint_format``.
-    base: CatalogEntry | None = None
     ruined: bool = False  # see ``CheckpointRecord``
     abandoned: bool = False  # according to a rollback's mark in storage
     attempt: int = field(default=0, compare=False)

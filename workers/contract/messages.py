@@ -195,10 +195,6 @@ class Failure:
     step: int | None
     is_drill: bool = False
     is_excused: bool = False  # a kill or a likely outage, which says nothing about the script
-    # The script failed after this step, and no restart has come past it yet.
-    rerun_step: int | None = None
-    # A first crash, whose code a restart may skip without a warning. Stays set if one did.
-    may_skip: bool = False
 
 
 @dataclass(frozen=True)
@@ -368,8 +364,6 @@ class Incident:
     number: int = 0
     verification: Verification | None = None  # None until the resume has a verdict
     verification_detail: str = ""
-    # Repeated on purpose. With ``lost_steps``, they add up to ``last_step - resumed_step``.
-    verification_steps: int = 0
     # No agent saw the ranks end, so they may have made more steps, or stood for longer.
     at_least: bool = False
 
@@ -406,7 +400,6 @@ class FirstRestore:
 
     step: int
     source: Source
-    newest_step: int | None = None
     last: LastStep | None = None
 
 
@@ -420,7 +413,6 @@ class ResumeResult:
     generation: int  # that resumed
     verification: Verification | None
     verification_detail: str = ""
-    verification_steps: int = 0
 
 
 TERM_NUMBERS = 1_000_000_000  # report and event numbers per coordinator term

@@ -120,7 +120,6 @@ class WriteShare(AgentOrder[list[NodeShare]]):
     step: int
     generation: int
     repairs: tuple[ShareRepair, ...] = ()
-    is_base: bool = False
 
 
 @dataclass(frozen=True)

@@ -23,7 +23,6 @@ class Bucket(StrEnum):
     CHECKPOINT = "checkpoint"  # training stood still for a snapshot or a save
     BETWEEN_STEPS = "between_steps"  # evaluation and the like
     REPEATED_STEPS = "repeated_steps"
-    VERIFICATION = "verification"  # steps that were repeated on purpose, to verify a resume
     RECOVERY = "recovery"  # from the last step before a failure to the first step after it
     MOVING = "moving"  # the same for a planned change of nodes
     ENDING = "ending"  # after the last step

@@ -137,7 +137,6 @@ class CheckpointCommitter:
             task.step,
             spec.attempt,
             task.generation,
-            task.is_base,
             limit_s=STALL_S,
         )
         if record is not None:
@@ -156,7 +155,6 @@ class CheckpointCommitter:
             shares,
             started_at,
             self.now(),
-            task.is_base,
             limit_s=STALL_S,
         )
 
@@ -206,7 +204,6 @@ class CheckpointCommitter:
                 task.step,
                 self.spec.attempt,
                 task.generation,
-                task.is_base,
                 limit_s=STALL_S,
             )
 
@@ -217,7 +214,7 @@ class CheckpointCommitter:
         """
         # The nodes in ``task.absent`` get no order. ``task.repairs`` says which other node writes
         # the share of an absent one, and which snapshots a writer must fetch first.
-        order = WriteShare(task.step, task.generation, task.repairs, task.is_base)
+        order = WriteShare(task.step, task.generation, task.repairs)
         writes = asyncio.ensure_future(self.broadcast(order, without=task.absent))
         last_progress = None
         progressed_at = time.monotonic()

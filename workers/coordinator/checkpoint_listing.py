@@ -3,8 +3,7 @@
 Late answers are dropped. Storage that never responds does not block later requests.
 
 A generation is one start of all ranks. A mark is a small file that tells later attempts about a
-rollback, or about a checkpoint to keep. A base checkpoint holds a slightly older step, only to
-verify a resume. The origin is another job's checkpoint from which this job starts.
+rollback. The origin is another job's checkpoint from which this job starts.
 """
 
 from __future__ import annotations
@@ -12,9 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from keepstep.reasons import Reason
 from keepstep.snapshot.formats.checkpoint_format import age_key, parse_folder_name
@@ -29,7 +26,6 @@ from workers.checkpoint.catalog import (
     mark_abandoned,
     remove_uncommitted,
 )
-from workers.checkpoint.verification_files import find_base, mark_kept, remove_bases
 from workers.contract.agent_messages import CatalogEntry, CheckpointProblem, RestoreRejection
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import LastStep, Origin, RunEnded
@@ -67,9 +63,8 @@ class CatalogReader:
     after_rollbacks: tuple[int, int] = (0, 0)
     refused: str | None = None
     run_ended: RunEnded | None = None
-    _bases_removed_before: int | None = None  # a generation
-    # The newest write of each mark, by its kept step or its rollback.
-    _mark_writes: dict[int | Rollback, Future[None]] = field(default_factory=dict)
+    # The newest write of each mark, by its rollback.
+    _mark_writes: dict[Rollback, Future[None]] = field(default_factory=dict)
     # The read of ``last_step``, by generation. Only the newest is kept.
     _last_step_reads: dict[int, Future[LastStep | None]] = field(default_factory=dict)
 
@@ -87,20 +82,14 @@ class CatalogReader:
     def follow_decision(self) -> None:
         """Do the background work in storage that the group's new state calls for.
 
-        Call this after each decision. Once a recovery is over, it drops the listing and removes the
-        base checkpoints. It also reads ``last_step`` if needed, and writes the marks for a kept
-        checkpoint and for rollbacks.
+        Call this after each decision. Once a recovery is over, it drops the listing. It also reads
+        ``last_step`` if needed, and writes the marks for rollbacks.
         """
         group = self.group()
         generation = group.generation.number
         if group.stage not in STAGES_THAT_USE_LISTING:
             self.entries = None
             self.problem = None
-        has_recovered = group.stage in (CoordinatorState.TRAINING, CoordinatorState.CLOSING)
-        if has_recovered and generation != self._bases_removed_before:
-            self._bases_removed_before = generation
-            # If this fails, the next generation tries again.
-            start_thread(remove_bases, self.spec.storage_url, self.spec.attempt, generation)
         # The previous ranks may have trained further than we saw. Their stored metrics show how
         # far.
         if needs_last_step(group) and generation not in self._last_step_reads:
@@ -109,25 +98,19 @@ class CatalogReader:
                 lambda: SegmentStore(self.spec.storage_url, current_generation_id).last_step()
             )
             self._last_step_reads = {generation: read}
-        # If a resume did not reproduce the original run, the checkpoint from before that resume
-        # must not be removed. ``kept_step`` is its step.
-        if group.inventory.kept_step is not None:
-            self._start_writing_mark(mark_kept, group.inventory.kept_step)
         for rollback in group.protection.rollbacks:
-            self._start_writing_mark(mark_abandoned, rollback)
+            self._start_writing_mark(rollback)
 
-    def _start_writing_mark(
-        self, write_mark: Callable[[str, Any], None], subject: int | Rollback
-    ) -> None:
-        """Write the mark about ``subject`` in a thread, unless that is done or in progress."""
+    def _start_writing_mark(self, rollback: Rollback) -> None:
+        """Write the mark about a rollback in a thread, unless that is done or in progress."""
 
         def write_if_mounted() -> None:
             require_mounted(self.spec.storage_url, self.group().spec.owns_folder)
-            write_mark(self.spec.storage_url, subject)
+            mark_abandoned(self.spec.storage_url, rollback)
 
-        write = self._mark_writes.get(subject)
+        write = self._mark_writes.get(rollback)
         if write is None or (write.done() and write.exception()):
-            self._mark_writes[subject] = start_thread(write_if_mounted)
+            self._mark_writes[rollback] = start_thread(write_if_mounted)
 
     async def read(self, asked_at: float) -> None:
         """List the checkpoints, and read what earlier attempts have left in storage.
@@ -238,11 +221,7 @@ def read_catalog(
     # Until the job has a checkpoint of its own that no rollback has abandoned, it uses its origin.
     if spec.origin is not None and all(abandoned):
         return to_catalog_entries(read_origin(spec.origin)), past_generation
-    entries = list(to_catalog_entries(refs))
-    if refs:
-        with suppress(StateError, OSError):  # the job can resume without a base
-            entries[0] = replace(entries[0], base=find_base(spec.storage_url, refs[0]))
-    return tuple(entries), past_generation
+    return to_catalog_entries(refs), past_generation
 
 
 def to_catalog_entries(listed: Iterable[CheckpointRef]) -> tuple[CatalogEntry, ...]:

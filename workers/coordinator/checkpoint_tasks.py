@@ -26,7 +26,6 @@ from workers.checkpoint.catalog import (
 )
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.frozen_files import remove_unneeded
-from workers.checkpoint.verification_files import list_kept_steps
 from workers.contract.agent_messages import CheckpointProblem, RestoreRejection
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import SaveProgress
@@ -167,11 +166,7 @@ class CheckpointTasks:
         if damage is not None or task.drilled:
             return CheckpointVerified(task, damage, seconds)
         refs = await self._calls.make(list_checkpoints, self._spec.storage_url, limit_s=STALL_S)
-        # Marks in storage name the steps that retention must keep.
-        kept_steps = await self._calls.make(
-            list_kept_steps, self._spec.storage_url, limit_s=STALL_S
-        )
-        return CheckpointVerified(task, damage, seconds, to_catalog_entries(refs), kept_steps)
+        return CheckpointVerified(task, damage, seconds, to_catalog_entries(refs))
 
     async def _prune(self, urls: tuple[str, ...]) -> CheckpointsPruned:
         """Remove checkpoints, then the frozen files that only they needed.

@@ -44,7 +44,7 @@ TIME_ACCOUNT_S = 60.0  # between saves, if only steps and account change
 def begin_term(initial: Group, saved: SavedGroup | None, now: float) -> SavedGroup:
     """Return the state with which a new coordinator begins: ``saved``, or else ``initial``.
 
-    Its time is never before that of ``saved``, whose deadlines use the previous coordinator's clock.
+    Its time is never before that of ``saved``, whose deadlines use another clock.
     """
     term = saved.term + 1 if saved else 1
     # Each term has its own range of event numbers, so that they keep growing.
@@ -268,7 +268,7 @@ class CoordinatorCore:
             first_restore=group.first_restore,
             revision=self.revision,
             all_ranks_ended=have_all_ranks_ended(group, observation),
-            resumes=group.verification.resumes,
+            resumes=group.resumes,
             protection=group.protection if self.term else None,
         )
 

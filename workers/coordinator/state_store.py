@@ -1,7 +1,7 @@
 """Keeps a coordinator's state in Ray's key-value store, for its successor.
 
-That store lives as long as the head, on which coordinators run. Using it needs Ray's token, so a job
-with a Unix user cannot forge a state.
+That store lives as long as the head, on which coordinators run. Using it needs Ray's token, so a
+job with a Unix user cannot forge a state.
 """
 
 from __future__ import annotations

@@ -204,7 +204,6 @@ def _rank_config(
         staged,
         restore.world_size,
         folders,
-        restore.newest_step,
         is_retry=spec.parent_url is not None,
     )
     return RankConfig(

@@ -258,8 +258,7 @@ def _find_finished_step(group: Group, now: float) -> tuple[int, float]:
 def _book_steps(group: Group, account: TimeAccount, now: float) -> TimeAccount:
     """Settle the steps that the ranks have finished since ``account.step``.
 
-    They may be repeated to verify a resume, repeated because they were lost, or new, in this order.
-    Each kind gets a share of the time by its number of steps.
+    They may be repeated or new. Each kind gets a share of the time by its number of steps.
 
     Only the time of the new steps is split further, into computing, communication and so on.
     """
@@ -267,10 +266,8 @@ def _book_steps(group: Group, account: TimeAccount, now: float) -> TimeAccount:
     if step <= account.step:
         return account
     step_count = step - account.step
-    verified_until = max(account.step, min(step, _last_verification_step(group, account)))
-    verification_share = (verified_until - account.step) / step_count
-    repeated_share = max(0, min(step, account.best_step) - verified_until) / step_count
-    new_share = 1 - repeated_share - verification_share
+    repeated_share = max(0, min(step, account.best_step) - account.step) / step_count
+    new_share = 1 - repeated_share
     shares = {
         bucket: share * new_share
         for bucket, share in _split_step_time(group.ranks, account.times).items()
@@ -285,24 +282,10 @@ def _book_steps(group: Group, account: TimeAccount, now: float) -> TimeAccount:
         # Without run.restore, steps count from 1 again even if the script has loaded its own
         # checkpoint. So we cannot tell whether they are repeated.
         shares[Bucket.UNMEASURED] = repeated_share
-    shares[Bucket.VERIFICATION] = verification_share
     account = _settle(account, finished_at, now, shares)
     # Remember the ranks' running totals, so that the next call splits only the time since now.
     times = {rank.rank: rank.times for rank in group.ranks if rank.times}
     return _advance_to_step(replace(account, times=account.times | times), step)
-
-
-def _last_verification_step(group: Group, account: TimeAccount) -> int:
-    """Return the last step to book as verification, or 0 if this resume repeats none on purpose.
-
-    Such a resume goes back and repeats the steps up to ``restore.newest_step``. The first of these
-    is booked as the slow first step that every start has. To make up for that, one more step counts
-    here.
-    """
-    if group.restore is None or account.generation != group.generation.number:
-        return 0
-    newest_step = group.restore.newest_step
-    return 0 if newest_step is None else newest_step + 1
 
 
 def _book_later_stage(
@@ -438,8 +421,6 @@ def _guess_pending_bucket(group: Group, account: TimeAccount) -> Bucket:
         # The script has announced what it does, such as an evaluation.
         if rank.phase in BUCKET_BY_PHASE:
             return BUCKET_BY_PHASE[rank.phase]
-    if account.step < _last_verification_step(group, account):
-        return Bucket.VERIFICATION
     if account.step >= account.best_step:
         return Bucket.PRODUCTIVE
     # The step is below the best one. That proves a repetition only if the steps keep their numbers

@@ -48,12 +48,6 @@ from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
 from workers.policy.integrity.divergence import handle_divergence
 from workers.policy.integrity.replicas import compare_replicas, repair_replicas, separate_replicas
 from workers.policy.integrity.rollback import finish_rollback
-from workers.policy.integrity.second_try import settle_errors
-from workers.policy.integrity.step_replay import (
-    find_wrong_ending,
-    release_held,
-    warn_if_interrupted,
-)
 from workers.policy.integrity.verification import complete_incidents, is_needless_jump, judge_resume
 from workers.policy.membership.active_nodes import choose_active_nodes, update_membership
 from workers.policy.membership.lost_nodes import list_link_failures
@@ -104,7 +98,6 @@ from workers.policy.recovery.node_shutdowns import (
 )
 from workers.policy.recovery.on_failure import (
     LAUNCH_S,
-    abandon_repeat,
     find_node_failure,
     format_node_names,
     handle_failure,
@@ -165,7 +158,7 @@ def decide_group(group: Group, observation: GroupObservation, now: float) -> Gro
         transition = _decide_transition(transition, observation, now)
 
     # Add the work that goes on beside the stages. Each call may change the group, and add actions.
-    group = warn_if_interrupted(before, transition.group, now)
+    group = transition.group
     group, rank_restarts = advance_rank_restarts(group, now)
     # Judge the resume again: if the group has just ended, no more results of the ranks will come.
     group = judge_resume(group, observation, now, is_over=group.stage is CoordinatorState.ENDED)
@@ -177,7 +170,6 @@ def decide_group(group: Group, observation: GroupObservation, now: float) -> Gro
         *new_tasks,
         *checkpoint_actions,
         *separate_replicas(group, observation),
-        *release_held(group, observation),
         *map(ReleaseNode, group.membership.retired),
     )
     return replace(transition, group=update_time_account(group, now), actions=actions)
@@ -324,8 +316,6 @@ def _record_training_ranks(group: Group, observation: GroupObservation, now: flo
     # these reports, so it comes before ``best_step`` is updated.
     group = remember_start(group, now)
     group = report_nonfinite(group, ranks, now)
-    # Stop waiting for failed code to run again once all ranks are past its step.
-    group = settle_errors(group, now)
     reported_steps = [rank.step for rank in ranks if rank.step and not rank.counted]
     best_step = max([*reported_steps, group.progress.best_step or 0]) or None
     pauses_s = [rank.longest_pause for rank in ranks if rank.longest_pause is not None]
@@ -435,7 +425,7 @@ def _decide_launching(group: Group, observation: GroupObservation, now: float) -
     # The ranks report when they finish ``first_new_step``, which no earlier generation has reached.
     # That ends the recovery. ``counted_step`` stands in for a script that reports no steps.
     best_step = group.progress.best_step or group.progress.counted_step or 0
-    first_new_step = max(best_step, group.restore.reached_step) + 1
+    first_new_step = max(best_step, group.restore.step) + 1
     launch = LaunchGeneration(generation, group.restore, first_new_step)
     return GroupDecision(group, (launch,), "Launching", now + REPEAT_S)
 
@@ -569,11 +559,6 @@ def _handle_clean_exit(
     group: Group, observation: GroupObservation, ranks: tuple[RankReport, ...], now: float
 ) -> Transition:
     """After all ranks have exited with code 0, check ``success`` and store the outputs."""
-    # The ranks may have restored an older step, to repeat steps and so verify the resume. If the
-    # script has ended without reproducing the newest state, give up that repeat.
-    problem = find_wrong_ending(group)
-    if problem:
-        return abandon_repeat(group, now, problem)
     spec = group.spec
     missing_by_node = [
         agent.status.missing_files

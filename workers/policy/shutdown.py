@@ -23,7 +23,6 @@ from workers.policy.checkpoints.final_checkpoint import (
     save_final_checkpoint,
 )
 from workers.policy.diagnosis.incidents import put_incident
-from workers.policy.integrity.second_try import settle_errors
 from workers.policy.model.actions import StopRanks, TerminateRanks
 from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision
 from workers.policy.model.observation import (
@@ -46,8 +45,6 @@ STOP_LIMIT_S = 120.0  # after this, removing the group must end the ranks
 
 def finish_group(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
     """Save the final checkpoint after all ranks have exited with code 0, then report success."""
-    # Warn if restarts have skipped code in which the script had failed, such as an evaluation.
-    group = settle_errors(group, now, has_finished=True)
     save_result = save_final_checkpoint(group, observation, now)
     if isinstance(save_result, tuple):  # the actions of a save that is in progress
         return GroupDecision(group, save_result, "WritingFinalCheckpoint", now + REPEAT_S)

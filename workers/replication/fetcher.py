@@ -106,11 +106,8 @@ class SnapshotFetcher:
             with file.lock:  # wait for a write that is in progress
                 pass
 
-    def complete_slot(self, request: FetchRequest, is_older: bool = False) -> bool:
-        """Complete the slot that has the wanted step, or else overwrite the least valuable one.
-
-        ``is_older``: another slot has the rank's newest state, so this one must not look newer.
-        """
+    def complete_slot(self, request: FetchRequest) -> bool:
+        """Complete the slot that has the wanted step, or else overwrite the least valuable one."""
         existing = {slot: header for _, slot, _, header in iter_headers(self._shm, [request.rank])}
         # Slots 0 and 1 are created if they are missing. The third is used only if it exists.
         headers = {0: NOTHING, 1: NOTHING} | existing
@@ -129,11 +126,9 @@ class SnapshotFetcher:
                 header.sequence,
             )
 
-        # The highest sequence number marks the rank's newest slot, so an older state gets 0.
-        sequence = 0
-        if not is_older:
-            sequences = [header.sequence for header in existing.values() if header.valid]
-            sequence = max(sequences, default=0) + 1
+        # The highest sequence number marks the rank's newest slot.
+        sequences = [header.sequence for header in existing.values() if header.valid]
+        sequence = max(sequences, default=0) + 1
         path = slot_path(self._shm, request.rank, min(headers, key=overwrite_order))
         return self._complete_file(path, request, sequence)
 

@@ -245,7 +245,6 @@ def serialize_incident(incident: Incident, warnings: Sequence[JobEvent]) -> sche
         "advice": advise_on_recovery(incident),
         "verification": incident.verification.value if incident.verification else None,
         "verification_detail": incident.verification_detail,
-        "verification_steps": incident.verification_steps,
         "at_least": incident.at_least,
     }
 

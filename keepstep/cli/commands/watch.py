@@ -293,9 +293,7 @@ def show_ranks(job: str, as_json: bool, state_dir: Path | None) -> None:
 
 
 def _describe_verification(incident: Incident) -> str:
-    steps = incident["verification_steps"]
-    cost = f", {steps} step{'' if steps == 1 else 's'} repeated on purpose" if steps else ""
-    result = f"Resume after generation {incident['generation']}: {incident['verification']}{cost}"
+    result = f"Resume after generation {incident['generation']}: {incident['verification']}"
     detail = incident["verification_detail"]
     # The warnings are printed next, so don't repeat a detail that one of them has.
     is_in_warning = any(warning["message"].startswith(detail) for warning in incident["warnings"])

@@ -14,7 +14,6 @@ BUCKETS = {
     "between_steps": "work between steps",
     "recovery": "recovering from failures",
     "repeated_steps": "repeating lost steps",
-    "verification": "verifying resumes",
     "moving": "moving to other nodes",
     "preparing": "preparing the nodes",
     "startup": "starting",

@@ -32,7 +32,6 @@ from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase
-from keepstep.protocol.verification import Verification, read_verdict
 from keepstep.rank.reporting.metrics import MetricPublisher
 from keepstep.rank.reporting.reporter import RankReporter
 from keepstep.rank.snapshotting.background_copy import BackgroundCopier
@@ -54,7 +53,7 @@ from keepstep.snapshot.writing.interval import SnapshotInterval, is_decision_ste
 from keepstep.snapshot.writing.slot_rule import is_behind
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.rank_local import RankLocalState
-from keepstep.state.tree import StateError, StateUnavailable, flatten_tree
+from keepstep.state.tree import StateError, flatten_tree
 
 PIN_LEAD = 2  # steps before a checkpoint at which we begin to create its slot
 # A snapshot waits at most this many steps for the position in the data to become certain. Without a
@@ -86,14 +85,6 @@ def _without_gc() -> Iterator[None]:
 NO_ROOM = ProtectionReport(
     ProtectionLevel.NONE, "No snapshot fits into the node's shared memory", "Enlarge shared memory"
 )
-
-
-class RepeatUnfinished(StateUnavailable):
-    """The script began another stage before it had repeated all steps.
-
-    No trainer may go on after it.
-    Like any error of the script in a repeated step, it costs no restart budget.
-    """
 
 
 class StageSnapshotter:
@@ -140,41 +131,12 @@ class StageSnapshotter:
         self._background_start_s = 0.0  # how long it took to start the newest copy
         # This is set only if the restart has kept the interval.
         self._first_step_after_resume: int | None = None
-        # The step of the newest state before the restart. Steps up to it are repeated on purpose.
-        self._step_before_restart = 0
-        # The agent pins that state until all ranks have given their verdict.
-        self._agent_may_hold_old_step = False
 
-    @property
-    def is_repeating(self) -> bool:
-        """Whether this process has repeated some of the steps from before a restart, but not all.
-
-        A stop now would leave the script's own files at an older step.
-        """
-        return self._stage.stepped and self._stage.job_steps < self._step_before_restart
-
-    def open_writer(self, is_resumed: bool) -> None:
-        """Create ``writer``. ``is_resumed``: the stage has loaded a saved state.
-
-        A restart may go back on purpose, to repeat steps and so verify the resume. The writer then
-        keeps the newest snapshot from before the restart. Raises RepeatUnfinished.
-        """
+    def open_writer(self) -> None:
+        """Create ``writer``, which discards the snapshots after the stage's current step."""
         config = self._config
-        restore = self._config.restore
         step = self._stage.job_steps
         assert config.shm is not None
-        # The writer discards all snapshots that are newer than ``step``. If this stage continues
-        # the restored step, raise ``step`` to the newest one from before the restart.
-        if is_resumed and restore and restore.step == step:
-            step = restore.newest_step or step
-            self._step_before_restart = step
-            self._agent_may_hold_old_step = True
-        elif restore and step < (restore.newest_step or 0):
-            # A later stage begins, although steps are still to be repeated. A new writer would
-            # discard the snapshot of ``newest_step``. The ranks restart from it after this error.
-            raise RepeatUnfinished(
-                f"the script began another stage before it had repeated step {restore.newest_step}"
-            )
         self.writer = SnapshotWriter(config.shm, config.position, step, config.neighbor)
 
     def resume(self, restored: RankLocalState) -> None:
@@ -233,14 +195,6 @@ class StageSnapshotter:
         self._replica_digester.step_finished()
         step = stage.job_steps
         async_copy = self.background.async_copy
-        # The repeated steps have caught up, so the snapshot from before the restart serves again.
-        if step == self._step_before_restart == self.writer.newest_step:
-            self.newest_step = step
-            self.regular_step = step
-            return
-        # Take no snapshot of a repeated step: the kept snapshot is newer.
-        if step < self._step_before_restart:
-            return
         # Finish a pinned copy now: the coordinator gives up on a pin that is two steps late.
         if async_copy and (async_copy.has_ended or async_copy.draft.header.pinned):
             self.wait_for_copy()
@@ -255,8 +209,6 @@ class StageSnapshotter:
             )
         is_periodic_checkpoint = checkpoint_every is not None and step % checkpoint_every == 0
         pin = is_periodic_checkpoint or status_page.checkpoint_request == step or self._pin_overdue
-        if step == self._step_before_restart:  # storage already has a checkpoint of this step
-            pin = False
         self.overdue = self.overdue or self.interval.due(step)
         self._pin_overdue = pin and stage.delays_snapshot
         # A restart from this step would not be exact, as at the end of an epoch. So leave the
@@ -350,11 +302,6 @@ class StageSnapshotter:
         step = self._stage.job_steps
         assert writer is not None
         self.wait_for_copy()
-        # If memory is short, the snapshot from before the restart may be pinned in the slot that we
-        # need. Wait for that slot only in the phase "save": in any other, a long wait would count
-        # as a hang.
-        if self._reporter.current_phase is RankPhase.SAVE and not is_final:
-            writer.await_slot(self._step_before_restart)
         try:
             self._take_snapshot(pin, is_regular, is_last=True)
             # Snapshots are on, but this step has found no free slot. For the final state, give up
@@ -444,8 +391,6 @@ class StageSnapshotter:
         ):
             return  # the previous copy still runs, so its round has not even begun
         self.wait_for_copy()
-        if self._agent_may_hold_old_step and is_required:
-            self._wait_for_held_step(writer)
         if not writer.accepts_snapshot(self._stage.job_steps, pin, is_last):
             return
         # With a trainer, a rank that cannot save its state abandons the stage, and all must follow.
@@ -482,26 +427,6 @@ class StageSnapshotter:
             self._reporter.settle_metrics()
         self.verifier.store_sketches()
         self._save_blocking(pin, is_regular, is_last)
-
-    def _wait_for_held_step(self, writer: SnapshotWriter) -> None:
-        """Wait once until the agent unpins the step from before the restart, if it is about to.
-
-        It keeps that step until the resume is verified. A rank pins one step at a time, so the held
-        one would cost this checkpoint.
-        """
-        shm = self._config.shm
-        position = self._config.position
-        assert shm is not None
-        # This verdict is the result of the rank's verification. Until there is one, the step stays
-        # pinned, so check again at the next required snapshot.
-        verdict = read_verdict(shm, position.rank, position.generation)
-        self._agent_may_hold_old_step = verdict is None
-        # After DIFFERS, the held step is first stored as a checkpoint. Wait for that only if memory
-        # is too short for all slots.
-        if verdict and (
-            verdict.verification is not Verification.DIFFERS or writer.slot_limit < SLOTS
-        ):
-            writer.await_unpin(self._step_before_restart)
 
     def _wait_for_device(self) -> float:
         """Wait until the device has finished its queued work, and return the seconds.

@@ -14,10 +14,6 @@ has it there.
 
 Checkpoints sort by attempt, then generation, then step. So a replaced attempt that still writes
 never supersedes a later one.
-
-A base checkpoint, ``base-step-...``, has a state from just before the newest one. The next attempt
-repeats a step from it to verify its resume, and then removes it. Its name keeps it out of all lists
-of checkpoints.
 """
 
 from __future__ import annotations
@@ -37,7 +33,6 @@ FORMAT = 3  # the newest. Only checkpoints with separate replicas need it
 USUAL_FORMAT = 2
 FOLDER = "checkpoints"
 FROZEN = "frozen"  # folder next to those of the checkpoints
-BASE_PREFIX = "base-"
 MANIFEST = "manifest.json"
 COMMITTED = "committed"  # file next to the folders, written once after the first manifest
 PINNED = "pinned"  # file in a checkpoint's folder that protects it from retention
@@ -119,23 +114,14 @@ class CheckpointManifest:
     format: int = USUAL_FORMAT
 
 
-def folder_name(step: int, attempt: int, generation: int, is_base: bool = False) -> str:
-    prefix = BASE_PREFIX if is_base else ""
-    return f"{prefix}step-{step:012d}.a{attempt}.g{generation}"
+def folder_name(step: int, attempt: int, generation: int) -> str:
+    return f"step-{step:012d}.a{attempt}.g{generation}"
 
 
 def parse_folder_name(name: str) -> tuple[int, int, int] | None:
     """Return (step, attempt, generation), or None for any other folder."""
     match = _NAME.fullmatch(name)
     return (int(match[1]), int(match[2]), int(match[3])) if match else None
-
-
-def parse_base_name(url: str) -> tuple[int, int, int] | None:
-    """Return (step, attempt, generation) for the name or URL of a base checkpoint, else None."""
-    name = url.rpartition("/")[2]
-    if not name.startswith(BASE_PREFIX):
-        return None
-    return parse_folder_name(name.removeprefix(BASE_PREFIX))
 
 
 def age_key(step: int, attempt: int, generation: int) -> tuple[int, int, int]:

@@ -376,13 +376,6 @@ def invalidate_snapshot(shm: Path, rank: int, step: int) -> bool:
     return bool(paths)
 
 
-def pin_snapshots(shm: Path, ranks: Sequence[int], step: int) -> None:
-    """Keep ranks from overwriting the snapshots of ``step``. Call it before they restore."""
-    for _, _, path, header in iter_headers(shm, ranks):
-        if header.complete and header.step == step:
-            _write_word(path, AT_PINNED, 1)
-
-
 def unpin_snapshots(shm: Path, ranks: Sequence[int], step: int) -> None:
     """Allow ranks to overwrite the snapshots of ``step``."""
     for _, _, path, header in iter_headers(shm, ranks):

@@ -54,8 +54,7 @@ if TYPE_CHECKING:
 ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
 ROUND_POLL_S = 0.002
 FOLDER_WAIT_S = 10.0  # for the agent to replace a folder that a cleaner has removed
-UNPIN_WAIT_S = 3.0  # for the coordinator to collect the verdicts on a resume
-HELD_WAIT_S = 120.0  # for a checkpoint or a round, if the last snapshot needs its slot
+SLOT_WAIT_S = 120.0  # for a checkpoint or a round, if the last snapshot needs its slot
 
 
 @dataclass(frozen=True)
@@ -378,18 +377,13 @@ class SnapshotWriter:
         if newest is not None and not self._has_pinned_slot():
             newest.pin()
 
-    def await_slot(self, held_step: int) -> None:
-        """If memory is short and no slot is free, wait until ``held_step`` is unpinned."""
-        if 0 < self.slot_limit < SLOTS and self._choose_slot(pin=True) is None:
-            self.await_unpin(held_step, HELD_WAIT_S)
-
     def force_free_slot(self) -> None:
         """Wait for a free slot.
 
         If none comes, give up the newest unpinned snapshot, or else the oldest pinned one. Call it
         only for the final state of a stage, which matters more than any of them.
         """
-        deadline = time.monotonic() + HELD_WAIT_S
+        deadline = time.monotonic() + SLOT_WAIT_S
         while self._choose_slot(pin=True) is None and time.monotonic() < deadline:
             time.sleep(ROUND_POLL_S)
         complete = [slot.header for slot in self._slots if slot.header.complete]
@@ -399,19 +393,6 @@ class SnapshotWriter:
             # common.
             step = max(unpinned) if unpinned else min(header.step for header in complete)
             invalidate_snapshot(self._shm, self._position.rank, step)
-
-    def await_unpin(self, step: int, limit_s: float = UNPIN_WAIT_S) -> None:
-        """Wait up to ``limit_s`` seconds for the agent to unpin the snapshot of ``step``.
-
-        A rank pins one step at a time, so that pin is in the way of the next checkpoint. Stop
-        waiting if another step is pinned, or if the rank has no complete snapshot.
-        """
-        deadline = time.monotonic() + limit_s
-        while self._refresh_and_find_newest() and time.monotonic() < deadline:
-            pinned = [header for header in self._headers() if header.complete and header.pinned]
-            if [header.step for header in pinned] != [step]:
-                return
-            time.sleep(ROUND_POLL_S)
 
     def _headers(self) -> list[SlotHeader]:
         return [slot.header for slot in self._slots]

@@ -304,7 +304,6 @@ INCIDENTS = Table(
         nullable=False,
         server_default="An earlier release of KeepStep recorded this incident",
     ),
-    Column("verification_steps", BigInteger, nullable=False, server_default=text("0")),
     Column("at_least", Boolean, nullable=False, server_default=false()),
     UniqueConstraint("job_id", "attempt", "generation", "number"),
     sqlite_autoincrement=True,
@@ -466,13 +465,8 @@ PERIODS = Table(
     _instant("day"),  # midnight in UTC
     _json("shares"),
     _double("steps"),
-    *(
-        _double(bucket.value)
-        for bucket in TIMED_BUCKETS
-        if bucket not in (Bucket.PREPARING, Bucket.VERIFICATION)
-    ),
+    *(_double(bucket.value) for bucket in TIMED_BUCKETS if bucket is not Bucket.PREPARING),
     Column("preparing", Double, nullable=False, server_default=text("0")),
-    Column("verification", Double, nullable=False, server_default=text("0")),
     _project(),
     _member_of(),
     Index(None, "member_of"),

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Generator
-from contextlib import suppress
 from typing import TypeVar
 
 from keepstep.state.tree import StateError
@@ -15,7 +14,6 @@ from orchestrator.errors import Unavailable
 from orchestrator.ports import ArchiveStream
 from workers.checkpoint import archive as archives
 from workers.checkpoint import catalog
-from workers.checkpoint.verification_files import remove_bases
 from workers.contract.agent_messages import RestoreRejection
 from workers.contract.messages import CheckpointRecord
 from workers.storage.folders import find_url_problem, local_path, open_folder
@@ -43,7 +41,6 @@ class StoredCheckpoints:
         self._submit_checks = BoundedExecutor(READERS)  # separate, because every submit needs one
         # Separate, because the control loop needs them when jobs end.
         self._listings = BoundedExecutor(READERS)
-        self._cleanups = BoundedExecutor()
 
     def explain_unusable(self, url: str) -> str | None:
         """Return why ``url`` cannot be used as storage, with the remedy; None: no problem found."""
@@ -137,14 +134,6 @@ class StoredCheckpoints:
             lambda: archives.stream_archive(url, memory_sizes.append), damage=ValueError
         )
         return ArchiveStream(size, _translate_state_errors(chunks), sum(memory_sizes))
-
-    def discard_bases(self, url: str, last_attempt: int) -> None:
-        """Remove a job's base checkpoints, which serve only to verify a resume, in the background.
-
-        If that fails, they are deleted with the job's folder.
-        """
-        with suppress(TimeoutError, RuntimeError):
-            self._cleanups.begin(remove_bases, url, last_attempt + 1, 0)
 
     def remove_folder(self, url: str) -> None:
         """Remove a job's folder with its checkpoints, logs and working directory, if it exists."""

@@ -48,7 +48,7 @@ WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
         "Keep the runtime the same between jobs, or set runtime.inherit.",
     ),
     "startup": (
-        (Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.VERIFICATION, Bucket.ENDING),
+        (Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.ENDING),
         "Starting and ending",
         "",
     ),

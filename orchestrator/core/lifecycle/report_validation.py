@@ -200,10 +200,7 @@ class _ReportValidator:
             self._problems.append("its number of nodes does not fit the job's resources")
             report = replace(report, nodes=None)
         restore = report.first_restore
-        if restore and (
-            restore.step < 0
-            or (restore.newest_step is not None and restore.newest_step < restore.step)
-        ):
+        if restore and restore.step < 0:
             self._problems.append("its first restore has impossible steps")
             report = replace(report, first_restore=None)
         ranks = self._keep_valid(

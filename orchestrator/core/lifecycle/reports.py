@@ -351,7 +351,7 @@ def _count_lost_steps(decision: JobDecision, report: GroupReport) -> None:
         updated = tuple(_with_last_step(incident) for incident in earlier)
     # Both calls return only the incidents that they change. The first sets the lost steps. The
     # second adds those that the metrics show, but that no agent had reported.
-    resumed = resume_outage(updated, restore.step, restore.source, restore.newest_step)
+    resumed = resume_outage(updated, restore.step, restore.source)
     updated = merge_open_incidents(updated, tuple(resumed))
     corrected = correct_outage(updated, restore.last, decision.job.created_at)
     updated = merge_open_incidents(updated, tuple(corrected))
@@ -377,9 +377,7 @@ def _recount_loss_while_leaving(decision: JobDecision, report: GroupReport) -> N
     if site and site.incident and restore and site.incident.attempt < report.attempt:
         # If an earlier attempt has left an incident open, that one counts the steps.
         if not any(incident.attempt < report.attempt for incident in decision.job.open_incidents):
-            recounted = with_lost_steps(
-                site.incident, restore.step, restore.source, restore.newest_step
-            )
+            recounted = with_lost_steps(site.incident, restore.step, restore.source)
             decision.record(incidents=(recounted,))
         decision.update_job(turn=replace(decision.job.turn, site=replace(site, incident=None)))
 

@@ -667,8 +667,7 @@ def _end_group(
     """Ask the group to end, in each pass until its outcome is known or the time is up.
 
     ``grace_s``: between SIGTERM and SIGKILL. ``save``: store the newest state first.
-    ``will_resume``: the job is being suspended, so the group may wait for its storage, and also
-    saves what verifies the later resume.
+    ``will_resume``: the job is being suspended, so the group may wait for its storage.
     """
     if decision.attempt.state is not AttemptState.ENDING:
         decision.set_attempt_state(AttemptState.ENDING)

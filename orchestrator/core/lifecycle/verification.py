@@ -17,7 +17,7 @@ from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.model.states import DesiredJobState
-from workers.contract.messages import FollowUp, GroupReport, Incident, Outcome, ResumeResult
+from workers.contract.messages import FollowUp, GroupReport, Incident, Outcome
 from workers.policy.model.group import KEPT_INCIDENTS
 
 WHY_PAUSED = "a repeated step had another result, and restart.verification is `pause`"
@@ -101,21 +101,7 @@ def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
         return mark_unverified(
             incident, "The new attempt has repeated no step that KeepStep could compare"
         )
-    # If the report has a ``first_restore``, the incident's lost steps were already worked out from
-    # it.
-    return _apply_resume(incident, report.resumes[0], is_counted=report.first_restore is not None)
-
-
-def _apply_resume(incident: Incident, resume: ResumeResult, is_counted: bool) -> Incident:
-    """Add the verdict, and divide the repeated steps into lost ones and those for verification.
-
-    ``is_counted``: they are already divided, perhaps by an earlier resume of the same outage.
-    """
-    incident = replace(
+    resume = report.resumes[0]
+    return replace(
         incident, verification=resume.verification, verification_detail=resume.verification_detail
     )
-    if incident.lost_steps is None or is_counted:
-        return incident
-    repeated = incident.lost_steps + incident.verification_steps
-    on_purpose = max(0, min(resume.verification_steps, repeated))
-    return replace(incident, lost_steps=repeated - on_purpose, verification_steps=on_purpose)

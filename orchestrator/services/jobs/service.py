@@ -129,12 +129,7 @@ class JobService(ScopedService):
             )
             return replace(job, desired=DesiredJobState.CANCEL, grace_s=grace_s), text
 
-        job = self._save_intent(ref, JobVerb.CANCEL, Reason.CANCEL_REQUESTED, mark_cancelled)
-        # A suspended job may have kept "base" checkpoints, which serve only to verify its resume.
-        # That resume will never come now. A job that has had no attempt has written none.
-        if job.attempt:
-            self._stored.discard_bases(self._folder_of(job), job.attempt)
-        return job
+        return self._save_intent(ref, JobVerb.CANCEL, Reason.CANCEL_REQUESTED, mark_cancelled)
 
     def suspend(self, ref: str) -> Job:
         """Save a job's state and free its nodes until ``resume``.

@@ -62,13 +62,13 @@ def test_an_incident_in_doubt_does_not_claim_its_lost_steps(server: Running) -> 
 @pytest.mark.slow
 def test_every_view_of_an_incident_shows_its_verification(server: Running) -> None:
     job, store = succeeded(server), server.control.store
-    verdict = {"verification": Verification.CLOSE, "verification_detail": "Step 9 of <net> is off by 0.1 %", "verification_steps": 1}
+    verdict = {"verification": Verification.CLOSE, "verification_detail": "Step 9 of <net> is off by 0.1 %"}
     with write_transaction(store._engine) as connection:
         connection.execute(update(INCIDENTS).filter_by(job_id=job.id, generation=1).values(verdict))
     verified, waiting = Client().incidents(job.id)
     assert (verified.items() >= verdict.items(), waiting["verification"]) == (True, None)
-    assert "generation 1: close, 1 step repeated on purpose. [job] Step 9 of <net>" in keepstep("incidents", job.id).stdout
-    assert not missing(page_text(server, f"{job.id}/incidents/1/1"), "close", "1 step repeated on purpose", "Step 9 of <net>")
+    assert "generation 1: close. [job] Step 9 of <net>" in keepstep("incidents", job.id).stdout
+    assert not missing(page_text(server, f"{job.id}/incidents/1/1"), "close", "Step 9 of <net>")
     assert page_text(server, f"{job.id}/incidents").count("Verification:") == 1
 
 

@@ -35,7 +35,7 @@ def test_ddp_on_two_devices_of_a_node_survives_the_loss_of_a_rank(server: Server
     held_jobs.wait_held(job, RANK_DIES_AT)
     kill(job.pid(1))
     held_jobs.assert_undisturbed(job, "with_torch.py", tmp_path, WRAPPER="ddp", **DEVICES)
-    assert held_jobs.recoveries(job) == [("signal", "memory", RANK_DIES_AT - 1)]
+    assert held_jobs.recoveries(job) == [("signal", "memory")]
 
 
 @pytest.mark.parametrize(

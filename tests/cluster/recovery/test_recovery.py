@@ -22,7 +22,7 @@ def test_training_outlives_rank_agent_coordinator_all_of_these_and_server(server
     assert (incident["cause"], incident["signal"], incident["blamed_rank"], incident["class"]) == ("signal", 9, 1, "infrastructure")
     assert incident["restored_from"] == "memory"
     assert incident["lost_steps"] in (0, 1)
-    assert incident["resumed_step"] == incident["last_step"] - incident["lost_steps"] - incident["verification_steps"]
+    assert incident["resumed_step"] == incident["last_step"] - incident["lost_steps"]
     assert incident["verification"] == "exact", incident["verification_detail"]
     assert set(incident["phases_ms"]) == {"detect", "stop", "launch", "load", "restore", "first_step"}
     assert sum(incident["phases_ms"].values()) == pytest.approx(incident["recovery_seconds"] * 1000, abs=5)
@@ -40,7 +40,6 @@ def test_training_outlives_rank_agent_coordinator_all_of_these_and_server(server
         kill(pid)
     incident = job.recovered(3)
     assert (incident["cause"], incident["restored_from"]) == ("agent_lost", "memory")
-    assert incident["verification_steps"] == 0, "only the first recovery pays for the proof"
     assert len(job.messages("ComponentRestarted", "a new coordinator")) == 2
 
     server.kill()

@@ -222,7 +222,7 @@ def test_the_embedded_head_dies_under_a_job_and_both_come_back_by_themselves(own
     assert not (job.home / "work" / "beside").exists(), "no second copy ran beside the first"
     assert set(job.noted(0)) >= set(range(1, ended["step"] + 1)), "every step was made"
     assert len(job.noted(0)) - ended["step"] <= 2 * (1 + again), "each loss repeats at most two steps"
-    assert incident["resumed_step"] + incident["verification_steps"] + incident["lost_steps"] == incident["last_step"]
+    assert incident["resumed_step"] + incident["lost_steps"] == incident["last_step"]
     job.assert_nothing_left()
     after = wait_for(
         "Ray has all its resources", lambda: (view := ray_view(own_server.state_dir / "cluster.json"))["free"] == view["total"] and view, 20

@@ -244,7 +244,7 @@ def test_best_step_and_attachment_are_remembered() -> None:
     ("verdict", "age", "warns"), [("close", 0, False), ("differs", 0, False), ("unverified", 0, True), ("exact", 1, True)]
 )
 def test_a_jump_counts_only_after_an_unverified_resume(verdict: str, age: int, warns: bool) -> None:
-    group = TRAINS.with_verification(resumes=(ResumeResult(GENERATION - age, Verification(verdict)),))
+    group = replace(TRAINS, resumes=(ResumeResult(GENERATION - age, Verification(verdict)),))
     seen = replace(
         ranks_seen(rank(0), rank(1)), agent_events=(AgentEvent(EventReason.CURVE_JUMPED, "it jumped", generation=GENERATION - 1),)
     )

@@ -121,7 +121,7 @@ class Job:
         await self.group.until(is_back, WAIT_S)
         restore = self.group.coordinator.group.restore
         assert restore is not None
-        return restore.source, restore.reached_step
+        return restore.source, restore.step
 
 
 def run(folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, story: Callable[[Job], Awaitable[None]], **limits: Any) -> None:

@@ -7,7 +7,7 @@ XOR from which a lost node's state can be rebuilt. The *survey* lists all these 
 from __future__ import annotations
 
 from keepstep.protocol.report import Source
-from keepstep.snapshot.formats.slots import discard_newer, pin_snapshots
+from keepstep.snapshot.formats.slots import discard_newer
 from workers.agent.node_context import NodeContext
 from workers.agent.state.inheritance import SnapshotInheritance
 from workers.agent.state.redundancy import RedundancyManager
@@ -111,16 +111,11 @@ class NodeSnapshots:
         ranks = self._context.training_ranks
         restore = order.restore
         is_from_snapshot = restore.source in (Source.MEMORY, Source.PEER)
-        # The newest step whose snapshots stay valid; 0 unless the ranks restore a snapshot. It may
-        # be later than ``restore.step`` if they repeat steps to verify the resume.
-        restored = restore.reached_step if is_from_snapshot else 0
+        # The newest step whose snapshots stay valid; 0 unless the ranks restore a snapshot.
+        restored = restore.step if is_from_snapshot else 0
 
         discard_newer(shm, ranks, restored)
-        # Keep the ranks from overwriting this step. It becomes a checkpoint if the verification
-        # shows that the resume differs.
-        if restore.held_step is not None:
-            pin_snapshots(shm, ranks, restore.held_step)
-        prune_copies(shm, ranks, spec.world_size, restored or restore.step)
+        prune_copies(shm, ranks, spec.world_size, restore.step)
 
         # The new writer reuses the last generation's parity, as far as that is still valid.
         parity = ParityWriter(shm, order.parity_group, spec.world_size, order.generation, restored)

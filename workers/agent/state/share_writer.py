@@ -138,7 +138,7 @@ class ShareWriter:
         """
         spec = self._spec
         ranks = spec.ranks_on(self._index)
-        checkpoint_name = folder_name(order.step, spec.attempt, order.generation, order.is_base)
+        checkpoint_name = folder_name(order.step, spec.attempt, order.generation)
         url = f"{spec.storage_url}/{FOLDER}/{checkpoint_name}"
 
         async def store(stored_count: int) -> int:
@@ -220,7 +220,6 @@ class ShareWriter:
             spec.training_nodes,
             spec.ranks_on(node),
             writing.report_progress,
-            order.is_base,
         )
 
     def _free_all_steps_except(self, step: int) -> None:

@@ -10,7 +10,6 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from keepstep.snapshot.formats.checkpoint_format import parse_base_name
 from workers.agent.storage_probe import StorageProbe
 from workers.checkpoint.catalog import (
     classify_read_error,
@@ -56,9 +55,6 @@ class CheckpointStager:
         self._in_progress.add(url)
         arguments = (url, self._shm, staged_name(url), self._ranks, self._world_size)
         try:
-            # A base checkpoint is an older one from which a resume repeats steps to verify itself.
-            # If one is still staged, the coordinator has given up on it, and it only takes memory.
-            await self._free([other for other in self.problem_by_url if parse_base_name(other)])
             # Sketches are the samples with which the ranks compare their first step after the
             # resume.
             await self._deliver_sketches(url)

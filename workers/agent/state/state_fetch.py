@@ -4,9 +4,8 @@ Ranks wait for the file ``restore-pending`` to go before they read their state. 
 every node is done. Until then no rank takes a snapshot, so nothing that another node fetches is
 overwritten, and older steps remain in case this one fails.
 
-To verify a resume, ranks may restore an older step, ``restore.step``, and repeat the steps up to
-the newest one, ``restore.reached_step``. Then we need the snapshots of both. In a ``FetchPlan``,
-``own`` lists the sources of the rank-local state, and ``shared`` those of the replicated state.
+In a ``FetchPlan``, ``own`` lists the sources of the rank-local state, and ``shared`` those of the
+replicated state.
 """
 
 from __future__ import annotations
@@ -83,7 +82,7 @@ class StateFetch:
     async def _fetch(
         self, fetcher: SnapshotFetcher, restore: RestoreOrder, fetches: Sequence[FetchPlan]
     ) -> None:
-        """Complete all snapshots, those of the newest step first, and set ``status``."""
+        """Complete all snapshots, and set ``status``."""
         threads = asyncio.Semaphore(MAX_PARALLEL_FETCHES)
 
         async def complete(fetch: FetchPlan) -> bool:
@@ -93,11 +92,7 @@ class StateFetch:
                 )
 
         try:
-            from_peers = False
-            for is_newest in (True, False):  # memory may suffice only for one step
-                calls = [complete(fetch) for fetch in fetches if fetch.is_newest == is_newest]
-                if any(await asyncio.gather(*calls)):
-                    from_peers = True
+            from_peers = any(await asyncio.gather(*map(complete, fetches)))
             self.status = FetchStatus(done=True, from_peers=from_peers)
         except Exception as error:
             fetcher.cancel()  # stop the other threads
@@ -110,7 +105,7 @@ class StateFetch:
         self, fetcher: SnapshotFetcher, restore: RestoreOrder, fetch: FetchPlan
     ) -> bool:
         """Verify one rank's snapshot, and fetch what it lacks. Return whether it had to fetch."""
-        step = restore.reached_step if fetch.is_newest else restore.step
+        step = restore.step
         # ``world_size`` is set if another number of ranks saved the state. Their snapshots fit no
         # slot (a rank's snapshot buffer) of the new ranks, so we keep them as separate copies. A
         # copy includes the replicated state only if the plan lists sources for it.
@@ -120,11 +115,9 @@ class StateFetch:
             )
             return fetcher.complete_copy(request)
         request = build_fetch_request(self._shm, self._index, step, self._spec.world_size, fetch)
-        # ``is_older`` keeps the older step's slot from looking like the rank's newest snapshot.
-        has_fetched = fetcher.complete_slot(request, is_older=step < restore.reached_step)
-        # With a ``held_step``, the ranks verify their resume against the older step's sketch, a
-        # sample of the original results. If we lacked the snapshot, fetch its sketch too.
-        if has_fetched and restore.held_step is not None and not fetch.is_newest:
+        has_fetched = fetcher.complete_slot(request)
+        # The ranks verify their resume against the sketch of the next step.
+        if has_fetched and self._spec.restart.verification != "skip":
             addresses = [source.port for source in fetch.own if isinstance(source, SnapshotHolder)]
             fetch_sketch(self._shm, ReadSketch(fetch.rank, step), addresses)
         return has_fetched

@@ -11,9 +11,7 @@ One checkpoint is in progress at a time. Snapshots stay pinned until they are st
 checkpoints are removed only after a newer one was read back without errors. A failure costs the
 checkpoint, never the training.
 
-To pin a snapshot is to keep its rank from overwriting it. ``group.step_to_keep`` is set when a
-resumed job has not reproduced its original run: it is the step from before that resume, which must
-become a checkpoint. A drill is a fault that is injected on purpose.
+To pin a snapshot is to keep its rank from overwriting it.
 """
 
 from __future__ import annotations
@@ -22,7 +20,6 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.reasons import EventReason
-from keepstep.snapshot.formats.checkpoint_format import parse_base_name
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import CheckpointRecord
 from workers.policy.checkpoints.retention import count_older_to_keep, plan_pruning
@@ -35,10 +32,6 @@ from workers.policy.checkpoints.schedule import (
 )
 from workers.policy.integrity.divergence import is_nan_in_doubt
 from workers.policy.integrity.replicas import UNCOMPARED, is_uncompared
-from workers.policy.integrity.step_replay import (
-    has_hold_skipped_checkpoint,
-    is_pinned_only_to_verify,
-)
 from workers.policy.model.actions import CoordinatorAction
 from workers.policy.model.checkpoint_actions import (
     CheckpointSaved,
@@ -107,7 +100,7 @@ def decide_checkpointing(
     """Return the next checkpoint actions while ranks train.
 
     The first of these that applies is chosen: unpin a step that must not be saved, test the restore
-    of the checkpoint just written, save ``step_to_keep``, read the newest checkpoint back, unpin
+    of the checkpoint just written, read the newest checkpoint back, unpin
     what is no longer needed, save the pinned step, or request a new checkpoint if one is due.
     """
     statuses = [agent.status for agent in observation.agents if agent.status is not None]
@@ -120,12 +113,7 @@ def decide_checkpointing(
     ):
         return group, ()
     all_nodes_reported = len(statuses) >= len(group.spec.nodes)
-    # A step that is pinned only to verify a resume must neither be saved nor unpinned here.
-    if (
-        has_running_task(observation)
-        or not all_nodes_reported
-        or is_pinned_only_to_verify(group, observation)
-    ):
+    if has_running_task(observation) or not all_nodes_reported:
         return group, ()
     # ``step`` is pinned on all ranks, or None. Stale pins are on some ranks only, and can no longer
     # become a checkpoint.
@@ -137,9 +125,6 @@ def decide_checkpointing(
     restore_test = _plan_restore_test(group, step)
     if restore_test is not None:
         return group, (restore_test,)
-    # The state from before a resume that differed is saved at once, even after failed saves.
-    if step is not None and step == group.step_to_keep and not has_tried_saving(group, step):
-        return group, (SaveCheckpoint(group.generation.number, step),)
     # After a failed save, or while storage hangs, release pinned steps instead of saving them.
     must_back_off = now < group.checkpointing.retry_at or observation.storage_hangs
     pins = stale_pins if step is None else {step}
@@ -170,13 +155,8 @@ def _request_if_due(
     """
     # Only the ranks that train count, and not those with a serving role.
     ranks = [rank for status in statuses for rank in status.ranks if not rank.serves]
-    # A periodic checkpoint is also missed if it fell due while the ranks kept an older step pinned
-    # to verify a resume (a "hold"), or if a restart came before it was saved.
-    is_missed = (
-        group.checkpointing.missed
-        or has_hold_skipped_checkpoint(group)
-        or has_restart_skipped_checkpoint(group)
-    )
+    # A periodic checkpoint is also missed if a restart came before it was saved.
+    is_missed = group.checkpointing.missed or has_restart_skipped_checkpoint(group)
     # A rank pins only one step at a time, so a missed checkpoint is made up for only while nothing
     # is pinned.
     can_make_up = is_missed and not any(status.pinned for status in statuses)
@@ -294,10 +274,6 @@ def _apply_saved(
 ) -> GroupWithTasks:
     """Record a committed checkpoint. Returns the group and the tasks that follow at once."""
     record = result.record
-    # A base checkpoint holds a slightly older step, only to verify a resume, so it gets no record.
-    # ``base_generation`` keeps this generation from writing another one.
-    if parse_base_name(record.url):
-        return _with_checkpointing(group, base_generation=record.generation), ()
     may_commit = committing_generation(group) == record.generation
     # ``late``: storage committed the checkpoint after we had timed out. If its generation has
     # since failed and the job goes on, remove it: the next generation may restore an older step.
@@ -309,10 +285,6 @@ def _apply_saved(
         group = replace(group, storage_wait=None, stage_since=now)
     if any(known.url == record.url for known in group.inventory.checkpoints):
         return group, ()
-    # ``step_to_keep`` is computed: it is ``differing_step``, or None if the list has a checkpoint
-    # of that step. Store this result before we trim the list. Otherwise, the step would look
-    # unsaved again once its record is gone.
-    group = group.with_verification(differing_step=group.step_to_keep)
     group = group.with_stored(checkpoints=(*group.inventory.checkpoints, record)[-KEPT_RECORDS:])
     summary = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
     # Frozen arrays never change, so all checkpoints of the job share one copy.
@@ -390,9 +362,7 @@ def _apply_read_back(group: Group, result: CheckpointVerified, now: float) -> Gr
         return group, ()
     urls_to_remove: tuple[str, ...] = ()
     if damage is None:
-        urls_to_remove = plan_pruning(
-            group, url, result.found, result.kept_steps, count_older_to_keep(group, now)
-        )
+        urls_to_remove = plan_pruning(group, url, result.found, count_older_to_keep(group, now))
     tasks = (PruneCheckpoints(urls_to_remove),) if urls_to_remove else ()
     return _with_checkpointing(group, read_back=url), tasks
 
@@ -442,15 +412,6 @@ def _apply_task_failure(group: Group, failed: TaskFailed, now: float) -> Group:
     it is not repeated.
     """
     match failed.task:
-        # A base checkpoint holds an older step, only to verify the next resume. ``base_generation``
-        # notes that its one try is used. ``unwanted`` means that the generation ended first.
-        case SaveCheckpoint(generation, step, is_base=True):
-            text = (
-                "the newest state is saved, but its resume will not be verified, "
-                f"because step {step} is not: {failed.problem}"
-            )
-            group = _with_checkpointing(group, base_generation=generation)
-            return group if failed.unwanted else group.with_event(now, EventReason.ENDING, text)
         # The final checkpoint cannot be made up for later, so wait for storage and retry.
         case SaveCheckpoint(step=step, last=True) if (
             failed.storage_away and group.may_wait_to_save and group.stage in COMMITS_IN

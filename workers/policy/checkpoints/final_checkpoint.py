@@ -3,10 +3,6 @@
 It saves the step that a restart would choose, and ``checkpointing`` takes the results of its tasks.
 A node is absent if the save no longer waits for it. Another node then rebuilds its share and writes
 it too.
-
-If the job will resume, a base checkpoint may follow. It holds a slightly older step, from which the
-next attempt repeats a step to verify its resume. See
-``keepstep.snapshot.formats.checkpoint_format``.
 """
 
 from __future__ import annotations
@@ -17,10 +13,8 @@ from keepstep.reasons import Reason
 from workers.contract.agent_messages import RestoreOrder
 from workers.policy.checkpoints.checkpointing import (
     has_running_task,
-    has_tried_saving,
     plan_read_back,
 )
-from workers.policy.integrity.verification import choose_repeat_base
 from workers.policy.model.actions import ChangeActiveNodes, CoordinatorAction, StopRanks
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
 from workers.policy.model.group import CoordinatorState, Group
@@ -33,7 +27,6 @@ from workers.policy.model.observation import (
 from workers.policy.snapshots.inheritance import drop_stale_snapshots, has_inherited
 from workers.policy.snapshots.restore_plan import (
     find_state_in_memory,
-    is_in_all_slots,
     plan_repairs,
 )
 
@@ -51,66 +44,6 @@ FinalSaveResult = tuple[CoordinatorAction, ...] | str | None
 def save_final_checkpoint(
     group: Group, observation: GroupObservation, now: float
 ) -> FinalSaveResult:
-    """Take the next step toward the final checkpoint.
-
-    Return actions (empty: wait), a message if the state cannot be saved, or None once it is stored.
-    """
-    # The base checkpoint is written after the newest one. Hide its task from ``_save_newest``,
-    # which would wait for any running task instead of reporting that it is done.
-    base_tasks = {
-        task for task in observation.tasks if isinstance(task, SaveCheckpoint) and task.is_base
-    }
-    result = _save_newest(group, replace(observation, tasks=observation.tasks - base_tasks), now)
-    if result is not None or not _wants_base(group, observation, now):
-        return result
-    # The newest state is stored. Wait for the base's task if it runs, or else start it.
-    return () if base_tasks else _plan_base_save(group, observation)
-
-
-def _wants_base(group: Group, observation: GroupObservation, now: float) -> bool:
-    """Return whether to add a base checkpoint, with which the next attempt verifies its resume.
-
-    The job must be about to be suspended or preempted, and have the time for one more write.
-    """
-    # A suspension or preemption saves in the stage SAVING, before the attempt has an outcome.
-    if group.stage is not CoordinatorState.SAVING or group.result.outcome is not None:
-        return False
-    has_tried = group.checkpointing.base_generation == group.generation.number
-    if has_tried:
-        return False
-    # An urgent request means that the nodes go away soon in any case.
-    is_urgent = group.membership.vacate is not None and group.membership.vacate.urgent
-    if is_urgent or list_lost_agents(observation, now) or now - group.stage_since > FINAL_SAVE_S:
-        return False
-    # ``will_resume`` marks a suspension, and ``should_vacate`` a preemption.
-    return group.end_request.will_resume if group.end_request else group.membership.should_vacate
-
-
-def _plan_base_save(
-    group: Group, observation: GroupObservation
-) -> tuple[CoordinatorAction, ...] | None:
-    """Return the task that saves the step from which the next attempt should verify its resume.
-
-    That step needs a snapshot on all ranks, and a sketch: a summary of the following step, to
-    compare the repeated one with. Returns None if no step has both, or if the newest checkpoint is
-    damaged or from another generation.
-    """
-    if not group.inventory.checkpoints:
-        return None
-    newest = group.inventory.checkpoints[-1]
-    if newest.generation != group.generation.number or newest.url in group.inventory.damaged_urls:
-        return None
-    sketches = [
-        sketch for agent in observation.agents if agent.status for sketch in agent.status.sketches
-    ]
-    base_steps = {sketch.base_step for sketch in sketches}
-    steps_on_all_ranks = {step for step in base_steps if is_in_all_slots(group, observation, step)}
-    usable_sketches = [sketch for sketch in sketches if sketch.base_step in steps_on_all_ranks]
-    step = choose_repeat_base(group, newest.step, usable_sketches)
-    return None if step is None else (SaveCheckpoint(group.generation.number, step, is_base=True),)
-
-
-def _save_newest(group: Group, observation: GroupObservation, now: float) -> FinalSaveResult:
     """Take the next step toward storing the newest state that the present nodes have.
 
     Returns actions (empty: wait), why it cannot be saved, or None once it is stored.
@@ -131,14 +64,7 @@ def _save_newest(group: Group, observation: GroupObservation, now: float) -> Fin
     earlier_stored_step = group.spec.committed_step if has_inherited(group, observation) else 0
     is_stored = newest is not None and newest.step <= (group.checkpoint_step or earlier_stored_step)
 
-    # Go through three phases, each of which returns None once it is done:
-    # 1. Get the nodes ready.
-    # 2. If a resume did not reproduce the original run, save the step from before that resume.
-    # 3. Save the newest step.
     result: FinalSaveResult = _plan_preparation(group, observation)
-    # During a rollback, ``newest`` is None, but the ranks may still have the step for phase 2.
-    if result is None and (newest is not None or (group.is_rolling_back and not absent)):
-        result = _plan_kept_step_save(group, observation, newest)
     if result is None:
         if newest is None or is_stored:
             result = _conclude_without_write(group, newest, absent)
@@ -241,23 +167,6 @@ def _plan_preparation(
             return (ChangeActiveNodes(group.spec.active_indexes),)
     # Last, remove outdated snapshots that earlier attempts have left.
     return drop_stale_snapshots(group, observation) or None
-
-
-def _plan_kept_step_save(
-    group: Group, observation: GroupObservation, newest: RestoreOrder | None
-) -> FinalSaveResult:
-    """Return the task that saves ``step_to_keep``, if the ranks ended before it was saved.
-
-    That is the step from before a resume that did not reproduce the original run. Returns None if
-    there is no such step, if the final checkpoint covers it, or if not all ranks still have it.
-    """
-    step = group.step_to_keep
-    if step is None or (newest and step >= newest.step) or has_tried_saving(group, step):
-        return None
-    # During a rollback, ``is_in_all_slots`` sees no snapshots, so hide the rollbacks from it. That
-    # is safe, because a rollback that abandons this step also clears ``step_to_keep``.
-    is_held = is_in_all_slots(group.with_protection(rollbacks=()), observation, step)
-    return (SaveCheckpoint(group.generation.number, step),) if is_held else None
 
 
 def _plan_final_save(

@@ -1,13 +1,11 @@
 """PURE: decides which old checkpoints to remove.
 
 Always kept: the newest verified checkpoint and all newer ones, at least two undamaged ones, and
-those in use. Nothing is removed before one is verified. If resumes have differed, the states from
-before the first and the newest of them stay too. So do a few older checkpoints at growing
-distances, and the last good ones before alarms.
+those in use. Nothing is removed before one is verified. A few older checkpoints at growing
+distances stay too, and so do the last good ones before alarms.
 
-An alarm is a sign that the training went wrong, such as NaN. A rollback then abandons the
-checkpoints after the last good step. A resume has differed if it did not reproduce the original
-run.
+An alarm is a sign that the training went wrong, such as NaN or a resume that differs. A rollback
+abandons the checkpoints after the last good step.
 """
 
 from __future__ import annotations
@@ -36,13 +34,12 @@ def plan_pruning(
     group: Group,
     newest: str,
     found: Sequence[CatalogEntry],
-    kept_steps: Collection[int] = (),
     older: int = OLDER[0],
 ) -> tuple[str, ...]:
     """Return the URLs to remove, now that the checkpoint at the URL ``newest`` is verified.
 
-    ``found``: all checkpoints in storage, newest first. ``kept_steps``: the steps from before
-    resumes that differed. ``older``: how many to keep beside the ``keep_last`` newest.
+    ``found``: all checkpoints in storage, newest first. ``older``: how many to keep beside the
+    ``keep_last`` newest.
 
     The result has three kinds: abandoned checkpoints, old ones that nothing needs, and the remains
     of interrupted writes or removals.
@@ -62,9 +59,7 @@ def plan_pruning(
     restored_url = group.restore.url if group.restore is not None and is_restoring else None
     valid = [entry for entry in entries if entry.manifest and entry.url not in damaged]
     ways_back = _find_ways_back(group, valid, older)
-    # ``kept_steps`` was read from storage. Add the step that the running attempt wants to keep.
-    kept_urls = _find_urls_of_kept_steps(entries, {*kept_steps, group.inventory.kept_step})
-    in_use = {restored_url, *ways_back, *kept_urls}
+    in_use = {restored_url, *ways_back}
     removable = select_removable(
         [entry.url for entry in entries if entry.manifest],
         group.spec.checkpoint.keep_last,
@@ -119,23 +114,6 @@ def thin_checkpoints(
         }
         del kept[min(ratio_if_dropped, key=ratio_if_dropped.__getitem__)]
     return kept
-
-
-def _find_urls_of_kept_steps(
-    newest_first: Sequence[CatalogEntry], steps: Collection[int | None]
-) -> list[str]:
-    """Return the URLs of the newest and the oldest checkpoint among ``steps``.
-
-    ``steps`` are those from before resumes that differed. Only the first and the newest such resume
-    keep their checkpoint. Of several checkpoints of one step, the oldest has the state from before
-    the restart.
-    """
-    # Of equal steps, the later entry in the list wins, which is the older checkpoint.
-    url_by_step = {
-        entry.step: entry.url for entry in newest_first if entry.step in steps and entry.manifest
-    }
-    urls = list(url_by_step.values())
-    return urls[:1] + urls[-1:]
 
 
 def select_removable(

@@ -147,7 +147,7 @@ def has_restart_skipped_checkpoint(group: Group) -> bool:
     # Only a restore from storage has a URL.
     if restore is None or restore.url is not None or not isinstance(every_steps, int):
         return False
-    due_step = restore.reached_step // every_steps * every_steps
+    due_step = restore.step // every_steps * every_steps
     # This is the newest checkpoint of this attempt, or else that of the earlier attempts.
     stored_step = group.checkpoint_step or group.spec.committed_step
     asked_generation, _ = group.checkpointing.asked

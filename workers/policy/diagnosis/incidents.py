@@ -126,41 +126,27 @@ def _find_last_step(group: Group) -> int | None:
     if not steps and group.time_account.generation == generation:
         steps = [group.time_account.step]
     # A generation without a step of its own has come as far as the state that it restored.
-    restored_step = group.restore.reached_step if group.restore is not None else 0
+    restored_step = group.restore.step if group.restore is not None else 0
     return max([*steps, restored_step])
 
 
-def with_lost_steps(
-    incident: Incident, step: int | None, source: Source, newest_step: int | None = None
-) -> Incident:
+def with_lost_steps(incident: Incident, step: int | None, source: Source) -> Incident:
     """Return the incident with the step at which training resumed, and the number of lost steps.
 
-    ``step`` is the restored step, or None if it is unknown. ``newest_step`` is set if a newer state
-    was available: the steps up to it are repeated on purpose, to verify the resume, and are not
-    lost.
+    ``step`` is the restored step, or None if it is unknown.
     """
     # The restart of a single rank loses no steps. They belong to the failure that followed it.
     if incident.action == FollowUp.RESTART_RANK:
         return incident
-    incident = replace(
-        incident, resumed_step=step, restored_from=source, lost_steps=None, verification_steps=0
-    )
+    incident = replace(incident, resumed_step=step, restored_from=source, lost_steps=None)
     if step is None or incident.last_step is None:
         return incident
-    newest_step = step if newest_step is None else newest_step
     # The last reports may be older than the last snapshots.
-    last_step = max(incident.last_step, newest_step)
-    return replace(
-        incident,
-        last_step=last_step,
-        lost_steps=last_step - newest_step,
-        verification_steps=newest_step - step,
-    )
+    last_step = max(incident.last_step, step)
+    return replace(incident, last_step=last_step, lost_steps=last_step - step)
 
 
-def resume_outage(
-    incidents: Sequence[Incident], step: int, source: Source, newest_step: int | None
-) -> list[Incident]:
+def resume_outage(incidents: Sequence[Incident], step: int, source: Source) -> list[Incident]:
     """Apply a restore of ``step`` to the open ``incidents``, and return those that it changes.
 
     No ranks have trained between them, so the first one gets the whole loss. For the other
@@ -172,7 +158,7 @@ def resume_outage(
     affected = unresumed or with_step[-1:]
     # With ``last_step`` 0, the later incidents lose no steps.
     outage = affected[:1] + [replace(later, last_step=0) for later in affected[1:]]
-    return [with_lost_steps(incident, step, source, newest_step) for incident in outage]
+    return [with_lost_steps(incident, step, source) for incident in outage]
 
 
 def correct_outage(
@@ -260,12 +246,10 @@ def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
     # ``first_restore`` is where this attempt took over from earlier ones. Until the attempt trains,
     # a newly chosen state replaces it, unless a failure in this attempt has caused the new choice.
     if group.has_never_trained and (group.first_restore is None or group.recovery is None):
-        first_restore = FirstRestore(restore.step, restore.source, restore.newest_step)
+        first_restore = FirstRestore(restore.step, restore.source)
         group = replace(group, first_restore=first_restore)
     outage = _list_open_incidents(group)
-    return _replace_incidents(
-        group, resume_outage(outage, restore.step, restore.source, restore.newest_step)
-    )
+    return _replace_incidents(group, resume_outage(outage, restore.step, restore.source))
 
 
 def needs_last_step(group: Group) -> bool:
@@ -319,31 +303,16 @@ def describe_lost_steps(group: Group, steps: int, differs: bool = False) -> str:
 
 
 def _describe_cost(group: Group, incident: Incident) -> str:
-    """Return the end of a recovery's message: the lost steps, and the verdict on the resume.
-
-    A resume may repeat steps on purpose, to compare them with the original run. Those are named
-    apart from the lost ones, unless the comparison has failed or warnings (``event_log.doubts``)
-    cast doubt on all resumes.
-    """
+    """Return the end of a recovery's message: the lost steps, and the verdict on the resume."""
     if incident.lost_steps is None:
         return ""
-    resumes = group.verification.resumes
+    verification = group.resumes[-1].verification if group.resumes else None
+    differs = verification is Verification.DIFFERS
     at_least = "at least " if incident.at_least else ""
-    verification = resumes[-1].verification if resumes else None
-    # If the resume may be wrong, the steps that were repeated to verify it count too.
-    all_repeated_steps = incident.lost_steps + incident.verification_steps
-    if verification is Verification.DIFFERS:
-        return f", {at_least}{describe_lost_steps(group, all_repeated_steps, differs=True)}"
-    on_purpose = ""
-    if group.event_log.doubts:
-        text = f", {at_least}{describe_lost_steps(group, all_repeated_steps)}"
-    else:
-        text = f", {at_least}{describe_lost_steps(group, incident.lost_steps)}"
-        if incident.verification_steps:
-            on_purpose = f", {incident.verification_steps} repeated on purpose"
-    if not resumes or incident.restored_from is Source.NONE:
+    text = f", {at_least}{describe_lost_steps(group, incident.lost_steps, differs)}"
+    if differs or not group.resumes or incident.restored_from is Source.NONE:
         return text
-    return f"{text}{on_purpose}; verification: {verification or 'none yet'}"
+    return f"{text}; verification: {verification or 'none yet'}"
 
 
 def close_incident(incident: Incident, at: float) -> Incident:

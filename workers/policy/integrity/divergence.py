@@ -96,10 +96,7 @@ def is_nan_in_doubt(group: Group, step: int) -> bool:
 
     A checkpoint of it could then only displace a good one.
     """
-    # No rollback follows if the job only warns. And ``step_to_keep``, the state from before a
-    # resume that did not reproduce the original run, is saved in any case.
-    trains_on_with_nan = group.event_log.nan_generation == group.generation.number
-    if trains_on_with_nan or step == group.step_to_keep:
+    if group.event_log.nan_generation == group.generation.number:  # the job only warns
         return False
     return any(0 < rank.nan_since <= step for rank in group.ranks)
 

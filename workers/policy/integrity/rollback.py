@@ -129,11 +129,6 @@ def abandon_states(group: Group, cause: FailureCause, good_step: int, bad_step: 
         bad_step,
     )
     group = keep_good_checkpoint(group, rollback.good_step)
-    # If a resume did not reproduce the original run, we hold the state from before that resume
-    # until it is saved. ``differing_step`` is its step. Keep holding it only if it is a good step
-    # and the cause is NaN, because that resume may have caused the NaN.
-    if cause is not FailureCause.NON_FINITE or (group.verification.differing_step or 0) > good_step:
-        group = group.with_verification(differing_step=None)
     return group.with_protection(
         rollbacks=(*group.protection.rollbacks, rollback)[-KEPT_ROLLBACKS:]
     )
@@ -172,22 +167,21 @@ def record_rollback_target(group: Group, restore: RestoreOrder, now: float) -> G
     """
     if not group.is_rolling_back:
         return group
-    # ``restore.reached_step`` is the step that the job falls back to.
-    text = f"going back to the checkpoint of step {restore.reached_step}"
-    if restore.reached_step <= _first_step(group):
+    text = f"going back to the checkpoint of step {restore.step}"
+    if restore.step <= _first_step(group):
         text = (
             "the job has written no good checkpoint, so it goes back to its start at step "
             f"{restore.step} and repeats all its steps"
         )
-    group = _amend_newest_rollback(group, good_step=restore.reached_step)
+    group = _amend_newest_rollback(group, good_step=restore.step)
     group = group.with_event(now, EventReason.RESTORING, text)
     # Restart budgets refill when the job passes the highest step of its failures. Clear the steps
     # that are now abandoned, or the repeated steps would not count as progress.
     failures = tuple(
-        replace(failure, step=None) if (failure.step or 0) > restore.reached_step else failure
+        replace(failure, step=None) if (failure.step or 0) > restore.step else failure
         for failure in group.history.failures
     )
-    group = group.with_progress(best_step=restore.reached_step or None)
+    group = group.with_progress(best_step=restore.step or None)
     return group.with_history(failures=failures)
 
 

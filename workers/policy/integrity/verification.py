@@ -1,4 +1,4 @@
-"""PURE: decides which step to repeat to verify a resume, and what the ranks' verdicts add up to.
+"""PURE: decides what the ranks' verdicts on a resume add up to.
 
 A sketch is a rank's summary of the step after a snapshot, its base. A rank that restores that base
 repeats the step, and compares the result with the sketch.
@@ -17,10 +17,10 @@ from keepstep.protocol.verification import SketchHeader, Verification
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import MergedVerdict, RestoreOrder
 from workers.contract.messages import Incident, RankReport, ResumeResult
+from workers.policy.integrity.rollback import keep_good_checkpoint
 from workers.policy.model.group import KEPT_INCIDENTS, CoordinatorState, Group
 from workers.policy.model.observation import AgentEvent, GroupObservation
 
-MAX_REPEAT_SECONDS = 10.0  # for several steps. A single step may take any time
 VERDICT_S = 30.0  # of new steps; a rank that has no verdict by then could not write it
 REMEDY = (
     "Pass the missing state to run.restore: whatever one step leaves for the next, "
@@ -38,7 +38,7 @@ _BEST_FIRST = (
 def is_resume_proven(group: Group, headers: Collection[SketchHeader]) -> bool:
     """Return whether the newest sketches say that a resume of this job and stage has passed."""
     # The sketches that show a difference may be lost with their node.
-    if last_clear_verdict(group) is Verification.DIFFERS:
+    if _last_clear_verdict(group) is Verification.DIFFERS:
         return False
     # Each sketch carries its rank's last verdict, or None. It takes at least one, and all must
     # pass.
@@ -51,35 +51,12 @@ def is_resume_proven(group: Group, headers: Collection[SketchHeader]) -> bool:
     return any(verdicts) and all(verdict.has_passed for verdict in verdicts if verdict)
 
 
-def last_clear_verdict(group: Group) -> Verification | None:
+def _last_clear_verdict(group: Group) -> Verification | None:
     """Return this attempt's newest verdict, apart from UNVERIFIED."""
-    for resume in reversed(group.verification.resumes):
+    for resume in reversed(group.resumes):
         if resume.verification not in (None, Verification.UNVERIFIED):
             return resume.verification
     return None
-
-
-def choose_repeat_base(
-    group: Group, newest_step: int, headers: Collection[SketchHeader]
-) -> int | None:
-    """Return the older step to resume from on purpose, or None to resume from ``newest_step``.
-
-    ``headers`` are the sketches, of any ranks, of the states that can be restored.
-    """
-    if is_resume_proven(group, headers):
-        return None
-    # The step after the newest has a sketch, so the ranks can compare without going back.
-    if any(header.base_step == newest_step for header in headers):
-        return None
-    bases = [header.base_step for header in headers if is_worth_repeating(header, newest_step)]
-    return max(bases, default=None)
-
-
-def is_worth_repeating(header: SketchHeader, newest_step: int) -> bool:
-    """Return whether going back to a sketch's base is cheap, and repeats the sketched step."""
-    steps = newest_step - header.base_step
-    is_cheap = steps == 1 or steps * header.step_seconds <= MAX_REPEAT_SECONDS
-    return header.base_step < header.step <= newest_step and is_cheap
 
 
 def merge_verdicts(verdicts: Collection[MergedVerdict]) -> MergedVerdict | None:
@@ -103,7 +80,7 @@ def find_exemption(group: Group, restore: RestoreOrder) -> str:
     if group.spec.restart.verification == "skip":
         return "The job has `restart.verification: skip`"
     good_steps = [rollback.good_step for rollback in group.protection.rollbacks]
-    if restore.source is Source.STORAGE and restore.reached_step in good_steps:
+    if restore.source is Source.STORAGE and restore.step in good_steps:
         return "A rollback has abandoned the steps after this checkpoint, so they may differ"
     if group.spec.trial:
         return "The job is a trial of a study"
@@ -119,15 +96,12 @@ def begin_resume(group: Group, restore: RestoreOrder) -> Group:
 
     It replaces a resume that failed before it had one. A first start from nothing is no resume.
     """
-    resumes = tuple(
-        resume for resume in group.verification.resumes if resume.verification is not None
-    )
+    resumes = tuple(resume for resume in group.resumes if resume.verification is not None)
     if restore.source is not Source.NONE or group.recovery is not None:
         exemption = find_exemption(group, restore)
-        repeated_steps = restore.reached_step - restore.step
         verification = Verification.UNVERIFIED if exemption else None
-        resumes += (ResumeResult(group.generation.number, verification, exemption, repeated_steps),)
-    return group.with_verification(resumes=resumes[-KEPT_INCIDENTS:])
+        resumes += (ResumeResult(group.generation.number, verification, exemption),)
+    return replace(group, resumes=resumes[-KEPT_INCIDENTS:])
 
 
 def judge_resume(
@@ -140,9 +114,9 @@ def judge_resume(
     It is judged in three cases: the ranks' answers decide it, its generation has ended and
     something awaits the verdict, or the ranks have long trained on without answering.
     """
-    if not group.verification.is_pending:
+    if not _is_pending(group):
         return group
-    generation = group.verification.resumes[-1].generation
+    generation = group.resumes[-1].generation
     node_verdicts = (agent.status.verdict for agent in observation.agents if agent.status)
     merged = merge_verdicts(
         [verdict for verdict in node_verdicts if verdict and verdict.worst.generation == generation]
@@ -166,6 +140,10 @@ def judge_resume(
     return _record_verdict(group, now, merged.worst.verification, _describe_verdict(group, merged))
 
 
+def _is_pending(group: Group) -> bool:
+    return bool(group.resumes) and group.resumes[-1].verification is None
+
+
 def _is_verdict_overdue(group: Group) -> bool:
     """Return whether all ranks have trained on for so long that no verdict will come."""
     if not group.generation.has_progressed or not group.ranks:
@@ -181,14 +159,11 @@ def _is_past_verdict(rank: RankReport) -> bool:
 
 
 def _describe_verdict(group: Group, merged: MergedVerdict) -> str:
-    """Return the detail of the worst verdict, and which or how many ranks it applies to.
-
-    If no rank has compared, it adds the ``obstacle``: why the restart repeated no step on purpose.
-    """
+    """Return the detail of the worst verdict, and which or how many ranks it applies to."""
     detail = merged.worst.detail
     world_size = group.spec.world_size
     if not merged.compared:
-        return ". ".join(filter(None, (detail, group.verification.obstacle)))
+        return detail
     if world_size > 1 and not merged.worst.verification.has_passed:
         return f"{detail} (on rank {merged.rank})"
     if merged.compared < world_size:
@@ -199,35 +174,19 @@ def _describe_verdict(group: Group, merged: MergedVerdict) -> str:
 def _record_verdict(group: Group, now: float, verification: Verification, detail: str) -> Group:
     """Store the verdict on the newest resume, and add an event.
 
-    If the resume differs, the state from before it is kept as a checkpoint.
+    If the resume differs, retention keeps the last checkpoint from before it.
     """
-    *earlier, resume = group.verification.resumes
-    group = group.with_verification(
-        resumes=(*earlier, replace(resume, verification=verification, verification_detail=detail))
+    *earlier, resume = group.resumes
+    group = replace(
+        group,
+        resumes=(*earlier, replace(resume, verification=verification, verification_detail=detail)),
     )
     if verification is not Verification.DIFFERS:
         has_passed = verification.has_passed
         reason = EventReason.RESUME_VERIFIED if has_passed else EventReason.RESUME_UNVERIFIED
         return group.with_event(now, reason, detail, generation=resume.generation)
-    restore = group.restore
-    if restore is not None:
-        # After a restore from storage, the state from before the resume is a checkpoint already.
-        # After a restore from memory, it is the snapshot of ``held_step``, which the agents pin.
-        step_before_resume = (
-            restore.reached_step if restore.source is Source.STORAGE else restore.held_step
-        )
-        if step_before_resume:
-            # Retention keeps the checkpoint of ``kept_step``. Only the first resume that
-            # differs sets that step. Setting ``differing_step`` makes the coordinator write the
-            # pinned snapshot to storage.
-            kept_step = group.inventory.kept_step or step_before_resume
-            group = group.with_stored(kept_step=kept_step)
-            group = group.with_verification(differing_step=restore.held_step)
-            which = "the restart" if kept_step == restore.reached_step else "the first such restart"
-            detail += (
-                f". KeepStep keeps the state from before {which} as the checkpoint of step "
-                f"{kept_step}"
-            )
+    if group.restore is not None:
+        group = keep_good_checkpoint(group, group.restore.step)
     return group.with_event(
         now, EventReason.RESUME_DIFFERS, f"{detail}. {REMEDY}", generation=resume.generation
     )
@@ -243,7 +202,7 @@ def is_needless_jump(group: Group, note: AgentEvent) -> bool:
         return False
     judged_resumes = (
         resume
-        for resume in group.verification.resumes
+        for resume in group.resumes
         if resume.verification not in (None, Verification.UNVERIFIED)
     )
     return any(note.generation == resume.generation - 1 for resume in judged_resumes)
@@ -251,11 +210,11 @@ def is_needless_jump(group: Group, note: AgentEvent) -> bool:
 
 def complete_incidents(group: Group) -> Group:
     """Copy the newest resume's verdict into the incidents that it has closed."""
-    if not group.verification.resumes or group.verification.is_pending:
+    if not group.resumes or _is_pending(group):
         return group
     if not any(map(_lacks_verdict, group.history.incidents)):
         return group
-    resume = group.verification.resumes[-1]
+    resume = group.resumes[-1]
 
     def add_verdict(incident: Incident) -> Incident:
         if not _lacks_verdict(incident):

@@ -56,7 +56,6 @@ class SaveCheckpoint:
     last: bool = False
     absent: frozenset[int] = frozenset()
     repairs: tuple[ShareRepair, ...] = ()
-    is_base: bool = False  # see ``keepstep.snapshot.formats.checkpoint_format``
 
 
 @dataclass(frozen=True)
@@ -136,7 +135,6 @@ class CheckpointVerified:
     damage: str | None
     seconds: float
     found: tuple[CatalogEntry, ...] = ()
-    kept_steps: frozenset[int] = frozenset()  # ``CheckpointInventory.kept_step`` of all attempts
 
 
 @dataclass(frozen=True)
@@ -183,7 +181,6 @@ class CheckpointState:
     last_unusable: tuple[int, ...] = ()
     last_tries: int = 0  # failed writes of the final checkpoint
     full_at: tuple[float, ...] = ()  # the last two times at which storage was full
-    base_generation: int = -1  # the newest one that has tried to write a base checkpoint
 
     def without_failed_final_save(self) -> CheckpointState:
         """Forget a final checkpoint that has failed, because the job trains on."""

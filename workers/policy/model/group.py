@@ -21,6 +21,7 @@ from workers.contract.messages import (
     NodePlace,
     Outcome,
     RankReport,
+    ResumeResult,
 )
 from workers.contract.protection import LaterStage, ProtectionState
 from workers.policy.model.actions import CoordinatorAction
@@ -36,7 +37,6 @@ from workers.policy.model.group_state import (
     StepProgress,
     StorageWait,
     TimeAccount,
-    VerificationState,
 )
 from workers.policy.model.membership import GroupMembership
 from workers.policy.model.replica_state import ReplicaState
@@ -102,7 +102,7 @@ class Group:
     preparing: str = ""  # what an active node does before it can get ready
     replicas: ReplicaState = field(default_factory=ReplicaState)
     protection: ProtectionState = field(default_factory=ProtectionState)
-    verification: VerificationState = field(default_factory=VerificationState)
+    resumes: tuple[ResumeResult, ...] = ()  # oldest first
 
     def enter_stage(self, stage: CoordinatorState, now: float) -> Group:
         """Return the group in a new stage, whose time limits count from ``now``."""
@@ -165,24 +165,6 @@ class Group:
 
     def with_protection(self, **changes: Any) -> Group:
         return replace(self, protection=replace(self.protection, **changes))
-
-    def with_verification(self, **changes: Any) -> Group:
-        return replace(self, verification=replace(self.verification, **changes))
-
-    @property
-    def step_to_keep(self) -> int | None:
-        """The step that must still be saved because a resume did not reproduce the original run.
-
-        It is the step from before that resume. None if no resume has differed, or if the step
-        already has an undamaged checkpoint.
-        """
-        step = self.verification.differing_step
-        if step is None:
-            return None
-        for checkpoint in self.inventory.checkpoints:
-            if checkpoint.step == step and checkpoint.url not in self.inventory.damaged_urls:
-                return None
-        return step
 
     @property
     def later_stage(self) -> LaterStage | None:
@@ -251,18 +233,12 @@ class Group:
 
     @property
     def checkpoint_step(self) -> int | None:
-        """The step of the newest usable checkpoint that this attempt knows as its own, or None.
+        """The step of the newest usable checkpoint that this attempt has committed, or None.
 
-        The attempt has either committed that checkpoint, or bypassed it: it has begun at a slightly
-        earlier step, to verify the resume. A checkpoint is not usable if it is damaged, or if a
-        rollback has abandoned it.
+        A checkpoint is not usable if it is damaged, or if a rollback has abandoned it.
         """
         unusable_urls = self.inventory.damaged_urls | self.inventory.excluded_urls
-        stored: list[CheckpointRecord | CatalogEntry | None] = [
-            *self.inventory.checkpoints,
-            self.inventory.bypassed,
-        ]
-        valid = (entry for entry in stored if entry and entry.url not in unusable_urls)
+        valid = (entry for entry in self.inventory.checkpoints if entry.url not in unusable_urls)
         return max((entry.step for entry in valid if not self.has_abandoned(entry)), default=None)
 
     @property

@@ -13,7 +13,6 @@ from workers.contract.messages import (
     GroupEvent,
     Incident,
     Outcome,
-    ResumeResult,
 )
 from workers.contract.timesheet import Bucket
 from workers.policy.model.actions import RestartRank
@@ -104,23 +103,6 @@ class TimeAccount:
 
 
 @dataclass(frozen=True)
-class VerificationState:
-    """What an attempt knows about the correctness of its resumes.
-
-    See ``workers.policy.integrity.verification`` and ``workers.policy.integrity.step_replay``.
-    """
-
-    resumes: tuple[ResumeResult, ...] = ()
-    obstacle: str = ""  # why the newest resume repeats no step on purpose
-    differing_step: int | None = None  # the held step, after a resume has differed
-
-    @property
-    def is_pending(self) -> bool:
-        """Whether the newest resume waits for its verdict."""
-        return bool(self.resumes) and self.resumes[-1].verification is None
-
-
-@dataclass(frozen=True)
 class Generation:
     """One start of all ranks. Each launch begins with a new one, which resets these fields."""
 
@@ -166,11 +148,7 @@ class CheckpointInventory:
     checkpoints: tuple[CheckpointRecord, ...] = ()  # committed by this attempt, oldest first
     checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
     excluded: tuple[CatalogEntry, ...] = ()  # damaged checkpoints that this attempt ignores
-    # The newest checkpoint, if this attempt has begun with its base instead.
-    bypassed: CatalogEntry | None = None
     pruned: tuple[str, ...] = ()  # urls that retention removed
-    # The step from before a resume that differed. Retention keeps its checkpoint.
-    kept_step: int | None = None
 
     @property
     def damaged_urls(self) -> frozenset[str]:

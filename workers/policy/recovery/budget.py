@@ -15,7 +15,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Literal, NamedTuple, Protocol
 
@@ -23,21 +23,18 @@ from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.report import RankPhase
 from keepstep.reasons import Reason
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import Failure, FailureClass, Outcome
+from workers.contract.messages import Failure, FailureClass, Outcome, RankReport
 from workers.contract.protection import StartKind
 from workers.policy.diagnosis.verdict import FailureVerdict, is_secondary_failure
-from workers.policy.integrity.second_try import (
-    CRASHES,
-    ERRORS,
-    choose_pause,
-    is_crash,
-    request_rerun,
-)
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group
 
 OUT_OF_MEMORY_BUDGET = 3
 DISK_FULL_BUDGET = 3
+ERRORS = (FailureCause.EXCEPTION, FailureCause.EXIT_CODE)
+CRASHES = (*ERRORS, FailureCause.SIGNAL, FailureCause.HANG)  # a node or the script may cause these
+PAUSE_SHARE = 0.02  # of the time that the job has trained since its last error
+LONGEST_PAUSE_S = 180.0
 # At least this many crashes or hangs without a new step, if they differ in rank or place.
 CRASH_BUDGET = 20
 KEPT_FAILURES = 100  # of each budget, beyond those that it may still count
@@ -175,9 +172,7 @@ def charge_failure(
 def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[Failure, int]:
     """Return the failure's record, and the seconds that a second try should wait.
 
-    If the script's code may have caused the failure, the record gets a ``rerun_step``. A restart
-    must run the code after that step again, instead of skipping it. Only an error of the script
-    gets a wait, in case a short outage has caused it.
+    Only an error of the script gets a wait, in case a short outage has caused it.
     """
     failure = Failure(
         now,
@@ -189,24 +184,28 @@ def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[
         is_excused=verdict.from_outside or _may_be_outage(group, verdict),
     )
     blamed = group.report_of(verdict.rank)
-    # A hang has the class INFRASTRUCTURE if a process was stopped from outside. Running the
-    # script's code again would not test that.
-    is_sigstop = verdict.cause == FailureCause.HANG and verdict.kind == FailureClass.INFRASTRUCTURE
-    if is_crash(failure) and not is_sigstop:
-        return request_rerun(group, failure, blamed), 0
     is_error = verdict.kind == FailureClass.USER and verdict.cause in ERRORS
-    lacks_capacity = (
-        verdict.kind in (FailureClass.OUT_OF_MEMORY, FailureClass.DISK_FULL) and not verdict.drill
-    )
-    # An error, or a lack of memory or disk, needs a rerun too. A rank that only serves others has
-    # no step to repeat.
-    if not (is_error or lacks_capacity) or blamed is None or blamed.serves:
+    if not is_error or blamed is None or blamed.serves:
         return failure, 0
-    # Use the rank's own step, because other ranks may be ahead. A rank that has "stepped down"
-    # trains without snapshots and reports no steps, so fall back to the job's step for it.
-    step = blamed.step or (group.progress.reached_step if blamed.has_stepped_down else None)
-    pause_s = choose_pause(group, blamed, now) if is_error else 0
-    return replace(failure, rerun_step=step), pause_s
+    return failure, _choose_pause(group, blamed, now)
+
+
+def _choose_pause(group: Group, blamed: RankReport, now: float) -> int:
+    """Return a small share of the seconds that the job has trained since its start or last error.
+
+    ``group`` does not have the new failure yet.
+    """
+    step = group.progress.reached_step or 0
+    own_steps = step - (group.spec.origin.step if group.spec.origin else 0)
+    # ``started_at`` covers only this attempt, but the steps also cover earlier ones.
+    trained_s = max(now - (group.started_at or now), own_steps * (blamed.step_seconds or 0.0))
+    # Errors at this same step may belong to the same outage, so they do not count.
+    error_ages_s = [
+        now - failure.at
+        for failure in group.history.failures
+        if failure.kind == FailureClass.USER and (not step or failure.step != step)
+    ]
+    return int(min(LONGEST_PAUSE_S, PAUSE_SHARE * min([trained_s, *error_ages_s])))
 
 
 def count_spent(

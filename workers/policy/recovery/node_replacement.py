@@ -29,7 +29,6 @@ from workers.policy.checkpoints.checkpointing import decide_checkpointing, has_r
 from workers.policy.checkpoints.schedule import choose_future_step, find_common_pin
 from workers.policy.diagnosis.incidents import amend_incident, new_incident, put_incident
 from workers.policy.diagnosis.verdict import FailureVerdict
-from workers.policy.integrity.step_replay import is_pinned_only_to_verify
 from workers.policy.membership.active_nodes import (
     ActiveNodes,
     choose_active_nodes,
@@ -448,10 +447,8 @@ def begin_move(
         if chosen is None or has_running_task(observation) or any(rank.ended_at for rank in ranks):
             return group, ()
         # A job that shrinks gives nodes away before it knows that it can train without them, so it
-        # writes a checkpoint first. That must wait while the ranks hold a step to verify a resume.
+        # writes a checkpoint first.
         is_shrinking = 0 < len(chosen) < len(group.spec.nodes)
-        if is_shrinking and _can_pause(ranks) and is_pinned_only_to_verify(group, observation):
-            return group, ()
         step = choose_future_step(ranks) if _can_pause(ranks) else None
         how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
         text = f"{_explain_move(group)}, so {how}"

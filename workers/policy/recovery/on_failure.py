@@ -13,11 +13,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
-from workers.contract.messages import FailureClass, FollowUp, Outcome, RankReport
+from workers.contract.messages import FailureClass, FollowUp, Outcome
 from workers.policy.diagnosis.gpu_faults import EXCERPT_CHARS
 from workers.policy.diagnosis.incidents import amend_incident, new_incident, put_incident
 from workers.policy.diagnosis.verdict import OUR_BUG, FailureVerdict
-from workers.policy.integrity.second_try import revoke_skip
 from workers.policy.membership.lost_nodes import describe_broken_link, find_lost_nodes
 from workers.policy.model.actions import StopRanks
 from workers.policy.model.causes import FailureCause
@@ -25,7 +24,7 @@ from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupD
 from workers.policy.model.group_phase import DISPLAY_BY_STAGE
 from workers.policy.model.group_state import RecoveryProgress
 from workers.policy.model.observation import AgentObservation, GroupObservation, list_lost_agents
-from workers.policy.recovery.budget import FINAL_REASONS, charge_failure, shorten_signature
+from workers.policy.recovery.budget import FINAL_REASONS, charge_failure
 from workers.policy.shutdown import STOP_LIMIT_S, end_after_failure, lose_group
 
 LAUNCH_S = 180.0  # generous, because a busy machine forks slowly
@@ -262,14 +261,6 @@ def _describe_activity(group: Group) -> str:
 def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> GroupDecision:
     """Record an incident, then restart the ranks, or end the attempt if a budget is spent."""
     blamed = group.report_of(verdict.rank)
-    is_script_error = verdict.kind is FailureClass.USER and not verdict.drill
-    if is_script_error and blamed and _may_follow_from_repeat(group, blamed, verdict):
-        # The script may have failed only because we made it repeat steps to verify a resume. So
-        # restart from the newest state, free of charge. That may skip the code that failed, such as
-        # an evaluation after the step. The error may be real, for example from a half-written file,
-        # so ``revoke_skip`` makes sure that skipping the code causes a warning.
-        group = revoke_skip(group, blamed.step or 0)
-        return abandon_repeat(group, now, verdict.evidence)
     # Charge the restart budget. A refusal says why the ranks must not restart in this attempt. If
     # its outcome is LOST, another attempt follows. Otherwise the job stops.
     group, refusal = charge_failure(group, now, verdict)
@@ -295,40 +286,6 @@ def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> GroupDe
         recovery=RecoveryProgress(incident, now),
     )
     return GroupDecision(group, (StopRanks(group.generation.number),), "Failure", now + REPEAT_S)
-
-
-def _may_follow_from_repeat(group: Group, rank: RankReport, verdict: FailureVerdict) -> bool:
-    """Return whether a rank may have failed in code that ran again only to verify a resume.
-
-    To verify, the ranks restore an older state and repeat the steps up to ``newest_step``. A
-    failure before that step is in repeated code. A failure at that step is in the code after its
-    ``run.step``, and we blame the repetition only if the error is not a known one.
-    """
-    newest_step = group.restore.newest_step if group.restore else None
-    if newest_step is None:
-        return False
-    failures = group.history.failures
-    # The known errors are the last one, and those whose code is meant to run again.
-    reruns = [failure for failure in failures if failure.rerun_step is not None]
-    known_signatures = {failure.signature for failure in (*failures[-1:], *reruns)}
-    is_new_error = shorten_signature(verdict.signature) not in known_signatures
-    return (rank.step or 0) < newest_step or (rank.step == newest_step and is_new_error)
-
-
-def abandon_repeat(group: Group, now: float, problem: str) -> GroupDecision:
-    """Give up repeating steps to verify a resume, and restart from the newest state.
-
-    It costs no budget, because the job has not asked for the repetition.
-    """
-    text = (
-        "the restart that was to repeat a step for verification failed, "
-        f"so the ranks restart from the newest state: {problem}"
-    )
-    group = group.with_event(now, EventReason.RESTORING, text)
-    group = group.stop_training(CoordinatorState.STOPPING, now)
-    return GroupDecision(
-        group, (StopRanks(group.generation.number),), "RepeatAbandoned", now + REPEAT_S
-    )
 
 
 def handle_unready_nodes(

@@ -4,8 +4,8 @@ The newest valid state is used. An older one is used only if the newer ones are 
 out of reach, and an event says so.
 
 The catalog is the list of checkpoints in storage, newest first. It is None until it has been read.
-To stage a checkpoint is to copy it into shared memory. To verify a resume, the ranks may restore an
-older step, a base, and repeat the steps up to the order's ``newest_step``. Inherited snapshots are
+To stage a checkpoint is to copy it into shared memory.
+Inherited snapshots are
 those that an earlier attempt has left.
 """
 
@@ -21,7 +21,7 @@ from workers.policy.diagnosis.incidents import count_lost_steps, describe_lost_s
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.integrity.replicas import note_uncompared
 from workers.policy.integrity.rollback import drop_abandoned, record_rollback_target
-from workers.policy.integrity.step_replay import is_doubtful_repeat, plan_repeat
+from workers.policy.integrity.step_replay import choose_state, warn_of_skipped_code
 from workers.policy.integrity.verification import begin_resume, complete_incidents, judge_resume
 from workers.policy.model.actions import (
     ChangeActiveNodes,
@@ -80,12 +80,8 @@ def decide_locating(group: Group, observation: GroupObservation, now: float) -> 
     # Skip storage if memory has the newest state. With inherited snapshots we cannot know that,
     # because the earlier attempt may have stored a newer one.
     knows_storage = not has_inherited(group, observation)
-    if knows_storage and newest_in_memory is not None:
-        is_current = newest_in_memory.step >= (group.checkpoint_step or 0)
-        # Prefer the checkpoint if these snapshots come from steps that were repeated to verify a
-        # resume, and have not passed that check.
-        if is_current and not is_doubtful_repeat(group, newest_in_memory.step):
-            return _launch_from(group, observation, now, newest_in_memory)
+    if knows_storage and newest_in_memory and newest_in_memory.step >= (group.checkpoint_step or 0):
+        return _launch_from(group, observation, now, newest_in_memory)
     # Reading the catalog may also show that we must not use the folder, or that the job has ended.
     if observation.folder_refusal is not None:
         return close_group(
@@ -138,7 +134,7 @@ def _restore_from_storage(
         entry for entry in drop_abandoned(group, catalog) if entry.url not in excluded_urls
     ]
     undamaged = [entry for entry in candidates if not _is_damaged(entry)]
-    if newest is not None and not any(_beats_memory(group, entry, newest) for entry in undamaged):
+    if newest is not None and not any(entry.step > newest.step for entry in undamaged):
         return _launch_from(group, observation, now, newest)
     if undamaged:
         chosen = undamaged[0]
@@ -149,7 +145,8 @@ def _restore_from_storage(
             return _handle_rejection(
                 group, observation, now, chosen, ReadCatalog(group.stage_since)
             )
-        return _choose_checkpoint(group, chosen).enter_stage(CoordinatorState.STAGING, now)
+        group = replace(group, restore=_build_restore_order(group, chosen))
+        return group.enter_stage(CoordinatorState.STAGING, now)
     damaged_entries = [*group.inventory.excluded, *candidates]
     if damaged_entries:
         listed = "; ".join(f"step {entry.step}: {entry.problem}" for entry in damaged_entries[:10])
@@ -162,16 +159,6 @@ def _restore_from_storage(
 
 def _is_damaged(entry: CatalogEntry) -> bool:
     return entry.problem is not None and entry.problem.why is RestoreRejection.DAMAGED
-
-
-def _beats_memory(group: Group, entry: CatalogEntry, in_memory: RestoreOrder) -> bool:
-    """Return whether a checkpoint is better than the state in memory.
-
-    At the same step it is only if the snapshots come from a repeat that has not passed its check.
-    """
-    if entry.step == in_memory.step:
-        return is_doubtful_repeat(group, entry.step)
-    return entry.step > in_memory.step
 
 
 def _start_from_zero(
@@ -201,21 +188,6 @@ def _start_from_zero(
         )
         group = group.with_event(now, EventReason.RESTORING, text)
     return _launch_from(group, observation, now, RestoreOrder(Source.NONE, step=0))
-
-
-def _choose_checkpoint(group: Group, entry: CatalogEntry) -> Group:
-    """Set the checkpoint to restore: ``entry``, or its base to verify the resume.
-
-    A base holds a slightly earlier step, from which the ranks repeat and compare. It gets only one
-    try, at the start of an attempt with the same number of ranks.
-    """
-    # ``bypassed`` is the checkpoint whose base this attempt has tried already.
-    is_first_try = group.has_never_trained and group.inventory.bypassed is None
-    if entry.base is None or not is_first_try or entry.world_size != group.spec.world_size:
-        return replace(group, restore=_build_restore_order(group, entry))
-    group = group.with_stored(bypassed=entry)
-    order = RestoreOrder(Source.STORAGE, entry.base.step, entry.base.url, newest_step=entry.step)
-    return replace(group, restore=order)
 
 
 def _build_restore_order(group: Group, entry: CatalogEntry) -> RestoreOrder:
@@ -292,18 +264,7 @@ def decide_staging(group: Group, observation: GroupObservation, now: float) -> T
     problem = min(problems, key=lambda answer: most_certain_first.index(answer.why), default=None)
     is_late = now - group.stage_since > group.spec.timeouts.start_s
     all_answered = len(problem_by_node) == len(observation.agents)
-    # ``newest_step`` is set if we stage a base, which only serves to verify the resume. If that
-    # fails, go back to LOCATING, which does not choose a base a second time.
-    if restore.newest_step is not None:
-        # After a problem, wait for all answers: a copy in progress would take memory.
-        if is_late or (problem is not None and all_answered):
-            text = (
-                f"no step is repeated to verify this resume, because step {restore.step} cannot "
-                f"be read: {problem or 'timeout'}"
-            )
-            group = group.with_event(now, EventReason.RESTORING, text)
-            return group.enter_stage(CoordinatorState.LOCATING, now)
-    elif problem is not None:
+    if problem is not None:
         entry = CatalogEntry(url, restore.step, problem)
         if problem.why is not RestoreRejection.DAMAGED:
             return _handle_rejection(group, observation, now, entry, StageCheckpoint(url))
@@ -321,11 +282,13 @@ def _launch_from(
 ) -> Group:
     """Begin the next generation from the chosen state, and record what that means for the job.
 
-    ``plan_repeat`` may exchange the state for an older one, to verify the resume.
+    ``choose_state`` may exchange the state for an older one, to verify the resume.
     """
     # First finish the verification of the previous resume, and copy the verdict to its incidents.
     group = complete_incidents(judge_resume(group, observation, now, is_over=True))
-    group, restore = plan_repeat(group, observation, restore, now)
+    if restore.source in (Source.MEMORY, Source.PEER):
+        restore = choose_state(group, observation, restore)
+    group = warn_of_skipped_code(group, restore, now)
     # Record the consequences: why newer snapshots are not used, where a rollback ends, the lost
     # steps, and whether the ranks' copies of the model get mixed without a comparison.
     group = report_lost_state(group, observation, now, restore)
@@ -361,12 +324,9 @@ def _describe_resume(
     if is_planned and (group.generation.move is not None or group.unfetchable_steps):
         return _describe_move(group, restore)
     if recovery is None and restore.source == Source.STORAGE:
-        text = f"resuming from the checkpoint of step {restore.reached_step}"
-        if restore.newest_step:
-            text += f", by way of step {restore.step} to verify the resume"
-        return text
+        return f"resuming from the checkpoint of step {restore.step}"
     if restore.source in (Source.MEMORY, Source.PEER) and has_inherited(group, observation):
-        return f"resuming from step {restore.reached_step}, which the nodes have kept in memory"
+        return f"resuming from step {restore.step}, which the nodes have kept in memory"
     return None
 
 
@@ -374,9 +334,9 @@ def _describe_move(group: Group, restore: RestoreOrder) -> str:
     """Return where training continues after a planned move, and how many steps that costs."""
     if group.progress.best_step is None:
         return "the script starts again, and continues from whatever it saved itself"
-    lost_steps = max(0, group.progress.best_step - restore.reached_step)
+    lost_steps = max(0, group.progress.best_step - restore.step)
     return (
-        f"training continues after step {restore.reached_step}, "
+        f"training continues after step {restore.step}, "
         f"from {name_source(restore.source)}; {describe_lost_steps(group, lost_steps)}"
     )
 

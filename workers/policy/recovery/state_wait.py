@@ -25,7 +25,6 @@ from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupD
 from workers.policy.model.observation import GroupObservation
 from workers.policy.recovery.on_failure import (
     LAUNCH_S,
-    abandon_repeat,
     handle_failure,
     launch_timeout_verdict,
 )
@@ -68,9 +67,6 @@ def _handle_failed_fetch(
     group: Group, restore: RestoreOrder, problem: str, now: float
 ) -> Transition:
     """Give up on a step that the nodes cannot complete from memory, and try the next best way."""
-    # This older step was chosen only to verify the resume, so restart from the newest one.
-    if restore.newest_step is not None:
-        return abandon_repeat(group, now, problem)
     text = (
         f"step {restore.step} cannot be restored from the nodes' memory, "
         f"so the ranks restart from the next best state: {problem}"

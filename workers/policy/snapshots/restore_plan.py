@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field, replace
 from itertools import cycle
 
@@ -48,10 +48,15 @@ NAMED_RANGES = 8  # of ranks, in a message
 def find_state_in_memory(
     group: Group, observation: GroupObservation, unusable: tuple[int, ...] = ()
 ) -> RestoreOrder | None:
-    """Return the newest state that the nodes' memory can restore, except ``unusable`` steps.
+    """Return the newest state that the nodes' memory can restore, except ``unusable`` steps."""
+    states = list_states_in_memory(group, observation)
+    return next((state for state in states if state.step not in unusable), None)
 
-    Its source is MEMORY if each rank has its whole snapshot, and PEER if parts must be fetched.
-    Returns None if no step is complete.
+
+def list_states_in_memory(group: Group, observation: GroupObservation) -> Iterator[RestoreOrder]:
+    """Yield the states that the nodes' memory can restore, newest first.
+
+    The source is MEMORY if each rank has its whole snapshot, and PEER if parts must be fetched.
     """
     locations = _locate_parts(group, observation)
     current_size = group.spec.world_size
@@ -61,8 +66,6 @@ def find_state_in_memory(
         return step, world_size == current_size
 
     for step, world_size in sorted(locations, key=preference, reverse=True):
-        if step in unusable:
-            continue
         parts = locations[step, world_size]
         has_fetch_failed = step in group.unfetchable_steps
         # Each rank has its whole snapshot. But if fetching this step has failed before, it is
@@ -70,56 +73,16 @@ def find_state_in_memory(
         if len(parts.complete_ranks) == current_size and not (
             parts.has_unverified and has_fetch_failed
         ):
-            return RestoreOrder(Source.MEMORY, step, pending=parts.has_unverified)
+            yield RestoreOrder(Source.MEMORY, step, pending=parts.has_unverified)
         # Other nodes or parity can supply the rest. The order has a ``world_size`` only after a
         # resize.
-        if not has_fetch_failed and not _find_missing_ranks(group, parts, world_size):
-            return RestoreOrder(
+        elif not has_fetch_failed and not _find_missing_ranks(group, parts, world_size):
+            yield RestoreOrder(
                 Source.PEER,
                 step,
                 world_size=None if world_size == current_size else world_size,
                 pending=True,
             )
-    return None
-
-
-def find_older_states(
-    group: Group, observation: GroupObservation, newest: RestoreOrder
-) -> dict[int, RestoreOrder]:
-    """Return the older states that fit into the ranks' slots beside ``newest``, by step.
-
-    To verify a resume, the ranks may go back to such a state and repeat steps. Each rank must have
-    both the older and the newest state in its slots, or no snapshot at all. Otherwise fetching one
-    state could overwrite the other.
-    """
-    locations = _locate_parts(group, observation)
-    current_size = group.spec.world_size
-    ranks_with_snapshots = {
-        snapshot.rank
-        for agent in observation.agents
-        if agent.status
-        for snapshot in agent.status.own_snapshots
-    }
-    # After a failed fetch, don't try for an older state.
-    if (
-        group.unfetchable_steps
-        or locations[newest.step, current_size].complete_ranks != ranks_with_snapshots
-    ):
-        return {}
-    return {
-        step: replace(newest, step=step, pending=newest.pending or parts.has_unverified)
-        for (step, world_size), parts in locations.items()
-        if world_size == current_size
-        and step < newest.step
-        and parts.complete_ranks == ranks_with_snapshots
-        and not _find_missing_ranks(group, parts, current_size)
-    }
-
-
-def is_in_all_slots(group: Group, observation: GroupObservation, step: int) -> bool:
-    """Return whether every rank has its whole snapshot of ``step`` on its own node."""
-    parts = _locate_parts(group, observation)[step, group.spec.world_size]
-    return len(parts.complete_ranks) == group.spec.world_size
 
 
 def plan_fetches(group: Group, observation: GroupObservation) -> dict[int, tuple[FetchPlan, ...]]:
@@ -127,9 +90,7 @@ def plan_fetches(group: Group, observation: GroupObservation) -> dict[int, tuple
 
     Leaves out the nodes that are done.
 
-    There are three cases: after a resize, the nodes share out the old ranks. Otherwise each node
-    completes its own ranks. If these go back to an older step to verify the resume, it completes
-    both steps.
+    After a resize, the nodes share out the old ranks. Otherwise each node completes its own ranks.
     """
     restore = group.restore
     spec = group.spec
@@ -161,15 +122,7 @@ def plan_fetches(group: Group, observation: GroupObservation) -> dict[int, tuple
         first_rank = spec.positions[node] * per_node
         ranks = range(first_rank, min(first_rank + per_node, world_size))
         plans_by_node[node] = tuple(plan_rank(rank) for rank in ranks)
-    if restore.newest_step is None:
-        return plans_by_node
-    # The ranks restore an older step on purpose. Their nodes also need the newest, and first.
-    newest_parts = locations[restore.newest_step, world_size]
-    plan_newest = _make_fetch_planner(group, observation, newest_parts, world_size)
-    return {
-        node: (*(replace(plan_newest(plan.rank), is_newest=True) for plan in older), *older)
-        for node, older in plans_by_node.items()
-    }
+    return plans_by_node
 
 
 def plan_repairs(group: Group, observation: GroupObservation, step: int) -> tuple[ShareRepair, ...]:

@@ -298,7 +298,7 @@ class RayGroups:
         """Ask a coordinator to end its ranks. Does nothing if it does not answer.
 
         ``grace_s``: seconds from SIGTERM to SIGKILL. ``save``: then write the newest state to
-        storage. ``will_resume``: also save what verifies the later resume.
+        storage. ``will_resume``: wait for that storage if it is away.
         """
 
         def ask() -> None:

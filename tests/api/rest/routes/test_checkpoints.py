@@ -6,7 +6,6 @@ import io
 import json
 import socket
 import tarfile
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
@@ -21,9 +20,7 @@ from typer.testing import CliRunner
 
 from keepstep.cli.commands.checkpoints import _describe_condition as condition
 from keepstep.cli.main import app
-from keepstep.snapshot.formats.checkpoint_format import folder_name
 from orchestrator.adapters.storage.checkpoints import READERS
-from orchestrator.core.actions import JobUpdate
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, Running
 from tests.api.server_state import job as job  # a fixture
@@ -181,17 +178,3 @@ def test_a_missing_folder_means_that_storage_is_unavailable(ask: Ask, server: Ru
     answer = ask("POST", "/10/verify")
     assert (answer.status_code, answer.json()["code"]) == (503, "unavailable")
     assert len(listed(ask)) == 2
-
-
-def test_a_cancel_removes_only_the_base_checkpoint(server: Running, job: tuple[str, list[CheckpointRecord]]) -> None:
-    job_id, records = job
-    store = server.control.store
-    store.save_update(JobUpdate(replace(store.job(job_id), attempt=1), None), server.control.leadership.require())
-    base = Path(records[0].url).with_name(folder_name(19, 1, 0, is_base=True))
-    base.mkdir()
-    server.http.post(f"/api/v1/jobs/{job_id}/cancel").raise_for_status()
-    deadline = time.monotonic() + 30
-    while base.exists():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
-    assert all(Path(record.url).exists() for record in records)

@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 
 from keepstep.protocol.verification import read_sketches
-from keepstep.snapshot.formats.slots import iter_headers, pin_snapshots, unpin_snapshots
+from keepstep.snapshot.formats import slots
+from keepstep.snapshot.formats.slots import iter_headers, unpin_snapshots
 from keepstep.verification.selection import select_from_state
 from tests.keepstep.local_runs import assert_verified, note_texts, plain_run, read_verifications
 
@@ -48,54 +49,26 @@ def test_sketches_remember_an_unclear_comparison(shm: Path) -> None:
     assert read_sketches(shm, 0)[11].header.last_verification == "unverified"
 
 
-def test_a_stop_waits_for_the_last_repeated_step(shm: Path) -> None:
-    train(shm, 0, 8, KEEPSTEP_SNAPSHOT_EVERY="4")
-    run = plain_run(shm, KEEPSTEP_RESTORE=json.dumps({"step": 4, "source": "memory", "newest_step": 8}), KEEPSTEP_GENERATION="1")
-    run.restore(state={"weights": np.ones((40, 40))})
-    while not run.should_stop:
-        run._session.stop.requested = True
-        run.step()
-    assert run.steps == 8
-
-
-@pytest.mark.parametrize("is_released", [True, False])
-def test_a_stop_waits_for_the_held_slot_or_warns(shm: Path, monkeypatch: pytest.MonkeyPatch, is_released: bool) -> None:
-    train(shm, 0, 9)
-    pin_snapshots(shm, [0], 9)
-    run = plain_run(shm, KEEPSTEP_RESTORE=json.dumps({"step": 9, "source": "memory"}), KEEPSTEP_VERIFIES="False")
-    run.restore(state={"weights": np.ones((40, 40))})
-    run._session.snapshots.writer.slot_limit = 2
-    for _ in range(3):
-        run.step()
-    if is_released:
-        threading.Timer(0.1, unpin_snapshots, (shm, [0], 9)).start()
-    else:
-        monkeypatch.setattr("keepstep.snapshot.writing.writer.HELD_WAIT_S", 0.0)
-    run._session.stop.requested = run._session.stop.is_seen_by_script = True
-    run._session.finish()
-    assert max(header.step for *_, header in iter_headers(shm, [0])) == (12 if is_released else 10)
-    assert ("Step 12 is not saved" in note_texts(shm, "SnapshotsDegraded")) != is_released
-
-
 @pytest.mark.parametrize(
-    ("slots", "pinned", "released", "expected"),
+    ("slot_limit", "pinned", "released", "expected"),
     [(3, (8, 9), 8, [9, 10, 12]), (3, (8, 9), None, [8, 9, 12]), (2, (8,), None, [8, 12]), (2, (8, 9), None, [9, 12])],
 )
 def test_the_final_state_gets_a_slot_whatever_is_pinned(
-    shm: Path, monkeypatch: pytest.MonkeyPatch, slots: int, pinned: tuple[int, ...], released: int | None, expected: list[int]
+    shm: Path, monkeypatch: pytest.MonkeyPatch, slot_limit: int, pinned: tuple[int, ...], released: int | None, expected: list[int]
 ) -> None:
     train(shm, 0, 9)
-    for step in pinned:
-        pin_snapshots(shm, [0], step)
+    for *_, path, header in iter_headers(shm, [0]):
+        if header.step in pinned:
+            slots._write_word(path, slots.AT_PINNED, 1)
     run = plain_run(shm, KEEPSTEP_RESTORE=json.dumps({"step": 9, "source": "memory"}), KEEPSTEP_VERIFIES="False")
     run.restore(state={"weights": np.ones((40, 40))})
-    run._session.snapshots.writer.slot_limit = slots
+    run._session.snapshots.writer.slot_limit = slot_limit
     for _ in range(3):
         run.step()
     if released:
         threading.Timer(0.1, unpin_snapshots, (shm, [0], released)).start()
     else:
-        monkeypatch.setattr("keepstep.snapshot.writing.writer.HELD_WAIT_S", 0.0)
+        monkeypatch.setattr("keepstep.snapshot.writing.writer.SLOT_WAIT_S", 0.0)
     run._session.finish()
     assert sorted(header.step for *_, header in iter_headers(shm, [0]) if header.complete) == expected
     assert "is not saved" not in note_texts(shm, "SnapshotsDegraded")

@@ -9,7 +9,6 @@ import pytest
 
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.verification import DELIVERED_SLOT, SketchFile, SketchHeader, read_sketch, write_sketch
-from keepstep.snapshot.formats.checkpoint_format import folder_name
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_staged
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
@@ -25,7 +24,6 @@ from workers.checkpoint.catalog import (
 )
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.sketches import deliver_sketches, store_sketches
-from workers.checkpoint.verification_files import remove_bases
 from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.coordinator.checkpoint_listing import read_catalog
 from workers.storage.folders import open_folder
@@ -66,21 +64,14 @@ def test_a_checkpoint_round_trips(shm: Path, s3_url: str) -> None:
         save(shm, s3_url, writer, 30)
 
 
-def test_a_base_checkpoint_carries_sketches_and_leaves_nothing(shm: Path, s3_url: str) -> None:
-    writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0)
-    for step, is_base in ((19, True), (20, False)):
-        writer.write(step, {"w": np.arange(3) + step}, {}, pin=False)
-        commit_checkpoint(
-            s3_url, "job-x", 1, 0, step, 1, [write_share(shm, s3_url, step, 1, 0, 0, 1, [0], is_base=is_base)], 1.0, 2.0, is_base
-        )
-    base = f"{s3_url}/checkpoints/{folder_name(19, 1, 0, is_base=True)}"
+def test_a_checkpoint_carries_sketches_until_it_is_removed(shm: Path, s3_url: str) -> None:
+    url = save(shm, s3_url, SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0), 19)
     sketch = SketchFile(SketchHeader(19, 20, 0, 1, 1.0, None), b"values")
     write_sketch(shm, 0, 0, sketch)
-    store_sketches(shm, base, 19, [0], 0)
-    (newest,), _ = read_catalog(spec(1, storage_url=s3_url, attempt=2), 0)
-    deliver_sketches(newest.base.url, shm, [0])
-    assert (newest.step, read_sketch(shm, 0, DELIVERED_SLOT)) == (20, sketch)
-    remove_bases(s3_url, 2, 1)
+    store_sketches(shm, url, 19, [0], 0)
+    deliver_sketches(url, shm, [0])
+    assert read_sketch(shm, 0, DELIVERED_SLOT) == sketch
+    remove_checkpoint(url)
     with pytest.raises(FileNotFoundError):
-        store_sketches(shm, base, 19, [0], 0)
-    assert not open_folder(base).exists()
+        store_sketches(shm, url, 19, [0], 0)
+    assert not open_folder(url).exists()

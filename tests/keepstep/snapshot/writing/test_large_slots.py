@@ -115,7 +115,7 @@ def test_the_final_state_replaces_a_step_whose_round_never_ends(rank: Rank, monk
     rank.train_to(3, safe=True)
     assert rank.train_to(14, safe=False) == [3, 4, 10]
     monkeypatch.setattr("keepstep.snapshot.writing.writer.ROUND_WAIT_S", 0.0)
-    monkeypatch.setattr("keepstep.snapshot.writing.writer.HELD_WAIT_S", 0.0)
+    monkeypatch.setattr("keepstep.snapshot.writing.writer.SLOT_WAIT_S", 0.0)
     rank.run._session.finish()
     assert rank.steps() == [3, 10, 14]
 

@@ -98,7 +98,6 @@ def incident(job: Job, generation: int = 3, **fields: Any) -> Incident:
         lost_steps=1,
         verification=Verification.CLOSE,
         verification_detail="Step 7 is equal within rounding",
-        verification_steps=2,
         at_least=True,
         restored_from=Source.MEMORY,
         phases_ms={"detect": 10.5, "stop": 0.1},

@@ -164,9 +164,9 @@ def test_a_lost_attempt_gets_the_verdict_of_the_next_one() -> None:
     training.report(GroupPhase.ENDED, best_step=40, outcome=Outcome.LOST)
     training.job, training.attempt = replace(training.job, attempt=2), attempt(number=2)
     for verdict in (None, Verification.DIFFERS):
-        resumes = (ResumeResult(3, verdict, "why", 1),)
+        resumes = (ResumeResult(3, verdict, "why"),)
         (closed,) = training.report(attempt=2, resumed_step=37, started_at=NOW + 9, resumes=resumes).incidents
-        assert (closed.verification, closed.verification_detail, closed.lost_steps, closed.verification_steps) == (verdict, "why", 2, 1)
+        assert (closed.verification, closed.verification_detail, closed.lost_steps) == (verdict, "why", 3)
 
 
 def test_a_verdict_that_cannot_come_is_unverified() -> None:

@@ -52,7 +52,7 @@ async def train_and_get_lost(spec: GroupSpec, patch: pytest.MonkeyPatch, step: i
     assert clean_up_group(spec.key, keep_snapshots=True) == []
     assert lost.restore is not None
     assert lost.history.incidents == lost.inventory.checkpoints == ()
-    return lost.restore.source, lost.restore.reached_step
+    return lost.restore.source, lost.restore.step
 
 
 @pytest.mark.slow

@@ -17,7 +17,6 @@ from tests.workers.make import (
     committed,
     ended,
     found,
-    held,
     idle,
     look,
     rank,
@@ -163,15 +162,3 @@ def test_nan_without_a_rollback_gets_one_event(report: RankReport) -> None:
 def test_nan_in_a_checkpoint_without_reports_of_ranks(stage: CoordinatorState, earlier: Any, abandons: bool) -> None:
     after = handle_divergence(change_group(TRAINS.enter_stage(stage, NOW), ranks=(), checkpoints=(*earlier, RUINED)), idle(), NOW)
     assert (isinstance(after, Group) and after.checkpoint_step == 20) == abandons
-
-
-@pytest.mark.parametrize(
-    ("cause", "good_step"), [(FailureCause.NON_FINITE, 37), (FailureCause.NON_FINITE, 29), (FailureCause.REPLICAS_DIFFER, 37)]
-)
-def test_a_suspend_saves_the_good_state_from_before_a_wrong_resume(cause: FailureCause, good_step: int) -> None:
-    before = abandon_states(
-        TRAINS.enter_stage(CoordinatorState.SAVING, NOW).with_verification(differing_step=30), cause, good_step, good_step + 1
-    )
-    seen = look(*(status(node, own_snapshots=(held(node, 30), held(node, 40))) for node in (0, 1)), end_request=replace(END, save=True))
-    saved = [action.step for action in decide_group(before, seen, NOW).actions if isinstance(action, SaveCheckpoint)]
-    assert saved == ([30] if (cause, good_step) == (FailureCause.NON_FINITE, 37) else [])

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.peer_address import PeerAddress
-from keepstep.protocol.report import RankPhase, Source
+from keepstep.protocol.report import RankPhase
 from keepstep.reasons import COPIES_BLOCK, EventReason
 from tests.workers.make import (
     GENERATION,
@@ -29,14 +29,14 @@ from tests.workers.make import (
     spec,
     status,
 )
-from workers.contract.agent_messages import BrokenLink, RestoreOrder, SnapshotCopy
-from workers.contract.messages import Grant, NodePlace, RankReport, ResumeResult
+from workers.contract.agent_messages import BrokenLink, SnapshotCopy
+from workers.contract.messages import Grant, NodePlace, RankReport
 from workers.policy.membership.active_nodes import SHORT_SHUN_S, SHUN_S, build_node_report, choose_active_nodes, update_membership
 from workers.policy.membership.lost_nodes import find_lost_nodes
 from workers.policy.model.actions import PauseRanks, ReleaseNode
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
 from workers.policy.model.group import CoordinatorState, Group
-from workers.policy.model.group_state import EndRequest, PlannedMove, VerificationState
+from workers.policy.model.group_state import EndRequest, PlannedMove
 from workers.policy.model.membership import SpareNode
 from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.restart import decide_group
@@ -195,7 +195,6 @@ def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
 
 
 SHRINK = PlannedMove(NOW - 5, 40, save=True)
-HOLDS_39 = RestoreOrder(Source.MEMORY, 38, newest_step=39, held_step=39)
 
 
 def shrinking(**changes: Any) -> Group:
@@ -219,16 +218,6 @@ def test_a_shrink_does_not_wait_for_the_pins_of_ranks_that_died_while_paused() -
     before = replace(before, checkpointing=replace(before.checkpointing, restores=False, tried=committed(40).url))
     dead = pinning(40, ended, code=-9, phase=RankPhase.PAUSED)
     assert decide_group(before, dead, NOW).group.stage is not CoordinatorState.TRAINING
-
-
-def test_a_shrink_waits_for_the_verdict_on_a_resume_before_it_pauses_the_ranks() -> None:
-    """Until then, the ranks cannot pin the step of its checkpoint. And paused ranks give no verdict."""
-    before = shrinking(restore=HOLDS_39, verification=VerificationState((ResumeResult(GENERATION, None),)))
-    assert decide_group(before, pinning(39), NOW).group.generation.move is None
-    cannot_pause = pinning(39, restored_at=None)  # these get SIGTERM, and pin nothing more
-    assert decide_group(before, cannot_pause, NOW).group.generation.move == PlannedMove(NOW, None, save=True)
-    released = look(status(0, rank(0)), status(1, rank(1)))
-    assert decide_group(before, released, NOW).group.generation.move == PlannedMove(NOW, 42, save=True)
 
 
 def test_a_crash_on_a_sick_node_names_the_fault_once_the_node_is_replaced() -> None:

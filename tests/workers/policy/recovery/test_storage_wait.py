@@ -148,7 +148,7 @@ def test_pauses_grow_to_a_minute() -> None:
     [
         pytest.param(30, {}, True, id="step 30 is missing"),
         pytest.param(30, {"restore": STORAGE_30}, False, id="it was restored"),
-        pytest.param(30, {"bypassed": committed(30)}, False, id="it is stored"),
+        pytest.param(30, {"checkpoints": (committed(30),)}, False, id="it is stored"),
         pytest.param(30, {"checkpointing": CheckpointState(asked=(GENERATION, 39))}, False, id="once for each restart"),
         pytest.param(21, {}, False, id="the next one comes as soon"),
         pytest.param(100, {}, False, id="none was due"),
