@@ -266,8 +266,7 @@ def end_cluster(
     Take the lease, stop the jobs and mark them as taken down, end the cluster's processes, and
     release the lease. Return whether there was a cluster, and the jobs that still ran in it.
 
-    ``save``: let jobs save their newest state first, and keep the snapshots that storage may lack.
-    ``say`` gets a sentence before each long wait.
+    ``save``: let jobs save their newest state first. ``say`` gets a sentence before each long wait.
     """
     from orchestrator.adapters.db.repositories.leases import SqlLeases
     from orchestrator.adapters.db.store import SqlStore
@@ -284,9 +283,7 @@ def end_cluster(
     )
     # A lost cluster may have left processes and a record. ``stop_cluster`` removes those, and
     # returns False if there was no cluster at all.
-    if not is_running and not embedded_cluster.stop_cluster(
-        settings.state_dir, keep_snapshots=save
-    ):
+    if not is_running and not embedded_cluster.stop_cluster(settings.state_dir):
         return False, []
     lease = None
     jobs = list[Job]()
@@ -312,11 +309,7 @@ def end_cluster(
                 type(error).__name__,
                 error,
             )
-        if save:
-            # This also copies unsaved snapshots from shared memory into the state folder.
-            embedded_cluster.stop_and_park(settings.state_dir, _find_unsaved_jobs(engine), say)
-        else:
-            embedded_cluster.stop_cluster(settings.state_dir)
+        embedded_cluster.stop_cluster(settings.state_dir)
         if lease is not None:
             # If the release fails, the lease keeps naming this state folder's cluster. A server
             # with the same state folder can still take over.
@@ -327,21 +320,6 @@ def end_cluster(
                     _wait_for_remote_ranks(SqlStore(engine), say)
                 leases.release(lease.fence, cluster_gone=True)
     return True, jobs
-
-
-def _find_unsaved_jobs(engine: Engine) -> set[str] | None:
-    """Return the ids of the jobs whose snapshots may be newer than their checkpoints.
-
-    Return None if the database does not say.
-    """
-    from orchestrator.adapters.db.store import SqlStore
-
-    try:
-        jobs, _ = SqlStore(engine).open_jobs()
-        # ``site`` records the nodes on which a job has left snapshots.
-        return {job.id for job in jobs if job.turn.site}
-    except Exception:  # the cluster must end in any case
-        return None
 
 
 def _wait_for_remote_ranks(store: SqlStore, say: Callable[[str], None]) -> None:

@@ -89,12 +89,10 @@ class GroupBackend(Protocol):
         """
         ...
 
-    def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
+    def remove(self, job_id: str, attempt: int, fence: int) -> bool:
         """Remove the group's actors, placement group and shared memory.
 
         Return False if something is left; then call it again.
-
-        ``keep_snapshots``: its shared memory stays for the next attempt.
         """
         ...
 

@@ -117,7 +117,7 @@ def _move_storage(settings: ServerSettings, installation: str, say: Callable[[st
     if embedded_cluster.find_cluster(settings.state_dir) is not None:
         save_and_end_cluster(settings, "must restart to change its storage", say)
     # Even if we found no cluster, ranks of a lost one may still write to the old storage.
-    embedded_cluster.stop_cluster(settings.state_dir, keep_snapshots=True)
+    embedded_cluster.stop_cluster(settings.state_dir)
     say(f"copying the files of your jobs to {url} ...")
     markers = open_folder(url).child(MARKERS_FOLDER)
     try:

@@ -73,7 +73,7 @@ class Cluster:
     def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
         self.remove(job_id, attempt, fence)
 
-    def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
+    def remove(self, job_id: str, attempt: int, fence: int) -> bool:
         self._groups.pop((job_id, attempt), None)
         return True
 

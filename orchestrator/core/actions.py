@@ -56,7 +56,6 @@ class RemoveGroup:
 
     job_id: str
     attempt: int
-    keep_snapshots: bool = False  # for the next attempt
 
 
 ReconcilerAction = CreateGroup | ReviseGroup | GrantNodes | EndGroup | RemoveGroup

@@ -20,7 +20,6 @@ from orchestrator.core.ledger.booking import book_time
 from orchestrator.core.lifecycle import broken_jobs, chains, inactive_jobs, transitions
 from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.lifecycle.inactive_jobs import is_waiting_for_nodes
-from orchestrator.core.lifecycle.kept_snapshots import keep_needed_snapshots, update_snapshot_site
 from orchestrator.core.lifecycle.pauses import watch_pause
 from orchestrator.core.lifecycle.preemptibility import has_overstayed
 from orchestrator.core.model.claims import EvictionKind
@@ -82,14 +81,12 @@ def plan_jobs(
             # Let the next plan skip the job if this one has left it unchanged.
             if job.id not in resting.steady and job.id not in orphaned and job.id not in broken:
                 resting.add(job, updates[job.id], cluster, now)
-    orphan_owners = {job.id: job for job in awake if job.id in orphaned}
     deadlines = (update.job.look_again_at for update in updates.values())
     return ReconcilePlan(
         updates=tuple(updates[job.id] for job in decided_jobs),
         look_again_at=min((at for at in deadlines if at is not None), default=None),
         stray_removals=tuple(
-            keep_needed_snapshots(RemoveGroup(job_id, number), orphan_owners.get(job_id))
-            for job_id, number in sorted(cluster.orphaned_groups)
+            RemoveGroup(job_id, number) for job_id, number in sorted(cluster.orphaned_groups)
         ),
         broken=broken,
         demand=queue_decision.demand,
@@ -130,8 +127,7 @@ def _decide_each(
                 # saves and ends by itself. The server ends it only if it has been unable to save
                 # for too long.
                 must_leave = key in victims and has_overstayed(job, now)
-                update = _decide_one_job(job, cluster, now, layout, must_leave)
-                updates[job.id] = update_snapshot_site(update, cluster.nodes, now)
+                updates[job.id] = _decide_one_job(job, cluster, now, layout, must_leave)
         if job.id in broken and job.desired is DesiredJobState.CANCEL:
             # A report may be the cause. Then the next pass ignores it, and the job can still save.
             view = cluster.groups.get(key)

@@ -135,8 +135,8 @@ class ActionExecutor:
                 self._groups.grant(spec, grant, fence)
             case EndGroup(job_id, attempt, grace_s, save, will_resume):
                 self._groups.end(job_id, attempt, grace_s, save, fence, will_resume)
-            case RemoveGroup(job_id, attempt, keep_snapshots):
-                if not self._groups.remove(job_id, attempt, fence, keep_snapshots):
+            case RemoveGroup(job_id, attempt):
+                if not self._groups.remove(job_id, attempt, fence):
                     return False
                 self._settle_job(job_id)
         return True

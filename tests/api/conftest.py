@@ -55,7 +55,7 @@ class NoCluster:
     def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
         raise Unavailable("ray: no response")
 
-    def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
+    def remove(self, job_id: str, attempt: int, fence: int) -> bool:
         raise Unavailable("ray: no response")
 
     def stacks(self, job_id: str, attempt: int) -> dict[int, str]:

@@ -128,10 +128,12 @@ def test_a_submitters_sharded_job_survives_all_faults(kubernetes: Kubernetes, tm
         assert steal_secrets(release, "vision") == steal_secrets(release, "default") == []
         assert_head_sees_only_rays_token(release)
 
-        job = sharded(release, nodes=2, shard_mb=1, project="vision", secrets={"KEY": "needs the same key after the upgrade"})
+        secrets = {"KEY": "needs the same key after the upgrade"}
+        checkpoint = {"snapshot_every_steps": 1, "every_steps": 20}
+        job = sharded(release, nodes=2, shard_mb=1, project="vision", secrets=secrets, checkpoint=checkpoint)
         survive(release, job, evict_worker, most_lost=0)
         survive(release, job, kill_worker, most_lost=1)
-        survive(release, job, kill_head, most_lost=1)
+        survive(release, job, kill_head, most_lost=40)  # it goes back to its checkpoint
         survive(release, job, kill_database_and_server, most_lost=0, restarts=False)
         survive(release, job, roll_out_setting, most_lost=0)
         survive(release, job, upgrade, most_lost=0)

@@ -6,7 +6,7 @@ Ranks step together; one that ended or hangs holds up the others, and those that
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import zip_longest
 
 from keepstep.protocol.peer_address import PeerAddress
@@ -20,7 +20,6 @@ from workers.contract.agent_messages import (
     BrokenLink,
     FetchPlan,
     FetchStatus,
-    GenerationId,
     HeldParity,
     KernelWait,
     LocalStateSource,
@@ -32,7 +31,6 @@ from workers.contract.agent_messages import (
     RestoreOrder,
     SnapshotCopy,
     SnapshotHolder,
-    SnapshotLineage,
     StorageStatus,
 )
 from workers.contract.group_spec import GroupSpec
@@ -138,8 +136,7 @@ class SimAgent:
     copies: set[SnapshotCopy] = field(default_factory=set)
     parity_group: tuple[ParityMember, ...] = ()
     parity: HeldParity | None = None
-    lineage: SnapshotLineage | None = None
-    authors: dict[int, GenerationId] = field(default_factory=dict)  # for the checkers: who has computed each step here
+    authors: dict[int, int] = field(default_factory=dict)  # for the checkers: the generation that has computed each step here
     gathered: int | None = None
     wiped: bool = False  # its memory was harmed since the last launch, perhaps after the coordinator chose a state
     fetching: FetchStatus | None = None
@@ -186,32 +183,15 @@ class SimAgent:
         """Its machine went away, or its shared memory was lost for good."""
         self.snapshot = self.pinned = self.gathered = self.parity = self.sketch = None
         self.copies, self.older, self.wiped = set(), set(), True
-        self.lineage, self.authors = None, {}
+        self.authors = {}
 
     def release(self) -> None:
         if self.answers or self.lost_at is not None:
             self.released, self.ranks = True, []
 
-    def inherit(self, old: SimAgent) -> None:
-        old.ranks = []
-        old._empty_inbox()
-        old.regroup(replace(self.spec, nodes=tuple(replace(p, index=old.index if p.index == self.index else -1) for p in self.spec.nodes)))
-        for name in ("snapshot", "older", "sketch", "damaged", "large", "copies", "parity", "lineage", "authors"):
-            setattr(self, name, getattr(old, name))
-
-    def drop_snapshots(self, stale: GenerationId, successor: SnapshotLineage | None) -> None:
-        if self.has_processes or self.lineage is None or self.lineage.generation != stale:
-            return
-        self.lineage, last = successor, successor.restored if successor else 0
-        self.older = {step for step in self.steps if step <= last}
-        self.snapshot = max(self.older, default=None)
-        self.copies = {copy for copy in self.copies if copy.step <= last}
-        self.parity = self.parity if self.parity and self.parity.step <= last else None
-        self.authors = {step: author for step, author in self.authors.items() if step <= last}
-
     def take_snapshot(self, step: int) -> None:
         self.snapshot, self.older = step, {step - 1, self.pinned or 0} - {0}
-        self.authors[step] = self.spec.attempt, self.generation
+        self.authors[step] = self.generation
         self.sketch = SketchHeader(step - 1, step, self.generation, self.spec.world_size, 0.5, self.last_verification)
 
     def replica_at(self, step: int) -> int:
@@ -288,7 +268,6 @@ class SimAgent:
         restore = self.restore
         assert restore is not None
         restored = restore.step if restore.source in (Source.MEMORY, Source.PEER) else 0
-        self.lineage = SnapshotLineage((self.spec.attempt, self.generation), self.lineage and self.lineage.generation, restored)
         self.authors = {step: author for step, author in self.authors.items() if step <= restored}
         self.snapshot = restore.step if restore.source in (Source.MEMORY, Source.PEER) and restore.world_size is None else None
         self.older, self.pinned = {step for step in self.older if step < (self.snapshot or 0)}, None
@@ -364,7 +343,6 @@ class SimAgent:
             fenced_generation=self.fenced,
             copies=tuple(self.copies) if lists_memory else (),
             parity=(self.parity,) if self.parity and lists_memory else (),
-            lineage=self.lineage,
             active_nodes_hash=self.spec.active_nodes_hash if stopped else None,
             peer_address=self.inbox,
             broken_links=self._broken(now),
@@ -378,10 +356,10 @@ class SimAgent:
         )
 
     def _sample(self, step: int) -> ReplicaDigest:
-        return ReplicaDigest(self.authors[step][1], step, self.replica_at(step) if self.drifts else 0)
+        return ReplicaDigest(self.authors[step], step, self.replica_at(step) if self.drifts else 0)
 
     def _holding(self, rank: int, step: int) -> StoredSnapshot:
-        generation = self.authors[step][1] if step in self.authors else self.generation
+        generation = self.authors.get(step, self.generation)
         return StoredSnapshot(rank, step, generation, 0, False, self.large or not self.damaged, True, verified=not self.large)
 
     def _report(self, rank: SimRank) -> RankReport:
@@ -435,6 +413,13 @@ def _rebuilds(fetch: FetchPlan, step: int, agents: Mapping[int, SimAgent]) -> bo
         return any(len(r) == len(rebuild.holders) and r[stripe] == fetch.rank and set(r) <= {fetch.rank, None, *there} for r in covers)
 
     return any(all(gives(own, stripe) for stripe in range(len(own.holders))) for own in fetch.own if isinstance(own, RebuildPlan))
+
+
+def is_one_history(lineup: Sequence[SimAgent], restore: RestoreOrder) -> bool:
+    """Whether one generation has computed all snapshots of the step to restore."""
+    step = restore.reached_step
+    holding = (agent for agent in lineup if step in agent.steps or any(copy.step == step for copy in agent.copies))
+    return restore.source not in (Source.MEMORY, Source.PEER) or len({agent.authors.get(step) for agent in holding} - {None}) <= 1
 
 
 def lacks_old_ranks(lineup: Sequence[SimAgent]) -> bool:

@@ -10,7 +10,7 @@ from orchestrator.core.scheduling.demand import ClusterDemand
 from orchestrator.errors import LeaseLost, Unavailable
 from tests.simulation.clock import Crash, Dice, SimClock
 from tests.simulation.group import SimGroup
-from tests.simulation.kept import KeptMemory
+from tests.simulation.leftovers import LeftoverMemory
 from tests.simulation.storage import Storage
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant, GroupPhase, NodePlace, StaleServer
@@ -29,7 +29,7 @@ class SimCluster:
         self.groups: dict[Key, SimGroup] = {}
         self.flaws: dict[str | int, str] = {}  # see ``SimGroup``
         self.made: dict[Key, list[SimGroup]] = {}  # including removed groups
-        self.kept = KeptMemory()
+        self.leftovers = LeftoverMemory()
         self.down: set[str] = set()  # lost nodes
         self.unplugged: dict[str, float] = {}  # nodes without network that Ray has not lost yet: since when
         self.draining: set[str] = set()
@@ -67,8 +67,6 @@ class SimCluster:
             group = self.groups[key]
             if not group.placed and self._fits(group):
                 group.place(group.spec.nodes, now)
-                for agent in group.agents:
-                    self.kept.hand_over(agent)
             for node in self.node_ids:
                 if until := group.node_is(node, node in self.down, node in self.unplugged, now):
                     self.cut_off[key, node] = until
@@ -101,9 +99,11 @@ class SimCluster:
         del self.shutdowns[node]
         self.down.discard(node)
 
-    def vanish(self, key: Key, keep_snapshots: bool = True) -> None:
-        """Ray loses coordinator and placement group; the ranks die with them."""
-        self._remove(key, keep_snapshots)
+    def vanish(self, key: Key) -> None:
+        """Ray loses coordinator and placement group; the ranks die with them, and their shared memory stays."""
+        if (group := self.groups.pop(key, None)) is not None:
+            self.leftovers.leave(group.everyone.values())
+        self.on_call.discard(key)
 
     # ports
 
@@ -146,7 +146,7 @@ class SimCluster:
 
     def existing(self) -> set[Key]:
         self._answer()
-        return set(self.groups) | self.kept.search(self.clock.now())
+        return set(self.groups) | self.leftovers.search(self.clock.now())
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         self.secrets[spec.key] = dict(secrets.values)
@@ -203,13 +203,13 @@ class SimCluster:
 
         self._call(effect)
 
-    def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
+    def remove(self, job_id: str, attempt: int, fence: int) -> bool:
         if self.dice.fault(0.25):
             return False  # an agent still holds on
         group = self.groups.get((job_id, attempt))
         if group is not None and any(agent.living and agent.unplugged_since for agent in group.reserved):
             raise Unavailable("a node did not end the group's processes")
-        self._call(lambda _late: self._remove((job_id, attempt), keep_snapshots))
+        self._call(lambda _late: self._remove((job_id, attempt)))
         return (job_id, attempt) not in self.groups
 
     def left_of(self, job_id: str) -> list[Key]:
@@ -217,11 +217,9 @@ class SimCluster:
         runs = {key for (key, node), until in self.cut_off.items() if until > self.clock.now() and node in self.down}
         return sorted(key for key in runs | (self.on_call & self.groups.keys()) if key[0] == job_id)
 
-    def _remove(self, key: Key, keep_snapshots: bool) -> None:
-        if (group := self.groups.pop(key, None)) is not None:
-            self.kept.leave(group.everyone.values())
-        self.kept.sweep(key, keep_snapshots, self.down, self.clock.now())
-        self.on_call.discard(key)
+    def _remove(self, key: Key) -> None:
+        self.vanish(key)
+        self.leftovers.sweep(key, self.down, self.clock.now())
 
     def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
         raise ValueError("simulated ranks have no processes")

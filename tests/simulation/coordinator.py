@@ -227,8 +227,6 @@ class SimCoordinator:
                 agent.reads.setdefault(url, now)
             case orders.UnstageCheckpoints():
                 agent.reads.clear()
-            case orders.DropSnapshots(stale, successor):
-                agent.drop_snapshots(stale, successor)
             case orders.AllowRestore(generation) if agent.generation == generation > agent.fenced and agent.fetching:
                 self._group.allow_restore(agent)
             case tasks.SeparateReplicas(generation) if agent.generation == generation and agent.ranks:

@@ -41,8 +41,8 @@ from tests.simulation.checks import CheckedStore, Violation, check_labels, check
 from tests.simulation.clock import Crash, Dice, JumpyClock, SimClock, at_once
 from tests.simulation.cluster import SimCluster
 from tests.simulation.group import CHECKPOINT_EVERY, SLOW_FENCE_S
-from tests.simulation.kept import SEARCH_INTERVAL_S
 from tests.simulation.leases import DicedLeases
+from tests.simulation.leftovers import SEARCH_INTERVAL_S
 from tests.simulation.monitors import SimMonitors
 from tests.simulation.storage import SLOWEST_S
 
@@ -374,7 +374,7 @@ class Run:
             case "agent":
                 group.agent_dies(now, back_in=random.choice([0.5, 5, 100]))
             case "vanish":
-                cluster.vanish(key, keep_snapshots=random.random() < 0.7)
+                cluster.vanish(key)
             case "silent":
                 group.silent_until = now + random.choice([1, 8, 120])
             case "coordinator":
@@ -415,7 +415,7 @@ class Run:
                 for key in sorted(self.cluster.groups):
                     self.cluster.vanish(key)
             case "power":  # and the storage is mounted late
-                self.cluster.vanish(group.key, keep_snapshots=False)
+                self.cluster.vanish(group.key)
                 storage.away_until = now + 40
 
     def _change(self, job_id: str) -> None:
@@ -522,11 +522,11 @@ class Run:
 
     def _search_for_orphans(self) -> None:
         self.clock.at += SEARCH_INTERVAL_S
-        for _ in range(10 * bool(self.cluster.kept.folders)):
+        for _ in range(10 * bool(self.cluster.leftovers.folders)):
             self.clock.at += 2
             self.turn()
-        if self.cluster.kept.folders:
-            raise Violation(f"no snapshot outlives its job: {[agent.spec.key for agent in self.cluster.kept.folders]}")
+        if self.cluster.leftovers.folders:
+            raise Violation(f"no snapshot outlives its job: {[agent.spec.key for agent in self.cluster.leftovers.folders]}")
 
     def unfinished(self) -> list[Job]:
         jobs: list[Job] = self.store.open_jobs()[0]

@@ -7,10 +7,9 @@ from collections.abc import Callable, Collection
 
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.verification import Verification
-from tests.simulation.agents import BUG, CUDA, GLOO, LEADERLESS_S, LEAK, NCCL, SimAgent, SimRank, lacks_old_ranks
+from tests.simulation.agents import BUG, CUDA, GLOO, LEADERLESS_S, LEAK, NCCL, SimAgent, SimRank, is_one_history, lacks_old_ranks
 from tests.simulation.clock import Dice
 from tests.simulation.coordinator import SimCoordinator
-from tests.simulation.kept import is_one_history
 from tests.simulation.storage import AWAY, Storage
 from workers.contract.agent_messages import FetchStatus, RestoreOrder
 from workers.contract.group_spec import GroupSpec

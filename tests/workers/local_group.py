@@ -147,7 +147,7 @@ class Group:
         self.placed.clear()
         self.actors[index].died = True
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("workers.agent.parts.remove_folders", lambda key, keep_snapshots: None)
+            patch.setattr("workers.agent.parts.remove_folders", lambda key: None)
             await self.actors[index].close_agent()
         for task in agent._tasks:
             task.cancel()

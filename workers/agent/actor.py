@@ -61,7 +61,6 @@ from workers.contract.secrets import Secrets
 from workers.evidence.stacks import describe_ranks
 from workers.policy.model.actions import (
     AllowRestore,
-    DropSnapshots,
     PauseRanks,
     RestartRank,
     StageCheckpoint,
@@ -204,11 +203,6 @@ class Agent:
     @_handles(AdoptActiveNodes)
     async def regroup(self, order: AdoptActiveNodes) -> AgentStatus:
         await self._generations.adopt_active_nodes(order)
-        return self.status()
-
-    @_handles(DropSnapshots)
-    async def drop_snapshots(self, order: DropSnapshots) -> AgentStatus:
-        await self._generations.drop_stale_snapshots(order)
         return self.status()
 
     @_handles(TerminateRanks)
@@ -393,7 +387,7 @@ class Agent:
     @_handles(CloseAgent)
     async def close(self, order: CloseAgent) -> list[int]:
         """End the job's processes on this node. Return the pids that did not end."""
-        return await self.parts.close(order.keep_snapshots)
+        return await self.parts.close()
 
     async def leave(self) -> None:
         """Exit after ``close``. The caller sees the actor die."""

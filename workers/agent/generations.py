@@ -29,7 +29,7 @@ from workers.contract.orders import (
     PrepareFiles,
 )
 from workers.logs.retention import RetentionSchedule, remove_old_logs
-from workers.policy.model.actions import DropSnapshots, RestartRank
+from workers.policy.model.actions import RestartRank
 from workers.preparation.working_dir import find_missing_files
 from workers.system.background import BackgroundTasks, run_in_thread
 
@@ -156,23 +156,6 @@ class GenerationController:
             self._snapshots.reset_for_new_ranks()
             await self._snapshots.take_survey(self._ranks.generation)
             context.notify_change()
-
-    async def drop_stale_snapshots(self, order: DropSnapshots) -> None:
-        """Remove the snapshots of the generation ``order.stale`` that its successor has undone.
-
-        These are the steps after the one that the successor restored. The node's *lineage* says
-        which generation its snapshots belong to, so only nodes with the stale lineage act.
-        """
-        inheritance = self._snapshots.inheritance
-        async with self._lock:
-            is_stale = inheritance.lineage and inheritance.lineage.generation == order.stale
-            if not is_stale or self._has_processes:
-                return
-            await asyncio.to_thread(inheritance.drop, self._context.training_ranks, order.successor)
-            await self._snapshots.take_survey(self._ranks.generation)
-            # Record the new lineage last: a status must not show it with the old list of snapshots.
-            inheritance.record(order.successor)
-            self._context.notify_change()
 
     # launch
 

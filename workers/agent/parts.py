@@ -22,12 +22,10 @@ from workers.agent.ranks.job_environment import JobEnvironment
 from workers.agent.ranks.launcher_client import LauncherClient
 from workers.agent.ranks.processes import LOG_FLUSH_S, RankProcesses, open_ranks
 from workers.agent.ranks.profiling import ProfileCollector
-from workers.agent.state.inheritance import SnapshotInheritance
 from workers.agent.state.node_snapshots import NodeSnapshots
 from workers.agent.state.redundancy import RedundancyManager
 from workers.agent.state.restore_tester import RestoreTester
 from workers.checkpoint.catalog import clear_staged
-from workers.contract.agent_messages import SnapshotLineage
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
@@ -77,7 +75,7 @@ class AgentParts:
     network: PeerNetwork
     peer_server: PeerServer
 
-    async def close(self, keep_snapshots: bool) -> list[int]:
+    async def close(self) -> list[int]:
         """Close all parts, and return the pids that did not end. It is safe to repeat.
 
         First we end all processes and work, and remove the node's folders. Then each ``settle``
@@ -103,7 +101,7 @@ class AgentParts:
         survivors = self.launcher.survivors
         # Remove the folders before we wait for storage: this process may be killed at any moment.
         node_key = f"{self.context.spec.key}.{self.context.index}"
-        await asyncio.to_thread(remove_folders, node_key, keep_snapshots)
+        await asyncio.to_thread(remove_folders, node_key)
         await asyncio.to_thread(self.ranks.settle)
         await self.files.settle(LOG_FLUSH_S)
         await asyncio.to_thread(self.recorder.settle)
@@ -144,10 +142,6 @@ def open_parts(
 
     # End the processes of an earlier agent, and take over its state.
     end_group(f"{spec.key}.{place.index}")
-    inheritance = SnapshotInheritance(context.shm, place.name)
-    # Only an active node inherits the snapshots of a lost attempt.
-    may_inherit = place.index in spec.positions and not isolation.problem
-    inherited = inheritance.take_over(spec) if may_inherit else None
     # Remove the checkpoints that a killed agent had loaded into shared memory for a restore.
     clear_staged(context.shm)
 
@@ -165,7 +159,14 @@ def open_parts(
     )
 
     # Copy metrics, logs and files to storage.
-    recorder = _start_recorder(context, inherited)
+    recorder = MetricRecorder(
+        context.shm,
+        spec.storage_url,
+        spec.attempt,
+        context.mask.text,
+        context.storage.require_mounted,
+    )
+    recorder.start()
     files = JobFileManager(context, environment, ranks, preparation.find_parent_url)
     files.start()
     folders = FolderWatch(context, launcher, ranks, place.label)
@@ -174,7 +175,7 @@ def open_parts(
     inbox = SnapshotInbox(context.shm)
     peer_server = PeerServer(address, inbox.receive)
     redundancy = RedundancyManager(context, ranks, inbox, notify_from_thread)
-    snapshots = NodeSnapshots(context, inheritance, inbox, redundancy)
+    snapshots = NodeSnapshots(context, inbox, redundancy)
     snapshots.serve_peers(peer_server)
 
     return AgentParts(
@@ -210,23 +211,3 @@ def _make_context(
         tmp = container_temporary_folder(mark)
     home = job_home(spec.storage_url, spec.job_id)
     return NodeContext(spec, index, mark, user_folder(SHM) / mark, tmp, home, notify_change)
-
-
-def _start_recorder(context: NodeContext, inherited: SnapshotLineage | None) -> MetricRecorder:
-    """Store the metrics that a lost attempt has left here, then record those of this attempt."""
-
-    def make_recorder(attempt: int) -> MetricRecorder:
-        return MetricRecorder(
-            context.shm,
-            context.spec.storage_url,
-            attempt,
-            context.mask.text,
-            context.storage.require_mounted,
-        )
-
-    if inherited:
-        lost_attempt, _ = inherited.generation
-        make_recorder(lost_attempt).drain()
-    recorder = make_recorder(context.spec.attempt)
-    recorder.start()
-    return recorder

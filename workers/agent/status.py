@@ -114,7 +114,6 @@ def collect_status(
         copies=survey.copies,
         parity=survey.parity,
         sketches=survey.sketches,
-        lineage=snapshots.inheritance.lineage,
         verdict=ranks.verdict(),
         replicas=survey.read_replicas(),
         replica_samples=survey.samples.digests if stopped else (),

@@ -1,9 +1,9 @@
 """What an agent does without orders: it prepares its node, and watches it.
 
-- An agent without a coordinator ends its ranks, so that nothing leaks or trains beside its
-  successor. Its snapshots stay.
-- So does an agent that cannot reach a neighbor, and much sooner: its ranks cannot train anyway,
-  and another node may replace it.
+- An agent without a coordinator ends its ranks and frees their memory, so that nothing leaks or
+  trains beside its successor.
+- An agent that cannot reach a neighbor ends its ranks much sooner: they cannot train anyway, and
+  another node may replace it.
 """
 
 from __future__ import annotations
@@ -132,8 +132,6 @@ class AgentSupervisor:
         """Write the agent's own files again, and reconnect the ranks to the new folders."""
         snapshots = self._parts.snapshots
         self._parts.network.recreate_files()
-        # Rewrite the lineage file, without which no later attempt inherits the snapshots.
-        snapshots.inheritance.record(snapshots.inheritance.lineage)
         # If the agents agree on snapshots in rounds, that has its own files.
         if snapshots.redundancy.rounds:
             snapshots.redundancy.rounds.recreate_files()
@@ -157,10 +155,7 @@ class AgentSupervisor:
         await self._leader.wait_until_lost()
         if self._context.is_closed:
             return
-        # There is a lineage once ranks have restored here. The next attempt may inherit their
-        # state.
-        has_snapshots = self._parts.snapshots.inheritance.lineage is not None
         try:
-            await self._parts.close(keep_snapshots=has_snapshots)
+            await self._parts.close()
         finally:
             os._exit(0)

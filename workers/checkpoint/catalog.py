@@ -182,15 +182,6 @@ def mark_abandoned(storage_url: str, rollback: Rollback) -> None:
         )
 
 
-def first_after_rollbacks(storage_url: str) -> tuple[int, int]:
-    """Return the first (attempt, generation) whose checkpoints no recorded rollback abandons.
-
-    Raises OSError.
-    """
-    marks = _list_rollback_marks(open_folder(storage_url).child(FOLDER))
-    return max(((mark.attempt, mark.generation + 1) for mark in marks), default=(0, 0))
-
-
 def _list_rollback_marks(root: LocalFolder | RemoteFolder) -> list[_RollbackMark]:
     """Return the rollbacks that ``mark_abandoned`` has recorded in the folder of checkpoints."""
     marks = []

@@ -93,22 +93,6 @@ class SnapshotCopy:
     world_size: int  # when the snapshot was taken
 
 
-# (attempt, generation); an attempt may reuse the numbers of generations that the server never saw.
-GenerationId = tuple[int, int]
-
-
-@dataclass(frozen=True)
-class SnapshotLineage:
-    """A node's snapshots belong to the history of ``generation``.
-
-    Up to the step ``restored``, that is also the history of ``parent``.
-    """
-
-    generation: GenerationId
-    parent: GenerationId | None = None
-    restored: int = 0
-
-
 @dataclass(frozen=True)
 class SnapshotHolder:
     """A node that has a part in its snapshot of ``rank``."""
@@ -274,7 +258,6 @@ class AgentStatus:
     copies: tuple[SnapshotCopy, ...] = ()  # reported as long as ``own_snapshots``
     parity: tuple[HeldParity, ...] = ()  # the same
     sketches: tuple[SketchHeader, ...] = ()  # the same
-    lineage: SnapshotLineage | None = None
     verdict: MergedVerdict | None = None
     replicas: RankDigests = ()  # read after ``pinned``
     replica_samples: RankDigests = ()  # of ordinary snapshots, once the ranks have stopped

@@ -183,8 +183,6 @@ class GroupSpec:
     committed_step: int = 0
     origin: Origin | None = None  # used until the job has its own checkpoint
     follows_failure: bool = False  # the job has not trained since its last incident
-    # Nodes may have kept the snapshots of this (attempt, generation), or of a later one.
-    inherits: tuple[int, int] | None = None
     roles: tuple[str, ...] = ()  # by rank, the training ones first; empty: all ranks train
     warm: bool = False  # its launchers may be forks of warm launchers
     project: str = ""  # its jobs share the warm launchers that hold libraries

@@ -202,5 +202,3 @@ class CloseAgent(AgentOrder[list[int]]):
 
     Answer with the pids that did not end.
     """
-
-    keep_snapshots: bool = False

@@ -259,7 +259,6 @@ class Coordinator:
             self.listing.entries,
             self.listing.problem,
             past_generation=self.listing.past_generation,
-            after_rollbacks=self.listing.after_rollbacks,
             folder_refusal=self.listing.refused,
             run_ended=self.listing.run_ended,
             tasks=frozenset(self.checkpoints.running),
@@ -555,19 +554,16 @@ class Coordinator:
                 f"the node of rank {rank} is not ready yet; try again when the job runs"
             ) from None
 
-    async def close(self, fence: int, keep_snapshots: bool = False) -> bool:
+    async def close(self, fence: int) -> bool:
         """End all agents with their processes, and free their memory.
 
         Returns whether nothing is left to clean up on any node. The caller removes this actor.
 
-        ``fence`` is the calling server's fencing token. With ``keep_snapshots``, the nodes keep
-        their snapshots.
+        ``fence`` is the calling server's fencing token.
         """
         self._follow_server(fence)
         self.agents.closed = True
-        surviving_pids_by_node = await self.agents.broadcast(
-            CloseAgent(keep_snapshots), everyone=True
-        )
+        surviving_pids_by_node = await self.agents.broadcast(CloseAgent(), everyone=True)
         await self.agents.leave()
         # Only root can remove the cgroups of a job with a Unix user, so that work is still left.
         needs_root = self.spec.unix_user is not None

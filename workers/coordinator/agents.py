@@ -237,7 +237,7 @@ class AgentPool:
         # Otherwise its agent ends them within RANKS_END_S.
         if is_only_machine():
             node_key = f"{self._key}.{index}"
-            survivors = await asyncio.to_thread(clean_up_group, node_key, keep_snapshots=True)
+            survivors = await asyncio.to_thread(clean_up_group, node_key)
             ranks_ended = not survivors
         ended_by = self._clock.now() + (0.0 if ranks_ended else RANKS_END_S)
         self.observations[index] = replace(

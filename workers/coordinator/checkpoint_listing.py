@@ -19,7 +19,6 @@ from keepstep.state.tree import StateError
 from workers.checkpoint.catalog import (
     CheckpointRef,
     find_imported_checkpoint,
-    first_after_rollbacks,
     generation_in_storage,
     has_ever_committed,
     list_checkpoints,
@@ -60,7 +59,6 @@ class CatalogReader:
     entries: tuple[CatalogEntry, ...] | None = None
     problem: str | None = None
     past_generation: int = -1
-    after_rollbacks: tuple[int, int] = (0, 0)
     refused: str | None = None
     run_ended: RunEnded | None = None
     # The newest write of each mark, by its rollback.
@@ -137,10 +135,6 @@ class CatalogReader:
             run_ended = await run_in_thread(
                 read_outcome, self.spec.storage_url, self.spec.job_id, limit_s=READ_S
             )
-            if spec.inherits is not None:  # a rollback may have abandoned the inherited snapshots
-                self.after_rollbacks = await run_in_thread(
-                    first_after_rollbacks, spec.storage_url, limit_s=READ_S
-                )
             entries, past_generation = listing
         # Another job or a later attempt owns the folder, or it is not safe to use.
         except Fenced as error:

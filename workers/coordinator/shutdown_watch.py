@@ -6,7 +6,7 @@ import logging
 
 import ray
 
-from workers.contract.messages import GroupReport, Outcome
+from workers.contract.messages import GroupReport
 from workers.policy.model.group import Group
 from workers.policy.model.observation import NodeShutdown
 from workers.storage.outcome import write_last_report
@@ -63,15 +63,9 @@ class ShutdownWatch:
             await self._calls.make(_store_report, group, report, limit_s=WRITE_S)
         except Exception as error:  # the next attempt finds the checkpoint anyway
             _log.warning("the last report could not be written to storage: %r", error)
-        # The nodes also learn whether storage has the job's newest state.
-        has_ended_well = group.result.outcome is not Outcome.LOST and group.result.unsaved is None
-        # If ``inherits`` is set, the nodes may still hold the snapshots of an earlier, lost
-        # attempt. A group that ends before it has launched from those snapshots has not saved them.
-        may_leave_inherited_state = group.spec.inherits is not None and not group.may_hold_state
-        is_saved = has_ended_well and not may_leave_inherited_state
         try:
             await self._calls.make(
-                connected_notices().confirm_end, group.spec.key, is_saved, limit_s=TIMEOUT_S
+                connected_notices().confirm_end, group.spec.key, limit_s=TIMEOUT_S
             )
         except Exception as error:
             _log.warning("Ray did not accept the end of this group: %r", error)

@@ -122,7 +122,6 @@ class MetricRecorder:
         self._finished_generation = -1  # set by ``finish_check``
         self._close_deadline = 0.0  # set by ``close``
         self._is_failing = False
-        self._is_draining = False
         self._thread = threading.Thread(target=self._run, name="keepstep-metrics", daemon=True)
 
     def start(self) -> None:
@@ -148,19 +147,6 @@ class MetricRecorder:
         self._open_buffers()
         self._close_deadline = time.monotonic() + CLOSE_S
         self.flush_soon()
-
-    def drain(self) -> None:
-        """Remove the buffers of a lost attempt, and store their values in the background.
-
-        Call it instead of ``start``.
-        """
-        # ``close`` opens the buffers, so we can still read them after their files are removed. It
-        # also makes the thread, which we start below, do only the final flush.
-        self.close()
-        for buffer in self._buffers.values():
-            buffer.path.unlink(missing_ok=True)
-        self._is_draining = True
-        self.start()
 
     def settle(self) -> None:
         """Wait for the last flush, until at most CLOSE_S seconds after ``close``."""
@@ -219,8 +205,7 @@ class MetricRecorder:
             while self._store_segment(generation, buffer):
                 has_begun_segment = True
             # The ranks of an earlier generation have ended, so their buffer is complete and can go.
-            # After ``drain``, the file is already gone, and the next attempt may use its name.
-            if generation < newest_generation and not self._is_draining:
+            if generation < newest_generation:
                 with self._lock:
                     buffer.path.unlink(missing_ok=True)
                     os.close(self._buffers.pop((generation, buffer.is_last_rank)).descriptor)
@@ -234,9 +219,7 @@ class MetricRecorder:
     def _open_buffers(self) -> list[tuple[int, _MetricBufferReader]]:
         """Open new buffers, and return all open ones with their generation, the oldest first."""
         with self._lock:
-            names = []
-            if not self._is_draining:  # new buffers would belong to the next attempt
-                names = glob.glob(NodeFiles(self._shm).metrics("*").name, root_dir=self._shm)
+            names = glob.glob(NodeFiles(self._shm).metrics("*").name, root_dir=self._shm)
             for name in names:
                 with contextlib.suppress(OSError, ValueError):
                     generation = int(name.split("-")[1])

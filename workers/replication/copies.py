@@ -110,10 +110,6 @@ def prune_copies(shm: Path, ranks: Collection[int], world_size: int, step: int) 
     _remove_steps(shm, _list_folder_steps(shm) - kept)
 
 
-def drop_newer_copies(shm: Path, step: int) -> None:
-    _remove_steps(shm, {other for other in _list_folder_steps(shm) if other > step})
-
-
 def drop_reassigned_copies(shm: Path, ranks: Collection[int], world_size: int) -> None:
     """Remove the copies from before a change of nodes, once the ranks have newer snapshots."""
     _remove_steps(shm, _list_reassigned_steps(shm, ranks, world_size))

@@ -218,15 +218,12 @@ def _search_again(key: str) -> list[int]:
     return list_group_processes(key)
 
 
-def remove_folders(key: str, keep_snapshots: bool = False) -> None:
+def remove_folders(key: str) -> None:
     """Remove the folders in shared memory and for temporary files of a group, or one of its nodes.
 
     ``key`` is ``<job>.<attempt>``, perhaps followed by the node. Once the job has no processes
     left, also remove what its scripts left in shared memory under the job's id. Retries for
     REMOVE_TIMEOUT_S, because a file created during the removal keeps its folder alive.
-
-    ``keep_snapshots``: the folders in shared memory stay for the next attempt, and with them the
-    job's working directory.
     """
     deadline = time.monotonic() + REMOVE_TIMEOUT_S
     job = key.partition(".")[0]
@@ -234,9 +231,7 @@ def remove_folders(key: str, keep_snapshots: bool = False) -> None:
     if is_job_id and not list_group_processes(job):
         for leftover in SHARED.glob(f"*{job}*"):
             remove_own(leftover)
-    roots = [
-        root for root in _list_own_roots() if not (keep_snapshots and root == user_folder(SHM))
-    ]
+    roots = _list_own_roots()
     while folders := _list_node_folders(roots, key):
         for folder in folders:
             _remove_node_folder(folder)
@@ -295,7 +290,7 @@ def _list_own_roots() -> list[Path]:
     return [root for root in (user_folder(SHM), user_folder(TMP)) if is_own_folder(root)]
 
 
-def _remove_isolated(key: str, keep_snapshots: bool) -> None:
+def _remove_isolated(key: str) -> None:
     """As root, remove what the groups of Unix users have left.
 
     Each user removes its own files, so its links cannot mislead root.
@@ -304,12 +299,9 @@ def _remove_isolated(key: str, keep_snapshots: bool) -> None:
         if _belongs_to(mark, key):
             memory_limits.remove_cgroup(cgroup)
     job = key.partition(".")[0]
-    is_job_over = (
-        re.fullmatch(JOB, job) is not None and not list_group_processes(job) and not keep_snapshots
-    )
+    is_job_over = re.fullmatch(JOB, job) is not None and not list_group_processes(job)
     # Each user has its own variants of our folders in shared memory and in /tmp.
-    in_memory = {} if keep_snapshots else list_user_folders(SHM)
-    uid_by_root = in_memory | list_user_folders(TMP) | list_user_folders(USERS_TMP)
+    uid_by_root = list_user_folders(SHM) | list_user_folders(TMP) | list_user_folders(USERS_TMP)
     for root, uid in uid_by_root.items():
         with contextlib.suppress(OSError):  # the user can replace its folder at any moment
             marked = list(root.glob(f"{key}[.@]*"))
@@ -350,17 +342,17 @@ def _is_own_process(pid: int) -> bool:
     return False
 
 
-def clean_up_group(key: str, keep_snapshots: bool = False) -> list[int]:
+def clean_up_group(key: str) -> list[int]:
     """End a group's processes on this machine and remove its folders.
 
     Returns the pids that did not end.
     """
     survivors = end_group(key)
-    remove_folders(key, keep_snapshots)
-    _remove_isolated(key, keep_snapshots)
+    remove_folders(key)
+    _remove_isolated(key)
     return survivors
 
 
-def clean_up_groups(keys: Sequence[str], keep_snapshots: bool = False) -> dict[str, list[int]]:
+def clean_up_groups(keys: Sequence[str]) -> dict[str, list[int]]:
     """Call ``clean_up_group`` for each group, in this order."""
-    return {key: clean_up_group(key, keep_snapshots) for key in keys}
+    return {key: clean_up_group(key) for key in keys}

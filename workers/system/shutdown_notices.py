@@ -35,13 +35,13 @@ class ShutdownNotices:
         """Return the seconds left for those of the nodes that shut down, or have done so."""
         return {node_id: float(left_s) for node_id, left_s in self._get(node_ids, _NODES).items()}
 
-    def confirm_end(self, group_key: str, is_saved: bool) -> None:
-        """Say that a group no longer needs its nodes, and whether storage has its newest state."""
-        self._put(group_key, b"saved" if is_saved else b"unsaved", _GROUPS)
+    def confirm_end(self, group_key: str) -> None:
+        """Say that a group no longer needs its nodes."""
+        self._put(group_key, b"ended", _GROUPS)
 
-    def read_ends(self, group_keys: Iterable[str]) -> dict[str, bool]:
-        """Return ``is_saved`` for those of the groups that have confirmed their end."""
-        return {key: value == b"saved" for key, value in self._get(group_keys, _GROUPS).items()}
+    def read_ends(self, group_keys: Iterable[str]) -> set[str]:
+        """Return those of the groups that have confirmed their end."""
+        return set(self._get(group_keys, _GROUPS))
 
     def _put(self, name: str, value: bytes, namespace: bytes) -> None:
         overwrite = True

@@ -59,8 +59,7 @@ TasksMax=infinity
 
 # Root gives each project its own user. Training needs devices, the kernel log, \
 and perhaps data in /home.
-# /tmp and /dev/shm are not private, because working directories and snapshots must outlive a \
-restart.
+# /tmp and /dev/shm are not private, so that a restarted service finds what its jobs have left.
 CapabilityBoundingSet=~CAP_SYS_BOOT CAP_SYS_TIME CAP_MAC_ADMIN CAP_MAC_OVERRIDE
 LockPersonality=yes
 NoNewPrivileges=yes

@@ -176,8 +176,8 @@ class RayCluster:
     ) -> None:
         self.call(EndGroupRequest(job_id, attempt, grace_s, save, fence, will_resume))
 
-    def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
-        return self.call(RemoveGroupRequest(job_id, attempt, fence, keep_snapshots))
+    def remove(self, job_id: str, attempt: int, fence: int) -> bool:
+        return self.call(RemoveGroupRequest(job_id, attempt, fence))
 
     def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
         self.call(StartProfileRequest(job_id, attempt, profile))

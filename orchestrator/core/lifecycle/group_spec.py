@@ -112,10 +112,6 @@ def build_group_spec(job: Job, attempt: Attempt, layout: StorageLayout) -> Group
         committed_step=job.stored_step or 0,
         origin=job.origin,
         follows_failure=bool(job.open_incidents),
-        # The nodes may have kept the snapshots of a lost attempt for this one.
-        inherits=(job.turn.kept_site.attempt, job.turn.kept_site.generation)
-        if job.turn.kept_site
-        else None,
         roles=spec.roles.by_rank if spec.roles else (),
         runtime=None if spec.runtime is None else _convert_section(RuntimeSpec, spec.runtime),
         inputs=tuple(

@@ -75,20 +75,10 @@ def decide_without_group(decision: JobDecision) -> None:
 
 
 def _describe_loss(decision: JobDecision) -> str:
-    """Return the clause that says which steps a job without a group loses by ending now.
-
-    Its nodes may still keep newer snapshots, but only a running attempt could save those.
-    """
-    remark = ""
-    if decision.job.best_step is not None and decision.job.attempt:
-        remark = unsaved_remark(decision.job, decision.attempt)
-    # ``kept_site`` is set while nodes keep the snapshots of a lost attempt for the next one.
-    if decision.job.turn.kept_site is None:
-        return remark
-    return (
-        f"; all steps after step {decision.job.stored_step or 0} were only in the nodes' memory, "
-        f"and are lost{remark}"
-    )
+    """Return the clause that says which steps a job without a group loses by ending now."""
+    if decision.job.best_step is None or not decision.job.attempt:
+        return ""
+    return unsaved_remark(decision.job, decision.attempt)
 
 
 def place_job(
@@ -118,7 +108,7 @@ def place_job(
     decision.set_job_state(
         JobState.STARTING,
         Reason.PLACED,
-        f"starting attempt {new_attempt.number} on {names}{placement.remark}",
+        f"starting attempt {new_attempt.number} on {names}",
         attempt=new_attempt.number,
     )
     decision.add_action(plan_group_creation(decision.job, new_attempt, layout))
@@ -235,14 +225,11 @@ def describe_resume_point(job: Job) -> str:
             "KeepStep has saved no state, so the script continues from its own checkpoint or "
             "starts over"
         )
-    unless = ", unless it gets back the nodes that keep its snapshots" if job.turn.kept_site else ""
     if stored_step is None:
-        return f"it has no checkpoint, so it will repeat its {best_step} steps{unless}"
+        return f"it has no checkpoint, so it will repeat its {best_step} steps"
     steps_behind = max(0, (best_step or stored_step) - stored_step)
     if steps_behind:
-        lost = (
-            f", {steps_behind} step{'' if steps_behind == 1 else 's'} behind its last one{unless}"
-        )
+        lost = f", {steps_behind} step{'' if steps_behind == 1 else 's'} behind its last one"
     else:
         lost = ", its last step"
     return f"it continues from the checkpoint of step {stored_step}{lost}"

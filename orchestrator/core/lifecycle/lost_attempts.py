@@ -6,14 +6,12 @@ without nodes, longer each time.
 An incident is the record of one failure and its recovery. It stays in ``job.open_incidents`` until
 the job trains again. ``job.failures`` are charged to the restart budgets, and ``job.stalled``
 counts the attempts lost in a row without progress. A trial is a short run for a study.
-``job.turn.site`` names the nodes that have the job's snapshots.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any
 
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason, Reason
@@ -233,12 +231,8 @@ def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None)
 
     An attempt ends on purpose for a suspend or a preemption, and first saves its state. Without a
     ``report``, the whole group was lost. The incident costs no budget. It is closed at once,
-    without a recovery time, because the job was not to train on. The snapshots stay, in case the
-    node returns.
+    without a recovery time, because the job was not to train on.
     """
-    # The snapshots also stay if the save failed without a lost node.
-    if report and report.unsaved and decision.attempt.reason in ON_PURPOSE:
-        _keep_snapshots(decision)
     # Only lost nodes that trained count. ``lineup`` has the indexes of the training nodes.
     lost_indexes: frozenset[int] = frozenset()
     if report and report.nodes:
@@ -246,10 +240,6 @@ def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None)
     has_lost_nodes = report is None or bool(lost_indexes)
     if not has_lost_nodes or not unsaved_steps(decision.job, decision.attempt):
         return
-    # Keep the snapshots, unless the attempt ended for too few nodes: the job could not restore
-    # those snapshots at its full size.
-    if report is None or report.reason != Reason.TOO_FEW_NODES:
-        _keep_snapshots(decision)
     if decision.job.open_incidents:  # that incident will count the lost steps
         return
     places = decision.attempt.nodes
@@ -259,7 +249,7 @@ def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None)
     text = f"{what} was lost while the job saved its state to leave its nodes"
     incident = _build_incident(decision, reason, text, decision.now)
     # Count the steps since the newest checkpoint as lost. Without a report, leave that open,
-    # because the next attempt may find the snapshots, or an unreported checkpoint.
+    # because the next attempt may find an unreported checkpoint.
     if report is not None:
         source = Source.STORAGE if decision.job.stored_step else Source.NONE
         incident = with_lost_steps(incident, decision.job.stored_step or 0, source)
@@ -269,18 +259,4 @@ def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None)
     incident = mark_unverified(incident, "The job's events have the verification of its next start")
     decision.record(incidents=(incident,))
     decision.add_event(EventReason.FAILURE, incident.message)
-    # Keep the incident with the site, so that the next attempt's restore can correct its lost
-    # steps.
-    _update_site(decision, incident=incident)
-
-
-def _keep_snapshots(decision: JobDecision) -> None:
-    """Make the nodes keep the job's snapshots for its next attempt."""
-    _update_site(decision, waits_since=decision.now)
-
-
-def _update_site(decision: JobDecision, **facts: Any) -> None:
-    """Set fields of the job's ``SnapshotSite``, if it has one."""
-    site = decision.job.turn.site
-    if site is not None:
-        decision.update_job(turn=replace(decision.job.turn, site=replace(site, **facts)))
+    decision.update_job(turn=replace(decision.job.turn, loss_while_leaving=incident))

@@ -369,17 +369,17 @@ def _with_last_step(incident: Incident) -> Incident:
 def _recount_loss_while_leaving(decision: JobDecision, report: GroupReport) -> None:
     """Correct the incident of a node that was lost while an earlier attempt saved to leave.
 
-    That attempt was being suspended or preempted. Its incident is closed, and waits in
-    ``site.incident``, because only this attempt's first restore shows how many steps it has cost.
+    That attempt was being suspended or preempted. Its incident is closed, but only this attempt's
+    first restore shows how many steps it has cost.
     """
-    site = decision.job.turn.site
+    loss = decision.job.turn.loss_while_leaving
     restore = report.first_restore
-    if site and site.incident and restore and site.incident.attempt < report.attempt:
+    if loss and restore and loss.attempt < report.attempt:
         # If an earlier attempt has left an incident open, that one counts the steps.
         if not any(incident.attempt < report.attempt for incident in decision.job.open_incidents):
-            recounted = with_lost_steps(site.incident, restore.step, restore.source)
+            recounted = with_lost_steps(loss, restore.step, restore.source)
             decision.record(incidents=(recounted,))
-        decision.update_job(turn=replace(decision.job.turn, site=replace(site, incident=None)))
+        decision.update_job(turn=replace(decision.job.turn, loss_while_leaving=None))
 
 
 def _close_earlier_incidents(

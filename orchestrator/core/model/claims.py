@@ -45,28 +45,6 @@ class CapacityClaim:
 
 
 @dataclass(frozen=True)
-class SnapshotSite:
-    """The newest generation that has trained with snapshots.
-
-    ``nodes``: their names, in the order of their ranks.
-    """
-
-    attempt: int
-    generation: int
-    nodes: tuple[str, ...]
-    # Since when the job has waited for these nodes; None unless the attempt was lost unsaved.
-    waits_since: float | None = None
-    ready_nodes: int = 0  # the most ready nodes that the cluster has had since then
-    # A loss while the job left these nodes; the next restore shows what it has cost.
-    incident: Incident | None = None
-
-    @property
-    def is_kept(self) -> bool:
-        """Whether the nodes keep these snapshots for the job's next attempt."""
-        return self.waits_since is not None
-
-
-@dataclass(frozen=True)
 class SchedulingStatus:
     """A job's state in the scheduler."""
 
@@ -86,9 +64,5 @@ class SchedulingStatus:
     # Counts the changes of its spec and secrets, so that a running group gets each.
     revision: int = 0
     node_history: NodeHistory = field(default_factory=NodeHistory)
-    site: SnapshotSite | None = None
-
-    @property
-    def kept_site(self) -> SnapshotSite | None:
-        """Where the snapshots of a lost attempt wait for the next one."""
-        return self.site if self.site and self.site.is_kept else None
+    # A loss while the job left its nodes; the next restore shows what it has cost.
+    loss_while_leaving: Incident | None = None

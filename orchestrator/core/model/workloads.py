@@ -121,7 +121,6 @@ class PlacementRequest(SchedulerWorkload):
     min_nodes: int = 1
     spares: int = 0  # it will ask for these later
     avoided_nodes: frozenset[str] = frozenset()  # nodes to choose last
-    preferred_nodes: frozenset[str] = frozenset()  # nodes to choose first
     machines: tuple[str, ...] = ()  # the name of each node that it keeps
     longest_run_s: float = math.inf  # its time limit: by then it has certainly ended
     claim: CapacityClaim | None = None

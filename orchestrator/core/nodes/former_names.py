@@ -70,22 +70,6 @@ def _find_beside_head(records: Mapping[str, NodeRecord]) -> list[str]:
     return [newest.name]
 
 
-def update_names(names: tuple[str, ...], nodes: Sequence[Node]) -> tuple[str, ...]:
-    """Return stored node ``names``, with local-1 (``BUILT_IN``) replaced by its current name.
-
-    That node gets another name when the built-in cluster opens. If one of the current ``nodes`` is
-    still called local-1, or none can be its successor, the names stay as they are.
-    """
-    if BUILT_IN not in names or any(node.name == BUILT_IN for node in nodes):
-        return names
-    head_addresses = {node.address for node in nodes if node.head} - {LOOPBACK}
-    # The built-in node is the worker on the head's machine.
-    for node in nodes:
-        if node.address in head_addresses and not node.is_server and node.name not in names:
-            return tuple(node.name if name == BUILT_IN else name for name in names)
-    return names
-
-
 def inherit_record(name: str, former: Sequence[NodeRecord]) -> NodeRecord:
     """Return the unsaved record that continues the ``former`` ones under a new name.
 

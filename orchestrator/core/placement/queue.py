@@ -26,7 +26,6 @@ from orchestrator.core.placement.requests import (
     build_running_request,
     build_waiting_request,
 )
-from orchestrator.core.placement.snapshot_affinity import SnapshotAffinity
 from orchestrator.core.placement.unchanged_jobs import RestingJobs
 from orchestrator.core.scheduling.demand import ClusterDemand, compute_demand
 from orchestrator.core.scheduling.explanations import explain_schedule
@@ -91,26 +90,16 @@ def decide_queue(
             if job.reason not in SCHEDULER_REASONS
         }
         return QueueDecision(_keep_changed_answers(answers, resting), jobs=jobs)
-    # A job whose snapshots are on nodes that may rejoin waits for them, without asking for others.
-    affinity = SnapshotAffinity(cluster, now)
-    answers |= affinity.await_nodes(queue)
     broken: dict[str, str] = {}
     for job in queue:
-        if job.id not in answers:
-            with guard_rule(broken, job.id, "schedule this job"):
-                requests[job.id] = build_waiting_request(
-                    job, cluster.attempts.get(job.id), cluster.scheduler_config, now
-                )
-    queue_decision = _run_scheduler(cluster, jobs, requests, affinity, resting, broken, now)
+        with guard_rule(broken, job.id, "schedule this job"):
+            requests[job.id] = build_waiting_request(
+                job, cluster.attempts.get(job.id), cluster.scheduler_config, now
+            )
+    queue_decision = _run_scheduler(cluster, jobs, requests, resting, broken, now)
     news = _keep_changed_answers(answers, resting) | _keep_changed_answers(
         queue_decision.answers, resting
     )
-    # Order each placed job's nodes so that they get the ranks whose snapshots they still have.
-    news |= {
-        job_id: affinity.arrange_nodes(job_id, answer)
-        for job_id, answer in news.items()
-        if isinstance(answer, JobPlacement)
-    }
     return replace(queue_decision, answers=news, broken=broken)
 
 
@@ -118,7 +107,6 @@ def _run_scheduler(
     cluster: ClusterView,
     jobs: dict[str, Job],
     pending: dict[str, PlacementRequest],
-    affinity: SnapshotAffinity,
     resting: RestingJobs,
     broken: dict[str, str],
     now: float,
@@ -148,9 +136,7 @@ def _run_scheduler(
         for node in nodes.values()
     )
     pool = NodePool(list_node_capacities(usable, cluster.attempts.values(), cluster.groups))
-    # Steer jobs back to the nodes that keep their snapshots, and keep those nodes free for them.
-    affinity.hold_capacity(pool, asking=pending)
-    requests = affinity.prefer_snapshot_nodes(pending.values())
+    requests = list(pending.values())
     if cluster.barred_nodes_by_project:
         requests = [_bar_suspect_nodes(request, cluster, pool) for request in requests]
     # A steady job is one that trains and has reported no news. Reuse the scheduler's view of it

@@ -252,9 +252,7 @@ def _has_timer(job: Job) -> bool:
         run_deadline(job),
         job.pause.since,
         job.turn.retry_at,
-        # These two are not times: capacity that the job claims, and nodes that keep its snapshots.
-        job.turn.claim,
-        job.turn.kept_site,
+        job.turn.claim,  # not a time, but capacity that the job claims
     )
     return any(timer is not None for timer in timers)
 

@@ -13,7 +13,6 @@ from workers.contract.messages import NodePlace
 @dataclass(frozen=True)
 class JobPlacement:
     nodes: tuple[NodePlace, ...]
-    remark: str = ""  # ends the job's message
 
 
 class WaitExplanation(NamedTuple):

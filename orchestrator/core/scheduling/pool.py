@@ -116,7 +116,6 @@ class NodePool:
         avoided: Collection[str] = (),
         spares: int = 0,
         among: NodeMask | None = None,
-        preferred: Collection[str] = (),
         machines: Collection[str] = (),
         warm: Collection[str] = (),
     ) -> list[str] | None:
@@ -124,33 +123,28 @@ class NodePool:
 
         ``among``: the nodes to choose from, from ``nodes_with_capacity``. The criteria, in order:
 
-        1. nodes that are not ``avoided``, 2. ``preferred`` nodes, 3. spreading the job over
-        machines, 4. ``warm`` nodes, 5. the least capacity left (best fit), 6. lower ids.
+        1. nodes that are not ``avoided``, 2. spreading the job over machines, 3. ``warm`` nodes,
+        4. the least capacity left (best fit), 5. lower ids.
 
-        ``machines``: the name of each node that the job already has. Unless it has preferred nodes,
-        a domain goes first that also has capacity for ``spares``.
+        ``machines``: the name of each node that the job already has. A domain goes first that also
+        has capacity for ``spares``.
         """
         fitting = self.nodes_with_capacity(requirements) if among is None else among
         # Each sort key has one value per node, and lower is better.
-        sort_keys: list[NodeMask | IndexArray] = [~self.mask(preferred)] if preferred else []
+        sort_keys: list[NodeMask | IndexArray] = []
         warm_first_keys = [~self.mask(warm)] if warm else []
         # Some machine has several nodes. Add a key that spreads the job over machines, in the order
         # that the other criteria give.
         if self._has_siblings:
-            other_criteria = self._stack_above_free(
-                [self.mask(avoided), *sort_keys, *warm_first_keys]
-            )
+            other_criteria = self._stack_above_free([self.mask(avoided), *warm_first_keys])
             sort_keys.append(self._count_siblings(fitting, other_criteria, machines))
         sort_keys += warm_first_keys
         ranking_table = self._stack_above_free(sort_keys) if sort_keys else None
-        # Room for spares outranks the sort keys when a domain is chosen. It must not draw the job
-        # away from its preferred nodes, which have its snapshots.
-        wanted_spares = 0 if preferred else spares
         # A job that may mix GPU types first tries to get a single type.
         for selector in requirements.selector.choices():
             if self.count_in_largest_domain(fitting, selector) >= count:
                 columns = self._choose_columns(
-                    fitting, selector, count, self.mask(avoided), wanted_spares, ranking_table
+                    fitting, selector, count, self.mask(avoided), spares, ranking_table
                 )
                 ids = self._get_ids(columns)
                 self._add_capacity(

@@ -472,7 +472,6 @@ class _SchedulerPass:
             avoided=request.avoided_nodes,
             spares=request.spares,
             among=allowed_nodes,
-            preferred=request.preferred_nodes,
             machines=request.machines,
             warm=self._warm_nodes.get(request.id, ()),
         )

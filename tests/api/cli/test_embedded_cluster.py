@@ -23,7 +23,6 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.ray.cluster import cluster_processes, cluster_record, embedded_cluster
 from orchestrator.bootstrap import run_control_plane
 from orchestrator.core.actions import JobUpdate
-from orchestrator.core.model.claims import SchedulingStatus, SnapshotSite
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.errors import Unavailable
@@ -32,7 +31,6 @@ from orchestrator.settings import ServerSettings, embedded_name, load_server_set
 from tests.orchestrator.adapters.db.values import new_job, submitted
 from tests.orchestrator.make import attempt
 from tests.users import AS_NOBODY, needs_root
-from workers.agent.state.inheritance import SnapshotInheritance
 from workers.system.processes import CLUSTER_MARK
 
 
@@ -90,7 +88,7 @@ def left_running(settings: ServerSettings, cluster: str) -> SqlStore:
     store.add_job(job, submitted(job), None, "")
     lease = leases.take(leases.lease(), "a server", cluster)
     assert lease is not None
-    runs = replace(job, state=JobState.RUNNING, attempt=1, turn=SchedulingStatus(site=SnapshotSite(1, 0, ("local-1",))))
+    runs = replace(job, state=JobState.RUNNING, attempt=1)
     store.save_update(JobUpdate(runs, attempt(job_id=job.id)), lease.fence)
     leases.release(lease.fence)
     return store
@@ -114,25 +112,20 @@ def test_down_marks_jobs_as_taken_down_and_allows_a_new_cluster(head: list[subpr
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("case", "parked", "in_memory"), [("lost", 1, 0), ("no database", 2, 0), ("no disk", 0, 2), ("force", 0, 0)])
-def test_down_keeps_unsaved_snapshots(head: list[subprocess.Popen[bytes]], tmp_path: Path, case: str, parked: int, in_memory: int) -> None:
+@pytest.mark.parametrize("case", ["lost", "no database", "force"])
+def test_down_frees_shared_memory(head: list[subprocess.Popen[bytes]], tmp_path: Path, case: str) -> None:
     settings, cluster_id = load_server_settings(tmp_path), embedded_cluster.start_cluster(tmp_path).id
     left_running(settings, embedded_name(settings)).close()
-    for job_id in (new_job().id, "job-savedalready"):
-        folder = cluster_record.cluster_shm_folder(cluster_id) / f"{job_id}.1.0@owner"
-        folder.mkdir(parents=True)
-        SnapshotInheritance(folder, "local-1").begin(1, 0, 0)
+    folder = cluster_record.cluster_shm_folder(cluster_id) / f"{new_job().id}.1.0@owner"
+    folder.mkdir(parents=True)
     if case == "no database":
         settings = load_server_settings(tmp_path, database_url="postgresql://127.0.0.1:1/gone")
     else:
         head[0].kill()
         head[0].wait()
-    if case == "no disk":
-        (tmp_path / embedded_cluster.PARKED).touch()
     try:
         maintenance.end_cluster(settings, save=case != "force")
-        parking = embedded_cluster.open_parking(tmp_path, cluster_id)
-        assert (len(parking.list_parked()), len(parking.list_in_memory())) == (parked, in_memory)
+        assert not folder.exists()
         assert all(process.poll() is not None for process in head)
     finally:
         embedded_cluster.stop_cluster(tmp_path)

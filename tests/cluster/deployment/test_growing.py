@@ -103,9 +103,10 @@ def test_jobs_continue_when_the_cluster_opens_loses_its_head_and_is_taken_down(h
     assert {one["url"].partition("/jobs/")[0] for one in get(f"/jobs/{first}/checkpoints")["items"]} == {"/srv/storage"}
 
     hosts.run(2, f"{KEEPSTEP} login {server['address']} --certificate /srv/server.crt --token={server['token']}")
-    second = submit(hosts, 2, "--set resources.node_labels.place=away")
+    second = submit(hosts, 2, "--set resources.node_labels.place=away --set checkpoint.every_seconds=2")
     wait_for("it trains on the second machine", lambda: (get(f"/jobs/{second}")["step"] or 0) > 10, 180)
     assert {node["name"]: node["gpus"] for node in get("/nodes")["items"]} == {"host-1": 2, "host-2": 0}
+    wait_for("a checkpoint", lambda: (get(f"/jobs/{second}")["checkpoint_step"] or 0) >= 10, 60)
     (old_rank,) = get(f"/jobs/{second}/ranks")["items"]
 
     hosts.power_off(1)
@@ -115,7 +116,6 @@ def test_jobs_continue_when_the_cluster_opens_loses_its_head_and_is_taken_down(h
     hosts.run(2, f"test ! -e /proc/{old_rank['pid']}")
     wait_for_start(hosts, first, 3)
     wait_for("both train", lambda: {get(f"/jobs/{job}")["state"] for job in (first, second)} == {"RUNNING"})
-    assert any("kept in memory" in event["message"] for event in get(f"/jobs/{second}/events?limit=200")["items"])
 
     assert "waiting" not in hosts.run(1, f"{KEEPSTEP} down 2>&1", 180)
     up(hosts, f"--host {hosts.address(1)}")

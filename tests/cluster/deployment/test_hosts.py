@@ -15,7 +15,6 @@ from functools import partial
 import psutil
 import pytest
 
-from orchestrator.core.placement.snapshot_affinity import REJOIN_S
 from tests.cluster.conftest import SCRIPTS, Job, Server, wait_for
 from tests.cluster.deployed import BUCKET, STATE_DIR, Deployed
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
@@ -168,8 +167,9 @@ def test_a_machine_that_only_sends_or_only_receives_is_replaced(hosts: Hosts, se
 
 
 @pytest.mark.timeout(900)
-def test_a_job_loses_no_steps_when_the_whole_switch_is_down(hosts: Hosts, server: Deployed) -> None:
-    job, machines = moving(server, {"nodes": 2}), range(1, 2 + WORKERS)
+def test_a_job_resumes_from_its_checkpoint_when_the_whole_switch_is_down(hosts: Hosts, server: Deployed) -> None:
+    job, machines = moving(server, {"nodes": 2}, checkpoint={"every_steps": 20}), range(1, 2 + WORKERS)
+    wait_for("a checkpoint", lambda: job.items("checkpoints"), 120)
     for number in machines:
         hosts.cut(number)
     time.sleep(45)
@@ -177,8 +177,7 @@ def test_a_job_loses_no_steps_when_the_whole_switch_is_down(hosts: Hosts, server
         hosts.mend(number)
     wait_for("the server answers", server._is_ready, 120)
     incident = job.recovered(1, 400)
-    assert incident["restored_from"] == "memory"
-    assert incident["lost_steps"] <= 1
+    assert incident["restored_from"] == "storage"
     assert_undisturbed(job, attempts=2)
     for number in machines:
         assert not hosts.run(number, f"find /dev/shm -maxdepth 2 -name '{job.id}*'")
@@ -207,7 +206,7 @@ def test_jobs_on_a_lost_machine_are_placed_again_or_cancelled_only_when_their_ra
         assert not [pid for each in over if over[each] for pid in ranks[each] if psutil.pid_exists(pid)], "they end by themselves before"
         return all(over.values())
 
-    wait_for("one is placed again and one is cancelled", both_are_given_up, 120 + REJOIN_S)
+    wait_for("one is placed again and one is cancelled", both_are_given_up, 180)
     for number in machines:
         hosts.mend(number)
     incident = job.recovered(1, 180)  # a busy machine takes long to import PyTorch again

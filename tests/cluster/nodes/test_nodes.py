@@ -30,10 +30,8 @@ def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_when_it_is_back(server
     assert incident["cause"] in ("agent_lost", "node_lost")
     assert (incident["class"], incident["action"]) == ("infrastructure", "relaunch")
     assert incident["blamed_node"] == attempts[1]["nodes"][0]["node_id"]
-    # The job waits only as long as its unsaved steps took, so the node may come too late.
-    has_returned = attempts[2]["nodes"][0]["name"] == first["nodes"][0]["name"]
-    assert incident["restored_from"] == ("memory" if has_returned else "storage")
-    assert incident["lost_steps"] <= 1 if has_returned else incident["resumed_step"] >= 20
+    assert incident["restored_from"] == "storage"
+    assert incident["resumed_step"] >= 20
     assert incident["recovery_seconds"] > 0
     assert set(job.noted(0)) == set(range(1, max(job.noted(0)) + 1))
     job.assert_nothing_left()

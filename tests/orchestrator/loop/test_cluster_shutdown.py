@@ -74,7 +74,6 @@ def test_a_running_job_is_stopped_and_later_resumes_at_no_cost(place: Place, sav
     assert (f"checkpoint of step {stopped.best_step}, its last step" in stopped.message) is save
     assert ("its newest state was not saved" in stopped.message) is not save
     assert has_no_ranks_left(place.store.open_jobs()[1][job.id]) is save
-    assert (stopped.turn.site is None) is save
     place.look(40)
     again = place.service.job(job.id)
     assert (again.state, again.attempt, again.failures) == (JobState.SUCCEEDED, 2, ())
@@ -142,11 +141,10 @@ def test_down_cuts_short_a_suspend_that_waits_for_storage(place: Place) -> None:
 
 
 @pytest.mark.slow
-def test_snapshots_stay_if_down_finds_no_storage(place: Place) -> None:
+def test_down_says_if_it_finds_no_storage(place: Place) -> None:
     job, _ = trains(place)
     go_on(place)
     place.cluster.storage.away_until = place.clock.now() + 7200
     assert down(place) == [job.id]
     stopped = place.service.job(job.id)
     assert "could not be saved" in stopped.message
-    assert stopped.turn.kept_site

@@ -197,7 +197,7 @@ def test_the_warm_node_takes_over(warm: str, is_relaunch: bool) -> None:
     assert step.attempt.nodes[-1].node_id == warm
 
 
-@pytest.mark.parametrize("rule", [{"avoided": ["x"]}, {"preferred": ["y"]}, {"machines": ["x"]}])
+@pytest.mark.parametrize("rule", [{"avoided": ["x"]}, {"machines": ["x"]}])
 def test_safety_comes_before_warmth(rule: dict[str, Any]) -> None:
     pool = NodePool(list_node_capacities([node("x"), node("y"), replace(node("z"), name="x")], (), {}))
     assert pool.take(node_requirements(spec().resources), 1, warm=["x"], **rule) == ["y"]

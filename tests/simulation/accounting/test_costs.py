@@ -55,7 +55,7 @@ def test_three_attempts_add_up_without_their_gaps(run: Run) -> None:
     submitted_at = run.clock.now()
     job_id, _ = training(run, nodes=2).key
     for number in (1, 2):
-        run.cluster.vanish((job_id, number), keep_snapshots=False)
+        run.cluster.vanish((job_id, number))
         run.cluster.cordoned = set(run.cluster.node_ids)
         run.wait(20)
         run.cluster.cordoned = set()

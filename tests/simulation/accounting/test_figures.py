@@ -38,7 +38,7 @@ def test_steps_that_the_server_never_saw_make_the_loss_a_lower_bound(run: Run) -
     run.cluster.storage.full.add(run.jobs[0])
     run.cluster.silent_until = run.clock.at + 45
     run.wait(15)
-    run.cluster.vanish(group.key, keep_snapshots=False)
+    run.cluster.vanish(group.key)
     trains_again(run)
     (incident,) = incidents(run)
     assert incident.at_least

@@ -76,13 +76,26 @@ def test_a_lost_coordinator_restarts_no_rank(run: Run) -> None:
     assert len(starts(run)) == 1
 
 
-@missing("a job that loses two nodes waits for their return, although two spares are ready")
 @with_nodes(6)
 def test_two_spares_replace_two_dead_nodes_at_once(run: Run) -> None:
     training(run, nodes=4, spare_nodes=2)
     run.cluster.down |= {"node1", "node2"}
     run.wait(60, lambda: len(starts(run)) > 1)
     assert lineup(run) == ["node0", "node3", "node4", "node5"]
+
+
+def test_spares_replace_all_nodes_of_a_job_within_its_attempt(run: Run) -> None:
+    training(run, nodes=2, spare_nodes=2)
+    run.cluster.down |= {"node0", "node1"}
+    assert recovers(run, within_s=60)
+    assert job(run).attempt == 1
+
+
+def test_a_lost_attempt_frees_its_memory_while_the_job_waits(run: Run) -> None:
+    run.cluster.vanish(training(run, nodes=2).key)
+    run.cluster.cordoned = set(run.cluster.node_ids)
+    assert run.cluster.leftovers.folders
+    assert run.wait(30, lambda: not run.cluster.leftovers.folders)
 
 
 @pytest.mark.parametrize("after_s", [10, pytest.param(50, marks=missing("a lost agent gets no time to return after 45 s of preparation"))])
@@ -99,7 +112,7 @@ def test_an_agent_may_restart_while_its_node_prepares_the_job(run: Run, after_s:
 
 
 @pytest.mark.parametrize("fault", ["head", "head and node", pytest.param("switch", marks=pytest.mark.slow)])
-def test_a_job_that_loses_everything_continues_at_least_from_its_checkpoint(run: Run, fault: str) -> None:
+def test_a_job_that_loses_everything_continues_from_its_checkpoint(run: Run, fault: str) -> None:
     group, stored = training(run, "sharded", nodes=3), stored_step(run)
     if fault == "switch":
         run.cluster.unplugged = dict.fromkeys(run.cluster.node_ids, run.clock.now())
@@ -108,5 +121,6 @@ def test_a_job_that_loses_everything_continues_at_least_from_its_checkpoint(run:
         run.cluster.vanish(group.key)
     run.cluster.down = {"node0"} if fault == "head and node" else set()
     trains_again(run)
+    assert starts(run)[-1].source == "storage"
     assert starts(run)[-1].step >= stored
     assert sum(each.lost_steps for each in incidents(run)) == lost_steps(run)

@@ -11,7 +11,7 @@ import pytest
 
 from keepstep.reasons import Reason
 from tests.workers.make import GENERATION, NOW, group, spec
-from workers.checkpoint.catalog import CheckpointRef, mark_abandoned
+from workers.checkpoint.catalog import CheckpointRef
 from workers.contract.agent_messages import CatalogEntry, CheckpointProblem, RestoreRejection
 from workers.contract.messages import CheckpointRecord, Origin, Outcome, RunEnded
 from workers.contract.protection import ProtectionState, Rollback
@@ -50,15 +50,6 @@ def test_a_stale_listing_is_dropped(monkeypatch: pytest.MonkeyPatch, meanwhile: 
     assert listing.entries == (FOUND if kept and not refused else None)
     assert listing.past_generation == (7 if kept and not refused else -1)
     assert (listing.refused is not None) is (kept and refused)
-
-
-def test_an_heir_learns_of_a_rollback_that_abandoned_no_checkpoint(tmp_path: Path) -> None:
-    (tmp_path / "checkpoints").mkdir()
-    for generation in (9, 10):
-        mark_abandoned(str(tmp_path), Rollback("replicas_differ", 1, generation, 20, 40))
-    listing = CatalogReader(spec(storage_url=str(tmp_path), attempt=2, inherits=(1, 10)), lambda: ASKED)
-    asyncio.run(listing.read(NOW))
-    assert (listing.entries, listing.after_rollbacks) == ((), (1, 11))
 
 
 def test_the_listing_is_forgotten_once_ranks_run(tmp_path: Path) -> None:

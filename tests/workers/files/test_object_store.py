@@ -263,11 +263,11 @@ def test_a_file_that_grows_after_it_was_listed_is_read_only_up_to_the_limit(s3_u
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("inherits", "has_files", "warns"), [((1, 0), False, True), ((1, 0), True, False), (None, False, False)])
+@pytest.mark.parametrize(("was_lost", "has_files", "warns"), [(True, False, True), (True, True, False), (False, False, False)])
 def test_an_attempt_warns_if_a_lost_one_left_no_files_here(
-    tmp_path: Path, s3_url: str, monkeypatch: pytest.MonkeyPatch, inherits: tuple[int, int] | None, has_files: bool, warns: bool
+    tmp_path: Path, s3_url: str, monkeypatch: pytest.MonkeyPatch, was_lost: bool, has_files: bool, warns: bool
 ) -> None:
-    given = led_spec(tmp_path, 1, storage_url=s3_url, attempt=2, first_generation=1, inherits=inherits)
+    given = led_spec(tmp_path, 1, storage_url=s3_url, attempt=2, first_generation=1, prior_best_step=5, follows_failure=was_lost)
     monkeypatch.setattr(working_dir, "USERS_TMP", tmp_path)
     if has_files:
         Node(tmp_path / given.job_id, s3_url)
@@ -279,6 +279,6 @@ def test_an_attempt_warns_if_a_lost_one_left_no_files_here(
             await agent.parts.files.prepare(PrepareFiles(1, has_state=True), 60)
             return [reason for _, reason, _ in agent.context.notes]
         finally:
-            await agent.parts.close(keep_snapshots=False)
+            await agent.parts.close()
 
     assert ("WorkSkipped" in asyncio.run(run())) is warns

@@ -131,7 +131,7 @@ def test_a_kill_while_outputs_are_stored_only_delays_success(
             if victim == "agent":
                 dying = running.actors[0]
                 dying.died = True
-                await dying.agent.parts.close(keep_snapshots=False)
+                await dying.agent.parts.close()
             else:
                 running.kill()
                 running.lead()

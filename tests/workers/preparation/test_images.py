@@ -260,7 +260,7 @@ def warm_job(podman: Podman, tmp_path: Path) -> Iterator[GroupSpec]:
 
 
 @pytest.mark.exhaustive
-def test_new_agents_and_attempts_fork_in_the_same_container_until_the_job_ends(podman: Podman, warm_job: GroupSpec, tmp_path: Path) -> None:
+def test_new_agents_fork_in_the_same_container_until_the_attempt_ends(podman: Podman, warm_job: GroupSpec, tmp_path: Path) -> None:
     with running_agent(warm_job) as rank:
         warm, containers = rank.parents()[2], podman.containers()
         assert facts(tmp_path)[:3] == [PREFIX, ["image", "node", "job:image", None, "very-secret"], True]
@@ -269,18 +269,12 @@ def test_new_agents_and_attempts_fork_in_the_same_container_until_the_job_ends(p
     with running_agent(warm_job) as rank:
         launcher, reaper, parent = rank.parents()[:3]
         assert parent == warm
-        old_tmp = Path(json.loads((tmp_path / "job/work/variables.json").read_text())["TMPDIR"])
         launcher.suspend()
         reaper.suspend()  # so only the container can end the daemon
-    assert clean_up_group(warm_job.key, keep_snapshots=True) == []
-    eventually(lambda: have_ended(rank.pid, facts(tmp_path)[3]))
-    assert not old_tmp.exists()
-    with running_agent(relaunched := replace(warm_job, attempt=2)) as rank:
-        assert rank.parents()[2] == warm
         assert set(podman.containers()) <= set(containers)
         assert [one.framework for one in trim_launchers(tmp_path / "warm")] == ["plain"]
-        assert os.listdir(f"/proc/{rank.pid}/root{old_tmp.parents[1]}") == [container_folder(warm_job.job_id).name]
-    assert clean_up_group(warm_job.key) == clean_up_group(relaunched.key) == []
+    assert clean_up_group(warm_job.key) == []
+    eventually(lambda: have_ended(rank.pid, facts(tmp_path)[3]))
     eventually(lambda: have_ended(warm.pid) and not podman.containers())
     assert not container_folder(warm_job.job_id).exists()
 

@@ -437,9 +437,9 @@ class JobFileManager:
         )
         try:
             spec = self._context.spec
-            resumes_lost_attempt = spec.inherits and generation == spec.first_generation
-            # The job resumes from a lost attempt's snapshots, but no rank has run in our folders.
-            # So the files that the attempt did not upload are gone, and we warn the user.
+            is_first_start = generation == spec.first_generation
+            resumes_lost_attempt = is_first_start and spec.follows_failure and spec.prior_best_step
+            # The files that the lost attempt did not upload are gone, so we warn the user.
             if resumes_lost_attempt and mirror.is_new:
                 self._report(FILES_LOST, EventReason.WORK_SKIPPED)
             await self._run_until_stalled(

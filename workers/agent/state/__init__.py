@@ -1,1 +1,1 @@
-"""An agent's work on training state: it protects, saves, fetches and inherits snapshots."""
+"""An agent's work on training state: it protects, saves and fetches snapshots."""

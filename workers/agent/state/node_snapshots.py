@@ -9,7 +9,6 @@ from __future__ import annotations
 from keepstep.protocol.report import Source
 from keepstep.snapshot.formats.slots import discard_newer
 from workers.agent.node_context import NodeContext
-from workers.agent.state.inheritance import SnapshotInheritance
 from workers.agent.state.redundancy import RedundancyManager
 from workers.agent.state.share_writer import ShareWriter
 from workers.agent.state.snapshot_survey import SnapshotSurvey
@@ -34,7 +33,6 @@ class NodeSnapshots:
     def __init__(
         self,
         context: NodeContext,
-        inheritance: SnapshotInheritance,
         inbox: SnapshotInbox,
         redundancy: RedundancyManager,
     ) -> None:
@@ -42,7 +40,6 @@ class NodeSnapshots:
         self._inbox = inbox
         self._parity = ParityWriter(context.shm)  # each launch makes a new one
         self._relay: PieceRelay | None = None  # of a generation that resizes
-        self.inheritance = inheritance
         self.redundancy = redundancy
         self.reset_for_new_ranks()
 
@@ -121,9 +118,6 @@ class NodeSnapshots:
         parity = ParityWriter(shm, order.parity_group, spec.world_size, order.generation, restored)
         parity.take_over(self._parity, restored)
         self._parity = parity
-        # Record that the snapshots belong to this generation, in case another attempt inherits
-        # them.
-        self.inheritance.begin(spec.attempt, order.generation, restored)
         self.redundancy.begin(order, restored, parity)
 
         self.survey.clear()

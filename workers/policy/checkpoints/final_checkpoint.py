@@ -24,7 +24,6 @@ from workers.policy.model.observation import (
     list_lost_agents,
     list_state_holders,
 )
-from workers.policy.snapshots.inheritance import drop_stale_snapshots, has_inherited
 from workers.policy.snapshots.restore_plan import (
     find_state_in_memory,
     plan_repairs,
@@ -60,9 +59,7 @@ def save_final_checkpoint(
     newest = None
     if observation.agents:
         newest = find_state_in_memory(group, observation, group.checkpointing.last_unusable)
-    # Snapshots that are inherited from an earlier attempt may have a checkpoint of that attempt.
-    earlier_stored_step = group.spec.committed_step if has_inherited(group, observation) else 0
-    is_stored = newest is not None and newest.step <= (group.checkpoint_step or earlier_stored_step)
+    is_stored = newest is not None and newest.step <= (group.checkpoint_step or 0)
 
     result: FinalSaveResult = _plan_preparation(group, observation)
     if result is None:
@@ -165,8 +162,7 @@ def _plan_preparation(
             group.spec.active_nodes_hash,
         ):
             return (ChangeActiveNodes(group.spec.active_indexes),)
-    # Last, remove outdated snapshots that earlier attempts have left.
-    return drop_stale_snapshots(group, observation) or None
+    return None
 
 
 def _plan_final_save(

@@ -44,11 +44,9 @@ from workers.policy.model.checkpoint_actions import (
 from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision
 from workers.policy.model.observation import (
     GroupObservation,
-    are_all_ranks_stopped,
     list_state_holders,
 )
 from workers.policy.model.replica_state import ReplicaDifference, ReplicaRemedy
-from workers.policy.snapshots.inheritance import drop_stale_snapshots, has_inherited, list_lineages
 
 RanksByDigest = Mapping[ReplicaDigest, list[int]]  # of one step, with their ranks
 ACCIDENT = (
@@ -188,7 +186,7 @@ def _collect_digests(
     With ``of_samples``, these are the digests of small samples, which ordinary snapshots have too.
     """
     by_step: dict[int, dict[ReplicaDigest, list[int]]] = defaultdict(dict)
-    generation = _find_held_generation(group, observation)
+    generation = _find_held_generation(group)
     statuses = [agent.status for agent in list_state_holders(group, observation) if agent.status]
     for status in statuses:
         reported = status.replica_samples if of_samples else status.replicas
@@ -198,20 +196,9 @@ def _collect_digests(
     return by_step
 
 
-def _find_held_generation(group: Group, observation: GroupObservation) -> int | None:
-    """Return the generation whose state the nodes hold, maybe of a lost attempt.
-
-    None if it is unknown or abandoned.
-    """
+def _find_held_generation(group: Group) -> int | None:
+    """Return the generation whose state the nodes hold, or None if it is abandoned."""
     generation = group.generation.number
-    # This attempt has not launched yet, so the nodes hold what an earlier attempt has left. A
-    # lineage says to which (attempt, generation) a node's snapshots belong.
-    if group.restore is None and has_inherited(group, observation):
-        # The answer is unknown while old ranks still run, or while some nodes have stale snapshots
-        # that must be dropped first. ``drop_stale_snapshots`` only returns the orders for that.
-        if not are_all_ranks_stopped(observation) or drop_stale_snapshots(group, observation):
-            return None
-        _, generation = max(lineage.generation for lineage in list_lineages(observation))
     # A rollback abandons the state of its generation, and of all earlier ones.
     rollbacks = group.protection.rollbacks
     if rollbacks and generation <= rollbacks[-1].generation:

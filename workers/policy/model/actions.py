@@ -6,10 +6,8 @@ from dataclasses import dataclass
 
 from workers.contract.agent_messages import (
     AgentStatus,
-    GenerationId,
     OutputsResult,
     RestoreOrder,
-    SnapshotLineage,
 )
 from workers.contract.messages import NodePlace
 from workers.contract.orders import AgentOrder
@@ -107,17 +105,6 @@ class UnstageCheckpoints(AgentOrder[AgentStatus]):
 
 
 @dataclass(frozen=True)
-class DropSnapshots(AgentOrder[AgentStatus]):
-    """On nodes with the lineage of ``stale``, remove the steps that ``successor`` has not restored.
-
-    Without a successor, remove all.
-    """
-
-    stale: GenerationId
-    successor: SnapshotLineage | None
-
-
-@dataclass(frozen=True)
 class FetchState:
     """Send each node that still needs it its part of ``restore_plan.plan_fetches``."""
 
@@ -140,9 +127,7 @@ class StoreOutputs(AgentOrder[OutputsResult]):
 
 
 RankAction = StopRanks | TerminateRanks | RestartRank | PauseRanks | TakeStacks | LaunchGeneration
-StateAction = (
-    ReadCatalog | StageCheckpoint | UnstageCheckpoints | DropSnapshots | FetchState | AllowRestore
-)
+StateAction = ReadCatalog | StageCheckpoint | UnstageCheckpoints | FetchState | AllowRestore
 CoordinatorAction = (
     RankAction
     | StateAction

@@ -76,8 +76,6 @@ class GroupObservation:
     catalog_problem: str | None = None
     end_request: EndRequest | None = None
     past_generation: int = -1  # newest generation of this attempt found in storage
-    # The first (attempt, generation) that no mark in storage abandons.
-    after_rollbacks: tuple[int, int] = (0, 0)
     folder_refusal: str | None = None  # why this attempt may not use the job's folder
     run_ended: RunEnded | None = None  # the outcome, if an earlier attempt stored one
     tasks: frozenset[CheckpointTask] = frozenset()  # running checkpoint tasks

@@ -58,13 +58,9 @@ from workers.policy.recovery.on_failure import (
     lost_node_verdict,
 )
 from workers.policy.shutdown import STOP_LIMIT_S, lose_group
-from workers.policy.snapshots.restore_plan import find_state_in_memory
 
 PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has missed the request
 MONITOR_S = 30.0  # for a node's monitor to find the fault that ranks have hit
-# For nodes with irreplaceable state to respond again; Ray usually gives up on them sooner.
-CUT_OFF_S = 60.0
-FEW_STEPS = 2  # no job waits for these
 BY_THE_CODE = (FailureClass.USER, FailureClass.INTERNAL)
 BY_THE_SCRIPT = (*BY_THE_CODE, FailureClass.OUT_OF_MEMORY)
 
@@ -96,7 +92,7 @@ def handle_lost_nodes(group: Group, observation: GroupObservation, now: float) -
             blamed_rank=None,
         )
     has_lost_all_nodes = len(group.membership.lost) == len(group.members)
-    if group.has_never_trained or has_lost_all_nodes or _has_lost_all_snapshots(group):
+    if group.has_never_trained or has_lost_all_nodes:
         text = f"{evidence}, so the job needs other nodes"
         return lose_with_incident(group, now, verdict, verdict.node, Reason.NODE_LOST, text)
     if group.recovery is None:
@@ -104,16 +100,6 @@ def handle_lost_nodes(group: Group, observation: GroupObservation, now: float) -
     if group.stage is not CoordinatorState.REPLACING:
         group = group.enter_stage(CoordinatorState.REPLACING, now)
     return replace_nodes(group, observation, now)
-
-
-def _has_lost_all_snapshots(group: Group) -> bool:
-    """Return whether a job on several nodes has lost all that have its snapshots.
-
-    The attempt should then end. Several nodes rarely die together, so they will probably return. A
-    new attempt finds their snapshots, while spares have none.
-    """
-    has_lost_all = len(group.membership.lost) == len(group.spec.nodes) > 1
-    return has_lost_all and group.may_hold_state and not group.membership.leaving
 
 
 def _follows_from_loss(group: Group, verdict: FailureVerdict) -> bool:
@@ -169,8 +155,6 @@ def replace_nodes(group: Group, observation: GroupObservation, now: float) -> Tr
         return GroupDecision(
             group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S
         )
-    if _needs_lost_nodes(group, observation):
-        return _await_lost_nodes(group, observation, now)
     # If the job's input data has changed, no new node would help.
     verdict = _judge_changed_input(observation, now)
     if verdict is not None:
@@ -216,48 +200,6 @@ def _judge_changed_input(observation: GroupObservation, now: float) -> FailureVe
         signature="cannot_prepare",
         at=now,
     )
-
-
-def _needs_lost_nodes(group: Group, observation: GroupObservation) -> bool:
-    """Return whether the network may have cut off several nodes that the newest state needs.
-
-    Waiting for them is then better than going back to a checkpoint.
-
-    Three things must hold: a surviving node reports a broken link, more than FEW_STEPS steps are in
-    no checkpoint, and the survivors' snapshots do not add up to a complete step.
-    """
-    membership = group.membership
-    # The state of a single lost node can be rebuilt from the parity data on the others. And if all
-    # lost nodes were draining, we do not expect them back.
-    if len(membership.lost) < 2 or membership.lost <= membership.draining:
-        return False
-    if membership.has_just_changed or not group.may_hold_state:
-        return False
-    survivors = tuple(agent for agent in observation.agents if agent.index not in membership.lost)
-    statuses = [agent.status for agent in survivors if agent.status]
-    steps = (snapshot.step for status in statuses for snapshot in status.own_snapshots)
-    unsaved_steps = max(steps, default=0) - (group.checkpoint_step or group.spec.committed_step)
-    has_broken_links = any(status.broken_links for status in statuses)
-    if not has_broken_links or unsaved_steps <= FEW_STEPS:
-        return False
-    return find_state_in_memory(group, replace(observation, agents=survivors)) is None
-
-
-def _await_lost_nodes(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
-    """Wait a while for cut-off nodes with needed state, then end the attempt.
-
-    Waiting helps only for nodes that are still in the cluster. The others return with a new id, and
-    only a new attempt finds their snapshots.
-    """
-    lost = [agent for agent in observation.agents if agent.index in group.membership.lost]
-    limit_s = min(CUT_OFF_S, group.spec.timeouts.replace_s)
-    if not all(agent.node_lost for agent in lost) and now - group.stage_since < limit_s:
-        return GroupDecision(group, (), "WaitingForNetwork", now + REPEAT_S)
-    text = (
-        "the newest state is incomplete without these nodes, so a new attempt waits for them: "
-        f"{format_node_names(group, lost)}"
-    )
-    return lose_group(group, now, Reason.NODE_LOST, text)
 
 
 def _has_stopped(group: Group, agent: AgentObservation, lost: dict[int, NodeLoss]) -> bool:

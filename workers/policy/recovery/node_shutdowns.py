@@ -19,7 +19,6 @@ from workers.policy.membership.active_nodes import list_allowed_sizes
 from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.observation import GroupObservation, NodeShutdown, list_rank_reports
 from workers.policy.recovery.state_wait import is_awaiting_state
-from workers.policy.snapshots.inheritance import has_inherited
 
 GRANT_S = 4.0  # for the server to grant other nodes
 MOVE_S = 60.0  # for those to get ready
@@ -77,9 +76,6 @@ def _choose_vacate(
     """
     shutdowns = _list_pressing_shutdowns(group, observation)
     previous = group.membership.vacate
-    # Don't end yet: the group must first launch from the snapshots of a lost attempt to save them.
-    if _awaits_inherited_state(group, observation):
-        return grant.vacate
     if previous is not None and previous.whole and previous.urgent:  # that decision is final
         return previous
     if any(shutdown.is_head for shutdown in shutdowns):
@@ -97,21 +93,6 @@ def _choose_vacate(
     usable_nodes = {*group.spec.active_indexes, *spares} - grant.draining - group.membership.lost
     smallest_size = list_allowed_sizes(group)[-1]
     return Vacate(why, whole=len(usable_nodes) < smallest_size, urgent=True)
-
-
-def _awaits_inherited_state(group: Group, observation: GroupObservation) -> bool:
-    """Return whether this attempt has yet to launch, and its nodes may keep older snapshots.
-
-    ``spec.inherits`` is set if snapshots of a lost attempt may have survived on the nodes. The
-    group can save these only after it has launched from them.
-    """
-    has_launched = group.generation.number >= group.spec.first_generation
-    if group.spec.inherits is None or has_launched or group.membership.lost:
-        return False
-    # An agent without a status has not answered yet, so its node may have such snapshots too.
-    return has_inherited(group, observation) or any(
-        agent.status is None for agent in observation.agents
-    )
 
 
 def _estimate_save_s(group: Group) -> float:

@@ -5,8 +5,6 @@ out of reach, and an event says so.
 
 The catalog is the list of checkpoints in storage, newest first. It is None until it has been read.
 To stage a checkpoint is to copy it into shared memory.
-Inherited snapshots are
-those that an earlier attempt has left.
 """
 
 from __future__ import annotations
@@ -41,7 +39,6 @@ from workers.policy.model.observation import (
 from workers.policy.recovery.on_failure import find_node_failure, handle_failure, stop_ranks
 from workers.policy.recovery.state_wait import mark_state_ready
 from workers.policy.shutdown import STOP_LIMIT_S, close_group, lose_group
-from workers.policy.snapshots.inheritance import drop_stale_snapshots, has_inherited
 from workers.policy.snapshots.restore_plan import (
     find_state_in_memory,
     newest_generation,
@@ -55,8 +52,8 @@ STORAGE_S = 60.0  # wait this long for storage that does not respond or cannot r
 def decide_locating(group: Group, observation: GroupObservation, now: float) -> Transition:
     """Find the state to restore: from the nodes' memory if that is the newest, else from storage.
 
-    First the nodes' reports must be reliable: all ranks have stopped, each node knows which ranks
-    it has now, and outdated snapshots of earlier attempts are gone.
+    First the nodes' reports must be reliable: all ranks have stopped, and each node knows which
+    ranks it has now.
     """
     node_failure = find_node_failure(group, observation, now)
     if node_failure is not None:
@@ -73,14 +70,9 @@ def decide_locating(group: Group, observation: GroupObservation, now: float) -> 
         return GroupDecision(
             group, (ChangeActiveNodes(group.spec.active_indexes),), "Regrouping", now + REPEAT_S
         )
-    drops = drop_stale_snapshots(group, observation)
-    if drops:
-        return GroupDecision(group, drops, "DroppingStaleSnapshots", now + REPEAT_S)
     newest_in_memory = find_state_in_memory(group, observation)
-    # Skip storage if memory has the newest state. With inherited snapshots we cannot know that,
-    # because the earlier attempt may have stored a newer one.
-    knows_storage = not has_inherited(group, observation)
-    if knows_storage and newest_in_memory and newest_in_memory.step >= (group.checkpoint_step or 0):
+    # Skip storage if memory has the newest state.
+    if newest_in_memory and newest_in_memory.step >= (group.checkpoint_step or 0):
         return _launch_from(group, observation, now, newest_in_memory)
     # Reading the catalog may also show that we must not use the folder, or that the job has ended.
     if observation.folder_refusal is not None:
@@ -295,7 +287,7 @@ def _launch_from(
     group = record_rollback_target(group, restore, now)
     group = count_lost_steps(group, restore)
     group = note_uncompared(group, observation, restore)
-    text = _describe_resume(group, observation, restore)
+    text = _describe_resume(group, restore)
     if text is not None:
         group = group.with_event(now, EventReason.RESTORING, text)
     group = replace(
@@ -311,9 +303,7 @@ def _launch_from(
     return group if restore.pending else mark_state_ready(group)
 
 
-def _describe_resume(
-    group: Group, observation: GroupObservation, restore: RestoreOrder
-) -> str | None:
+def _describe_resume(group: Group, restore: RestoreOrder) -> str | None:
     """Return the text of an event about the restored state, if one is needed."""
     recovery = group.recovery
     # Most recoveries need no event here, because their incident says where they resumed. But
@@ -325,8 +315,6 @@ def _describe_resume(
         return _describe_move(group, restore)
     if recovery is None and restore.source == Source.STORAGE:
         return f"resuming from the checkpoint of step {restore.step}"
-    if restore.source in (Source.MEMORY, Source.PEER) and has_inherited(group, observation):
-        return f"resuming from step {restore.step}, which the nodes have kept in memory"
     return None
 
 

@@ -34,7 +34,7 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {{ $labels }}}}]
       {{- end }}
       {{- include "keepstep.pod" $ | nindent 6 }}
-        # With these two, snapshots and working directories outlive the container.
+        # These two hold snapshots and working directories.
         - {name: shared-memory, emptyDir: {medium: Memory, sizeLimit: {{ .sharedMemoryGb }}Gi}}
         - {name: tmp, emptyDir: {}}
         - name: cache

@@ -8,24 +8,20 @@ It outlives the server, which finds it again through the state folder.
 - Each state folder has its own cluster, with separate ports, token, temporary folder and shared
   memory.
 - A new cluster starts only after all processes of the previous one have ended on this machine.
-- If a lost cluster leaves snapshots, the next one takes over its id, and with it its folders.
 - It listens on loopback, unless it has a ``host``. Other machines then join it, and their ranks can
   outlive it.
 
-Snapshots are the jobs' newest training states, in shared memory. To "park" them is to copy them
-into the state folder, so that they survive a reboot. "Guards" are sockets that keep jobs from
-taking the server's port while no server runs.
+"Guards" are sockets that keep jobs from taking the server's port while no server runs.
 """
 
 from __future__ import annotations
 
 import logging
-import os
 import secrets
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -68,12 +64,10 @@ from orchestrator.adapters.ray.cluster.cluster_starter import (
     begin_nodes,
     launch_cluster,
 )
-from orchestrator.adapters.ray.cluster.node_drain import name_jobs, unpark_snapshots
 from orchestrator.adapters.ray.session import START_S
 from orchestrator.errors import Unavailable
 from orchestrator.machine_load import describe_overload
 from orchestrator.saved_options import save_network
-from workers.agent.state.parking import SnapshotParking
 from workers.system import memory_limits, ray_tls
 from workers.system.private_files import is_own_folder, make_private, remove_own
 from workers.system.processes import clean_up_group, remove_home
@@ -82,7 +76,6 @@ from workers.system.unix_users import list_user_folders, remove_as_user
 _log = logging.getLogger(__name__)
 TRIES = 3  # on a busy machine; within START_S seconds
 CERTIFICATE = "cluster.pem"  # not in /tmp, which gets cleaned: Ray reads it for each new connection
-PARKED = "unsaved"  # in the state folder
 RESTART_INTERVAL_S = 10.0  # at least, between restarts of lost nodes
 
 
@@ -111,8 +104,7 @@ def start_cluster(
     }
     wanted = default_size(load_last_cluster(state_dir), is_joinable=host is not None)
     wanted = replace(wanted, **{name: value for name, value in given.items() if value is not None})
-    # End what a lost cluster has left, but keep its snapshots for the new one.
-    stop_cluster(state_dir, keep_snapshots=True)
+    stop_cluster(state_dir)  # end what a lost cluster has left
     state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     if host is not None:
         # Joined machines have stored the token and the port, so reuse those of earlier starts.
@@ -143,13 +135,9 @@ def _try_start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> Clust
     """
     # Not in the state folder: the paths of Ray's Unix sockets are limited to 107 bytes.
     temp_dir = tempfile.mkdtemp(prefix="keepstep-", dir="/tmp")
-    # A record is left only if the previous cluster has left snapshots. Folders are named after the
-    # id, so with the same id we inherit them.
-    lost = load_cluster(state_dir)
-    cluster_id = lost.id if lost else secrets.token_hex(8)
     cluster = replace(
         wanted,
-        id=cluster_id,
+        id=secrets.token_hex(8),
         token=wanted.token or secrets.token_hex(32),
         temp_dir=temp_dir,
         version=own_version(),
@@ -166,14 +154,11 @@ def _try_start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> Clust
             {*ray_tls.list_local_hosts(), cluster.host} if cluster.host else ray_tls.LOOPBACK_HOSTS,
         )
         cluster = replace(cluster, certificate=str(ray_tls.write_pem(state_dir / CERTIFICATE, pem)))
-        # Copy parked snapshots back to shared memory before a job can look for them. The copies on
-        # disk are removed only if this block succeeds.
-        with unpark_snapshots(open_parking(state_dir, cluster.id), _log.warning):
-            node_numbers = range(1, cluster.nodes + 1)
-            address = launch_cluster(state_dir, cluster, node_numbers, deadline - time.monotonic())
-            cluster = replace(cluster, address=address)
+        node_numbers = range(1, cluster.nodes + 1)
+        address = launch_cluster(state_dir, cluster, node_numbers, deadline - time.monotonic())
+        cluster = replace(cluster, address=address)
     except BaseException:
-        stop_cluster(state_dir, keep_snapshots=True)
+        stop_cluster(state_dir)
         raise
     save_cluster(state_dir, cluster)  # the address marks it as started
     return cluster
@@ -318,24 +303,15 @@ class EmbeddedCluster:
         return f"the processes of its head have ended ({', '.join(missing)})" if missing else None
 
 
-def stop_cluster(state_dir: Path, keep_snapshots: bool = False) -> bool:
+def stop_cluster(state_dir: Path) -> bool:
     """End all processes of the cluster and remove its files, except for the record of its size.
 
     Returns False if there was no cluster.
-
-    ``keep_snapshots``: if jobs have left files in shared memory, remove only Ray's folder. The
-    other folders and the cluster's record then stay, so that the next cluster takes them over.
     """
     cluster = load_cluster(state_dir)
     if cluster is None:
         return False
-    hands_over = keep_snapshots and _can_hand_over_snapshots(cluster)
-    _end_processes(cluster, keep_snapshots=hands_over)
-    if hands_over:
-        remove_own(Path(cluster.temp_dir))
-        if cluster.address:  # it did start, so its size is worth remembering
-            save_cluster(state_dir, cluster, LAST_CLUSTER)
-        return True
+    _end_processes(cluster)
     _remove_folders(cluster)
     (state_dir / CERTIFICATE).unlink(missing_ok=True)
     if cluster.address:  # it did start, so its size is worth remembering
@@ -345,7 +321,7 @@ def stop_cluster(state_dir: Path, keep_snapshots: bool = False) -> bool:
     return True
 
 
-def _end_processes(cluster: ClusterRecord, keep_snapshots: bool) -> None:
+def _end_processes(cluster: ClusterRecord) -> None:
     """Kill all processes of a cluster and its jobs, and remove their cgroups."""
     guard_holders = list_guard_holders(cluster)
     # On SIGTERM, Ray's processes wait for each other. We need nothing from their shutdown, so we
@@ -357,7 +333,7 @@ def _end_processes(cluster: ClusterRecord, keep_snapshots: bool) -> None:
     # under other Unix users. Trust only folders that no other user can have planted.
     for group_folder in tmp_folder.glob("job-*"):
         if is_own_folder(tmp_folder) and is_own_folder(group_folder):
-            clean_up_group(group_folder.name, keep_snapshots)  # also its cgroup
+            clean_up_group(group_folder.name)  # also its cgroup
     # Each project's Unix user has a cgroup for its warm launchers (interpreters that have imported
     # a framework). Remove only those of this cluster's users, who have a folder ``<tmp>.<uid>``.
     uids = list_user_folders(tmp_folder).values()
@@ -384,56 +360,3 @@ def _remove_folders(cluster: ClusterRecord) -> None:
         # The Unix user of each project has its own variant, ``<folder>.<uid>``.
         for users_folder, uid in list_user_folders(folder).items():
             remove_as_user(uid, [users_folder])
-
-
-def stop_and_park(
-    state_dir: Path, job_ids: Collection[str] | None, say: Callable[[str], None]
-) -> None:
-    """Stop the cluster, and keep snapshots in the state folder for the next one.
-
-    ``job_ids``: whose snapshots to keep; None means all. ``say`` prints a line.
-    """
-    stop_cluster(state_dir, keep_snapshots=True)
-    cluster = load_cluster(state_dir)
-    # The record stays only if jobs have left snapshots.
-    if cluster is None:
-        return
-    parking = open_parking(state_dir, cluster.id)
-    are_all_parked = True
-    for folder in parking.list_in_memory():
-        job = name_jobs([folder.key])
-        if job_ids is not None and job not in job_ids:
-            continue
-        say(f"copying snapshots of {job} to the state folder, because storage may lack them")
-        try:
-            # The callback could abort the copy, but here it has no time limit.
-            parking.park(folder, lambda: None)
-        except OSError as error:
-            are_all_parked = False
-            say(
-                f"warning: the snapshots of {job} stay in shared memory: {error}. "
-                "If this machine reboots now, the job may repeat steps"
-            )
-    # The copies in shared memory are no longer needed, so this second stop removes them.
-    if are_all_parked:
-        stop_cluster(state_dir)
-
-
-def open_parking(state_dir: Path, cluster_id: str) -> SnapshotParking:
-    """Return one parking for all local nodes."""
-    return SnapshotParking("local", cluster_shm_folder(cluster_id), state_dir / PARKED)
-
-
-def _can_hand_over_snapshots(cluster: ClusterRecord) -> bool:
-    """Return whether the next cluster can take over this one's folders, and has reason to.
-
-    Jobs must have left files in shared memory. Neither folder may belong to another user, who can
-    create one of that name once a cleaner of /tmp has removed ours.
-    """
-    shm = cluster_shm_folder(cluster.id)
-    tmp = cluster_tmp_folder(cluster.id)
-    return (
-        is_own_folder(shm)
-        and any(shm.glob("job-*"))
-        and (is_own_folder(tmp) or not os.path.lexists(tmp))
-    )

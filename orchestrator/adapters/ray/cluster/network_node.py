@@ -3,9 +3,7 @@
 Its processes end with this one. So whatever supervises this process, such as systemd or Slurm,
 controls the whole node.
 
-To "drain" the node is to announce its shutdown and wait until its jobs have saved or moved. To
-"park" snapshots, the jobs' newest states in shared memory, is to copy them to disk, so that they
-survive a reboot.
+To "drain" the node is to announce its shutdown and wait until its jobs have saved or moved.
 """
 
 from __future__ import annotations
@@ -16,36 +14,26 @@ import signal
 import sys
 import tempfile
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from orchestrator.adapters.ray import tls
 from orchestrator.adapters.ray.cluster import capacity, node_processes
-from orchestrator.adapters.ray.cluster.node_drain import (
-    NodeDrain,
-    park_snapshots,
-    read_drain_seconds,
-    unpark_snapshots,
-)
+from orchestrator.adapters.ray.cluster.node_drain import NodeDrain, read_drain_seconds
 from orchestrator.adapters.ray.cluster.session_folder import SessionFolder
 from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.adapters.ray.session import ray_environment
 from orchestrator.errors import Unavailable
-from workers.agent.state.parking import SnapshotParking
-from workers.preparation.cache import cache_root
 from workers.system import ray_tls
 from workers.system.private_files import make_private
-from workers.system.processes import SHM
 
 if TYPE_CHECKING:
     from ray._private.node import Node
 
 CHECK_INTERVAL_S = 0.5
-PARKING_S = 15.0  # after the deadline of a drain; supervisors wait 30 s
 OBJECT_STORE_BYTES = 200 * 1024**2  # small, because /dev/shm is for snapshots
 SESSIONS = "session_2*"  # Ray's folders, one for each start
 
@@ -93,9 +81,8 @@ def run_ray_node(
 ) -> None:
     """Run a node until ``stop`` is set or one of Ray's processes ends.
 
-    After ``stop``, drain the node and park the snapshots that are not saved elsewhere. If a process
-    has ended, raise Unavailable, and first park the snapshots if the head is gone too. Also raises
-    Unavailable if the cluster cannot be reached.
+    After ``stop``, drain the node. Raise Unavailable if a process has ended, or if the cluster
+    cannot be reached.
 
     ``head``: host:port of the cluster to join; None: this node is the head of a new one, at
     ``port``. ``ready`` gets the cluster's address once the node runs. ``say`` prints a line.
@@ -108,16 +95,12 @@ def run_ray_node(
     defaults |= {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "5"}
     for name, value in defaults.items():
         os.environ.setdefault(name, value)  # before Ray is imported
-    parking = SnapshotParking(machine.name or capacity.machine_name(), SHM, cache_root())
-    runs_jobs = machine.cpus != 0
     dead_processes = []
     with _prepare_ray_folder(machine.temp_dir) as temp_dir:
         tls.prepare_process(
             head, machine.address, temp_dir.with_name("worker.pem" if head else "head.pem")
         )
-        # Bring back what the last stop has parked, before a job can look for it.
-        with unpark_snapshots(parking, say) if runs_jobs else nullcontext():
-            node = _start_node(machine, str(temp_dir), head, port)
+        node = _start_node(machine, str(temp_dir), head, port)
         try:
             folder = SessionFolder(temp_dir.parent, Path(node.get_session_dir_path()))
             ready(node.gcs_address, _read_offer(machine, node))
@@ -126,40 +109,19 @@ def run_ray_node(
                 if dead_processes:
                     break
                 folder.tend()  # undo the work of cleaners of /tmp, and trim Ray's logs
-            drain = NodeDrain(node, drain_s, say)
             if not dead_processes:
                 # Ray's processes block SIGINT, so the first Ctrl-C has spared them. Another one
                 # ends the drain.
                 signal.signal(signal.SIGINT, lambda number, _: sys.exit(128 + number))
-                drain.run()
+                NodeDrain(node, drain_s, say).run()
         finally:
             node.kill_all_processes(check_alive=False, allow_graceful=True)
     if not dead_processes:
-        if runs_jobs:
-            park_snapshots(
-                parking,
-                drain.saved_groups,
-                lambda: time.monotonic() < drain.deadline + PARKING_S,
-                say,
-            )
         return
-    # One of Ray's processes has ended. If the head is gone too, this node cannot rejoin until the
-    # head returns. A reboot in that time would come without a drain, and lose the snapshots. So
-    # park them now. Give that up if the head returns, unless we have been asked to stop.
-    if head is not None and _is_unreachable(head):
-        park_snapshots(parking, set(), lambda: stop.is_set() or _is_unreachable(head), say)
     kind, process = dead_processes[0]
     # A temporary folder is gone by now.
     log = f"; its log is in {node.get_logs_dir_path()}" if machine.temp_dir else ""
     raise Unavailable(f"ray: {kind} ended with exit code {process.returncode}{log}")
-
-
-def _is_unreachable(head: str) -> bool:
-    try:
-        check_reachable(head)
-    except Unavailable:
-        return True
-    return False
 
 
 def _read_offer(machine: MachineOptions, node: Node) -> OfferedResources:

@@ -102,10 +102,7 @@ class RayGroups:
         begin, result = (
             (_begin_local_cleanup, _poll_local_cleanup) if here else (_begin_cleanup, _poll_cleanup)
         )
-        # Two ways to clean up nodes: the key says whether snapshots stay in shared memory.
-        self._cleanups = {
-            keep: ClusterCleanup(partial(begin, keep), result) for keep in (False, True)
-        }
+        self._cleanup = ClusterCleanup(begin, result)
         # By group that is being removed: the ids of its nodes. Its placement groups are released
         # before the nodes are cleaned up, so a second try could not look them up.
         self._reserved_node_ids: dict[str, set[str]] = {}
@@ -366,12 +363,12 @@ class RayGroups:
 
         return call_with_timeout(ask, DRILL_S + 2.0)
 
-    def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
+    def remove(self, job_id: str, attempt: int, fence: int) -> bool:
         return call_with_timeout(
-            lambda: self._remove(group_key(job_id, attempt), fence, keep_snapshots), CLOSE_S + 25.0
+            lambda: self._remove(group_key(job_id, attempt), fence), CLOSE_S + 25.0
         )
 
-    def _remove(self, key: str, fence: int, keep_snapshots: bool) -> bool:
+    def _remove(self, key: str, fence: int) -> bool:
         """End a group's actors and processes, and release its nodes.
 
         The coordinator normally cleans up the nodes through its agents. If it cannot, ``_sweep``
@@ -383,13 +380,13 @@ class RayGroups:
         self._reserved_node_ids.setdefault(key, set()).update(place.node_id for place in places)
         has_cleaned_up = False
         if coordinator is not None:
-            has_cleaned_up = _close_coordinator(coordinator, fence, keep_snapshots)
+            has_cleaned_up = _close_coordinator(coordinator, fence)
             ray.kill(coordinator)
         for actor in _list_agents(key):
             ray.kill(actor)
         _call_for_each_node(partial(release_node, key), places)
         if not has_cleaned_up:
-            self._sweep(key, self._reserved_node_ids.get(key, set()), keep_snapshots)
+            self._sweep(key, self._reserved_node_ids.get(key, set()))
         deadline = time.monotonic() + 5.0
         while time.monotonic() < deadline:
             if (
@@ -405,7 +402,7 @@ class RayGroups:
             time.sleep(0.05)
         return False
 
-    def _sweep(self, key: str, node_ids: set[str], keep_snapshots: bool) -> None:
+    def _sweep(self, key: str, node_ids: set[str]) -> None:
         """End a group's processes and free its shared memory without the help of its agents.
 
         Covers those of ``node_ids`` that still live, or all living nodes if there are none. Raises
@@ -418,7 +415,7 @@ class RayGroups:
         # Nodes that share processes and shared memory have the same site, and need one cleanup.
         living_sites = {node["NodeID"]: cleanup_site(node) for node in ray.nodes() if node["Alive"]}
         swept_ids = (node_ids & living_sites.keys()) or set(living_sites)
-        survivors, late_sites = self._cleanups[keep_snapshots].sweep(
+        survivors, late_sites = self._cleanup.sweep(
             key, {living_sites[node_id] for node_id in swept_ids}, SWEEP_S
         )
         hanging = [
@@ -444,12 +441,12 @@ def _call_for_each_node(call: Callable[[NodePlace], None], places: Sequence[Node
         list(pool.map(call, places))
 
 
-def _close_coordinator(coordinator: ActorHandle, fence: int, keep_snapshots: bool) -> bool:
+def _close_coordinator(coordinator: ActorHandle, fence: int) -> bool:
     """Ask a coordinator to clean up its group's nodes, and return whether it did."""
     has_cleaned_up = False
     if _has_started(coordinator):
         with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
-            call = coordinator.close.remote(fence=fence, keep_snapshots=keep_snapshots)
+            call = coordinator.close.remote(fence=fence)
             has_cleaned_up = ray.get(call, timeout=CLOSE_S)
     return has_cleaned_up
 
@@ -478,22 +475,20 @@ def _is_ours(placement_group: str) -> bool:
     return False
 
 
-def _begin_local_cleanup(
-    keep_snapshots: bool, site: str, keys: list[str]
-) -> Future[dict[str, list[int]]]:
-    return _LOCAL_CLEANUP_THREAD.submit(clean_up_groups, keys, keep_snapshots)
+def _begin_local_cleanup(site: str, keys: list[str]) -> Future[dict[str, list[int]]]:
+    return _LOCAL_CLEANUP_THREAD.submit(clean_up_groups, keys)
 
 
 def _poll_local_cleanup(task: Future[dict[str, list[int]]]) -> dict[str, list[int]] | None:
     return task.result() if task.done() else None
 
 
-def _begin_cleanup(keep_snapshots: bool, site: str, keys: list[str]) -> Any:
+def _begin_cleanup(site: str, keys: list[str]) -> Any:
     """Start a Ray task that cleans up the groups ``keys`` at a cleanup site."""
     node = list_cleanup_sites().get(site)
     if node is None:
         raise Unavailable(f"node {site} has just left the cluster")
-    return start_on_node(node, clean_up_groups, keys, keep_snapshots)
+    return start_on_node(node, clean_up_groups, keys)
 
 
 def _poll_cleanup(task: Any) -> dict[str, list[int]] | None:

@@ -147,12 +147,11 @@ class RemoveGroupRequest(DriverRequest[bool]):
     job_id: str
     attempt: int
     fence: int
-    keep_snapshots: bool
 
     limit_s = 45.0
 
     def run(self, adapters: RayAdapters) -> bool:
-        return adapters.groups.remove(self.job_id, self.attempt, self.fence, self.keep_snapshots)
+        return adapters.groups.remove(self.job_id, self.attempt, self.fence)
 
 
 @dataclass(frozen=True)

@@ -9,10 +9,9 @@ import pytest
 
 from orchestrator.core.actions import EndGroup
 from orchestrator.core.lifecycle.inactive_jobs import waiting_since
-from orchestrator.core.lifecycle.kept_snapshots import update_snapshot_site
 from orchestrator.core.lifecycle.preemptibility import BREAK_S, EXCUSED_S, has_overstayed
 from orchestrator.core.lifecycle.transitions import END_MARGIN_S, NEVER_ANSWERED_S
-from orchestrator.core.model.claims import SchedulingStatus, SnapshotSite
+from orchestrator.core.model.claims import SchedulingStatus
 from orchestrator.core.model.entities import ClusterView
 from orchestrator.core.model.states import AttemptState as A
 from orchestrator.core.model.states import DesiredJobState
@@ -185,11 +184,3 @@ def test_the_scheduler_does_not_count_on_a_job_that_waits_for_storage(state: A) 
 def test_how_long_an_outage_keeps_other_jobs_out(reason: str, first_s: float, last_s: float, waits: bool, must_leave: bool) -> None:
     before = replace(running(), reason=reason, turn=SchedulingStatus(unable_to_save=(NOW - first_s, NOW - last_s)))
     assert has_overstayed(look(before, attempt(), seen(waits_for_storage=waits)).job, NOW) is must_leave
-
-
-@pytest.mark.parametrize("unsaved", ["step 40: the checkpoint is damaged", None])
-@pytest.mark.parametrize("reason", ["Preempted", "SuspendRequested"])
-def test_a_job_that_leaves_keeps_the_snapshots_that_it_could_not_save(unsaved: str | None, reason: str) -> None:
-    before = replace(running(), turn=SchedulingStatus(site=SnapshotSite(1, 0, ("a",))))
-    step = look(before, attempt(A.ENDING, reason=reason), ended(Outcome.STOPPED, reason="Stopped", unsaved=unsaved))
-    assert [action.keep_snapshots for action in update_snapshot_site(step, (), NOW).actions] == [bool(unsaved)]

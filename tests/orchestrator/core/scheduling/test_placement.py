@@ -190,7 +190,6 @@ def test_far_back_in_the_queue_a_start_changes_few_messages() -> None:
         (4, {}, "a1 b1 a2 b2"),
         (1, {"machines": ("a", "a", "b")}, "b1"),
         (2, {"avoided": ("a1",)}, "a2 b1"),
-        (2, {"preferred": ("a1", "a2")}, "a1 a2"),  # they have its snapshots
     ],
 )
 def test_a_job_spreads_over_machines(count: int, options: dict[str, Any], chosen: str) -> None:

@@ -12,7 +12,6 @@ from keepstep.protocol.report import Source
 from orchestrator.core.nodes.suspects import gives_strike
 from tests.workers.make import GENERATION, MEMORY_40, NOW, committed, ended, group, held, look, rank, said, spec, status, with_memory
 from tests.workers.make import found as stored
-from workers.contract.agent_messages import SnapshotLineage
 from workers.policy.integrity.replicas import judge_digests, name_arrays, note_uncompared
 from workers.policy.model.checkpoint_actions import (
     CheckpointSaved,
@@ -112,7 +111,6 @@ def stopped(values: str, field: str, separate_from: int | None = None, **fields:
     )
 
 
-@pytest.mark.parametrize("attempt", [1, 2], ids=["own", "inherited"])
 @pytest.mark.parametrize(
     ("values", "field", "separate_from", "step"),
     [
@@ -124,10 +122,10 @@ def stopped(values: str, field: str, separate_from: int | None = None, **fields:
         ("ab-", "replicas", 35, 40),
     ],
 )
-def test_snapshots_are_compared_before_a_restart(attempt: int, values: str, field: str, separate_from: int | None, step: int) -> None:
-    before = group(CoordinatorState.LOCATING, given=spec(3, attempt=attempt), incarnations={n: f"i{n}" for n in range(3)})
-    seen = stopped(values, field, separate_from, lineage=SnapshotLineage((1, GENERATION)))
-    restore = decide_group(before.with_generation(number=GENERATION + attempt - 1), seen, NOW).group.restore
+def test_snapshots_are_compared_before_a_restart(values: str, field: str, separate_from: int | None, step: int) -> None:
+    before = group(CoordinatorState.LOCATING, given=spec(3), incarnations={n: f"i{n}" for n in range(3)})
+    seen = stopped(values, field, separate_from)
+    restore = decide_group(before.with_generation(number=GENERATION), seen, NOW).group.restore
     assert (restore and restore.step) == step
 
 

@@ -35,7 +35,9 @@ def count_warnings(after: Group) -> int:
     ],
 )
 def test_the_start_after_a_failure(failed: RankReport, base: int, restored: int, warnings: int) -> None:
-    stopping = decide_group(group(CoordinatorState.TRAINING, given=AUTO), ranks_seen(rank(0, restored=0), replace(failed, restored=0)), NOW).group
+    stopping = decide_group(
+        group(CoordinatorState.TRAINING, given=AUTO), ranks_seen(rank(0, restored=0), replace(failed, restored=0)), NOW
+    ).group
     proven = (SketchHeader(base, base + 1, GENERATION, 2, 60.0, Verification.EXACT),)
     seen = look(*(status(i, own_snapshots=(held(i, base), held(i, 40)), sketches=proven) for i in (0, 1)))
     launching = decide_group(stopping.enter_stage(CoordinatorState.LOCATING, NOW), seen, NOW).group
