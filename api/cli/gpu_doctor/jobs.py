@@ -41,7 +41,7 @@ def build_job_spec(
         "env": {"CUBLAS_WORKSPACE_CONFIG": ":4096:8"} | snapshot_env,
         # The job has its node to itself.
         "resources": {"gpus_per_node": gpus, "processes_per_node": gpus, "memory_gb": 0.1},
-        "checkpoint": {"every_steps": None, "snapshot_every_steps": 1},
+        "checkpoint": {"every_steps": None, "every_seconds": None, "snapshot_every_steps": 1},
         "restart": {"max_infrastructure": 1, "max_user_errors": 0},
         "timeouts": {"hang_s": HANG_LIMIT_S, "start_s": JOB_LIMIT_S // 2},
     }

@@ -246,7 +246,9 @@ def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
     # A trial that logs fingerprints of its state tests whether the job resumes exactly. It takes a
     # snapshot after every step, so that it can resume wherever the study interrupts it.
     snapshot_every_steps = 1 if trial.get("fingerprints") else spec.checkpoint.snapshot_every_steps
-    checkpoint = CheckpointSettings(every_steps=None, snapshot_every_steps=snapshot_every_steps)
+    checkpoint = CheckpointSettings(
+        every_steps=None, every_seconds=None, snapshot_every_steps=snapshot_every_steps
+    )
     cleared_fields: dict[str, Any] = {
         "study": None,
         "after": (),
