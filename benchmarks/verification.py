@@ -23,7 +23,6 @@ from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any
 
-import numpy as np
 import torch
 from torch import nn
 
@@ -34,10 +33,6 @@ from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.verification import StepVerdict, read_verdict
 from keepstep.run import Run
-from workers.metrics.loss_rises import LossRiseWatch
-from workers.metrics.recorder import FLUSH_S
-from workers.metrics.segment import MAX_POINTS
-from workers.metrics.series import build_series
 from workers.policy.checkpoints.interval import FIRST_S
 
 TEXT = torch.tensor(list(" ".join(topics.values()).encode()))
@@ -168,7 +163,7 @@ def measure_cost(layers: int, every: str) -> tuple[dict[str, float], int]:
         model = nn.Sequential(*(nn.TransformerEncoderLayer(256, 4, 1024) for _ in range(layers))).to(run.device)
         optimizer = torch.optim.AdamW(model.parameters())
         run.restore(model=model, optimizer=optimizer, schedule=torch.optim.lr_scheduler.StepLR(optimizer, 10), data=Batches(100, 1))
-        snapshots, meter, rises = run._session.snapshots, CostMeter(), LossRiseWatch(0)
+        snapshots, meter = run._session.snapshots, CostMeter()
         replica = snapshots._replica_digester
         replica._place = replace(replica._place, world_size=2)  # a single rank has nothing to compare
         meter.watch("sketches", snapshots.verifier, "step_finished", "snapshot_begins")
@@ -184,15 +179,12 @@ def measure_cost(layers: int, every: str) -> tuple[dict[str, float], int]:
                 while time.monotonic() < end:
                     torch.ones(256, 256) @ torch.ones(256, 256)
                 run.step(loss=1.0)
-                if run.steps % round(FLUSH_S / STEP_S) == 0:  # as an agent does, on average with half a segment
-                    steps = run.steps + np.arange(MAX_POINTS / 2)
-                    meter.call("loss", rises.add, {"loss": build_series(steps, steps, 1 / steps)})
         shares = {label: seconds / COST_STEPS / STEP_S for label, seconds in meter.seconds.items()}
         meter.call("digest", replica._capture_and_publish)
         assert replica._last_digest is not None
         shares["replicas"] += meter.seconds["digest"] / FIRST_S  # `auto` seldom saves more often
         run._session.end_stage()
-    return shares | {"all three checks": shares["NaN"] + shares["replicas"] + shares["loss"]}, snapshots.interval.every
+    return shares | {"both checks": shares["NaN"] + shares["replicas"]}, snapshots.interval.every
 
 
 def main() -> None:

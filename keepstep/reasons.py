@@ -212,7 +212,7 @@ class EventReason(StrEnum):
 
     # Wrong or slow
     DIVERGED = "Diverged"
-    """the weights have become NaN, or the loss stays far above its earlier level"""
+    """the weights have become NaN"""
     REPLICAS_DIFFER = "ReplicasDiffer"
     """ranks that should have equal weights do not"""
     SLOWDOWN = "Slowdown"
@@ -239,8 +239,6 @@ class EventReason(StrEnum):
     """no repeated step was compared after a restart, or the comparison has no clear answer"""
     RESUME_DIFFERS = "ResumeDiffers"
     """a step that was repeated after a restart had another result"""
-    CURVE_JUMPED = "CurveJumped"
-    """after a resume that stayed unverified, a loss is back at its first value"""
     LONG_PAUSE = "LongPause"
     """no step for a while. The message says which rank is busy and where, which GPU is not free, or
     for how long
@@ -316,7 +314,6 @@ WARNINGS: dict[str, WarningScope] = {
     EventReason.LOOP_STARTS_OVER: WarningScope.EVERY_RESUME,
     EventReason.RANKS_NOT_JOINED: WarningScope.EVERY_RESUME,
     EventReason.RESUME_DIFFERS: WarningScope.ONE_RESUME,
-    EventReason.CURVE_JUMPED: WarningScope.ONE_RESUME,
     EventReason.WORK_SKIPPED: WarningScope.ONE_RESUME,
     EventReason.STARTED_OVER: WarningScope.NO_RESUME,
     EventReason.SNAPSHOTS_DEGRADED: WarningScope.NO_RESUME,

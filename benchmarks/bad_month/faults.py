@@ -123,7 +123,7 @@ FAULTS: dict[str, Callable[[System, Step], None]] = {
     "frozen_rank": partial(signal_rank, "STOP"),
     "death_at_start": lambda system, _: (system.progress.folder / "dies-at-start").touch(),
     **{kind: partial(order, kind) for kind in ("gpu_error", "failed_read", "out_of_memory")},
-    **{kind: partial(corrupt, kind) for kind in ("nan", "flipped_bit", "loss_spike")},
+    **{kind: partial(corrupt, kind) for kind in ("nan", "flipped_bit")},
     **{kind: partial(spoil_node, kind) for kind in ("slow_node", "failing_node")},
     "power_loss": cut_power,
     "link_down": lambda system, victim: cut_links(system, (victim.host,), LINK_DOWN_S),

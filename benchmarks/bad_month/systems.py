@@ -118,7 +118,6 @@ class KeepStep(System):
             env=VARIABLES,
             resources={"nodes": RANKS},
             checkpoint={"snapshot_every_steps": 1, "every_steps": CHECKPOINT_EVERY},
-            restart={"divergence": "roll_back"},  # by default, a spike only warns
         )
 
     def intervene(self) -> None:

@@ -58,9 +58,6 @@ class Training:
                 raise error
         if self._take(f"flipped_bit-{self.host}"):
             self.head.module.weight.data.view(torch.int32)[0, 0] ^= 1 << 20
-        if self._take(f"loss_spike-{self.host}"):
-            for shard in self.body.parameters():
-                shard.detach().to_local().mul_(100)
 
     def train(self, step: int) -> float:
         self._suffer()

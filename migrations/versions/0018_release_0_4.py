@@ -10,6 +10,7 @@ revision = "0018"
 down_revision = "0017"
 
 JOBS = sa.table("jobs", sa.column("id"), sa.column("spec"))
+TARGETS = sa.table("targets", sa.column("id"), sa.column("events"))
 # Each is (section, field).
 REMOVED_FIELDS: list[tuple[str, str]] = []
 
@@ -17,6 +18,16 @@ REMOVED_FIELDS: list[tuple[str, str]] = []
 def upgrade() -> None:
     _migrate_specs()
     _merge_verification_steps()
+    _migrate_targets()
+
+
+def _migrate_targets() -> None:
+    """Replace the event CurveJumped. Dropping it could leave no event, which stands for all."""
+    connection = op.get_bind()
+    for target_id, stored in connection.execute(sa.select(TARGETS)).all():
+        events = json.loads(stored.replace("CurveJumped", "ResumeDiffers"))
+        unique = json.dumps(list(dict.fromkeys(events)))
+        connection.execute(sa.update(TARGETS).filter_by(id=target_id).values(events=unique))
 
 
 def _migrate_specs() -> None:
@@ -28,6 +39,8 @@ def _migrate_specs() -> None:
 
 
 def _migrate_spec(spec: dict[str, Any]) -> None:
+    if spec.get("restart", {}).get("divergence") == "roll_back":
+        spec["restart"]["divergence"] = "auto"
     # Older jobs lack the sections and fields that came later.
     for section, field in REMOVED_FIELDS:
         spec.get(section, {}).pop(field, None)

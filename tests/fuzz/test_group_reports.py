@@ -46,7 +46,7 @@ def honest_reports() -> list[dict[str, Any]]:
     running = make.report(
         generation=1, ranks=(rank, replace(rank, rank=1, node_index=1, node_id="n1")), step=50, best_step=50, metrics={"loss": 0.5},
         failures=(messages.Failure(NOW - 30, FailureClass.USER, "hang", "hang", 31),), incidents=(incident,), started_at=START + 5,
-        events=(messages.GroupEvent(1, NOW, "CurveJumped", "it jumped", 0, 0),), checks=(messages.CheckpointCheck(url, NOW, None),),
+        events=(messages.GroupEvent(1, NOW, "ResumeDiffers", "it differs", 0, 0),), checks=(messages.CheckpointCheck(url, NOW, None),),
         checkpoints=(messages.CheckpointRecord(JOB, 1, 1, 40, url, 9, 2, 2, NOW, 1.0),), pruned=(f"{url}0",), checkpoint_step=40,
         saving=messages.SaveProgress(50, 1, 9), nodes=messages.NodeReport(frozenset({0, 1}), 2, lineup=frozenset({0, 1})),
         timesheet=sheet(productive=90.0, recovery=10.0, steps=50),

@@ -18,7 +18,6 @@ from workers.contract.protection import Rollback
 from workers.metrics.history import JobMetricReader
 from workers.policy.integrity.divergence import handle_divergence
 from workers.policy.model.group import CoordinatorState, Group, Transition
-from workers.policy.model.observation import GroupObservation
 
 pytestmark = pytest.mark.slow
 SCRIPT = """
@@ -57,7 +56,6 @@ def train(
     [
         pytest.param("nan", 101, {"nodes": 2}, 100, id="NaN"),
         pytest.param("nan", 250, {"verification": "skip", "snapshot_every_steps": 20}, 200, id="in the last step, without verification"),
-        pytest.param("1000", 130, {"divergence": "roll_back"}, 100, id="a rise"),
     ],
 )
 def test_a_rollback_cures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, factor: str, at: int, changes: Any, resumed: int) -> None:
@@ -80,12 +78,8 @@ def test_nan_that_returns_ends_the_job(tmp_path: Path, monkeypatch: pytest.Monke
     assert f"`keepstep retry {report.job_id} --step 100`" in report.message
 
 
-def test_a_rise_on_the_last_rank_warns_and_has_a_curve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.policy.checkpoints.retention.OLDER", (0, 0, 0))
-    report = train(tmp_path, monkeypatch, "1000", 130, nodes=2, keep_last=2)
-    (warning,) = [event.message for event in report.events if event.reason == "Diverged"]
-    assert (report.outcome, report.incidents, "after step 129" in warning) == (Outcome.SUCCEEDED, (), True)
-    assert list_checkpoints(str(tmp_path))[-1].step == 100
+def test_a_metric_that_only_the_last_rank_reports_has_a_curve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    train(tmp_path, monkeypatch, "1", 0, nodes=2)
     history = JobMetricReader(str(tmp_path))
     for curves in (history.overview((), 0, 999, 999), history.page((), 0)[0]):
         assert (len(curves["loss"]), curves["rank"][-1, 2]) == (250, 0)
@@ -145,17 +139,4 @@ def test_nan_that_no_coordinator_saw_shows_after_the_restart(tmp_path: Path, mon
     report = train(tmp_path, monkeypatch, "nan", 130, script=SCRIPT + kill)
     assert (report.outcome, report.incidents[-1].resumed_step) == (Outcome.SUCCEEDED, 100)
     assert "since step 130" in report.incidents[-1].message
-    np.testing.assert_allclose(keepstep.load(report.checkpoints[-1].url).read("state")["w"], 0.99**250)
-
-
-def test_a_rise_that_no_coordinator_saw_shows_without_another_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def miss_the_first(group: Group, seen: GroupObservation, now: float) -> Transition | None:
-        is_new = any(agent.status and agent.status.rise and agent.status.rise.generation for agent in seen.agents)
-        return handle_divergence(group, seen, now) if is_new else None
-
-    monkeypatch.setattr("workers.policy.restart.handle_divergence", miss_the_first)
-    monkeypatch.setattr("workers.metrics.recorder.CHECK_S", 60.0)
-    script = SCRIPT + "if os.environ['KEEPSTEP_GENERATION'] == '0': os.kill(os.getpid(), 9)"
-    report = train(tmp_path, monkeypatch, "1000", 130, script=script, divergence="roll_back", verification="skip", snapshot_every_steps=1)
-    assert (report.outcome, [incident.resumed_step for incident in report.incidents]) == (Outcome.SUCCEEDED, [250, 100])
     np.testing.assert_allclose(keepstep.load(report.checkpoints[-1].url).read("state")["w"], 0.99**250)

@@ -100,9 +100,6 @@ class GenerationController:
         self._snapshots.stop_transfers()
         self._parts.restore_tester.end()
         self.stuck_pids = await self._ranks.stop(generation)
-        # The job ends, so finish checking its losses now. A later warning would reach no user.
-        if self._ranks.all_succeeded:
-            await asyncio.to_thread(self._parts.recorder.finish_check, self._ranks.generation)
         # Start copying the files before the survey, which makes this node report "stopped". The
         # first such report then also tells the coordinator that it must wait for the files.
         self._parts.files.on_ranks_stopped(generation)
@@ -252,16 +249,12 @@ class GenerationController:
 
         # If the ranks restore a checkpoint, this names its copy in shared memory.
         staged = staged_name(order.restore.url) if order.restore.url else None
-        has_rank_zero = 0 in self._context.training_ranks
-        # The node of rank 0 checks whether the loss jumps after a resume. Step 0 turns that off.
-        resumed_step = order.restore.step if has_rank_zero else 0
-        self._parts.recorder.check.launched(self._context.spec, order.generation, resumed_step)
         self._ranks.launch(order, staged)
 
         self._remove_old_logs(order.generation)
         # The node of rank 0 serves the rendezvous store. Open that of the next generation in
         # advance, so that a recovery need not wait for it.
-        if has_rank_zero and self._serves_store:
+        if 0 in self._context.training_ranks and self._serves_store:
             loop = asyncio.get_running_loop()
             loop.call_later(NEXT_STORE_DELAY_S, self._open_next_store, order.generation + 1)
         self._context.notify_change()

@@ -109,8 +109,6 @@ def collect_status(
         stacks=ranks.evidence.stacks,
         notes=notes,
         notes_left_out=notes_left_out,
-        jumps=tuple(parts.recorder.check.warnings),
-        rise=parts.recorder.rise,
         copies=survey.copies,
         parity=survey.parity,
         sketches=survey.sketches,

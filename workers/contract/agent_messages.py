@@ -205,21 +205,6 @@ class StorageStatus:
 
 
 @dataclass(frozen=True)
-class LossRise:
-    """A loss has risen from ``old`` to ``new`` after ``good_step``, and was still high at
-    ``bad_step``.
-    """
-
-    generation: int
-    metric: str
-    good_step: int
-    bad_step: int
-    old: float
-    new: float
-    is_from_history: bool = False  # an earlier generation has proved it, and perhaps reported it
-
-
-@dataclass(frozen=True)
 class AgentStatus:
     """The state of a node. ``version`` grows with each change within an incarnation."""
 
@@ -252,9 +237,6 @@ class AgentStatus:
     # Events as (rank, reason, message), oldest first.
     notes: tuple[tuple[int, EventReason, str], ...] = ()
     notes_left_out: int = 0  # older ones, which a coordinator has heard before
-    # Resumes at which a curve jumped, as (the generation before, message), oldest first.
-    jumps: tuple[tuple[int, str], ...] = ()
-    rise: LossRise | None = None  # the newest
     copies: tuple[SnapshotCopy, ...] = ()  # reported as long as ``own_snapshots``
     parity: tuple[HeldParity, ...] = ()  # the same
     sketches: tuple[SketchHeader, ...] = ()  # the same

@@ -65,7 +65,7 @@ class RestartPolicy:
     min_protection: str = "none"  # a ProtectionLevel
     keep_gb: float = 10.0
     verification: Literal["warn", "pause", "skip"] = "warn"
-    divergence: Literal["auto", "roll_back", "warn"] = "auto"
+    divergence: Literal["auto", "warn"] = "auto"
 
 
 @dataclass(frozen=True)

@@ -268,27 +268,20 @@ class AgentPool:
         self._on_change(has_changed or was_missing)
 
     def _report_new_events(self, status: AgentStatus, previous: AgentStatus | None) -> None:
-        """Pass on the notes and curve jumps in ``status`` that ``previous`` did not have yet.
+        """Pass on the notes in ``status`` that ``previous`` did not have yet.
 
         A note is an agent's message for the user. An event is marked as ``again`` if an earlier
         coordinator may have recorded it, so that the policy checks it for a duplicate. That applies
-        to all jumps, and to the first notes that we see from an agent.
+        to the first notes that we see from an agent.
         """
         reported_notes = 0
-        reported_jumps = 0
         if previous is not None:
             reported_notes = previous.notes_left_out + len(previous.notes)
-            reported_jumps = len(previous.jumps)
         # A status leaves out its oldest notes, and only counts them. So ``reported_notes`` counts
         # from the agent's start, and must be converted to an index in ``status.notes``.
         first_new_note = max(0, reported_notes - status.notes_left_out)
         for rank, reason, text in status.notes[first_new_note:]:
             self._record_event(AgentEvent(reason, text, rank, again=not reported_notes))
-        # A jump is a sudden change of a metric at a resume.
-        for generation, text in status.jumps[reported_jumps:]:
-            self._record_event(
-                AgentEvent(EventReason.CURVE_JUMPED, text, again=True, generation=generation)
-            )
 
     def _mark_missing(self, index: int, died: bool) -> None:
         """Record that an agent does not respond. ``died``: its process is known to have ended."""

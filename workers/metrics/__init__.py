@@ -1,4 +1,4 @@
-"""The history of the metrics that a script passes to ``run.step``, and checks of its loss.
+"""The history of the metrics that a script passes to ``run.step``.
 
 ``recorder`` writes the history, and ``history`` reads it.
 """

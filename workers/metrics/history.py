@@ -134,12 +134,6 @@ class SegmentStore:
         )
         return sorted({name for summary in summaries for name in summary.series})[:MAX_NAMES]
 
-    def list_first_steps(self) -> dict[int, int]:
-        """Return the first step of each generation that has a segment."""
-        keys = [_parse_name(file) for file in self._list_segments()]
-        # Going backward lets a generation's first segment win. A merged one holds all before it.
-        return {key.generation: 1 if key.is_merged else key.first_step for key in reversed(keys)}
-
     def last_step(self) -> LastStep | None:
         """Return the newest step of the newest generation, with the median duration of a step."""
         files = self._list_segments()

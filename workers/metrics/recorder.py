@@ -5,8 +5,7 @@ segment is full. Until then, each flush rewrites that segment, because object st
 So the buffer holds all state, and a new agent continues where a killed one stopped.
 
 A *buffer* is a ring in shared memory. Rank 0 and the last rank each fill one in each generation. A
-*segment* is a file of the history. On the way, two checks see the losses: ``check`` looks for a
-jump after a resume, and a *watch* looks for a lasting rise.
+*segment* is a file of the history.
 """
 
 from __future__ import annotations
@@ -19,7 +18,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -38,20 +36,15 @@ from keepstep.rank.reporting.metric_buffer import (
     VALUE,
     VALUES_AT,
 )
-from workers.contract.agent_messages import LossRise
 from workers.metrics.history import SegmentStore
-from workers.metrics.loss_jumps import STAGE, is_loss
-from workers.metrics.loss_rises import MAX_LOSSES, LossRiseWatch
-from workers.metrics.resume_check import PAST_STEPS, LossJumpCheck, read_around_resume
 from workers.metrics.segment import LATEST, MAX_POINTS
-from workers.metrics.series import SeriesArray, build_series, slice_series
+from workers.metrics.series import SeriesArray, build_series
 
 _log = logging.getLogger(__name__)
 FLUSH_S = 1.0
 # At the start and after a full segment, so that a very fast loop does not fill the buffer.
 BUSY_FLUSH_S = 0.2
 CLOSE_S = 3.0  # for storage to accept the last values
-CHECK_S = 2.0  # for the check of a resume that came just before the job's end
 
 
 class _MetricBufferReader:
@@ -62,7 +55,6 @@ class _MetricBufferReader:
 
     def __init__(self, path: Path, is_last_rank: bool) -> None:
         self.is_last_rank = is_last_rank
-        self.rise_watch: LossRiseWatch | None = None
         self.path = path
         self.descriptor = open_job_file(path, os.O_RDWR)
         self.stored_count = -1  # how many of its values are in storage; -1 before the first flush
@@ -111,15 +103,10 @@ class MetricRecorder:
         self._url = storage_url
         self._attempt = attempt
         self._mask = mask
-        self.check = LossJumpCheck()
-        self.rise: LossRise | None = None  # the newest
-        self._flush_waiters: list[threading.Event] = []  # for the next flush
         # By generation, and whether it is the last rank's.
         self._buffers: dict[tuple[int, bool], _MetricBufferReader] = {}
-        # For ``_buffers`` and ``_flush_waiters``; never held while we use storage.
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # for ``_buffers``; never held while we use storage
         self._wake = threading.Event()
-        self._finished_generation = -1  # set by ``finish_check``
         self._close_deadline = 0.0  # set by ``close``
         self._is_failing = False
         self._thread = threading.Thread(target=self._run, name="keepstep-metrics", daemon=True)
@@ -129,15 +116,6 @@ class MetricRecorder:
 
     def flush_soon(self) -> None:
         self._wake.set()
-
-    def finish_check(self, generation: int) -> None:
-        """Wait at most CHECK_S until the checks have seen all values of the last ``generation``."""
-        self._finished_generation = generation
-        flushed = threading.Event()
-        with self._lock:
-            self._flush_waiters.append(flushed)
-        self.flush_soon()
-        flushed.wait(CHECK_S)
 
     def close(self) -> None:
         """Begin the last flush.
@@ -171,22 +149,15 @@ class MetricRecorder:
                 os.close(buffer.descriptor)
 
     def _try_flush(self) -> bool:
-        """Flush, and wake the waiters even if that fails. Return whether a segment began."""
-        with self._lock:
-            waiters = self._flush_waiters
-            self._flush_waiters = []
+        """Flush, and log a failure once. Return whether a segment began."""
         try:
             has_begun_segment = self.flush()
             self._is_failing = False
-            if waiters:  # only ``finish_check`` waits, so the job is ending
-                self._find_earlier_rise(self._finished_generation)
         except Exception as error:  # storage libraries raise many types
             if not self._is_failing:
                 _log.warning("storing metrics failed; KeepStep keeps trying: %s", error)
             has_begun_segment = False
             self._is_failing = True
-        for flushed in waiters:
-            flushed.set()
         return has_begun_segment
 
     def flush(self) -> bool:
@@ -209,8 +180,6 @@ class MetricRecorder:
                 with self._lock:
                     buffer.path.unlink(missing_ok=True)
                     os.close(self._buffers.pop((generation, buffer.is_last_rank)).descriptor)
-        # Look for a jump of the losses after a resume.
-        self.check.compare(newest=newest_generation)
         if has_begun_segment:  # there may be too many now, so merge the oldest
             for is_last_rank in {buffer.is_last_rank for _, buffer in buffers}:
                 SegmentStore(self._url, is_last_rank=is_last_rank).compact()
@@ -232,7 +201,7 @@ class MetricRecorder:
             ]
 
     def _store_segment(self, generation: int, buffer: _MetricBufferReader) -> bool:
-        """Write the buffer's oldest segment if it has changed, and check its losses.
+        """Write the buffer's oldest segment if it has changed.
 
         Returns whether that segment is full, so that another one follows.
         """
@@ -262,64 +231,10 @@ class MetricRecorder:
         self._require_mounted()
         store = SegmentStore(self._url, is_last_rank=buffer.is_last_rank)
         store.write(self._attempt, generation, segment_start, metrics)
-        if not buffer.is_last_rank:
-            self.check.add(generation, segment_start, metrics)
-        losses = [name for name in metrics if is_loss(name)][:MAX_LOSSES]
-        if losses:
-            if buffer.rise_watch is None:
-                buffer.rise_watch = self._begin_watch(
-                    generation, buffer.is_last_rank, {*losses, STAGE}, first_step
-                )
-            self.rise = buffer.rise_watch.add(metrics) or self.rise
         buffer.stored_count = freed_count + len(values)
         if is_full:
             buffer.free(buffer.stored_count)
         return is_full
-
-    def _find_earlier_rise(self, generation: int) -> None:
-        """Look for a rise of a loss in the history, if no watch of ``generation`` has done so.
-
-        That is the case if a resumed generation ends without reporting a loss.
-        """
-        # ``pending`` has the resumes whose check for a jump still waits for losses.
-        resume = self.check.pending.get(generation)
-        if resume is None:
-            return
-        if any(
-            buffer.rise_watch for number, buffer in self._open_buffers() if number == generation
-        ):
-            return
-        for is_last_rank in (False, True):
-            names = SegmentStore(self._url, is_last_rank=is_last_rank).names()
-            losses = [name for name in names if is_loss(name)][:MAX_LOSSES]
-            if losses:
-                # Beginning a watch reads the history, and sets ``rise`` if that ends with one.
-                self._begin_watch(generation, is_last_rank, {*losses, STAGE}, resume.step + 1)
-
-    def _begin_watch(
-        self, generation: int, is_last_rank: bool, names: set[str], first_step: int
-    ) -> LossRiseWatch:
-        """Return a watch for rising losses that already knows the values from before a restart.
-
-        If those end with a rise, report it, because its alarm may have been lost in the restart.
-        """
-        watch = LossRiseWatch(generation)
-        history = SegmentStore(self._url, (self._attempt, generation), is_last_rank)
-        if first_step > 1 and (starts := history.list_first_steps()):
-            earlier = read_around_resume(history, names, min(starts.values()), first_step - 1)
-
-            def add_steps_until(last: int) -> LossRise | None:
-                return watch.add(
-                    {name: slice_series(series, 0, last) for name, series in earlier.items()}
-                )
-
-            # ``earlier`` has only the job's first steps, and the last PAST_STEPS. The gap between
-            # them may look like a rise, so we ignore the result for the older half of those steps.
-            add_steps_until(first_step - PAST_STEPS // 2)
-            rise = add_steps_until(first_step - 1)
-            if rise:
-                self.rise = replace(rise, is_from_history=True)
-        return watch
 
 
 def _split_by_name(names: list[str], values: NDArray[np.float64]) -> dict[str, SeriesArray]:

@@ -48,7 +48,7 @@ from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
 from workers.policy.integrity.divergence import handle_divergence
 from workers.policy.integrity.replicas import compare_replicas, repair_replicas, separate_replicas
 from workers.policy.integrity.rollback import finish_rollback
-from workers.policy.integrity.verification import complete_incidents, is_needless_jump, judge_resume
+from workers.policy.integrity.verification import complete_incidents, judge_resume
 from workers.policy.membership.active_nodes import choose_active_nodes, update_membership
 from workers.policy.membership.lost_nodes import list_link_failures
 from workers.policy.model.actions import (
@@ -186,7 +186,7 @@ def _decide_transition(group: Group, observation: GroupObservation, now: float) 
     is_closed = group.stage in (CoordinatorState.CLOSING, CoordinatorState.ENDED)
     if has_new_request and not is_closed and not _end_must_wait(group, observation, now):
         group = replace(group, end_request=observation.end_request)
-    # NaN in the weights or a lasting rise of the loss may call for a rollback.
+    # NaN in the weights may call for a rollback.
     divergence_result = handle_divergence(group, observation, now)
     if divergence_result is not None:
         return divergence_result
@@ -277,13 +277,12 @@ def _record_observation(group: Group, observation: GroupObservation, now: float)
         fence=max(group.fence, observation.fence),
     )
     for note in observation.agent_events:
-        # Skip a suspicious jump of a metric at a resume that has been verified since, and removed
-        # files that another node has just reported.
-        if is_needless_jump(group, note) or is_known_cleaning(group, note, now):
+        # Skip removed files that another node has just reported.
+        if is_known_cleaning(group, note, now):
             continue
         # ``again``: an earlier coordinator may have recorded this note already.
         if not (note.again and _is_recorded(group, note)):
-            group = group.with_event(now, note.reason, note.text, note.rank, note.generation)
+            group = group.with_event(now, note.reason, note.text, note.rank)
     # The last step in the stored metrics corrects the figures of the open incident.
     group = remember_last_step(group, observation.last_step)
     group = set_preparing(group, _describe_preparation(group, observation), now)

@@ -22,7 +22,6 @@ TITLES = {
     "disk_full": "A disk was full",
     "hang": "{who} hung",
     "non_finite": "Weights or metrics became NaN",
-    "loss_rise": "The loss rose and stayed high",
     "incomplete": "The script ended before its goal",
     "internal_error": "KeepStep's own code crashed",
     "low_protection": "The job had too little protection",

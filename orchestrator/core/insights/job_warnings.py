@@ -22,9 +22,9 @@ from workers.policy.integrity.rollback import is_past_rollback
 from workers.policy.model.causes import FailureCause
 
 MAX_PER_REASON = 10
-CURED_BY: dict[str, tuple[FailureCause, ...]] = {  # the rollbacks that answer a warning
-    EventReason.DIVERGED: (FailureCause.NON_FINITE, FailureCause.LOSS_RISE),
-    EventReason.REPLICAS_DIFFER: (FailureCause.REPLICAS_DIFFER,),
+CURED_BY: dict[str, FailureCause] = {  # the cause of the rollbacks that answer a warning
+    EventReason.DIVERGED: FailureCause.NON_FINITE,
+    EventReason.REPLICAS_DIFFER: FailureCause.REPLICAS_DIFFER,
 }
 
 
@@ -62,7 +62,7 @@ def select_job_warnings(job: Job, warnings: Sequence[JobEvent]) -> list[JobEvent
 
 def is_cured(reason: str, job: Job, warnings: Sequence[JobEvent]) -> bool:
     """Return whether each warning of this reason had its own rollback, which the job has passed."""
-    rollbacks = [one for one in job.protection.rollbacks if one.cause in CURED_BY[reason]]
+    rollbacks = [one for one in job.protection.rollbacks if one.cause == CURED_BY[reason]]
     # The last rollback is also left unfinished if the fault has returned and ended the job.
     if rollbacks and not rollbacks[-1].is_done:
         return False

@@ -43,7 +43,6 @@ EVENT_REASONS = NOTE_REASONS | {
     EventReason.CHECKPOINT_FAILED,
     EventReason.CHECKPOINT_UNVERIFIED,
     EventReason.COMPONENT_RESTARTED,
-    EventReason.CURVE_JUMPED,
     EventReason.ENDING,
     EventReason.FAILURE,
     EventReason.FINISHED_WITHOUT_PROGRESS,

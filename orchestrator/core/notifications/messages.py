@@ -34,7 +34,6 @@ class NoticeEvent(StrEnum):
     REPLICAS_DIFFER = "ReplicasDiffer"
     SLOWDOWN = "Slowdown"
     RESUME_DIFFERS = "ResumeDiffers"
-    CURVE_JUMPED = "CurveJumped"
     COST_WARNING = "CostWarning"
     COST_LIMIT_REACHED = "CostLimitReached"
     NODE_CORDONED = "NodeCordoned"
@@ -64,7 +63,6 @@ TEXTS: dict[str, str] = {
 # Events whose notification quotes the job, and what its owner must do.
 ADVICE = {
     NoticeEvent.RESUME_DIFFERS: "Check what the script saves",
-    NoticeEvent.CURVE_JUMPED: "Check what the script saves",
     NoticeEvent.SAVING_OVERDUE: (
         "KeepStep keeps trying. You must act unless the event SavingResumed has followed"
     ),

@@ -356,12 +356,8 @@ class Restart(SpecSection):
             "True: a metric that is NaN or infinite in 3 reports in a row counts like NaN weights."
         ),
     )
-    divergence: Literal["auto", "roll_back", "warn"] = Field(
-        default="auto",
-        description=(
-            "auto: NaN weights roll back, and a rising loss warns. roll_back: both roll back. "
-            "warn: both only warn."
-        ),
+    divergence: Literal["auto", "warn"] = Field(
+        default="auto", description="auto: NaN weights roll back. warn: they only warn."
     )
     window_hours: float = Field(
         default=24, gt=0, le=8760, description="Length of the window in hours, above 0, up to 8760."
@@ -400,6 +396,16 @@ class Restart(SpecSection):
     @property
     def window_s(self) -> float:
         return self.window_hours * HOUR
+
+    @field_validator("divergence", mode="before")
+    @classmethod
+    def _refuse_roll_back(cls, value: object) -> object:
+        if value == "roll_back":
+            raise make_spec_error(
+                "roll_back was removed in 0.4; use auto, which rolls back NaN weights. "
+                "After a spike of the loss, run `keepstep retry JOB --step STEP`"
+            )
+        return value
 
 
 class Timeouts(SpecSection):

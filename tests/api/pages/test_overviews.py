@@ -60,7 +60,7 @@ def test_people_see_only_their_projects(server: Running) -> None:
 
 def test_the_feed_leaves_out_routine_events(server: Running) -> None:
     job = trained(server, text=HOSTILE, state=JobState.FAILED, ended_at=server.control.clock.now())
-    warn(server, job, ("Failure", HOSTILE, 0), ("CurveJumped", "the loss jumped", 0), ("BudgetSpent", "too many", 0))
+    warn(server, job, ("Failure", HOSTILE, 0), ("StateNotSaved", "a part is missing", 0), ("BudgetSpent", "too many", 0))
     shown = text(server, "/feed")
     assert not missing(shown, "no job succeeded and 1 failed.", "Interruptions1", "Warnings1", f"Failed {HOSTILE} Too many. BudgetSpent")
     assert ("Placed" in shown, "Placed" in text(server, "/feed?show=all")) == (False, True)

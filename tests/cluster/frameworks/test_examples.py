@@ -9,7 +9,7 @@ from keepstep.reasons import RECURRING
 from tests.cluster.conftest import EXAMPLES, Server
 
 FILES = sorted({str(file.relative_to(EXAMPLES)) for file in EXAMPLES.rglob("*.yaml")} - {"fine_tune/job.yaml", "char_lm/sweep.yaml"})
-STEPS = 300  # twice what a rising loss needs to show
+STEPS = 300
 
 
 @pytest.mark.exhaustive

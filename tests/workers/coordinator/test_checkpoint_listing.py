@@ -93,7 +93,7 @@ def test_a_retry_begins_with_what_another_job_has_left_until_it_has_its_own(tmp_
     assert found(60, 1, 3) == [60, 40]
     kept[own] = [ref(f"{own}/{name.format(61, 1, 0)}", "job-x", 61, 1, 0)]
     assert found(20, 2, 5) == [61]
-    assert found(60, 1, 3, ProtectionState(rollbacks=(Rollback("loss_rise", 1, 0, 60, 70),))) == [60, 40], "its own is abandoned"
+    assert found(60, 1, 3, ProtectionState(rollbacks=(Rollback("replicas_differ", 1, 0, 60, 70),))) == [60, 40], "its own is abandoned"
     assert not any(Path(theirs).iterdir()), "nothing was written where the other job is"
 
 

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import Source
-from keepstep.protocol.verification import Verification
 from keepstep.reasons import EventReason
 from tests.workers.make import (
     DIED,
@@ -35,11 +34,11 @@ from tests.workers.make import (
     status,
 )
 from workers.contract.agent_messages import RestoreOrder
-from workers.contract.messages import FailureClass, GroupPhase, RankReport, ResumeResult
+from workers.contract.messages import FailureClass, GroupPhase, RankReport
 from workers.policy.model.actions import TakeStacks, UnstageCheckpoints
 from workers.policy.model.group import CoordinatorState, Group, new_group
 from workers.policy.model.group_phase import describe_phase
-from workers.policy.model.observation import AGENT_LOST_S, AGENT_PAUSED_S, AgentEvent, AgentObservation, GroupObservation
+from workers.policy.model.observation import AGENT_LOST_S, AGENT_PAUSED_S, AgentObservation, GroupObservation
 from workers.policy.restart import REAL_CAUSE_S, decide_group
 
 
@@ -238,14 +237,3 @@ def test_best_step_and_attachment_are_remembered() -> None:
     after = decide_group(TRAINS.with_progress(reports_steps=False), ranks_seen(rank(0, step=47), rank(1, step=46)), NOW).group
     assert (after.progress.best_step, after.progress.reports_steps, [r.rank for r in after.ranks]) == (47, True, [0, 1])
     assert decide_group(TRAINS, ranks_seen(rank(0, generation=2, step=99), rank(1)), NOW).group.progress.best_step == 40
-
-
-@pytest.mark.parametrize(
-    ("verdict", "age", "warns"), [("close", 0, False), ("differs", 0, False), ("unverified", 0, True), ("exact", 1, True)]
-)
-def test_a_jump_counts_only_after_an_unverified_resume(verdict: str, age: int, warns: bool) -> None:
-    group = replace(TRAINS, resumes=(ResumeResult(GENERATION - age, Verification(verdict)),))
-    seen = replace(
-        ranks_seen(rank(0), rank(1)), agent_events=(AgentEvent(EventReason.CURVE_JUMPED, "it jumped", generation=GENERATION - 1),)
-    )
-    assert ("CurveJumped" in said(decide_group(group, seen, NOW))) == warns

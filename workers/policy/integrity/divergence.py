@@ -1,9 +1,9 @@
-"""PURE: decides what follows when the weights become NaN, or the loss rises and stays high.
+"""PURE: decides what follows when the weights become NaN.
 
 Ranks check a sample of their weights. ``finite_step`` in a report is the last step with a valid
 sample, and ``nan_since`` the step since which the samples are NaN. ``nonfinite`` is about metrics.
 
-An alarm is the reaction to either sign. It may start a rollback, which abandons the states after
+An alarm is the reaction to NaN. It may start a rollback, which abandons the states after
 the last good step and restarts from a checkpoint. ``event_log.nan_generation`` is the generation
 that has been warned about NaN and trains on, because of ``restart.divergence: warn``.
 """
@@ -13,11 +13,9 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from keepstep.reasons import EventReason, Reason
-from workers.contract.agent_messages import LossRise
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis.verdict import FailureVerdict, has_failed, judge_failure
 from workers.policy.integrity.rollback import (
-    NEAR_STEPS,
     abandon_states,
     count_rollbacks,
     has_tried_rollback,
@@ -55,7 +53,7 @@ class _NanFinding:
 
 
 def handle_divergence(group: Group, observation: GroupObservation, now: float) -> Transition | None:
-    """React to NaN in the training state, or to a lasting rise of the loss.
+    """React to NaN in the training state.
 
     Returns None if there is nothing new to act on.
     """
@@ -79,15 +77,6 @@ def handle_divergence(group: Group, observation: GroupObservation, now: float) -
         if _is_saving_good_state(group, observation, nan.step - nan.lag):
             return None
         return _handle_nan(group, nan, now)
-    for agent in observation.agents:
-        rise = agent.status.rise if agent.status else None
-        if not rise or rise.generation <= rolled_back_generation:
-            continue
-        # Agents repeat their newest rise in each status, so act only on one after the last
-        # reported.
-        is_new = (rise.generation, rise.good_step) > group.event_log.last_rise
-        if is_new and not _had_alarm(group, rise):
-            return _handle_rise(group, rise, now)
     return _mention_nan(group, ranks, now)
 
 
@@ -284,55 +273,3 @@ def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Transition:
     )
     group = group.with_event(now, EventReason.DIVERGED, text, nan.rank)
     return roll_back(group, now, verdict, good_step, nan.step)
-
-
-def _had_alarm(group: Group, rise: LossRise) -> bool:
-    """Return whether an earlier attempt may have raised the alarm for this rise.
-
-    That takes a rise that an earlier generation has proved (``is_from_history``). A job with
-    snapshots remembers its alarms in ``good_steps``, so we look for one from about that step on.
-    Other jobs remember none, so we assume that there was one.
-    """
-    is_remembered = any(step >= rise.good_step - NEAR_STEPS for step in group.protection.good_steps)
-    return rise.is_from_history and (is_remembered or not _has_snapshots(group))
-
-
-def _handle_rise(group: Group, rise: LossRise, now: float) -> Transition:
-    """Act on a loss that has risen and stays high: roll back once if the job says so, or warn."""
-    # Remember up to which step this rise reaches, so that only a later rise counts as new.
-    group = group.with_log(last_rise=(rise.generation, max(rise.bad_step, rise.good_step)))
-    evidence = (
-        f"`{rise.metric}` rose from {rise.old:.4g} to {rise.new:.4g} after step {rise.good_step}, "
-        "and has stayed high"
-    )
-    if not _has_snapshots(group):
-        return group.with_event(
-            now,
-            EventReason.DIVERGED,
-            f"{evidence}. KeepStep has no checkpoints of this job, so keep one of your own",
-        )
-    if has_tried_rollback(group, FailureCause.LOSS_RISE, rise.good_step):
-        evidence += ". A rollback has not helped"
-    elif group.spec.restart.divergence == "roll_back" and group.stage in _MAY_RESTART:
-        group = group.with_event(
-            now,
-            EventReason.DIVERGED,
-            f"{evidence}. KeepStep goes back to an earlier checkpoint and tries once more",
-        )
-        verdict = FailureVerdict(
-            FailureClass.USER,
-            FailureCause.LOSS_RISE,
-            rank=None,
-            evidence=evidence,
-            signature=FailureCause.LOSS_RISE.value,
-            at=now,
-        )
-        return roll_back(group, now, verdict, rise.good_step, rise.bad_step)
-    job = group.spec.job_id
-    text = (
-        f"{evidence}. The job goes on, and keeps its last checkpoint from before, if it has one: "
-        f"see `keepstep checkpoints {job}`. "
-        f"To go back there, end the job, and run `keepstep retry {job} --step STEP` with other "
-        "settings"
-    )
-    return keep_good_checkpoint(group, rise.good_step).with_event(now, EventReason.DIVERGED, text)

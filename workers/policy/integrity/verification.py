@@ -19,7 +19,7 @@ from workers.contract.agent_messages import MergedVerdict, RestoreOrder
 from workers.contract.messages import Incident, RankReport, ResumeResult
 from workers.policy.integrity.rollback import keep_good_checkpoint
 from workers.policy.model.group import KEPT_INCIDENTS, CoordinatorState, Group
-from workers.policy.model.observation import AgentEvent, GroupObservation
+from workers.policy.model.observation import GroupObservation
 
 VERDICT_S = 30.0  # of new steps; a rank that has no verdict by then could not write it
 REMEDY = (
@@ -190,22 +190,6 @@ def _record_verdict(group: Group, now: float, verification: Verification, detail
     return group.with_event(
         now, EventReason.RESUME_DIFFERS, f"{detail}. {REMEDY}", generation=resume.generation
     )
-
-
-def is_needless_jump(group: Group, note: AgentEvent) -> bool:
-    """Return whether a node reports a jump of a metric at a resume that has a clear verdict.
-
-    The jump is only a guess, so the verdict makes it needless. Its note has the generation before
-    the resume.
-    """
-    if note.reason != EventReason.CURVE_JUMPED:
-        return False
-    judged_resumes = (
-        resume
-        for resume in group.resumes
-        if resume.verification not in (None, Verification.UNVERIFIED)
-    )
-    return any(note.generation == resume.generation - 1 for resume in judged_resumes)
 
 
 def complete_incidents(group: Group) -> Group:

@@ -20,7 +20,6 @@ class FailureCause(StrEnum):
     STORAGE_UNAVAILABLE = "storage_unavailable"
     STALE_STATE = "stale_state"
     NON_FINITE = "non_finite"
-    LOSS_RISE = "loss_rise"
     INCOMPLETE = "incomplete"
     INTERNAL_ERROR = "internal_error"
     LOW_PROTECTION = "low_protection"

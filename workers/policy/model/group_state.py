@@ -171,8 +171,6 @@ class EventLog:
     doubts: tuple[str, ...] = ()  # reasons of this attempt's warnings about every resume
     pauses: tuple[str, ...] = ()  # places whose long pauses were reported
     nan_generation: int = -1  # the newest one that trains on after a warning about its weights
-    # (generation, step) up to which a rise of the loss was reported
-    last_rise: tuple[int, int] = (-1, 0)
 
     def with_event(self, event: GroupEvent) -> EventLog:
         events = (*self.events, event)[-KEPT_EVENTS:]

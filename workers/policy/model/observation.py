@@ -49,7 +49,6 @@ class AgentEvent:
     text: str
     rank: int | None = None
     again: bool = False
-    generation: int | None = None  # if it is about another one than the current
 
 
 @dataclass(frozen=True)

@@ -112,7 +112,7 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     cluster.down.add("node1")
     control.reconciler.once()
     failing = JobDecision(control.store.job(server.submit(name="<!channel>")["id"]), None, control.clock.now())
-    failing.add_event(EventReason.CURVE_JUMPED, "`loss` went from 1 to 5")
+    failing.add_event(EventReason.RESUME_DIFFERS, "`loss` went from 1 to 5")
     failing.set_job_state(JobState.FAILED, Reason.USER_ERROR, "private output")
     control.store.save_update(failing.build_update(), control.leadership.require())
     done = replace(control.store.job(server.submit()["id"]), state=JobState.SUCCEEDED, reason="Completed")
@@ -126,7 +126,7 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
         wait(courier.once())
     assert receiver.received[0].keys() >= {"id", "at", "event", "node", "job_id", "text"}
     sent = [(notification["id"], notification["event"]) for notification in receiver.received]
-    assert sent == [(1, "NodeDraining"), (1, "NodeDraining"), (2, "NodeLost"), (3, "NoNodeLeft"), (4, "CurveJumped"), (5, "JobFailed")]
+    assert sent == [(1, "NodeDraining"), (1, "NodeDraining"), (2, "NodeLost"), (3, "NoNodeLeft"), (4, "ResumeDiffers"), (5, "JobFailed")]
     assert receiver.received[-2]["text"].startswith('Job &lt;!channel&gt; reports: "`loss` went from 1 to 5". See ')
     assert receiver.received[-1]["text"] == f"Job &lt;!channel&gt; failed with the reason UserError. See `keepstep get {failing.job.id}`."
     assert "top-secret" not in caplog.text

@@ -16,8 +16,8 @@ from workers.contract.protection import ProtectionState, Rollback
     [
         pytest.param("non_finite", 300, [2], True, id="well past it"),
         pytest.param("non_finite", 140, [2], False, id="it may still return"),
-        pytest.param("loss_rise", 300, [2, 3], False, id="it has returned"),
-        pytest.param("non_finite", 300, [2, 2], False, id="an earlier rise had no rollback"),
+        pytest.param("non_finite", 300, [2, 3], False, id="it has returned"),
+        pytest.param("non_finite", 300, [2, 2], False, id="an earlier warning had no rollback"),
         pytest.param("replicas_differ", 300, [2], False, id="a rollback for another cause"),
     ],
 )

@@ -14,3 +14,8 @@ def test_a_removed_field_is_refused_with_its_remedy(name: str, remedy: str) -> N
     with pytest.raises(ValidationError) as refusal:
         JobSpec.model_validate({"name": "old", "command": ["true"], section: {field: 1}})
     assert list_field_errors(refusal.value) == [FieldError(name, f"was removed in 0.4; {remedy}")]
+
+
+def test_a_rollback_for_a_rising_loss_is_refused_with_its_remedy() -> None:
+    with pytest.raises(ValidationError, match=r"roll_back was removed in 0\.4; use auto"):
+        JobSpec.model_validate({"name": "old", "command": ["true"], "restart": {"divergence": "roll_back"}})

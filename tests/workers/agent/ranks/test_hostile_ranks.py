@@ -39,7 +39,7 @@ def test_a_text_among_the_metrics_is_left_out_and_reported(tmp_path: Path) -> No
 
 @pytest.mark.slow
 def test_a_rank_gives_only_its_own_reasons_and_short_texts(tmp_path: Path) -> None:
-    script = 'for reason in ("Preempting", "ExecStarted", "CurveJumped", "StateChanged"): leave_note(shm, 0, reason, "", "x" * 200_000)'
+    script = 'for reason in ("Preempting", "ExecStarted", "ResumeDiffers", "StateChanged"): leave_note(shm, 0, reason, "", "x" * 200_000)'
     found = run_rank(tmp_path, script).context.notes
     assert [reason for _, reason, text in found if "xxx" in text] == ["StateChanged"]
     assert sum("may not give its reason" in text for _, _, text in found) == 3

@@ -1,4 +1,4 @@
-"""What follows from NaN and from a rising loss."""
+"""What follows from NaN."""
 
 from __future__ import annotations
 
@@ -18,14 +18,11 @@ from tests.workers.make import (
     ended,
     found,
     idle,
-    look,
     rank,
     ranks_seen,
     said,
     spec,
-    status,
 )
-from workers.contract.agent_messages import LossRise
 from workers.contract.messages import RankReport
 from workers.contract.protection import Rollback
 from workers.policy.checkpoints.retention import plan_pruning
@@ -39,7 +36,6 @@ from workers.policy.restart import decide_group
 RUINED, NAN = replace(committed(40), ruined=True), rank(1, nan_step=38, step=138)
 FRESH, PASSED = rank(1, nan_step=38, step=137), rank(1, nan_step=38, finite_step=41, step=500)
 METRICS: dict[str, Any] = {"nonfinite": (("loss", 38),), "nonfinite_since": 38}
-ASKS = replace(TRAINS, spec=spec(divergence="roll_back"))
 
 
 def tried(cause: str, group: Group = TRAINS, count: int = 1) -> Group:
@@ -102,20 +98,6 @@ def test_a_job_without_snapshots_says_what_it_cannot_do(stops: bool, reason: str
     assert "snapshots" in decision.group.event_log.events[-1].message
 
 
-@pytest.mark.parametrize(("before", "reason"), [(TRAINS, "Training"), (ASKS, "RollingBack"), (tried("loss_rise", ASKS), "Training")])
-def test_a_rise_is_reported_once_and_rolls_back_only_on_request(before: Group, reason: str) -> None:
-    seen = look(*(status(n, rank(n), rise=LossRise(GENERATION, "loss", 25 + n, 40, 0.5, 90)) for n in (0, 1)))
-    decision = decide_group(before, seen, NOW)
-    assert (decision.reason, decision.group.protection.good_steps) == (reason, (25,))
-    assert said(decide_group(decision.group, seen, NOW)).count("Diverged") == 1
-
-
-@pytest.mark.parametrize(("alarms", "reason"), [((), "RollingBack"), ((20,), "RollingBack"), ((498,), "Training")])
-def test_a_rise_from_before_the_restart_counts_unless_it_had_its_alarm(alarms: tuple[int, ...], reason: str) -> None:
-    seen = look(*(status(n, rank(n), rise=LossRise(GENERATION, "loss", 500, 600, 0.5, 90, is_from_history=True)) for n in (0, 1)))
-    assert decide_group(ASKS.with_protection(good_steps=alarms), seen, NOW).reason == reason
-
-
 @pytest.mark.parametrize(("finite_step", "words"), [(37, "since step 38"), (30, "steps 31 to 38"), (None, "steps 1 to 38")])
 def test_the_message_names_all_steps_since_the_last_valid_sample(finite_step: int | None, words: str) -> None:
     assert words in decide_group(tried("non_finite"), ranks_seen(rank(0), replace(NAN, finite_step=finite_step)), NOW).group.result.message
@@ -133,9 +115,7 @@ def test_a_job_that_ends_on_nan_metrics_warns_unless_its_weights_are_valid(chang
 NAN_ON_PURPOSE = tuple(replace(found(step), ruined=step > 10) for step in range(90, 0, -10))
 
 
-@pytest.mark.parametrize(
-    ("cause", "step"), [(FailureCause.NON_FINITE, 10), (FailureCause.REPLICAS_DIFFER, 90), (FailureCause.LOSS_RISE, 90)]
-)
+@pytest.mark.parametrize(("cause", "step"), [(FailureCause.NON_FINITE, 10), (FailureCause.REPLICAS_DIFFER, 90)])
 def test_only_a_rollback_for_nan_skips_checkpoints_with_nan(cause: FailureCause, step: int) -> None:
     assert drop_abandoned(abandon_states(TRAINS, cause, 95, 96), NAN_ON_PURPOSE)[0].step == step
 

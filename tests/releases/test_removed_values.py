@@ -1,0 +1,39 @@
+"""Values of 0.3 that no longer exist are replaced in its database."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from orchestrator import maintenance
+from orchestrator.settings import ServerSettings
+
+pytestmark = pytest.mark.slow
+
+
+def upgrade_with(folder: Path, change: str, query: str) -> list[str]:
+    """Change the database of 0.3, upgrade it, and return a column."""
+    path = shutil.copyfile(Path(__file__).parent / "0.3/backup.db", folder / "keepstep.db")
+    with closing(sqlite3.connect(path)) as database:
+        database.executescript(change)
+    maintenance.upgrade_database(ServerSettings(state_dir=folder))
+    with closing(sqlite3.connect(path)) as database:
+        return [value for (value,) in database.execute(query)]
+
+
+@pytest.mark.parametrize(("old", "new"), [("roll_back", "auto"), ("warn", "warn")])
+def test_a_job_keeps_its_reaction_to_nan(tmp_path: Path, old: str, new: str) -> None:
+    change = f"UPDATE jobs SET spec = json_set(spec, '$.restart.divergence', '{old}')"
+    assert upgrade_with(tmp_path, change, "SELECT DISTINCT json_extract(spec, '$.restart.divergence') FROM jobs") == [new]
+
+
+@pytest.mark.parametrize("events", [["CurveJumped"], ["CurveJumped", "ResumeDiffers"]])
+def test_a_target_of_jumps_gets_differing_resumes(tmp_path: Path, events: list[str]) -> None:
+    values = f"'ops', '*', '{json.dumps(events)}', 'json', 0, '{{}}'"
+    change = f"INSERT INTO targets (name, project, events, service, created_at, health) VALUES ({values})"
+    assert upgrade_with(tmp_path, change, "SELECT events FROM targets") == ['["ResumeDiffers"]']
