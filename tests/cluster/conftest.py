@@ -275,7 +275,7 @@ class Job:
         *_, first, second = self.items("incidents")
         assert (first["cause"], second["cause"]) == ("non_finite", "non_finite")
         assert 0 < first["resumed_step"] < int(re.findall(r"(?:since step|steps \d+ to) (\d+)", first["message"])[0])
-        assert {"NonFinite", "RestoreTested"} <= set(self.reasons())
+        assert "NonFinite" in self.reasons()
         assert self.messages("Restoring", "going back to the checkpoint")
 
     def assert_cancel_ends_a_sleeper(self, file: str = "sleep") -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from tests.simulation.agents import SimAgent
 from tests.simulation.storage import AWAY
-from workers.contract.agent_messages import AgentStatus, CatalogEntry, OutputsResult, RestoreTestResult
+from workers.contract.agent_messages import AgentStatus, CatalogEntry, OutputsResult
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant, GroupReport, SaveProgress
 from workers.coordinator.agents import TAKE_OVER_S
@@ -266,8 +266,6 @@ class SimCoordinator:
                 return tasks.CheckpointsPruned(urls, ())
             case _ if not all(agent.answers for agent in agents):
                 return tasks.TaskFailed(task, "an agent is away", agent_died=True)
-            case tasks.TryRestore():
-                return tasks.RestoreTried(task, tuple(RestoreTestResult(0.1, compared=True) for _ in agents))
         return self._save(task, agents, for_s, now)
 
     def _save(self, task: tasks.SaveCheckpoint, writers: list[SimAgent], for_s: float, now: float) -> tasks.TaskResult | None:

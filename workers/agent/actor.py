@@ -31,7 +31,6 @@ from workers.contract.agent_messages import (
     AgentStatus,
     CheckpointProblem,
     OutputsResult,
-    RestoreTestResult,
 )
 from workers.contract.execs import ExecInput, ExecOutput
 from workers.contract.group_spec import GroupSpec, check_schema
@@ -53,7 +52,6 @@ from workers.contract.orders import (
     ShareFiles,
     ShowStacks,
     TakeProfile,
-    TryShare,
     VerifyShare,
     WriteShare,
 )
@@ -274,12 +272,6 @@ class Agent:
     @_handles(AbandonShare)
     async def abandon_share(self, order: AbandonShare) -> None:
         self.snapshots.shares.abandon(order.step)
-
-    @_handles(TryShare)
-    async def try_restore(self, order: TryShare) -> RestoreTestResult | None:
-        return await self.parts.restore_tester.run(
-            order.url, order.step, self.context.training_ranks, self.context.spec.world_size
-        )
 
     @_handles(VerifyShare)
     async def verify_share(self, order: VerifyShare) -> CheckpointProblem | None:

@@ -98,7 +98,6 @@ class GenerationController:
     async def _stop_ranks(self, generation: int) -> None:
         """Kill the ranks, begin to copy their last files, and list their snapshots."""
         self._snapshots.stop_transfers()
-        self._parts.restore_tester.end()
         self.stuck_pids = await self._ranks.stop(generation)
         # Start copying the files before the survey, which makes this node report "stopped". The
         # first such report then also tells the coordinator that it must wait for the files.

@@ -24,7 +24,6 @@ from workers.agent.ranks.processes import LOG_FLUSH_S, RankProcesses, open_ranks
 from workers.agent.ranks.profiling import ProfileCollector
 from workers.agent.state.node_snapshots import NodeSnapshots
 from workers.agent.state.redundancy import RedundancyManager
-from workers.agent.state.restore_tester import RestoreTester
 from workers.checkpoint.catalog import clear_staged
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
@@ -65,7 +64,6 @@ class AgentParts:
     profiling: ProfileCollector
     # Training state
     snapshots: NodeSnapshots
-    restore_tester: RestoreTester
     # Files
     folders: FolderWatch
     files: JobFileManager
@@ -86,7 +84,6 @@ class AgentParts:
             self.network.close,
             self.snapshots.close,
             self.execs.close,
-            self.restore_tester.end,
             self.context.storage.close,
             self.launcher.close,
             self.ranks.close,
@@ -189,7 +186,6 @@ def open_parts(
         execs=ExecManager(context.mask, environment, launcher),
         profiling=ProfileCollector(context, ranks),
         snapshots=snapshots,
-        restore_tester=RestoreTester(context.shm),
         folders=folders,
         files=files,
         kernels=CompiledKernels(context, ranks),

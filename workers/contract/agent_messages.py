@@ -367,17 +367,3 @@ class CatalogEntry:
     abandoned: bool = False  # according to a rollback's mark in storage
     attempt: int = field(default=0, compare=False)
     generation: int = field(default=0, compare=False)
-
-
-@dataclass(frozen=True)
-class RestoreTestResult:
-    """The result of a restore test.
-
-    ``problem``: why a restart from this checkpoint would fail; ``damaged``: because of wrong bytes;
-    ``compared``: the result was compared with the snapshot.
-    """
-
-    seconds: float
-    problem: str | None = None
-    damaged: bool = False
-    compared: bool = False

@@ -16,7 +16,6 @@ from workers.contract.agent_messages import (
     FetchPlan,
     LaunchOrder,
     OutputsResult,
-    RestoreTestResult,
     ShareRepair,
 )
 from workers.contract.execs import ExecOrder
@@ -137,18 +136,6 @@ class ReadArrayDigests(AgentOrder[dict[int, ArrayDigests]]):
 
     step: int
     ranks: tuple[int, ...]
-
-
-@dataclass(frozen=True)
-class TryShare(AgentOrder[RestoreTestResult | None]):
-    """Test whether the node's ranks could restore a checkpoint.
-
-    Answer None if the test was cut short.
-    """
-
-    long = True
-    url: str
-    step: int
 
 
 @dataclass(frozen=True)

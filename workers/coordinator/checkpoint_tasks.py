@@ -13,8 +13,6 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
-from ray.exceptions import RayActorError
-
 from keepstep.snapshot.formats.checkpoint_format import FileEntry
 from keepstep.state.tree import StateError
 from workers.checkpoint.catalog import (
@@ -31,7 +29,6 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import SaveProgress
 from workers.contract.orders import (
     ReadArrayDigests,
-    TryShare,
     VerifyShare,
 )
 from workers.coordinator.checkpoint_commit import CheckpointCommitter, OrderBroadcaster
@@ -44,11 +41,9 @@ from workers.policy.model.checkpoint_actions import (
     DifferenceNamed,
     NameDifference,
     PruneCheckpoints,
-    RestoreTried,
     SaveCheckpoint,
     TaskFailed,
     TaskResult,
-    TryRestore,
     VerifyCheckpoint,
 )
 from workers.storage.folders import STALL_S
@@ -60,7 +55,6 @@ ShareVerifier = Callable[[VerifyShare], Awaitable[CheckpointProblem | None]]
 
 
 NAME_DIFFERENCE_S = 10.0
-RESTORE_TEST_S = 330.0  # for a restore test; agents give up sooner
 
 
 class CheckpointTasks:
@@ -114,20 +108,12 @@ class CheckpointTasks:
             match task:
                 case SaveCheckpoint():
                     await self.committer.save(task)
-                case TryRestore(url, step):
-                    # A restore test: each node tries its share of the checkpoint.
-                    call = self._call(TryShare(url, step))
-                    answers = await asyncio.wait_for(call, RESTORE_TEST_S)
-                    results = tuple(answers[index] for index in sorted(answers))
-                    self._report(RestoreTried(task, results))
                 case NameDifference():
                     self._report(await self._name_difference(task))
                 case VerifyCheckpoint():
                     self._report(await self._read_back(task))
                 case PruneCheckpoints(urls):
                     self._report(await self._prune(urls))
-        except RayActorError:
-            self._report(TaskFailed(task, "KeepStep's agent on a node died"))
         except Exception as error:
             # A TimeoutError has no message.
             problem = str(error) or f"{self._spec.storage_url} did not respond in time"

@@ -50,9 +50,6 @@ def refuse_if_saving_would_fail(group: Group, observation: GroupObservation, now
         return group
     if group.checkpointing.failures or observation.storage_hangs:
         return _refuse(group, now, "its last checkpoint could not be written")
-    # ``restores`` is the result of the last restore test, or None if there was none.
-    if group.checkpointing.restores is False:
-        return _refuse(group, now, "its last checkpoint failed the restore test")
     if lacks_snapshot_memory(observation):
         return _refuse(group, now, "its snapshots lack memory")
     return group

@@ -71,7 +71,7 @@ NOTABLE: dict[str, NotableReason] = {
         FeedTopic.WARNINGS, FeedTone.WARNING, "Save failed"
     ),
     EventReason.CHECKPOINT_UNVERIFIED: NotableReason(
-        FeedTopic.WARNINGS, FeedTone.WARNING, "Restore test failed"
+        FeedTopic.WARNINGS, FeedTone.WARNING, "Check failed"
     ),
     EventReason.STATE_UNUSABLE: NotableReason(
         FeedTopic.WARNINGS, FeedTone.WARNING, "State unusable"

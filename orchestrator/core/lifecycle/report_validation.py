@@ -52,7 +52,6 @@ EVENT_REASONS = NOTE_REASONS | {
     EventReason.NODES_CHANGING,
     EventReason.RECOVERED,
     EventReason.RESTORING,
-    EventReason.RESTORE_TESTED,
     EventReason.RETENTION_FAILED,
     EventReason.STATE_UNUSABLE,
     EventReason.FILES_KEPT,

@@ -71,7 +71,7 @@ def test_workers_restart_alone_and_other_losses_restore_the_state(server: Server
 
     job.let_finish()
     assert_learned(job, repeated=3)
-    assert "RestoreTested" in job.reasons()
+    assert "CheckpointCommitted" in job.reasons()
     print(*((i["message"], i["lost_steps"], i["recovery_seconds"]) for i in job.items("incidents")), sep="\n")
 
 

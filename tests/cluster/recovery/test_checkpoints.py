@@ -32,7 +32,6 @@ def stop_between_checkpoints(pids: list[int], shm: Path) -> bool:
 def test_a_damaged_checkpoint_is_found_and_the_one_before_taken(server: Server) -> None:
     job = server.training(checkpoint={"every_steps": 50}, resources={"nodes": 1, "processes_per_node": 2})
     wait_for("two checkpoints", lambda: len(job.items("checkpoints")) >= 2)
-    wait_for("the restore test", lambda: "RestoreTested" in job.reasons())
     pids = [job.pid(0), job.pid(1)]
     (shm,) = {slot.parent for slot in SHARED.glob(f"*/{job.id}.*/snap-*")}
     wait_for("no checkpoint can follow", lambda: stop_between_checkpoints(pids, shm))

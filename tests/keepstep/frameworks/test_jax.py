@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import threading
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -15,7 +14,6 @@ from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, Group
 from tests.keepstep.local_runs import assert_verified
 from tests.keepstep.restored import read_snapshot
 from workers.checkpoint.catalog import stage_checkpoint
-from workers.checkpoint.restore_check import try_restoring_share
 from workers.checkpoint.writer import commit_checkpoint, write_share
 
 pytestmark = pytest.mark.exhaustive
@@ -41,7 +39,6 @@ def test_flax_and_optax_resume_exactly_also_with_other_ranks(shm: Path, tmp_path
         assert ".params['half']" in saved.shared["state"].keys() - saved.own["parts"]["state"].keys()
         assert [offset for offset, _ in saved.own["parts"]["state"][".params['sharded']"]["data"]["pieces"]] == [[6, 0], [9, 0]]
         record = commit_checkpoint(str(tmp_path), "job", 1, 0, 4, 2, [write_share(shm, str(tmp_path), 4, 1, 0, 0, 1, [0, 1])], 0.0, 1.0)
-        assert try_restoring_share(record.url, shm, 4, [0, 1], 2, threading.Event())
 
         two.start("train_jax.py", "8", restore={"step": 4, "source": "memory"})
         for resumed, expected in zip(two.wait([0, 0]), straight, strict=True):

@@ -13,8 +13,6 @@ import xxhash
 
 import keepstep
 from tests.workers.local_ranks import ranked
-from workers.agent.state.restore_tester import RestoreTester
-from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.launchers.warm_launchers import WarmLauncher
 from workers.preparation.runtime import PreparedRuntime
 
@@ -42,9 +40,7 @@ def runtime(tmp_path: Path) -> PreparedRuntime:
 
 
 @pytest.mark.parametrize("forks", [False, True], ids=["cold", "warm"])
-def test_a_job_trains_and_tests_its_checkpoint_without_the_server(
-    tmp_path: Path, runtime: PreparedRuntime, forks: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_job_trains_without_the_server(tmp_path: Path, runtime: PreparedRuntime, forks: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONPATH", raising=False)
     warm = WarmLauncher(tmp_path / "warm", "plain", runtime)
 
@@ -53,10 +49,6 @@ def test_a_job_trains_and_tests_its_checkpoint_without_the_server(
             await node.until(lambda: node.log(0).endswith("]\n") or not node.ranks.living)
             assert node.ranks.living, node.log(0)
             assert json.loads(node.log(0).splitlines()[-1]) == [runtime.python, runtime.python, "yes", 0o037, [], forks]
-            storage = str(tmp_path / "saved")
-            saved = commit_checkpoint(storage, "job", 1, 0, 1, 1, [write_share(node.shm, storage, 1, 1, 0, 0, 1, [0])], 1.0, 2.0)
-            result = await RestoreTester(node.shm).run(saved.url, 1, [0], 1)
-            assert (result.problem, result.compared) == (None, True)
 
     try:
         asyncio.run(job())

@@ -1,4 +1,4 @@
-"""Checkpoints of real ranks and agents: commit, restore test and retention, and storage that fails, hangs or is taken over."""
+"""Checkpoints of real ranks and agents: commit, read-back and retention, and storage that fails, hangs or is taken over."""
 
 from __future__ import annotations
 
@@ -46,14 +46,11 @@ def keep_only_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.policy.checkpoints.retention.OLDER", (0, 0, 0))
 
 
-def test_a_checkpoint_is_committed_tried_and_checked(tmp_path: Path) -> None:
+def test_a_checkpoint_is_committed_and_checked(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path, nodes=2, every_steps=20, keep_last=2)) as group:
             await group.launch()
             await group.until(lambda: len(group.group.inventory.checkpoints) >= 4 and group.group.inventory.pruned)
-            (tried,) = group.heard("RestoreTested")
-            assert tried.startswith("step 20: read back in ")
-            assert "identical to the snapshot" in tried
             assert group.group.inventory.checks
             assert {c.problem for c in group.group.inventory.checks} == {None}
             assert 2 <= len(list_checkpoints(str(tmp_path))) <= 4

@@ -11,7 +11,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from ray.exceptions import ActorDiedError
 
 from keepstep.snapshot.formats.checkpoint_format import NodeShare
 from tests.workers.make import GENERATION, spec
@@ -21,7 +20,6 @@ from workers.contract.messages import CheckpointRecord
 from workers.contract.orders import (
     AbandonShare,
     AgentOrder,
-    TryShare,
     WriteShare,
 )
 from workers.coordinator import checkpoint_commit
@@ -34,7 +32,6 @@ from workers.policy.model.checkpoint_actions import (
     SaveCheckpoint,
     TaskFailed,
     TaskResult,
-    TryRestore,
     VerifyCheckpoint,
 )
 from workers.storage.folders import LocalFolder
@@ -184,22 +181,13 @@ def fails() -> None:
     raise OSError("no")
 
 
-@pytest.mark.parametrize("task", [SAVE, TryRestore("/c/40", 40), VerifyCheckpoint("memory://nowhere")])
+@pytest.mark.parametrize("task", [SAVE, VerifyCheckpoint("memory://nowhere")])
 def test_whatever_happens_a_task_ends_with_a_result(tmp_path: Path, task: CheckpointTask) -> None:
     site = Site(tmp_path)
-    site.answers = dict.fromkeys((WriteShare, TryShare), fails)
+    site.answers = {WriteShare: fails}
     (result,) = asyncio.run(site.run(task))
     assert result.task == task  # type: ignore[union-attr]
     assert not site.tasks.running
-
-
-def test_a_restore_test_says_in_plain_words_that_an_agent_died(tmp_path: Path) -> None:
-    def dies() -> None:
-        raise ActorDiedError
-
-    site, task = Site(tmp_path), TryRestore("/c/40", 40)
-    site.answers[TryShare] = dies
-    assert asyncio.run(site.run(task)) == (TaskFailed(task, "KeepStep's agent on a node died"),)
 
 
 def test_pruning_removes_frozen_files_that_nothing_needs(tmp_path: Path) -> None:

@@ -1,13 +1,13 @@
-"""PURE: decides when to request, save, test and remove checkpoints.
+"""PURE: decides when to request, save, verify and remove checkpoints.
 
 ``apply_task_results`` applies the results of finished tasks to the group. ``decide_checkpointing``
 returns the next actions while ranks train, and ``final_checkpoint`` after they have ended.
 ``coordinator.checkpoint_tasks`` runs the tasks.
 
-    RequestCheckpoint -> ranks pin the step -> SaveCheckpoint -> TryRestore -> UnpinSnapshots
+    RequestCheckpoint -> ranks pin the step -> SaveCheckpoint -> UnpinSnapshots
         -> VerifyCheckpoint -> PruneCheckpoints
 
-One checkpoint is in progress at a time. Snapshots stay pinned until they are stored and tested. Old
+One checkpoint is in progress at a time. Snapshots stay pinned until they are stored. Old
 checkpoints are removed only after a newer one was read back without errors. A failure costs the
 checkpoint, never the training.
 
@@ -41,10 +41,8 @@ from workers.policy.model.checkpoint_actions import (
     NameDifference,
     PruneCheckpoints,
     RequestCheckpoint,
-    RestoreTried,
     SaveCheckpoint,
     TaskFailed,
-    TryRestore,
     UnpinSnapshots,
     VerifyCheckpoint,
 )
@@ -99,9 +97,9 @@ def decide_checkpointing(
 ) -> tuple[Group, tuple[CoordinatorAction, ...]]:
     """Return the next checkpoint actions while ranks train.
 
-    The first of these that applies is chosen: unpin a step that must not be saved, test the restore
-    of the checkpoint just written, read the newest checkpoint back, unpin
-    what is no longer needed, save the pinned step, or request a new checkpoint if one is due.
+    The first of these that applies is chosen: unpin a step that must not be saved, read the newest
+    checkpoint back, unpin what is no longer needed, save the pinned step, or request a new
+    checkpoint if one is due.
     """
     statuses = [agent.status for agent in observation.agents if agent.status is not None]
     # During a planned move to other nodes, checkpoints go on only if the move asks for one.
@@ -122,9 +120,6 @@ def decide_checkpointing(
     # ``missed`` makes the group request a later step instead.
     if step is not None and (group.replicas.forbids_step(step) or is_nan_in_doubt(group, step)):
         return _with_checkpointing(group, missed=True), _plan_unpin({step})
-    restore_test = _plan_restore_test(group, step)
-    if restore_test is not None:
-        return group, (restore_test,)
     # After a failed save, or while storage hangs, release pinned steps instead of saving them.
     must_back_off = now < group.checkpointing.retry_at or observation.storage_hangs
     pins = stale_pins if step is None else {step}
@@ -192,30 +187,13 @@ def _record_missed_step(group: Group, now: float, step: int) -> Group:
     return _with_checkpointing(group, missed=not was_requested)
 
 
-def _plan_restore_test(group: Group, pinned_step: int | None) -> TryRestore | None:
-    """Return a restore test for the newest checkpoint, unless one of this attempt has passed.
-
-    The test compares it with its snapshots, so these must still be pinned.
-    """
-    newest = _newest_checkpoint(group)
-    # ``restores`` is the result of the last test, and ``tried`` the URL that it was made on.
-    has_test_passed = group.checkpointing.restores
-    if newest is None or has_test_passed or group.checkpointing.tried == newest.url:
-        return None
-    if (newest.generation, newest.step) != (group.generation.number, pinned_step):
-        return None
-    return TryRestore(newest.url, newest.step)
-
-
 def plan_read_back(group: Group) -> VerifyCheckpoint | None:
     """Return the task that reads the newest checkpoint back, which allows removing old ones.
 
-    Returns None if that was done already, or if the last restore test has failed.
+    Returns None if that was done already.
     """
     newest = _newest_checkpoint(group)
-    # ``restores`` is the result of the last restore test, or None if there was none.
-    has_test_failed = group.checkpointing.restores is False
-    if newest is None or has_test_failed or group.checkpointing.read_back == newest.url:
+    if newest is None or group.checkpointing.read_back == newest.url:
         return None
     return VerifyCheckpoint(newest.url)
 
@@ -248,9 +226,6 @@ def apply_task_results(group: Group, observation: GroupObservation, now: float) 
         match result:
             case CheckpointSaved():
                 group, tasks = _apply_saved(group, observation, result, now)
-            case RestoreTried():
-                group = _apply_restore_test(group, result, now)
-                tasks = ()
             case CheckpointVerified():
                 group, tasks = _apply_read_back(group, result, now)
             case CheckpointsPruned():
@@ -296,48 +271,6 @@ def _apply_saved(
     return group.with_event(now, EventReason.CHECKPOINT_COMMITTED, text), ()
 
 
-def _apply_restore_test(group: Group, result: RestoreTried, now: float) -> Group:
-    """Record the result of a restore test, and tell the user with an event.
-
-    ``result.trials`` has each node's result, or None if its test was cut short. The group remembers
-    in ``tried`` which checkpoint was tested, and in ``restores`` whether it has passed.
-    """
-    url = result.task.url
-    step = result.task.step
-    group = _with_checkpointing(group, tried=url)
-    node_results = [node_result for node_result in result.trials if node_result is not None]
-    if len(node_results) < len(result.trials):
-        return group  # ranks restarted during the test, so the next checkpoint is tested
-    problems = [
-        f"node {index}: {node_result.problem}"
-        for index, node_result in enumerate(node_results)
-        if node_result.problem
-    ]
-    group = _with_checkpointing(group, restores=not problems)
-    if problems:
-        # Only wrong bytes mark the checkpoint as damaged. Other problems just cause the event.
-        damage = next(
-            (node_result.problem for node_result in node_results if node_result.damaged), None
-        )
-        if damage is not None:
-            group = group.with_check_result(now, url, damage)
-        return group.with_event(
-            now,
-            EventReason.CHECKPOINT_UNVERIFIED,
-            f"step {step}: a restart from this checkpoint would fail. {'; '.join(problems)}",
-        )
-    if all(node_result.compared for node_result in node_results):
-        finding = "identical to the snapshot"
-    else:
-        finding = "checksums match (the snapshot was gone)"
-    seconds = max(node_result.seconds for node_result in node_results)
-    text = (
-        f"step {step}: read back in {seconds:.2f} s, {finding}. "
-        "This tests the files, not whether your script saves all that it needs"
-    )
-    return group.with_event(now, EventReason.RESTORE_TESTED, text)
-
-
 def _apply_read_back(group: Group, result: CheckpointVerified, now: float) -> GroupWithTasks:
     """Record the result of reading a checkpoint back. If it is intact, remove old ones.
 
@@ -371,12 +304,12 @@ def _free_storage(group: Group, now: float) -> GroupWithTasks:
     """Note that storage is full, and start a retention that keeps fewer older checkpoints.
 
     As always, retention begins by reading the newest checkpoint back. So nothing happens if there
-    is none, or if the last restore test has failed.
+    is none.
     """
     newest = _newest_checkpoint(group)
     restored_url = group.restore.url if group.restore else None
     url = newest.url if newest else restored_url
-    if not url or group.checkpointing.restores is False:
+    if not url:
         return group, ()
     # ``full_at`` has the last two times at which storage was full. For each of them that is recent,
     # retention keeps fewer older checkpoints.
@@ -408,8 +341,7 @@ def _apply_pruned(group: Group, result: CheckpointsPruned, now: float) -> Group:
 def _apply_task_failure(group: Group, failed: TaskFailed, now: float) -> Group:
     """Record a failed task, and tell the user what its failure means.
 
-    A failed restore test or read-back is noted by its URL, in ``tried`` or ``read_back``, so that
-    it is not repeated.
+    A failed read-back is noted by its URL in ``read_back``, so that it is not repeated.
     """
     match failed.task:
         # The final checkpoint cannot be made up for later, so wait for storage and retry.
@@ -424,11 +356,6 @@ def _apply_task_failure(group: Group, failed: TaskFailed, now: float) -> Group:
             )
         case SaveCheckpoint():
             return _apply_failed_save(group, failed.task, failed, now)
-        case TryRestore(url, step):
-            text = f"step {step}: the restore test did not finish: {failed.problem}"
-            return _with_checkpointing(group, tried=url).with_event(
-                now, EventReason.CHECKPOINT_UNVERIFIED, text
-            )
         case VerifyCheckpoint(url, drilled=True):
             return group.with_event(
                 now,

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from workers.contract.agent_messages import CatalogEntry, RestoreTestResult, ShareRepair
+from workers.contract.agent_messages import CatalogEntry, ShareRepair
 from workers.contract.messages import CheckpointRecord
 from workers.contract.orders import AgentOrder
 
@@ -59,14 +59,6 @@ class SaveCheckpoint:
 
 
 @dataclass(frozen=True)
-class TryRestore:
-    """Task: restore a checkpoint on every node as a test."""
-
-    url: str
-    step: int
-
-
-@dataclass(frozen=True)
 class VerifyCheckpoint:
     """Task: let the nodes verify all bytes of a checkpoint, then list all in storage.
 
@@ -85,7 +77,7 @@ class PruneCheckpoints:
 
 
 CheckpointOrder = RequestCheckpoint | UnpinSnapshots | SeparateReplicas
-CheckpointTask = SaveCheckpoint | TryRestore | VerifyCheckpoint | PruneCheckpoints | NameDifference
+CheckpointTask = SaveCheckpoint | VerifyCheckpoint | PruneCheckpoints | NameDifference
 
 
 @dataclass(frozen=True)
@@ -111,17 +103,6 @@ class CheckpointSaved:
 
     record: CheckpointRecord
     late: bool = False
-
-
-@dataclass(frozen=True)
-class RestoreTried:
-    """Result: a restore test has ended.
-
-    ``trials``: by node; None if the ranks were stopped during the test.
-    """
-
-    task: TryRestore
-    trials: tuple[RestoreTestResult | None, ...]
 
 
 @dataclass(frozen=True)
@@ -152,14 +133,7 @@ class DifferenceNamed:
     arrays: str  # see ``replicas.name_arrays``
 
 
-TaskResult = (
-    CheckpointSaved
-    | DifferenceNamed
-    | RestoreTried
-    | CheckpointVerified
-    | CheckpointsPruned
-    | TaskFailed
-)
+TaskResult = CheckpointSaved | DifferenceNamed | CheckpointVerified | CheckpointsPruned | TaskFailed
 
 
 @dataclass(frozen=True)
@@ -172,8 +146,6 @@ class CheckpointState:
     failed: tuple[int, int] = (-1, 0)
     failures: int = 0  # failed saves in a row
     retry_at: float = 0.0  # earliest next save
-    restores: bool | None = None  # result of the last restore test
-    tried: str | None = None  # URL of the last checkpoint with a restore test, whatever its result
     # URL of the last checkpoint that was read back, whatever its result.
     read_back: str | None = None
     last_problem: str | None = None  # why the final state is not in storage

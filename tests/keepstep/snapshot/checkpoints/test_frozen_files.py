@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import tarfile
-import threading
 import zipfile
 from collections.abc import Callable
 from pathlib import Path
@@ -38,7 +37,6 @@ from workers.checkpoint.catalog import (
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.external_checkpoints import open_checkpoint
 from workers.checkpoint.frozen_files import SLICES, remove_unneeded
-from workers.checkpoint.restore_check import try_restoring_share
 from workers.checkpoint.writer import MIN_FROZEN_BYTES, commit_checkpoint, write_share
 from workers.contract.agent_messages import CheckpointProblem
 from workers.contract.messages import CheckpointRecord
@@ -133,9 +131,8 @@ def test_later_checkpoints_write_only_what_changes(shm: Path, tmp_path: Path, pa
     assert read < first.bytes / 4
     assert CHANGES < written < 1.5 * CHANGES * (2 if part is SectionKind.OWN else 1)
     job.restart(2)
-    job.check(url := job.save().url)
+    job.check(job.save().url)
     assert job.stored() == stored
-    assert try_restoring_share(url, shm / "1", job.step, [1], 2, threading.Event())
 
 
 @pytest.mark.slow

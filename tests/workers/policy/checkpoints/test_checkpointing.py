@@ -28,7 +28,7 @@ from tests.workers.make import (
     status,
     unfit,
 )
-from workers.contract.agent_messages import RestoreOrder, RestoreTestResult
+from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Outcome
 from workers.policy.checkpoints.checkpointing import RECENT_RECORDS, apply_task_results
 from workers.policy.checkpoints.schedule import RETRY_MAX_S, RETRY_S, checkpoint_backoff_s, choose_checkpoint_step
@@ -39,11 +39,9 @@ from workers.policy.model.checkpoint_actions import (
     CheckpointVerified,
     PruneCheckpoints,
     RequestCheckpoint,
-    RestoreTried,
     SaveCheckpoint,
     TaskFailed,
     TaskResult,
-    TryRestore,
     UnpinSnapshots,
     VerifyCheckpoint,
 )
@@ -53,11 +51,9 @@ from workers.policy.restart import decide_group
 
 AT_40 = committed(40)
 SAVE = SaveCheckpoint(GENERATION, 40)
-TRY, READ, DRILL = TryRestore(AT_40.url, 40), VerifyCheckpoint(AT_40.url), VerifyCheckpoint(AT_40.url, drilled=True)
+READ, DRILL = VerifyCheckpoint(AT_40.url), VerifyCheckpoint(AT_40.url, drilled=True)
 UNPIN = UnpinSnapshots((40,))
-TESTED = CheckpointState(restores=True, tried=AT_40.url)
-KEPT = replace(TESTED, read_back=AT_40.url)
-ONLY_FILES = "This tests the files, not whether your script saves all that it needs"
+KEPT = CheckpointState(read_back=AT_40.url)
 
 
 def pins(*steps: int | None, **changes: Any) -> GroupObservation:
@@ -82,10 +78,7 @@ def trains(*records: CheckpointRecord, state: CheckpointState = KEPT, **changes:
         pytest.param(trains(state=CheckpointState(retry_at=NOW + 1)), pins(40, 40), (UNPIN,), id="storage failed a moment ago"),
         pytest.param(trains(state=CheckpointState(retry_at=NOW)), pins(40, 40), (SAVE,), id="it is tried again"),
         pytest.param(trains(state=CheckpointState(failed=(GENERATION, 40))), pins(40, 40), (UNPIN,), id="but never the same step"),
-        pytest.param(trains(AT_40, state=CheckpointState()), pins(40, 40), (TRY,), id="the first is tested while it is pinned"),
-        pytest.param(trains(AT_40, state=CheckpointState(restores=False, tried="before")), pins(40, 40), (TRY,), id="and after a failure"),
-        pytest.param(trains(AT_40, state=TESTED), pins(40, 40), (UNPIN, READ), id="then it is read back"),
-        pytest.param(trains(AT_40, state=replace(TESTED, restores=False)), pins(40, 40), (UNPIN,), id="not one that does not restore"),
+        pytest.param(trains(AT_40, state=CheckpointState()), pins(40, 40), (UNPIN, READ), id="then it is read back"),
         pytest.param(trains(AT_40), pins(40, 40), (UNPIN,), id="the status is older than the unpin"),
         pytest.param(trains(replace(AT_40, generation=2)), pins(40, 40), (UNPIN,), id="an earlier generation saved it"),
         pytest.param(trains(AT_40), pins(None, None), (), id="done"),
@@ -149,10 +142,6 @@ def test_steps_that_are_done_again_are_saved_too() -> None:
     assert choose_checkpoint_step(before, again, (-1, 0), now - 2) is None
 
 
-def trial(**changes: Any) -> RestoreTried:
-    return RestoreTried(TRY, (RestoreTestResult(0.1, compared=True), RestoreTestResult(0.2, **changes)))
-
-
 LISTED = tuple(found(step) for step in (40, 30, 20, 10))
 EIGHT = (*LISTED, *map(found, (9, 8, 7, 6)))
 OLD = PruneCheckpoints((found(7).url,))
@@ -172,31 +161,6 @@ OLD = PruneCheckpoints((found(7).url,))
             CheckpointSaved(AT_40, late=True), (), ["CheckpointCommitted: step 40: 0.0 MiB in 0.10 s"], id="late, it still trains"
         ),
         pytest.param(TaskFailed(SAVE, "full"), (), ["CheckpointFailed: step 40: full"], id="failed"),
-        pytest.param(
-            trial(compared=True),
-            (),
-            [f"RestoreTested: step 40: read back in 0.20 s, identical to the snapshot. {ONLY_FILES}"],
-            id="restore tested",
-        ),
-        pytest.param(
-            trial(),
-            (),
-            [f"RestoreTested: step 40: read back in 0.20 s, checksums match (the snapshot was gone). {ONLY_FILES}"],
-            id="only checksums",
-        ),
-        pytest.param(
-            trial(problem="other bits", damaged=True),
-            (),
-            ["CheckpointUnverified: step 40: a restart from this checkpoint would fail. node 1: other bits"],
-            id="does not restore",
-        ),
-        pytest.param(RestoreTried(TRY, (None, None)), (), [], id="the ranks were restarted meanwhile"),
-        pytest.param(
-            TaskFailed(TRY, "no answer"),
-            (),
-            ["CheckpointUnverified: step 40: the restore test did not finish: no answer"],
-            id="restore test failed",
-        ),
         pytest.param(CheckpointVerified(READ, None, 0.1, EIGHT), (OLD,), [], id="it holds: an older one may go"),
         pytest.param(CheckpointVerified(READ, None, 0.1, LISTED[:3]), (), [], id="as many as are kept"),
         pytest.param(
@@ -241,7 +205,7 @@ def test_results(result: TaskResult, actions: Any, expected: list[str]) -> None:
 
 
 def test_what_results_leave_in_the_group() -> None:
-    results = (CheckpointSaved(AT_40), CheckpointSaved(AT_40), trial(problem="x", damaged=True), CheckpointsPruned(("old",), ()))
+    results = (CheckpointSaved(AT_40), CheckpointSaved(AT_40), CheckpointVerified(READ, "x", 0.1), CheckpointsPruned(("old",), ()))
     after = decide_group(trains(), pins(None, None, task_results=results), NOW).group
     assert (after.inventory.checkpoints, after.inventory.pruned) == ((AT_40,), ("old",))
     assert after.inventory.checks == (CheckpointCheck(AT_40.url, NOW, "x"),)

@@ -215,7 +215,7 @@ def test_a_shrink_waits_until_the_paused_step_is_saved() -> None:
 def test_a_shrink_does_not_wait_for_the_pins_of_ranks_that_died_while_paused() -> None:
     """Their agents no longer read the pins, and so report them forever."""
     before = shrinking(move=SHRINK, checkpoints=(committed(40),))
-    before = replace(before, checkpointing=replace(before.checkpointing, restores=False, tried=committed(40).url))
+    before = replace(before, checkpointing=replace(before.checkpointing, read_back=committed(40).url))
     dead = pinning(40, ended, code=-9, phase=RankPhase.PAUSED)
     assert decide_group(before, dead, NOW).group.stage is not CoordinatorState.TRAINING
 
