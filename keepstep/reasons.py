@@ -177,8 +177,6 @@ class EventReason(StrEnum):
     """a snapshot, its copy on another node or a checkpoint is damaged or cannot be read"""
     FILES_KEPT = "FilesKept"
     """a restarted script replaced or deleted files. You can download the old ones"""
-    FOLDERS_CLEANED = "FoldersCleaned"
-    """something removed files of the job from /dev/shm or /tmp, and KeepStep wrote its own again"""
     COMPONENT_RESTARTED = "ComponentRestarted"
     """an agent, the coordinator or the ranks' rendezvous store restarted"""
 

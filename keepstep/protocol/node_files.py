@@ -109,10 +109,6 @@ class NodeFiles:
     def snapshot(self, rank: int | str, slot: int | str) -> Path:
         return self.shm / f"snap-{rank}-{slot}"
 
-    def slots_replaced(self) -> Path:
-        """Exists if a rank has found its snapshots removed, until the agent has seen it."""
-        return self.shm / "slots-replaced"
-
     def sketch(self, rank: int | str, slot: int | str) -> Path:
         """A summary of the step after a snapshot, with which a resume is verified."""
         return self.shm / f"sketch-{rank}-{slot}"

@@ -1,4 +1,4 @@
-"""Real ranks train on while something cleans /dev/shm and /tmp, while Ray kills their agent for memory, or over many restarts."""
+"""Real ranks outlive a cleaning of /dev/shm and /tmp, an agent that Ray kills for memory, and many restarts."""
 
 from __future__ import annotations
 
@@ -12,30 +12,22 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import pytest
 
 from keepstep.common.network.untrusted_peers import _is_trusted, set_trusted_peers
 from keepstep.protocol.node_files import NodeFiles, write_atomically
 from keepstep.protocol.report import Source
-from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.reporting.metric_buffer import GROWTH, MetricBuffer
 from keepstep.reasons import EventReason
-from keepstep.snapshot.formats.slots import list_snapshots
-from keepstep.snapshot.writing import slot_file, writer
-from tests.workers import make
+from keepstep.snapshot.writing import slot_file
 from tests.workers.local_agents import led_spec
 from workers.agent.actor import Agent
-from workers.policy.model.group import CoordinatorState
-from workers.policy.model.observation import AgentEvent
-from workers.policy.restart import is_known_cleaning
 from workers.system.descriptors import closing_fd
 
 if TYPE_CHECKING:
     from tests.workers.local_group import Group
 
 WAIT_S = 90.0
-CLEANED = EventReason.FOLDERS_CLEANED
 STRANGER = 61234
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to act as another user")
 SCRIPT = """
@@ -50,38 +42,6 @@ while True:
         time.sleep(0.02)
     run.step(state=(weights := weights + 1), loss=1.0)
 """
-
-
-@pytest.mark.parametrize(
-    ("said", "age_s", "noted", "known"),
-    [
-        (CLEANED, 59, CLEANED, True),
-        (CLEANED, 61, CLEANED, False),
-        (EventReason.COLD_START, 1, CLEANED, False),
-        (EventReason.COLD_START, 1, EventReason.COLD_START, False),
-    ],
-)
-def test_one_cleaning_of_many_nodes_is_one_event(said: EventReason, age_s: float, noted: EventReason, known: bool) -> None:
-    group = make.group(CoordinatorState.TRAINING).with_event(make.NOW - age_s, said, "on node 1")
-    assert is_known_cleaning(group, AgentEvent(noted, "on node 2"), make.NOW) is known
-
-
-@pytest.mark.parametrize(("free", "kept"), [([1 << 30] * 2, [(1, True), (2, False)]), ([0, 1 << 30], [(2, False)]), ([0, 0], [])])
-def test_slots_return_as_far_as_they_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free: list[int], kept: list[Any]) -> None:
-    monkeypatch.setattr(writer, "FOLDER_WAIT_S", 0.0)
-    (shm := tmp_path / "shm").mkdir()
-    snapshots = writer.SnapshotWriter(shm, writer.RankPosition(0, 1, 0, 1, 0), 0)
-    for step in (1, 2):
-        snapshots.write(step, {"w": np.full(10, step)}, {}, pin=step == 1)
-    shutil.rmtree(shm)
-    snapshots.recreate_slots()
-    assert snapshots.list_steps() == [1, 2], "without a folder, the rank keeps them"
-    shm.mkdir()
-    answers = iter(free)
-    monkeypatch.setattr(slot_file, "free_bytes", lambda _: next(answers))
-    snapshots.recreate_slots()
-    assert [(held.step, held.pinned) for held in list_snapshots(shm, [0], verify=True) if held.valid] == kept
-    assert snapshots.write(3, {"w": np.full(10, 3)}, {}, pin=False)
 
 
 def test_a_removed_metric_buffer_still_grows(tmp_path: Path) -> None:
@@ -117,38 +77,56 @@ def run(folder: Path, patch: pytest.MonkeyPatch, story: Callable[[Group], Awaita
     asyncio.run(main())
 
 
-def remove_all(agents: list[Agent]) -> None:
-    for folder in (folder for agent in agents for folder in (agent.context.shm, agent.context.tmp)):
-        shutil.rmtree(folder, ignore_errors=True)
+def remove_shm(agent: Agent) -> None:
+    shutil.rmtree(agent.context.shm, ignore_errors=True)
 
 
-def remove_one_slot(agents: list[Agent]) -> None:
-    NodeFiles(agents[1].context.shm).snapshot(1, 0).unlink()
+def remove_files(agent: Agent) -> None:
+    for file in agent.context.shm.iterdir():
+        if not file.is_dir():
+            file.unlink(missing_ok=True)
 
 
-def remove_one_tmp(agents: list[Agent]) -> None:
-    shutil.rmtree(agents[0].context.tmp)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("clean", [remove_all, remove_one_slot, pytest.param(remove_one_tmp, marks=pytest.mark.exhaustive)])
-def test_checkpoints_go_on_and_a_kill_loses_no_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clean: Any) -> None:
+@pytest.mark.parametrize(
+    ("clean", "nodes", "source", "step"),
+    [
+        pytest.param(remove_shm, [0, 1], Source.STORAGE, 5, marks=pytest.mark.slow),
+        pytest.param(remove_files, [1], Source.PEER, 7, marks=pytest.mark.exhaustive),
+    ],
+)
+def test_a_job_restarts_after_a_cleaning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clean: Any, nodes: list[int], source: Source, step: int
+) -> None:
     async def story(group: Group) -> None:
-        clean(agents := agents_of(group))
         await train(group, 7)
-        await group.until(lambda: group.coordinator.group.checkpoint_step == 5 and messages(group, CLEANED), WAIT_S)
-        assert group.coordinator.group.generation.number == 0
-        for agent in agents:
-            assert StatusPage.open(NodeFiles(agent.context.shm).status_page(agent.context.index)).step >= 6
-            for folder in (agent.context.shm, agent.context.tmp):
-                with closing_fd(os.open(folder, os.O_RDONLY)) as held, pytest.raises(BlockingIOError):
-                    fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)  # as systemd-tmpfiles does
-        os.kill(agents[1].ranks.pids()[1], signal.SIGKILL)
-        await group.until(lambda: group.coordinator.group.generation.number == 1, WAIT_S)
+        await group.until(lambda: group.coordinator.group.checkpoint_step == 5, WAIT_S)
+        exits: list[int] = []
+        monkeypatch.setattr(os, "_exit", exits.append)  # the agents share this process
+        for index in nodes:
+            clean(group.actors[index].agent)
+            group.actors[index].answers.clear()
+        await group.until(lambda: exits, WAIT_S)
+        for index in nodes:
+            actor = group.actors[index]
+            await group.kill_agent(index)
+            actor.answers.set()
+        await group.until(lambda: group.coordinator.group.generation.number, WAIT_S)
         await train(group, 8)
         restore = group.coordinator.group.restore
-        assert (restore.source, restore.step) == (Source.MEMORY, 7)
-        assert len(messages(group, CLEANED)) == 1
+        assert (restore.source, restore.step) == (source, step)
+
+    run(tmp_path, monkeypatch, story)
+
+
+@pytest.mark.slow
+def test_folders_are_locked_but_a_script_may_remove_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(group: Group) -> None:
+        agent = agents_of(group)[0]
+        for folder in (agent.context.shm, agent.context.tmp):
+            with closing_fd(os.open(folder, os.O_RDONLY)) as held, pytest.raises(BlockingIOError):
+                fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)  # as systemd-tmpfiles does
+        shutil.rmtree(agent.context.tmp)
+        assert agent.parts.folders.list_cleaned() == []
 
     run(tmp_path, monkeypatch, story)
 

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from keepstep.reasons import EventReason
-from workers.agent.files.folder_watch import FolderWatch
+from workers.agent.files.node_folders import NodeFolders
 from workers.agent.isolation import IsolationResult
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.launcher_client import LauncherClient
@@ -29,7 +29,7 @@ class NodeSetup:
         context: NodeContext,
         isolation: IsolationResult,
         preparation: PreparationContext,
-        folders: FolderWatch,
+        folders: NodeFolders,
         launcher: LauncherClient,
     ) -> None:
         self._context = context

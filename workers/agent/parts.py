@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 from keepstep.reasons import EventReason
 from workers.agent.files.compiled_kernels import CompiledKernels
-from workers.agent.files.folder_watch import FolderWatch
 from workers.agent.files.job_files import JobFileManager
+from workers.agent.files.node_folders import NodeFolders
 from workers.agent.isolation import isolate_process
 from workers.agent.node_context import NodeContext
 from workers.agent.node_setup import NodeSetup
@@ -65,7 +65,7 @@ class AgentParts:
     # Training state
     snapshots: NodeSnapshots
     # Files
-    folders: FolderWatch
+    folders: NodeFolders
     files: JobFileManager
     kernels: CompiledKernels
     recorder: MetricRecorder
@@ -166,7 +166,7 @@ def open_parts(
     recorder.start()
     files = JobFileManager(context, environment, ranks, preparation.find_parent_url)
     files.start()
-    folders = FolderWatch(context, launcher, ranks, place.label)
+    folders = NodeFolders(context, ranks)
 
     # Listen for the other nodes.
     inbox = SnapshotInbox(context.shm)

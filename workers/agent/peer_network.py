@@ -22,7 +22,6 @@ class PeerNetwork:
     ) -> None:
         self._shm = context.shm
         self._create_folders = create_folders
-        self._trusted_hosts: Sequence[str] = ()
         self.address = address  # the one that Ray knows
         self.addresses = addresses  # from which this machine may connect to others
         self.links = LinkMonitor(context.spec.timeouts.network_s)
@@ -32,11 +31,6 @@ class PeerNetwork:
         self._create_folders()
         others = (host for host in hosts if host not in self.addresses)
         set_trusted_peers(self._shm, others, os.environ.get(TRUSTED_NETWORKS, ""))
-        self._trusted_hosts = hosts
-
-    def recreate_files(self) -> None:
-        """Bring back the node's folders and the list of trusted hosts after a cleaning."""
-        self.trust_hosts(self._trusted_hosts)
 
     def close(self) -> None:
         self.links.connect(())

@@ -4,6 +4,7 @@
   trains beside its successor.
 - An agent that cannot reach a neighbor ends its ranks much sooner: they cannot train anyway, and
   another node may replace it.
+- An agent whose folders were cleaned exits, and the job recovers as from any lost agent.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ import asyncio
 import contextlib
 import logging
 import os
-from pathlib import Path
 
 from keepstep.common.network.untrusted_peers import report_untrusted_peers_at
 from keepstep.frameworks.registry import find_strategy
@@ -54,7 +54,7 @@ class AgentSupervisor:
         tasks.start(self._watch_ranks())
         tasks.start(self._exit_without_leader())
         tasks.start(self._parts.kernels.store_until_closed())
-        tasks.start(self._watch_folders())
+        tasks.start(self._exit_if_cleaned())
         # With these strategies, each rank opens its own port for the others.
         if find_strategy(spec.framework, spec.strategy).peer_variables:
             tasks.start(self._watch_ports())
@@ -105,37 +105,16 @@ class AgentSupervisor:
                 self._generations.stop_for_broken_link(broken[0])
                 self._context.notify_change()
 
-    async def _watch_folders(self) -> None:
-        """Repair the node's folders after a cleaner has removed files from them.
+    async def _exit_if_cleaned(self) -> None:
+        """Exit once a cleaner has removed files of the job. The ranks end with their agent.
 
-        We repair only at the second check that finds damage, so that the cleaner can finish.
+        They must not go on, because another user could take a folder's name and plant files.
         """
-        folders = self._parts.folders
-        was_cleaned = False
         while not self._context.is_closed:
-            # While the agents agree on snapshots in rounds, the files for that must exist too.
-            rounds = self._parts.snapshots.redundancy.rounds
-            round_files = rounds.list_files() if rounds else ()
-            cleaned_folder = folders.find_cleaned(*round_files)
-            if cleaned_folder and was_cleaned:
-                # If the repair fails, the next check tries again. If it keeps failing, the user
-                # gets the event SavingOverdue.
-                with contextlib.suppress(OSError):
-                    await self._repair_folders(cleaned_folder)
-            was_cleaned = cleaned_folder is not None
-            # Once a folder is gone, another user could take its name and plant files for the ranks.
-            if self._parts.launcher.is_alive:
-                await folders.guard_roots()
+            if cleaned := self._parts.folders.list_cleaned():
+                _log.error("something has removed %s, so this agent exits", cleaned[0])
+                os._exit(1)
             await asyncio.sleep(FOLDER_POLL_S)
-
-    async def _repair_folders(self, cleaned: Path) -> None:
-        """Write the agent's own files again, and reconnect the ranks to the new folders."""
-        snapshots = self._parts.snapshots
-        self._parts.network.recreate_files()
-        # If the agents agree on snapshots in rounds, that has its own files.
-        if snapshots.redundancy.rounds:
-            snapshots.redundancy.rounds.recreate_files()
-        await self._parts.folders.finish_repair(cleaned)
 
     async def _watch_ports(self) -> None:
         """Report untrusted peers that are connected to the servers of TensorFlow and JAX.

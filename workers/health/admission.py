@@ -10,6 +10,7 @@ from __future__ import annotations
 import platform
 import shutil
 import socket
+import subprocess
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -31,6 +32,14 @@ DRIVER_S = 60.0  # without persistence mode, a healthy driver needs seconds for 
 NVIDIA_PCI_ID = "0x10de"
 DISPLAY_PCI_CLASS = "0x03"
 WITHOUT_GPUS = "or join with --gpus 0"
+READ_REMOVE_IPC = (
+    "busctl get-property org.freedesktop.login1 /org/freedesktop/login1 "
+    "org.freedesktop.login1.Manager RemoveIPC"
+)
+REMOVE_IPC_WARNING = (
+    "Warning: systemd deletes a user's files in /dev/shm at logout, which restarts that user's "
+    "jobs. Set RemoveIPC=no in /etc/systemd/logind.conf, or run `loginctl enable-linger USER`"
+)
 
 
 @dataclass(frozen=True)
@@ -136,7 +145,18 @@ def check_shared_memory() -> str:
             "find what fills it with `du -sh /dev/shm/*`; "
             "keep ks-* and keepstep-*, which belong to running jobs",
         )
-    return text
+    # Most distributions have it on, and it harms only users who log out, so it refuses no node.
+    return f"{text}. {REMOVE_IPC_WARNING}" if _has_remove_ipc() else text
+
+
+def _has_remove_ipc() -> bool:
+    try:
+        answer = subprocess.run(
+            READ_REMOVE_IPC.split(), capture_output=True, timeout=CONNECT_S, check=False
+        )
+    except (OSError, subprocess.TimeoutExpired):  # the machine has no systemd
+        return False
+    return answer.stdout.split() == [b"b", b"true"]
 
 
 def check_gpus(offered: int | None = None, sysfs: Path = Path("/sys")) -> str:

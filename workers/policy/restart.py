@@ -59,7 +59,6 @@ from workers.policy.model.actions import (
     UnstageCheckpoints,
 )
 from workers.policy.model.group import (
-    ONE_CLEANING_S,
     REPEAT_S,
     CoordinatorState,
     Group,
@@ -244,19 +243,6 @@ def _end_must_wait(group: Group, observation: GroupObservation, now: float) -> b
     return request.save and is_changing and now - request.at < SETTLE_S
 
 
-def is_known_cleaning(group: Group, note: AgentEvent, now: float) -> bool:
-    """Return whether a note reports removed files, as another node has just done.
-
-    A cleaner of temporary folders may hit many nodes at once, and one event is enough for that.
-    """
-    if note.reason != EventReason.FOLDERS_CLEANED:
-        return False
-    recent_reasons = (
-        event.reason for event in group.event_log.events if now - event.at < ONE_CLEANING_S
-    )
-    return note.reason in recent_reasons
-
-
 def _is_recorded(group: Group, note: AgentEvent) -> bool:
     content = (note.reason, note.text, note.rank)
     return any(
@@ -277,9 +263,6 @@ def _record_observation(group: Group, observation: GroupObservation, now: float)
         fence=max(group.fence, observation.fence),
     )
     for note in observation.agent_events:
-        # Skip removed files that another node has just reported.
-        if is_known_cleaning(group, note, now):
-            continue
         # ``again``: an earlier coordinator may have recorded this note already.
         if not (note.again and _is_recorded(group, note)):
             group = group.with_event(now, note.reason, note.text, note.rank)

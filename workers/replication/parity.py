@@ -16,7 +16,6 @@ for that under the lock.
 from __future__ import annotations
 
 import contextlib
-import copy
 import os
 import threading
 from collections.abc import Collection, Iterator, Sequence
@@ -120,9 +119,7 @@ class ParityWriter:
         if not can_reuse_files:
             drop_parity(self._shm, lambda head: head.step <= restored)
             return
-        # Copy the file objects. A thread of the previous generation may still call
-        # ``before.free_removed``, which must not drop the mappings that we use.
-        self._files = [[copy.copy(file) for file in pair] for pair in before._files]
+        self._files = before._files
         for path, _, head in iter_parity_files(self._shm):
             if head and head.step > restored:
                 with (
@@ -152,16 +149,6 @@ class ParityWriter:
         self._raise_if_interrupted()
         for write in writes:
             write.result()
-
-    def free_removed(self) -> None:
-        """Free the memory of files that a cleaner has removed.
-
-        Call it while nothing is being protected.
-        """
-        for pair in self._files:
-            for file in pair:
-                if not file.path.exists():
-                    file.memory = memoryview(b"")
 
     def drop_other_sizes(self) -> None:
         """Free the parity of another number of ranks, even if it is kept.

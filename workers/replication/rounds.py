@@ -40,14 +40,12 @@ from workers.replication.round_rules import (
     oldest_usable_step,
 )
 from workers.system.background import start_thread
-from workers.system.descriptors import closing_fd
 
 HOLD_S = 2.0  # a node answers after this long even without news, which shows that it is alive
 SILENCE_S = 10.0
 PAUSE_S = 0.1  # after a node did not answer
 RETRY_PARITY_S = 1.0
 STUCK_S = 60.0  # without an answer of all nodes, before we warn
-NO_RING = b"?"  # wakes the thread that reads a removed bell
 
 UNPROTECTED = (
     "Parity does not protect the newest steps, so losing a node may cost all steps since the "
@@ -140,41 +138,17 @@ class RoundRunner:
         if self._parity:
             self._parity.interrupt()
 
-    def list_files(self) -> list[Path]:
-        """Return the files that must exist."""
-        files = NodeFiles(self._shm)
-        return [files.bell(), files.verdict()] if self.request else [files.bell()]
-
-    def recreate_files(self) -> None:
-        """Recreate the verdict and the bell after a cleaner has removed them. Raises OSError.
-
-        The next round writes new parity.
-        """
-        with self._changed:
-            if self.request:
-                self._files.publish(self.request.verdict)
-            if not self._files.has_bell:
-                with (
-                    closing_fd(self._files.install_bell()) as new_bell,
-                    closing_fd(os.dup(self._bell)) as old_bell,
-                ):
-                    # The listening thread reads ``self._bell``. So give the new pipe that
-                    # descriptor number, and wake the thread, which still waits on the old pipe.
-                    os.dup2(new_bell, self._bell, inheritable=False)
-                    os.write(old_bell, NO_RING)
-
     def _listen_to_bell(self) -> None:
         """Wake the waiting answers at each ring of the bell. The first one starts the rounds."""
         rounds_thread = None
-        while rings := os.read(self._bell, 4096):
+        while os.read(self._bell, 4096):
             with self._changed:
                 if self._ended.is_set():
                     os.close(self._bell)
                     return
                 self._changed.notify_all()
-            # NO_RING only says that the pipe was replaced. The root leads the rounds, and any other
-            # node asks for them.
-            if rings != NO_RING and rounds_thread is None:
+            # The root leads the rounds, and any other node asks for them.
+            if rounds_thread is None:
                 is_root = self._position.parent is None
                 rounds_thread = start_thread(self._lead if is_root else self._ask_parent)
 
@@ -293,9 +267,6 @@ class RoundRunner:
         """Write the parity of the agreed step, after a pause if this is a retry."""
         self._ended.wait(RETRY_PARITY_S if request.attempt > 1 else 0)
         with self._protecting:
-            # If a cleaner has deleted parity files, release their memory before we check the
-            # capacity.
-            parity.free_removed()
             self._check_capacity(request.verdict.agreed)
             parity.protect(request.verdict.agreed)
 

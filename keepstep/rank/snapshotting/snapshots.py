@@ -185,9 +185,6 @@ class StageSnapshotter:
         """
         if self.writer is None:
             return
-        # If a cleaner of shared memory has removed slot files, ``wait_for_copy`` recreates them.
-        if self.writer.has_removed_slots:
-            self.wait_for_copy()
         stage = self._stage
         status_page = self._reporter.status_page
         checkpoint_every = self._config.every_steps
@@ -367,8 +364,6 @@ class StageSnapshotter:
                 self.interval.observe_backlog(async_copy.backlog_s)
             if self.background.is_typical and not async_copy.draft.cold:
                 self.interval.observe_stall(self._background_start_s + async_copy.stall_s)
-        if self.writer is not None:
-            self.writer.recreate_slots()
         self._warn_if_copies_block()
 
     def _warn_if_copies_block(self) -> None:

@@ -31,7 +31,6 @@ from keepstep.snapshot.formats.slots import (
 from keepstep.snapshot.transfer.device_to_host import PageLock
 from keepstep.snapshot.transfer.host_copy import ArrayCopier
 from keepstep.snapshot.writing.plan import SlotPlan
-from keepstep.system.free_memory import MARGIN, free_bytes
 
 if TYPE_CHECKING:
     import torch
@@ -46,7 +45,6 @@ class SlotFile:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._name = os.fsencode(path)
         self.memory: mmap.mmap | None = None
         self.capacity = 0
         self.header = read_header(path) or NOTHING
@@ -57,31 +55,6 @@ class SlotFile:
     @property
     def exists(self) -> bool:
         return self.header is not NOTHING
-
-    @property
-    def is_removed(self) -> bool:
-        """Whether something else, such as a cleaner of /dev/shm, has deleted the slot's file."""
-        return self.exists and not os.access(self._name, os.F_OK)
-
-    def recreate(self) -> None:
-        """Copy a slot whose file was deleted into a new file. Our mapping still has its bytes.
-
-        Give the slot up if it was never mapped, or if memory is too small for both copies. Raises
-        OSError.
-        """
-        old_memory = self.memory
-        size = self.capacity
-        if old_memory is None or free_bytes(self.path.parent) < size * MARGIN:
-            self.drop()
-            return
-        try:
-            self._map(size)
-        except OSError:
-            self.drop()
-            return
-        assert self.memory is not None
-        self.memory[HEADER:size] = memoryview(old_memory)[HEADER:]
-        self.memory[:HEADER] = old_memory[:HEADER]  # last, because it makes the slot complete
 
     def refresh(self) -> None:
         """Update the header, because an agent may have changed it."""

@@ -9,8 +9,7 @@
 - Memory is reserved before use, so that a full /dev/shm raises OSError instead of causing SIGBUS.
 
 A *large* snapshot was copied in the background, or is too big to send to the next node. It is
-*safe* only after a round of the agents. A *pin* keeps a snapshot until its checkpoint is written. A
-*cleaner* is another program that deletes files in /dev/shm.
+*safe* only after a round of the agents. A *pin* keeps a snapshot until its checkpoint is written.
 """
 
 from __future__ import annotations
@@ -23,7 +22,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.round_files import RoundFiles, RoundVerdict
@@ -53,7 +51,6 @@ if TYPE_CHECKING:
 
 ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
 ROUND_POLL_S = 0.002
-FOLDER_WAIT_S = 10.0  # for the agent to replace a folder that a cleaner has removed
 SLOT_WAIT_S = 120.0  # for a checkpoint or a round, if the last snapshot needs its slot
 
 
@@ -66,12 +63,6 @@ class WriteResult:
 
     pinned: bool
     cold: bool
-
-
-def _find_owner(folder: Path) -> int | None:
-    with contextlib.suppress(OSError):
-        return folder.lstat().st_uid
-    return None
 
 
 class SnapshotWriter:
@@ -100,9 +91,6 @@ class SnapshotWriter:
         self.bytes_written = 0  # by the last snapshot; a slot keeps what has not changed
         self._shm = shm
         self._rounds = RoundFiles(shm)
-        self._verdict: RoundVerdict | None = None  # stays valid if a cleaner removes its file
-        self._folder_uid = _find_owner(shm)
-        self._folder_wait_s = FOLDER_WAIT_S
         self.shape_changes = 0  # number of times that the state's structure changed
         self.size = 0  # size in bytes of the last slot that was admitted
         self.slot_limit = SLOTS  # number of slots that fit into memory
@@ -110,9 +98,7 @@ class SnapshotWriter:
 
     def read_round_verdict(self) -> RoundVerdict | None:
         """Return what the agents' rounds have settled, or None if this rank takes part in none."""
-        # If a cleaner has removed the verdict's file, the last one still holds.
-        verdict = self._rounds.verdict() or self._verdict
-        self._verdict = verdict
+        verdict = self._rounds.verdict()
         # We hold a large snapshot, and the agent runs rounds: it has a bell, a pipe that wakes it.
         # So the first verdict is yet to come. Wake the agent, and act as if no step were safe.
         if (
@@ -123,44 +109,6 @@ class SnapshotWriter:
             self._rounds.ring()
             return RoundVerdict()
         return verdict
-
-    @property
-    def has_removed_slots(self) -> bool:
-        return any(slot.is_removed for slot in self._slots)
-
-    def recreate_slots(self) -> None:
-        """Bring back the slots that a cleaner has removed, with their steps and pins.
-
-        Call it between snapshots.
-        """
-        if not (self.has_removed_slots and self._await_folder()):
-            return
-        # If the cleaner is still at work, the next step tries again.
-        with contextlib.suppress(OSError):
-            # Begin with the oldest. If memory is short, ``recreate`` gives that one up, which frees
-            # memory for the newer ones.
-            for slot in sorted(self._slots, key=lambda slot: slot.header.sequence):
-                if slot.is_removed:
-                    slot.recreate()
-            # This file tells the agent that the slots are new files.
-            NodeFiles(self._shm).slots_replaced().touch()
-        self.newest_step = max(self.list_steps(), default=0)
-        if self.read_round_verdict() is not None:
-            self._rounds.ring()  # wake the agent, so that its rounds see the slots again
-
-    def _await_folder(self) -> bool:
-        """Wait for the agent to replace a removed folder. Return whether it exists, and is ours.
-
-        Another user may have taken its name. After one wait in vain, later calls do not wait.
-        """
-        deadline = time.monotonic() + self._folder_wait_s
-        while True:
-            is_ours = _find_owner(self._shm) == self._folder_uid
-            if is_ours or time.monotonic() >= deadline:
-                break
-            time.sleep(ROUND_POLL_S)
-        self._folder_wait_s = FOLDER_WAIT_S if is_ours else 0.0
-        return is_ours
 
     def list_steps(self) -> list[int]:
         """Return the steps of the complete snapshots."""

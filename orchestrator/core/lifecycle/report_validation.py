@@ -37,7 +37,6 @@ GroupViews = dict[tuple[str, int], GroupView]
 # A new reason that an agent or a coordinator gives must be added to one of these.
 EVENT_REASONS = NOTE_REASONS | {
     EventReason.PACKAGE_CONFLICT,
-    EventReason.FOLDERS_CLEANED,
     EventReason.SPEC_CHANGED,
     EventReason.CHECKPOINT_COMMITTED,
     EventReason.CHECKPOINT_FAILED,

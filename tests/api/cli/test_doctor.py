@@ -133,6 +133,13 @@ def test_a_storage_that_is_a_file(settings: ServerSettings, tmp_path: Path) -> N
     assert set(problems(load_server_settings(settings.state_dir, port=settings.port, storage=str(tmp_path / "file")))) == {"storage"}
 
 
+@pytest.mark.parametrize(("command", "warns"), [("echo b true", True), ("echo b false", False), ("no-such-program", False)])
+def test_a_logout_that_cleans_shared_memory_gets_a_warning(monkeypatch: pytest.MonkeyPatch, command: str, warns: bool) -> None:
+    monkeypatch.setattr("workers.health.admission.MIN_SHM", 0)
+    monkeypatch.setattr("workers.health.admission.READ_REMOVE_IPC", command)
+    assert ("RemoveIPC=no" in doctor.check_shared_memory()) is warns
+
+
 def test_little_shared_memory(settings: ServerSettings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.health.admission.MIN_SHM", 1 << 60)
     found = next(f for f in doctor.examine_server(settings) if f.name == "shared memory")

@@ -21,17 +21,16 @@ def test_a_job_outlives_full_memory_and_cleaned_folders(tmp_path: Path, monkeypa
     with running(tmp_path) as server:
         assert server.cluster_id() == cluster.id
         job = server.training(checkpoint={"every_steps": 20})
-        job.wait_step(5, 120)
+        job.wait_step(25, 120)
         for folder in cluster_record.cluster_folders(cluster):
             shutil.rmtree(folder, ignore_errors=True)
-        wait_for("the event", lambda: job.messages("FoldersCleaned"))
+        assert job.recovered(1, 120)["cause"] == "agent_lost"
         step = job.get()["step"]
         wait_for("a new checkpoint", lambda: (job.get()["checkpoint_step"] or 0) > step)
-        assert job.items("incidents") == []
-        for count in (1, 2):  # Ray may have had one idle worker
+        before = len(job.items("incidents"))
+        for count in (before + 1, before + 2):  # Ray may have had one idle worker
             kill(agent_of(job.pid(1)).pid)
             assert job.recovered(count, 120)["lost_steps"] in (0, 1)
         job.let_finish()
         assert job.wait()["state"] == "SUCCEEDED"
-        assert len(job.messages("FoldersCleaned")) == 1
         job.assert_nothing_left()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import signal
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -230,21 +229,3 @@ def test_four_nodes_shrink_to_one_and_leave_nothing_of_earlier_sizes(tmp_path: P
         return {held.world_size for agent in job.agents for held in list_held_parity(agent.context.shm)}
 
     run(tmp_path, monkeypatch, FULLY_SHARD, 4, story, min_nodes=1, shrink_s=0.0)
-
-
-def test_parity_protects_the_first_step_after_all_nodes_were_cleaned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(job: Job) -> None:
-        await job.train()
-        for agent in job.agents:
-            agent.context.shm.rename(
-                removed := agent.context.shm.with_name(f"{agent.context.shm.name}-removed")
-            )  # at once, because threads still write there
-            shutil.rmtree(removed, ignore_errors=True)
-        await job.train()
-        await job.train()
-        assert await job.lose(1) == (Source.PEER, job.step)
-        await job.train()
-        assert len(job.events(EventReason.FOLDERS_CLEANED).splitlines()) == 1
-        assert not job.events(EventReason.SNAPSHOTS_DEGRADED)
-
-    run(tmp_path, monkeypatch, PLAIN, 2, story)

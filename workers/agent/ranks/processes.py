@@ -478,10 +478,6 @@ class RankProcesses:
             if self._ranks[number].status_page
         ]
 
-    def link_status_pages(self) -> None:
-        for number in self.pids():
-            self._ranks[number].link_status_page()
-
     def training_status_page(self, number: int) -> StatusPage | None:
         """Return the status page of a rank that is running and has reported a step."""
         rank = self._ranks.get(number)

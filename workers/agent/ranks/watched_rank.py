@@ -9,8 +9,6 @@ resumed correctly.
 from __future__ import annotations
 
 import contextlib
-import glob
-import os
 import signal
 import time
 from dataclasses import dataclass, field, replace
@@ -239,20 +237,6 @@ class WatchedRank:
         if report.failed_at is not None:
             last_words = self.last_words.find_failure_lines(report.failed_at, report.step_at)
             self.report = replace(self.report, last_words=last_words)
-
-    def link_status_page(self) -> None:
-        """After a cleaner has removed the status page, put a link to an open descriptor there.
-
-        A copy would not do, because the processes that have mapped the page would not write to it.
-        We prefer the rank's descriptor: a job with a Unix user cannot open those of its agent.
-        """
-        path = NodeFiles(self.shm).status_page(self.report.rank)
-        for pid in (self.report.pid, os.getpid()):
-            for descriptor in glob.glob(f"/proc/{pid}/fd/*"):
-                with contextlib.suppress(OSError):
-                    if os.readlink(descriptor) == f"{path.resolve()} (deleted)":
-                        path.symlink_to(descriptor)
-                        return
 
     def _read_verdict(self) -> None:
         """Read the rank's verdict on whether it has resumed correctly, once it has one.

@@ -41,7 +41,6 @@ from workers.policy.model.group_state import (
 from workers.policy.model.membership import GroupMembership
 from workers.policy.model.replica_state import ReplicaState
 
-ONE_CLEANING_S = 60.0  # files that vanish within this time, on any nodes, get one event
 REPEAT_S = 1.0  # repeat an action this often until its effect is visible
 KEPT_RECORDS = 200  # of checkpoints
 KEPT_INCIDENTS = 50
