@@ -13,14 +13,13 @@ from dataclasses import dataclass
 @dataclass(frozen=True)
 class RankRole:
     serves: bool = False
-    # The other ranks lose nothing with it, and accept a new process in its place.
-    restarts_alone: bool = False
+    holds_state: bool = False  # a serving rank that has the variables
 
 
 ROLES = {
     "chief": RankRole(),
-    "worker": RankRole(serves=True, restarts_alone=True),
-    "ps": RankRole(serves=True),
+    "worker": RankRole(serves=True),
+    "ps": RankRole(serves=True, holds_state=True),
 }
 
 

@@ -32,7 +32,7 @@ class Incident(_Blame):
     """
     message: str
     action: str
-    """What KeepStep did: restart_in_place, restart_rank, replace_node, resize, relaunch or stop."""
+    """What KeepStep did: restart_in_place, replace_node, resize, relaunch or stop."""
     blamed_rank: int | None
     """The rank that caused the failure, if known."""
     blamed_node: str | None

@@ -60,7 +60,6 @@ from workers.evidence.stacks import describe_ranks
 from workers.policy.model.actions import (
     AllowRestore,
     PauseRanks,
-    RestartRank,
     StageCheckpoint,
     StopRanks,
     StoreOutputs,
@@ -191,11 +190,6 @@ class Agent:
     @_handles(StopRanks)
     async def stop(self, order: StopRanks) -> AgentStatus:
         await self._generations.stop(order.generation)
-        return self.status()
-
-    @_handles(RestartRank)
-    async def restart_rank(self, order: RestartRank) -> AgentStatus:
-        await self._generations.restart_rank(order)
         return self.status()
 
     @_handles(AdoptActiveNodes)

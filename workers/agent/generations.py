@@ -29,7 +29,6 @@ from workers.contract.orders import (
     PrepareFiles,
 )
 from workers.logs.retention import RetentionSchedule, remove_old_logs
-from workers.policy.model.actions import RestartRank
 from workers.preparation.working_dir import find_missing_files
 from workers.system.background import BackgroundTasks, run_in_thread
 
@@ -294,11 +293,6 @@ class GenerationController:
             self._context.notify_change()
 
     # until the next stop
-
-    async def restart_rank(self, order: RestartRank) -> None:
-        async with self._lock:
-            if self.is_current(order.generation) and self._launcher.ready:
-                self._ranks.restart(order.rank, order.restarts)
 
     async def free_old_copies(self) -> None:
         """Remove the snapshots from before a change of nodes, once a newer step is safe."""

@@ -72,7 +72,7 @@ class FollowUp(StrEnum):
     """What KeepStep does after a failure."""
 
     RESTART = "restart_in_place"
-    RESTART_RANK = "restart_rank"
+    RESTART_RANK = "restart_rank"  # only in stored incidents of 0.3
     REPLACE = "replace_node"
     RESIZE = "resize"
     RELAUNCH = "relaunch"
@@ -256,7 +256,6 @@ class RankReport:
     # Of the last minutes; right after a restart in place, those from before it.
     recent_times: StepTimes | None = None
     role: Identifier | None = None
-    restarts: int = 0  # how often it has restarted alone in this generation
     last_words: str = ""  # of a rank that failed: recent lines with which a library ends a process
     safe: SafeSteps | None = None  # only for the first rank of a node, while ranks run
     loaded_at: float | None = None  # when the script asked for its state
@@ -360,7 +359,7 @@ class Incident:
     # Until the first new step; without reported steps, until the launch.
     recovery_seconds: float | None = None
     recovered_at: float | None = None
-    # Counts the attempt's restarts of single ranks, from 1; 0: the failure ended the generation.
+    # Above 0 only in stored incidents of 0.3, which could restart a single rank of a generation.
     number: int = 0
     verification: Verification | None = None  # None until the resume has a verdict
     verification_detail: str = ""

@@ -70,7 +70,6 @@ from workers.policy.model.actions import (
     LaunchGeneration,
     ReadCatalog,
     ReleaseNode,
-    RestartRank,
     StoreOutputs,
 )
 from workers.policy.model.checkpoint_actions import CheckpointTask
@@ -300,8 +299,8 @@ class Coordinator:
         try:
             match action:
                 case ChangeActiveNodes():
-                    recipients = self.core.list_recipients(action)
-                    await self.agents.call_each(dict.fromkeys(recipients, self._adoption()))
+                    members = (place.index for place in self.group.members)
+                    await self.agents.call_each(dict.fromkeys(members, self._adoption()))
                 case ReleaseNode(place):
                     await self.agents.release(place)
                 case LaunchGeneration():
@@ -312,9 +311,6 @@ class Coordinator:
                     await self.listing.read(asked_at)
                 case StoreOutputs():
                     await self._store_outputs(action)
-                case RestartRank():
-                    recipients = self.core.list_recipients(action)
-                    await self.agents.call_each(dict.fromkeys(recipients, action))
                 case AgentOrder():
                     order: AgentOrder[Any] = action
                     await self.agents.broadcast(order)

@@ -24,11 +24,6 @@ from workers.policy.accounting import build_timesheet
 from workers.policy.checkpoints.schedule import sum_save_progress
 from workers.policy.diagnosis.counted_steps import find_resumed_step, job_step
 from workers.policy.membership.active_nodes import build_node_report
-from workers.policy.model.actions import (
-    ChangeActiveNodes,
-    CoordinatorAction,
-    RestartRank,
-)
 from workers.policy.model.group import Group, GroupDecision, new_group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.group_state import EndRequest
@@ -138,15 +133,6 @@ class CoordinatorCore:
         if period != saved_period:
             return False
         return _with_progress_of(saved, _strip_for_saving(group)) == saved
-
-    def list_recipients(self, action: CoordinatorAction) -> tuple[int, ...]:
-        """Return the nodes whose agents carry out an action."""
-        spec = self.group.spec
-        if isinstance(action, RestartRank):
-            return (spec.active_indexes[action.rank // spec.resources.processes_per_node],)
-        if isinstance(action, ChangeActiveNodes):
-            return tuple(place.index for place in self.group.members)
-        return spec.active_indexes
 
     # for the server
 

@@ -17,11 +17,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.protocol.report import RankPhase, StepTimes
-from workers.contract.messages import Incident, Outcome, RankReport
+from workers.contract.messages import Outcome, RankReport
 from workers.contract.protection import LaterStage
 from workers.contract.timesheet import Bucket, Timesheet
 from workers.policy.diagnosis.counted_steps import find_resumed_step
-from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.group_state import TimeAccount
 
@@ -77,11 +76,6 @@ def update_time_account(group: Group, now: float) -> Group:
 def _book_training(group: Group, account: TimeAccount, now: float) -> TimeAccount:
     """Settle a generation's finished steps, and the pauses that no step will report."""
     account = _book_steps(group, account, now)
-    for restart in group.generation.rank_restarts:
-        # A serving rank, such as a parameter server, has restarted alone. A dead one costs no time,
-        # but a frozen one holds up the others, so that time counts as recovery.
-        if restart.incident.cause == FailureCause.HANG:
-            account = _settle(account, restart.decided_at, now, {Bucket.RECOVERY: 1.0})
     is_ending = group.stage is CoordinatorState.ENDING
     # After SIGTERM, no step may follow that would report the time of an evaluation.
     if is_ending and any(rank.phase is RankPhase.EVAL for rank in group.ranks):
@@ -165,17 +159,12 @@ def _settle_pending(group: Group, account: TimeAccount, now: float) -> TimeAccou
     return _settle(account, now, now, {_guess_pending_bucket(group, account): 1.0})
 
 
-def _list_interruptions(group: Group) -> list[Incident]:
-    """Return the incidents that ended a generation. Restarts of single ranks have a number."""
-    return [incident for incident in group.history.incidents if not incident.number]
-
-
 def _classify_gap(group: Group, account: TimeAccount, generation: int) -> Bucket:
     """Return the bucket for the time between the last generation that worked and ``generation``.
 
     After a failure, that is a recovery. Without one, it is a planned move or the attempt's start.
     """
-    incidents = _list_interruptions(group)
+    incidents = group.history.incidents
     if any(account.generation <= incident.generation < generation for incident in incidents):
         return Bucket.RECOVERY
     has_attempt_worked = account.generation >= group.spec.first_generation
@@ -231,7 +220,7 @@ def _book_unmeasured(group: Group, account: TimeAccount, now: float) -> TimeAcco
         return account
     # The generation has worked until its failure, or else until its last rank ended.
     incidents = [
-        incident for incident in _list_interruptions(group) if incident.generation == generation
+        incident for incident in group.history.incidents if incident.generation == generation
     ]
     ended_at = incidents[0].at if incidents else max(rank.ended_at or now for rank in ranks)
     return replace(_settle(account, ended_at, now, {Bucket.UNMEASURED: 1.0}), generation=generation)
@@ -398,9 +387,7 @@ def _guess_pending_bucket(group: Group, account: TimeAccount) -> Bucket:
     has_launched = generation >= group.spec.first_generation
     if group.preparing and not has_launched and not group.spec.follows_failure:
         return Bucket.PREPARING
-    is_interrupted = any(
-        incident.generation >= generation for incident in _list_interruptions(group)
-    )
+    is_interrupted = any(incident.generation >= generation for incident in group.history.incidents)
     if group.result.outcome is Outcome.LOST or is_interrupted:
         return Bucket.RECOVERY
     ranks = [rank for rank in group.ranks if rank.generation == generation]

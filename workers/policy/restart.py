@@ -86,6 +86,7 @@ from workers.policy.recovery.node_replacement import (
     begin_move,
     finish_move,
     handle_lost_nodes,
+    handle_rank_failure,
     needs_node_change,
     replace_nodes,
 )
@@ -111,9 +112,7 @@ from workers.policy.recovery.output_wait import await_outputs
 from workers.policy.recovery.restore_choice import decide_locating, decide_staging
 from workers.policy.recovery.script_checkpoints import blame_checkpoint
 from workers.policy.recovery.serving_ranks import (
-    advance_rank_restarts,
     list_needed_serving_ranks,
-    restart_after_failure,
 )
 from workers.policy.recovery.state_wait import await_state, is_awaiting_state
 from workers.policy.recovery.storage_wait import await_storage, blame_storage
@@ -158,14 +157,12 @@ def decide_group(group: Group, observation: GroupObservation, now: float) -> Gro
 
     # Add the work that goes on beside the stages. Each call may change the group, and add actions.
     group = transition.group
-    group, rank_restarts = advance_rank_restarts(group, now)
     # Judge the resume again: if the group has just ended, no more results of the ranks will come.
     group = judge_resume(group, observation, now, is_over=group.stage is CoordinatorState.ENDED)
     group = complete_incidents(group)
     group, checkpoint_actions = decide_checkpointing(group, observation, now)
     actions = (
         *transition.actions,
-        *rank_restarts,
         *new_tasks,
         *checkpoint_actions,
         *separate_replicas(group, observation),
@@ -460,7 +457,7 @@ def _decide_training(group: Group, observation: GroupObservation, now: float) ->
     if storage_result is not None:
         return storage_result
     verdict = blame_checkpoint(verdict, observation, ranks, group.history.failures)
-    return restart_after_failure(group, ranks, now, verdict)
+    return handle_rank_failure(group, now, verdict)
 
 
 def _decide_without_failure(
@@ -495,10 +492,7 @@ def _watch_progress(
         storage_result = blame_storage(group, observation, now, hang.verdict)
         if storage_result is not None:
             return storage_result
-        # If only a serving rank, such as a parameter server, is frozen, it may restart alone.
-        if hang.must_restart_all:
-            return handle_failure(hang.group, now, hang.verdict)
-        return restart_after_failure(hang.group, ranks, now, hang.verdict)
+        return handle_failure(hang.group, now, hang.verdict)
     group = hang.group
     actions: tuple[CoordinatorAction, ...] = hang.actions
     # A staged checkpoint is a copy in shared memory. Free it once all ranks have restored.

@@ -73,7 +73,7 @@ def earliest_cost_at(incidents: Sequence[Incident], first: int) -> float | None:
 def _stops_training(incident: Incident) -> bool:
     """Return whether an incident has interrupted the training, and so can have a cost.
 
-    One with a number restarts a single serving rank. The others train on meanwhile, unless it hung.
+    In 0.3, one with a number restarted a single serving rank. The others trained on unless it hung.
     """
     return not incident.number or incident.cause == FailureCause.HANG
 

@@ -189,12 +189,11 @@ def has_made_progress(job: Job, attempt: Attempt) -> bool:
 def _build_incident(decision: JobDecision, reason: Reason, message: str, at: float) -> Incident:
     """Return the incident for a loss of the whole attempt that no coordinator has reported."""
     # Incidents are stored by attempt, generation and number. The new one must not overwrite an open
-    # one, so it gets a later generation. An incident with a number is the restart of a single rank,
-    # and cannot collide.
+    # one, so it gets a later generation.
     next_generations = [
         incident.generation + 1
         for incident in decision.job.open_incidents
-        if incident.attempt == decision.attempt.number and not incident.number
+        if incident.attempt == decision.attempt.number
     ]
     return Incident(
         job_id=decision.job.id,

@@ -310,11 +310,8 @@ def _handle_outcome(decision: JobDecision, group: ObservedGroup) -> bool:
             message = _describe_failed_save(report)
         _begin_removal(decision, outcome=outcome, reason=reason, message=message, ended_at=ended_at)
     elif outcome is Outcome.LOST or (outcome is Outcome.STOPPED and not was_asked_to_end):
-        # An open incident in the report is the coordinator's own record of this loss. One with a
-        # number is only about a single rank, and does not count.
-        reported = any(
-            incident.recovered_at is None and not incident.number for incident in report.incidents
-        )
+        # An open incident in the report is the coordinator's own record of this loss.
+        reported = any(incident.recovered_at is None for incident in report.incidents)
         lose_attempt(decision, Reason(reason), message, ended_at, reported=reported)
     else:
         # The job ends. If the server has stopped it at its time limit, that stays the reason.

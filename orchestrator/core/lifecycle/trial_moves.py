@@ -139,9 +139,8 @@ def _reset_speed(decision: JobDecision, history: NodeHistory, ranks: int) -> Nod
 
 
 def _is_crash(incident: Incident) -> bool:
-    """Return whether an incident ended a generation, and its blamed rank's node may be at fault."""
-    # An incident with a number has restarted only a single rank.
-    if incident.blamed_rank is None or incident.number:
+    """Return whether the node of an incident's blamed rank may be at fault."""
+    if incident.blamed_rank is None:
         return False
     # A hang counts only if its cause is unknown. One that is classed as infrastructure comes from a
     # SIGSTOP or an injected fault, and says nothing about the node.

@@ -17,7 +17,7 @@ from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.model.states import DesiredJobState
-from workers.contract.messages import FollowUp, GroupReport, Incident, Outcome
+from workers.contract.messages import GroupReport, Incident, Outcome
 from workers.policy.model.group import KEPT_INCIDENTS
 
 WHY_PAUSED = "a repeated step had another result, and restart.verification is `pause`"
@@ -91,8 +91,6 @@ def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
     """Give a recovered incident its verification, if it has none and the report allows one."""
     if not _awaits_verdict(incident):
         return incident
-    if incident.action == FollowUp.RESTART_RANK:
-        return mark_unverified(incident, "Only one rank restarted, so no step was repeated")
     if incident.attempt == report.attempt:  # the coordinator completes its own incidents
         return incident
     # The incident is of an earlier attempt, so this attempt's first resume gives its verdict.

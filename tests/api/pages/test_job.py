@@ -159,7 +159,7 @@ def test_many_long_metric_names_keep_the_page_small(server: Running) -> None:
         assert not missing(html.unescape(answer.text), f'"{name}" selected', "?metric=NAME")
 
 
-def test_roles_and_two_incidents_of_one_generation(server: Running) -> None:
+def test_roles_and_two_incidents_of_one_generation_from_0_3(server: Running) -> None:
     job, control = trained(server, attempts=1), server.control
     attempt = replace(control.store.open_jobs()[1][job.id], ranks=(rank(0, role="chief"), rank(1, role="worker")))
     alone = incident(job_id=job.id, generation=1, number=1, action=FollowUp.RESTART_RANK)

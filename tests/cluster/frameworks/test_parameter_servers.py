@@ -54,15 +54,14 @@ def assert_learned(job: Job, repeated: int) -> None:
     job.assert_nothing_left()
 
 
-def test_workers_restart_alone_and_other_losses_restore_the_state(server: Server) -> None:
+def test_each_loss_restores_the_state(server: Server) -> None:
     job = submit(server, success={"steps": 30, "files": ["enough"]})
     job.wait_step(30, 180)
     before = job.items("ranks")
     assert [(r["role"], r["state"]) for r in before] == [(role, "RUNNING") for role in ("chief", "worker", "worker", "ps")]
 
-    assert survive(job, "kill", 1) == ("signal", "restart_rank", 1, "none")
-    assert survive(job, "stop", 2) == ("hang", "restart_rank", 2, "none")
-    assert [job.pid(r["rank"]) == r["pid"] for r in before] == [True, False, False, True]
+    assert survive(job, "kill", 1) == ("signal", "restart_in_place", 1, "memory")
+    assert survive(job, "stop", 2) == ("hang", "restart_in_place", 2, "memory")
     assert survive(job, "kill", 3) == ("signal", "restart_in_place", 3, "memory")
     assert survive(job, "agent", 2) == ("agent_lost", "restart_in_place", None, "memory")
     lost = node_of(job, 0)["id"]

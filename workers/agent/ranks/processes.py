@@ -17,11 +17,11 @@ import signal
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from keepstep.accelerators.vendors import NUMBERING, NVIDIA, detect_vendor, identify_gpus
 from keepstep.launcher.drills import inject_fault, remove_cgroup
 from keepstep.protocol.notes import read_notes
+from keepstep.protocol.report import StepTimes
 from keepstep.protocol.sanitizing import cut_text
 from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
@@ -122,26 +122,13 @@ class RankProcesses:
         if order.restore.separates_replicas:
             self.separate_replicas()
         for number in context.all_ranks:
-            self._start_rank(number, order, staged, recent_times=recent_times.get(number))
+            self._start_rank(number, order, staged, recent_times.get(number))
             self._ranks[number].training_exit_code = exit_codes.get(number, 0)
 
-    def restart(self, number: int, restarts: int) -> None:
-        """Replace the process of a serving rank that has restarted ``restarts`` times.
-
-        If it still runs, kill it. The next call finds it ended, so two never run at once.
-        """
-        rank = self._ranks[number]
-        if rank.report.restarts != restarts:  # an earlier call has already replaced it
-            return
-        if rank.report.ended_at is not None:
-            self._start_rank(number, rank.order, staged=None, restarts=restarts + 1)
-        elif rank.report.pid is not None:
-            send_signal(rank.report.pid, signal.SIGKILL)
-
     def _start_rank(
-        self, number: int, order: LaunchOrder, staged: str | None, **report_fields: Any
+        self, number: int, order: LaunchOrder, staged: str | None, recent_times: StepTimes | None
     ) -> None:
-        """Start the process of rank ``number``. ``report_fields`` go into its first report.
+        """Start the process of rank ``number``.
 
         ``staged`` names the checkpoint in shared memory that it restores, if any.
         """
@@ -150,7 +137,9 @@ class RankProcesses:
         # Remove what the rank's previous process has reported, or it would count for the new one.
         for path_for_rank in (files.error, files.status_page, files.protection, files.first_update):
             path_for_rank(number).unlink(missing_ok=True)
-        report = replace(self._make_first_report(number, order.generation), **report_fields)
+        report = replace(
+            self._make_first_report(number, order.generation), recent_times=recent_times
+        )
         # This keeps the lines of output with which a library may end the rank.
         last_words = FatalLineBuffer(has_gpus=bool(context.spec.resources.gpus_per_node))
         window = StepTimeWindow(report.recent_times)

@@ -3,8 +3,6 @@
 The server does the same for lost attempts. An outage is a series of incidents with no training
 between them. Invariant: each lost step counts in one incident, even if an outage has several.
 
-An incident with a ``number`` is the restart of a single rank. All others have ended a generation.
-
 A generation is one start of all ranks. ``group.recovery`` has the incident that the group is
 recovering from. ``progress.counted_step`` is set if the script reports no steps, so that KeepStep
 counts its optimizer's updates instead. An incident is ``at_least`` if no agent saw the ranks end,
@@ -135,9 +133,6 @@ def with_lost_steps(incident: Incident, step: int | None, source: Source) -> Inc
 
     ``step`` is the restored step, or None if it is unknown.
     """
-    # The restart of a single rank loses no steps. They belong to the failure that followed it.
-    if incident.action == FollowUp.RESTART_RANK:
-        return incident
     incident = replace(incident, resumed_step=step, restored_from=source, lost_steps=None)
     if step is None or incident.last_step is None:
         return incident
@@ -152,7 +147,7 @@ def resume_outage(incidents: Sequence[Incident], step: int, source: Source) -> l
     No ranks have trained between them, so the first one gets the whole loss. For the other
     arguments, see ``with_lost_steps``.
     """
-    with_step = [each for each in incidents if not each.number and each.last_step is not None]
+    with_step = [each for each in incidents if each.last_step is not None]
     unresumed = [incident for incident in with_step if incident.resumed_step is None]
     # If all have resumed already, the last restore has failed, and this one replaces it.
     affected = unresumed or with_step[-1:]
@@ -177,7 +172,7 @@ def correct_outage(
     candidates = [
         each
         for each in incidents
-        if each.attempt == last.attempt and each.generation <= last.generation and not each.number
+        if each.attempt == last.attempt and each.generation <= last.generation
     ]
     if not candidates:
         return []
@@ -186,7 +181,7 @@ def correct_outage(
     if not incident.at_least or incident.last_step is None or incident.lost_steps is None:
         return []
     # Go by the order of the list, because keys start again if a coordinator loses its state.
-    earlier = (each for each in incidents[: incidents.index(incident)] if not each.number)
+    earlier = incidents[: incidents.index(incident)]
     # Don't count steps again that an earlier incident with the same resume has lost. A restart that
     # we never saw may have continued from those steps, so ``last.step`` can include them.
     already_lost = sum(
@@ -207,13 +202,9 @@ def correct_outage(
 
 
 def _list_open_incidents(group: Group) -> list[Incident]:
-    """Return the incidents that ended a generation and are still open, oldest first."""
+    """Return the incidents that are still open, oldest first."""
     return sorted(
-        (
-            incident
-            for incident in group.history.incidents
-            if incident.recovered_at is None and not incident.number
-        ),
+        (incident for incident in group.history.incidents if incident.recovered_at is None),
         key=lambda incident: incident.key,
     )
 

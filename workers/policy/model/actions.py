@@ -29,18 +29,6 @@ class TerminateRanks(AgentOrder[AgentStatus]):
 
 
 @dataclass(frozen=True)
-class RestartRank(AgentOrder[AgentStatus]):
-    """Kill and replace the process of a serving rank.
-
-    It applies only if the rank has restarted exactly ``restarts`` times in ``generation``.
-    """
-
-    generation: int
-    rank: int
-    restarts: int
-
-
-@dataclass(frozen=True)
 class PauseRanks(AgentOrder[None]):
     """Ask the ranks of ``generation`` to take a snapshot after ``step`` and wait."""
 
@@ -126,7 +114,7 @@ class StoreOutputs(AgentOrder[OutputsResult]):
     generation: int
 
 
-RankAction = StopRanks | TerminateRanks | RestartRank | PauseRanks | TakeStacks | LaunchGeneration
+RankAction = StopRanks | TerminateRanks | PauseRanks | TakeStacks | LaunchGeneration
 StateAction = ReadCatalog | StageCheckpoint | UnstageCheckpoints | FetchState | AllowRestore
 CoordinatorAction = (
     RankAction

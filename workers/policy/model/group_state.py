@@ -15,7 +15,6 @@ from workers.contract.messages import (
     Outcome,
 )
 from workers.contract.timesheet import Bucket
-from workers.policy.model.actions import RestartRank
 
 KEPT_EVENTS = 200
 
@@ -63,16 +62,6 @@ class StorageWait:
 
 
 @dataclass(frozen=True)
-class RankRestart:
-    """The open incident of a rank that restarts alone. Times are Unix seconds."""
-
-    order: RestartRank
-    incident: Incident
-    decided_at: float
-    not_before: float
-
-
-@dataclass(frozen=True)
 class PlannedMove:
     """A planned change of nodes. ``step``: ranks pause after it; None: they get SIGTERM.
 
@@ -111,7 +100,6 @@ class Generation:
     move: PlannedMove | None = None
     nonfinite_metrics: tuple[str, ...] = ()  # metrics that an event reported as NaN or infinite
     stacks_asked_at: float | None = None  # when the stacks of silent ranks were requested
-    rank_restarts: tuple[RankRestart, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -137,7 +125,6 @@ class FailureHistory:
 
     failures: tuple[Failure, ...] = ()
     incidents: tuple[Incident, ...] = ()
-    ranks_restarted: int = 0  # alone, in this attempt
     not_before: float | None = None  # earliest next start, after an error or repeated failures
 
 

@@ -51,7 +51,6 @@ class HangCheck:
     verdict: FailureVerdict | None = None  # why the group hangs; None if it may continue
     actions: tuple[TakeStacks, ...] = ()
     look_again_at: float | None = None
-    must_restart_all: bool = True  # False: restarting the blamed rank may be enough
 
 
 def check_hang(
@@ -90,10 +89,10 @@ def check_hang(
     is_proven = False
     if stacks is not None:
         frozen = _list_frozen_ranks(list_needed_serving_ranks(group, ranks), stacks)
-        # A stopped serving rank is the hang. Until the limit is over, it may restart alone.
+        # A stopped serving rank is the hang.
         if frozen:
             verdict = judge_hang(frozen, stacks, silence, certain=True)
-            return HangCheck(group, verdict, must_restart_all=silence.is_over_limit)
+            return HangCheck(group, verdict)
         # A rank that waits for a file can prove a hang, except in two cases: an earlier restart has
         # not helped, or the script may be saving and has no way to tell us.
         is_cautious = _has_hung_before(group) or _cannot_announce_work(group, ranks)

@@ -1,4 +1,4 @@
-"""Serving ranks: what their failures lead to, and how an agent replaces one. Each rank has its own node in the pure tests."""
+"""Serving ranks: what their failures lead to. Each rank has its own node in the pure tests."""
 
 from __future__ import annotations
 
@@ -11,16 +11,13 @@ import pytest
 
 from keepstep.protocol.report import RankPhase
 from tests.workers.local_ranks import ranked
-from tests.workers.make import END, GENERATION, NOW, ended, error, group, look, rank, short, silent, spec, stacks, status
+from tests.workers.make import END, GENERATION, NOW, ended, error, group, look, rank, silent, spec, stacks, status
 from workers.contract.messages import RankReport
-from workers.contract.timesheet import Bucket
-from workers.policy.accounting import build_timesheet
-from workers.policy.model.actions import RestartRank
 from workers.policy.model.group import CoordinatorState, Group, GroupDecision
 from workers.policy.restart import decide_group
 
 ROLES = ("chief", "worker", "worker", "ps")
-ALONE, ALL = "restart_rank", "restart_in_place"
+ALL = "restart_in_place"
 
 
 def training(**limits: Any) -> Group:
@@ -63,79 +60,40 @@ WAITS = rank(0, step_at=NOW - 10)
     ("before", "ranks", "stage", "expected"),
     [
         (TRAINS, [], CoordinatorState.TRAINING, []),
-        (TRAINS, [killed(1)], CoordinatorState.TRAINING, [("signal", 1, ALONE)]),
-        (TRAINS, [killed(1), killed(2)], CoordinatorState.TRAINING, [("signal", 1, ALONE), ("signal", 2, ALONE)]),
+        (TRAINS, [killed(1)], CoordinatorState.STOPPING, [("signal", 1, ALL)]),
         (TRAINS, [killed(3)], CoordinatorState.STOPPING, [("signal", 3, ALL)]),
         (TRAINS, [killed(1), killed(3)], CoordinatorState.STOPPING, [("signal", 1, ALL)]),
         (TRAINS, [ended(0, 1, NOW - 1, error=PS_GONE), killed(3)], CoordinatorState.STOPPING, [("signal", 3, ALL)]),
         (TRAINS, [ended(0, 1, error=BAD_LABEL)], CoordinatorState.SAVING, [("exception", 0, "stop")]),
         (TRAINS, [ended(0, 1, error=NO_FILE)], CoordinatorState.SAVING, [("exception", 0, "stop")]),
-        (TRAINS, [rank(0, step=None), killed(1)], CoordinatorState.STOPPING, [("signal", 1, ALL)]),
         (TRAINS, [ended(0, -9)], CoordinatorState.STOPPING, [("signal", 0, ALL)]),
         (TRAINS, [killed(1, launcher_lost=True)], CoordinatorState.STOPPING, [("launcher_lost", None, ALL)]),
-        (TRAINS.with_generation(has_progressed=False), [killed(1)], CoordinatorState.STOPPING, [("signal", 1, ALL)]),
-        (
-            training(max_infrastructure=1),
-            [killed(1), killed(2)],
-            CoordinatorState.SAVING,
-            [("signal", 1, ALONE), ("signal", 2, "relaunch")],
-        ),
         (TRAINS, [serving(1, ended_at=NOW, exit_code=0)], CoordinatorState.SAVING, [("early_exit", 1, "stop")]),
         (training(steps=40), [ended(0)], CoordinatorState.FINISHING, []),
         (TRAINS, [ended(0), killed(1)], CoordinatorState.FINISHING, []),
         (replace(TRAINS, end_request=END), [killed(1)], CoordinatorState.ENDING, []),
         (EXAMINED, [WAITS], CoordinatorState.TRAINING, []),
         (EXAMINED, [serving(1, os_state="T")], CoordinatorState.TRAINING, []),
-        (EXAMINED, [WAITS, serving(1, os_state="T")], CoordinatorState.TRAINING, [("hang", 1, ALONE)]),
+        (EXAMINED, [WAITS, serving(1, os_state="T")], CoordinatorState.STOPPING, [("hang", 1, ALL)]),
         (EXAMINED, [WAITS, serving(3, os_state="T")], CoordinatorState.STOPPING, [("hang", 3, ALL)]),
         (EXAMINED, [rank(0, step_at=NOW - 601, started_at=NOW - 700)], CoordinatorState.STOPPING, [("hang", 0, ALL)]),
     ],
 )
-def test_the_role_decides_who_restarts(before: Group, ranks: list[RankReport], stage: CoordinatorState, expected: list[Any]) -> None:
+def test_what_a_failure_leads_to(before: Group, ranks: list[RankReport], stage: CoordinatorState, expected: list[Any]) -> None:
     decision = decide(before, *ranks)
     assert (decision.group.stage, incidents(decision)) == (stage, expected)
     assert len(decision.group.history.failures) == len(expected)
-    ordered = [action.rank for action in decision.actions if isinstance(action, RestartRank)]
-    assert ordered == [blamed for _, blamed, _ in expected if stage is CoordinatorState.TRAINING]
-
-
-def test_a_restart_is_ordered_until_it_shows_and_closed_by_the_next_step() -> None:
-    again = decide(decide(TRAINS, killed(1)).group, killed(1))
-    assert short(again) == (CoordinatorState.TRAINING, (RestartRank(GENERATION, 1, 0),), "Training")
-    new = serving(1, restarts=1, started_at=NOW)
-    started = decide(again.group, new)
-    assert (started.actions, [i.recovered_at for i in started.group.history.incidents]) == ((), [None])
-    closed = decide(started.group, new, rank(0, step=41, step_at=NOW + 1), now=NOW + 1).group
-    assert [(i.recovery_seconds, i.lost_steps, i.blamed_node) for i in closed.history.incidents] == [(1.5, 0, "n1")]
-    assert build_timesheet(closed, NOW + 2).pending is Bucket.PRODUCTIVE
-    assert Bucket.RECOVERY not in closed.time_account.seconds
-
-
-def test_a_worker_that_dies_again_without_a_step_waits() -> None:
-    second = decide(decide(TRAINS, killed(1)).group, killed(1, restarts=1))
-    assert (second.actions, len(second.group.history.incidents)) == ((), 2)
-    assert decide(second.group, killed(1, restarts=1), now=NOW + 1).actions == (RestartRank(GENERATION, 1, 1),)
-
-
-def test_the_wait_for_a_frozen_worker_is_booked_as_recovery() -> None:
-    assert decide(EXAMINED, WAITS, serving(1, os_state="T")).group.time_account.seconds[Bucket.RECOVERY] == 10
 
 
 @pytest.mark.slow
-def test_an_agent_replaces_a_process_once_and_spares_serving_ranks_from_sigterm(tmp_path: Path) -> None:
+def test_an_agent_spares_serving_ranks_from_sigterm(tmp_path: Path) -> None:
     script = "import os, signal; print(os.environ['KEEPSTEP_ROLE'], os.environ['KEEPSTEP_WORLD_SIZE']); signal.pause()"
 
     async def scenario() -> None:
         async with ranked(tmp_path, script, 4, roles=ROLES) as node:
             await node.until(lambda: [node.log(n) for n in (0, 1)] == ["chief 1\n", "worker 4\n"])
-            before = node.ranks.pids()
-            node.ranks.restart(1, 0)
-            await node.until(lambda: 1 not in node.ranks.pids())
-            node.ranks.restart(1, 0)
-            await node.until(lambda: node.log(1) == "worker 4\n" * 2)
-            node.ranks.restart(1, 0)
             node.ranks.terminate()
             await node.until(lambda: 0 not in node.ranks.pids())
-            assert {n: pid == before[n] for n, pid in node.ranks.pids().items()} == {1: False, 2: True, 3: True}
+            assert set(node.ranks.pids()) == {1, 2, 3}
 
     asyncio.run(scenario())
