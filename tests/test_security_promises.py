@@ -75,8 +75,7 @@ PROMISES = {
     ],
     "Training state on an agent's port, from everyone outside the job": [
         "workers/replication/test_sources.py::test_both_ends_must_know_the_token",
-        "workers/agent/state/test_neighbors.py::test_an_eavesdropper_learns_no_token_and_cannot_replay_a_rank",
-        "workers/agent/state/test_neighbors.py::test_the_newest_small_states_arrive_and_strangers_are_ignored",
+        "workers/replication/test_sources.py::test_an_eavesdropper_learns_no_token_and_cannot_replay_a_caller",
     ],
     "Warm launchers, from other users of the machine, including those of other projects": [
         "keepstep/launcher/warm/test_warm_launcher.py::test_another_user_gets_no_fork_even_if_the_socket_is_open",

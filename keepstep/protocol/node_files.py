@@ -43,10 +43,6 @@ class NodeFiles:
     def parity(self, local_rank: int | str, slot: int | str) -> Path:
         return self.shm / f"parity-{local_rank}-{slot}"
 
-    def inbox(self, rank: int | str, slot: int | str) -> Path:
-        """A message from a rank of the previous node, in case the agent is killed."""
-        return self.shm / f"inbox-{rank}-{slot}"
-
     def restore_pending(self) -> Path:
         """Exists until the snapshots to restore are complete and verified on all nodes."""
         return self.shm / "restore-pending"

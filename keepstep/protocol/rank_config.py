@@ -13,7 +13,6 @@ from dataclasses import asdict, dataclass, field, is_dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.protection import ProtectionLevel
 
 
@@ -75,7 +74,6 @@ class RankConfig:
     restore: RestoreConfig | None
     store_secret: str = field(default="", repr=False)
     trial: TrialConfig | None = None
-    neighbor: PeerAddress | None = None  # keeps a copy of this rank's own state
     full_world_size: int = 0  # of a job that has shrunk, when it has all its nodes
     master: tuple[str, int] | None = None  # host and port of the store, from torchrun's variables
     role: str | None = None  # a key of ROLES
@@ -220,9 +218,6 @@ _VARIABLES = {  # by field of RankConfig
     ),
     "store_secret": _EnvironmentVariable("KEEPSTEP_STORE_SECRET", default=""),
     "trial": _EnvironmentVariable("KEEPSTEP_TRIAL", lambda text: TrialConfig(**json.loads(text))),
-    "neighbor": _EnvironmentVariable(
-        "KEEPSTEP_NEIGHBOR", lambda text: PeerAddress(**json.loads(text))
-    ),
     "full_world_size": _EnvironmentVariable(
         "KEEPSTEP_FULL_WORLD_SIZE", _parse_whole_number, _WHOLE_NUMBER, default=0
     ),

@@ -47,7 +47,7 @@ class RoundFiles:
         self._encoded_verdict_path = os.fsencode(self._verdict_path)
 
     def verdict(self) -> RoundVerdict | None:
-        """Return the agent's verdict, or None until the first round begins."""
+        """Return the agent's verdict, or None if the ranks take part in no rounds yet."""
         if not os.access(self._encoded_verdict_path, os.F_OK):
             return None
         try:

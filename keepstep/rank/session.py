@@ -401,7 +401,7 @@ class RankSession:
         """Close the snapshot writer, if there is one, and return its ``agreed_step``.
 
         That is the newest step that all ranks are known to have. It is None unless the agents
-        protect the snapshots in rounds, as they do for large states.
+        protect the snapshots in rounds, as they do for large states and on several nodes.
         """
         self.snapshots.background.close()
         writer = self.snapshots.writer

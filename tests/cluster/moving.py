@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import Any
 
 from keepstep.data import Batches
-from tests.cluster.conftest import Job, Server, wait_for
+from tests.cluster.conftest import ROUND_STEPS, Job, Server, wait_for
 
 
 def moving(server: Server, resources: dict[str, int], **spec: Any) -> Job:
@@ -44,7 +44,7 @@ def assert_replaced(job: Job, count: int, node_id: str) -> None:
     incident = job.recovered(count, 120)
     assert (incident["cause"], incident["blamed_node"]) == ("node_lost", node_id)
     assert (incident["action"], incident["restored_from"]) == ("replace_node", "peer")
-    assert incident["lost_steps"] <= 1  # 1 if the node died between the end of a step and its snapshot
+    assert incident["lost_steps"] <= ROUND_STEPS
 
 
 def finish(job: Job, attempts: int = 1) -> int:

@@ -15,7 +15,7 @@ import numpy as np
 
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.slots import SectionKind, SlotHeader, list_snapshots, read_header, slot_path
+from keepstep.snapshot.formats.slots import OWN_ONLY, SectionKind, SlotHeader, copy_path, list_snapshots, read_header, slot_path
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_snapshot
 from tests.workers.make import group, look, spec, status
@@ -26,7 +26,7 @@ from workers.contract.group_spec import GroupSpec
 from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.snapshots.restore_plan import find_state_in_memory, plan_fetches
-from workers.replication.copies import list_copies, store_local_state
+from workers.replication.copies import list_copies
 
 PER_NODE = 2
 GENERATION = 3
@@ -123,10 +123,15 @@ def trained(shm: Path, count: int) -> Iterator[list[Node]]:
 
 
 def send_own(nodes: Sequence[Node], step: int) -> None:
-    """Leave what the inboxes leave when ranks stop."""
+    """Give the next node a copy of each rank's own part, as a resize may leave it."""
     for node, following in zip(nodes, [*nodes[1:], nodes[0]], strict=True):
         for path, header in (node.slot(rank, step) for rank in node.ranks):
-            store_local_state(following.shm, header, b"".join(path.read_bytes()[section] for section in header.own_sections()))
+            (copy := copy_path(following.shm, header.rank, step)).parent.mkdir(mode=0o700, exist_ok=True)
+            with copy.open("wb") as file:
+                file.write(replace(header, state=OWN_ONLY).pack())
+                for section in header.own_sections():
+                    file.seek(section.start)
+                    file.write(path.read_bytes()[section])
 
 
 def seen_in(nodes: Sequence[Node], state: Group) -> GroupObservation:

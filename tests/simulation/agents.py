@@ -132,7 +132,6 @@ class SimAgent:
     damaged: bool = False  # the part of the snapshot that all nodes share
     large: bool = False  # its snapshots are not verified when ranks stop
     restore: RestoreOrder | None = None
-    received: int | None = None  # newest step in its inbox
     copies: set[SnapshotCopy] = field(default_factory=set)
     parity_group: tuple[ParityMember, ...] = ()
     parity: HeldParity | None = None
@@ -165,13 +164,13 @@ class SimAgent:
         return set() if self.snapshot is None else {self.snapshot, *self.older}
 
     @property
-    def inbox(self) -> PeerAddress:
+    def address(self) -> PeerAddress:
         return PeerAddress(self.node_id, self.incarnation, str(self.index))
 
     def dies(self, now: float, back_in: float) -> None:
         self.back_at = now + back_in
         self.ranks, self.reads, self.fetching, self.generation = [], {}, None, -1
-        self.neighbors, self.silent_since, self.received, self.severed = {}, {}, None, None
+        self.neighbors, self.silent_since, self.severed = {}, {}, None
 
     def vanishes(self, now: float) -> None:
         """It ends, and nothing is left on its node."""
@@ -218,21 +217,10 @@ class SimAgent:
     def regroup(self, spec: GroupSpec) -> None:
         if self.has_processes or spec.nodes == self.spec.nodes:
             return
-        self._empty_inbox()
         if self.snapshot is not None and (spec.ranks_on(self.index), spec.world_size) != (self.numbers, self.spec.world_size):
             self.copies |= {SnapshotCopy(rank, self.snapshot, not self.damaged, self.spec.world_size) for rank in self.numbers}
             self.snapshot, self.older, self.sketch = None, set(), None
         self.spec, self.fetching, self.reads, self.gathered = spec, None, {}, None
-
-    def _empty_inbox(self) -> None:
-        if self.received is not None and len(self.spec.nodes) > 1:
-            senders = self.spec.ranks_on(self.spec.neighbor(self.index, -1))
-            self.copies |= {
-                SnapshotCopy(rank, step, False, self.spec.world_size)
-                for rank in senders
-                for step in {self.received - 1, self.received} - {0}
-            }
-        self.received = None
 
     def fetch(self, generation: int, fetches: tuple[FetchPlan, ...], agents: Mapping[int, SimAgent]) -> None:
         """Take what is missing or damaged from the nodes that the order names, if they still have it."""
@@ -286,7 +274,7 @@ class SimAgent:
             self.dies(now, 0.0)
         if self.back_at is not None and now >= self.back_at and self.unreachable_since is None and self.unplugged_since is None:
             self.back_at, self.incarnation, self.ready_at = None, self.incarnation + 1, now + 0.5
-        silent = [to for to, other in self.neighbors.items() if not (self.answers and other.answers and other.inbox == to)]
+        silent = [to for to, other in self.neighbors.items() if not (self.answers and other.answers and other.address == to)]
         self.silent_since = {to: self.silent_since.get(to, now) for to in silent}
         if self.living and (broken := self._broken(now)):
             self.severed = broken[0]
@@ -301,12 +289,12 @@ class SimAgent:
         )
 
     def launch(self, generation: int, restore: RestoreOrder, await_step: int, neighbors: list[SimAgent], now: float) -> None:
-        self.generation, self.neighbors = generation, {other.inbox: other for other in neighbors if other is not self}
+        self.generation, self.neighbors = generation, {other.address: other for other in neighbors if other is not self}
         self.restore, self.fetching = restore, FetchStatus()
         self.digests, self.separate_from = {}, restore.step + 1 if restore.separates_replicas else None
         self.flipped_at = self.flipped_at if self.replica_at(restore.step) else None
         self.wiped = self.wiped and not restore.pending
-        self.stacks_of = self.gathered = self.severed = self.received = self.verdict = None
+        self.stacks_of = self.gathered = self.severed = self.verdict = None
         self.ranks = [SimRank(number, n, now, restore.step, await_step) for n, number in enumerate(self.numbers)]
 
     def stop(self, generation: int, now: float) -> None:
@@ -314,7 +302,6 @@ class SimAgent:
         self.pinned = None if self.generation <= generation else self.pinned
         for rank in self.ranks if self.generation <= generation else ():
             rank.end(now, signal=9, signaled_by_us=True)
-        self._empty_inbox()
 
     def status(self, now: float) -> AgentStatus:
         stopped = not self.has_processes
@@ -344,7 +331,7 @@ class SimAgent:
             copies=tuple(self.copies) if lists_memory else (),
             parity=(self.parity,) if self.parity and lists_memory else (),
             active_nodes_hash=self.spec.active_nodes_hash if stopped else None,
-            peer_address=self.inbox,
+            peer_address=self.address,
             broken_links=self._broken(now),
             network_s=self.network_s,
             severed_link=self.severed,

@@ -183,7 +183,7 @@ class SimCoordinator:
         match action:
             case orders.LaunchGeneration(generation, restore, await_step):
                 self._catalog = None
-                parity_groups = covered_members(spec, [group.everyone[index].inbox for index in spec.active_indexes])
+                parity_groups = covered_members(spec, [group.everyone[index].address for index in spec.active_indexes])
                 for agent in reachable:
                     if agent.may_launch(generation, now):
                         agent.parity_group = parity_groups[spec.active_indexes.index(agent.index)]

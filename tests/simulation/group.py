@@ -131,10 +131,8 @@ class SimGroup:
         reached = max(before, *(agent.restore.step for agent in self.agents if agent.restore))
         for agent in self.agents if after > reached else ():
             agent.take_snapshot(after)
-            agent.damaged, agent.received = False, None if self.sharded else after
-            agent.large, agent.wiped = self.sharded, False
-            if self.sharded:
-                agent.protect(after)
+            agent.damaged, agent.large, agent.wiped = False, self.sharded, False
+            agent.protect(after)
         pins = [step for step in range(reached + 1, after + 1) if step % CHECKPOINT_EVERY == 0 or step == self.requested]
         for agent in self.agents:
             agent.pinned = agent.pinned or next(iter(pins), None)

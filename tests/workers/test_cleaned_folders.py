@@ -60,9 +60,11 @@ def messages(group: Group, reason: EventReason) -> list[str]:
     return [event.message for event in group.coordinator.group.event_log.events if event.reason == reason]
 
 
-async def train(group: Group, step: int) -> None:
-    await asyncio.to_thread(Path(group.spec.storage_url, "work", "until").write_text, str(step))
-    await group.until(lambda: [agent.snapshots.redundancy.safe_steps().in_memory for agent in agents_of(group)] == [step] * 2, WAIT_S)
+async def train(group: Group, *steps: int) -> None:
+    """Go step by step, because ranks skip snapshots during a round."""
+    for step in steps:
+        await asyncio.to_thread(Path(group.spec.storage_url, "work", "until").write_text, str(step))
+        await group.until(lambda safe=[step] * 2: [a.snapshots.redundancy.safe_steps().on_peers for a in agents_of(group)] == safe, WAIT_S)
 
 
 def run(folder: Path, patch: pytest.MonkeyPatch, story: Callable[[Group], Awaitable[None]]) -> None:
@@ -70,7 +72,7 @@ def run(folder: Path, patch: pytest.MonkeyPatch, story: Callable[[Group], Awaita
 
     async def main() -> None:
         async with coordinated(led_spec(folder, 2, every_steps=5), patch, SCRIPT) as group:
-            await train(group, 3)
+            await train(group, 1, 2, 3)
             await group.until(lambda: all(agent.ranks.finished_step() == 3 for agent in agents_of(group)), WAIT_S)
             await story(group)
 
@@ -98,7 +100,8 @@ def test_a_job_restarts_after_a_cleaning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clean: Any, nodes: list[int], source: Source, step: int
 ) -> None:
     async def story(group: Group) -> None:
-        await train(group, 7)
+        await train(group, 4, 5, 6, 7)
+        await asyncio.to_thread((tmp_path / "work" / "until").write_text, "0")
         await group.until(lambda: group.coordinator.group.checkpoint_step == 5, WAIT_S)
         exits: list[int] = []
         monkeypatch.setattr(os, "_exit", exits.append)  # the agents share this process
@@ -111,7 +114,7 @@ def test_a_job_restarts_after_a_cleaning(
             await group.kill_agent(index)
             actor.answers.set()
         await group.until(lambda: group.coordinator.group.generation.number, WAIT_S)
-        await train(group, 8)
+        await train(group, step + 1)
         restore = group.coordinator.group.restore
         assert (restore.source, restore.step) == (source, step)
 

@@ -151,7 +151,7 @@ def test_a_resume_that_forgets_state_differs(play: Play) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("env", [{}, pytest.param(LARGE, marks=pytest.mark.exhaustive)], ids=["neighbor", "parity"])
+@pytest.mark.parametrize("env", [{}, pytest.param(LARGE, marks=pytest.mark.exhaustive)], ids=["small", "large"])
 def test_a_replacement_goes_back_and_the_other_nodes_compare(play: Play, env: dict[str, str]) -> None:
     async def story(job: Job) -> None:
         assert await job.replace(1) == 2

@@ -33,7 +33,6 @@ from workers.metrics.recorder import MetricRecorder
 from workers.network.interfaces import find_interface, list_source_addresses
 from workers.preparation.context import PreparationContext
 from workers.preparation.working_dir import job_home
-from workers.replication.inbox import SnapshotInbox
 from workers.replication.peer_server import PeerServer
 from workers.system.processes import (
     MARK,
@@ -169,10 +168,9 @@ def open_parts(
     folders = NodeFolders(context, ranks)
 
     # Listen for the other nodes.
-    inbox = SnapshotInbox(context.shm)
-    peer_server = PeerServer(address, inbox.receive)
-    redundancy = RedundancyManager(context, ranks, inbox, notify_from_thread)
-    snapshots = NodeSnapshots(context, inbox, redundancy)
+    peer_server = PeerServer(address)
+    redundancy = RedundancyManager(context, ranks, notify_from_thread)
+    snapshots = NodeSnapshots(context, redundancy)
     snapshots.serve_peers(peer_server)
 
     return AgentParts(

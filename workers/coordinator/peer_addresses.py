@@ -1,6 +1,6 @@
 """PURE: gives each node's launch order the addresses of the agents that it works with.
 
-Its two neighbors exchange copies of snapshots with it. Its parity group protects larger snapshots.
+It probes the links to its two neighbors. Its parity group protects its snapshots.
 Its parent and children form a tree, over which the agents agree on the safe step.
 """
 

@@ -33,7 +33,6 @@ _RANK_ONLY = frozenset(
         "KEEPSTEP_SHM",
         "KEEPSTEP_RESTORE",
         "KEEPSTEP_STORE_SECRET",
-        "KEEPSTEP_NEIGHBOR",
         "KEEPSTEP_TRIAL",
         "KEEPSTEP_ROLE",
         "MASTER_ADDR",
@@ -220,7 +219,6 @@ def _rank_config(
         store_secret=order.store_secret,
         trial=spec.trial,
         stop_at=spec.stop_at,
-        neighbor=order.neighbors[0] if order.neighbors else None,
         # The size that a job which has shrunk would have with all its nodes.
         full_world_size=world_size if role else spec.resources.nodes * per_node,
         role=role,

@@ -18,8 +18,8 @@ from typing import Any, TypeVar
 from pydantic import TypeAdapter, ValidationError
 
 from keepstep.protocol.peer_address import PeerAddress
-from keepstep.snapshot.writing.handshake import AGENT_GREETING, open_connection
 from keepstep.state.tree import StateError
+from workers.replication.handshake import open_connection
 
 SILENCE_S = 30.0  # the other end counts as gone after this long without a byte
 LARGEST_MESSAGE = 1 << 24
@@ -51,9 +51,7 @@ class PeerChannel:
     def open(cls, address: PeerAddress, silence_s: float = SILENCE_S) -> PeerChannel:
         """Connect to the agent at ``address``."""
         with _as_connection_error():
-            connection = open_connection(
-                address.host, address.port, address.token, AGENT_GREETING, silence_s
-            )
+            connection = open_connection(address.host, address.port, address.token, silence_s)
             return cls(connection, silence_s)
 
     def close(self) -> None:

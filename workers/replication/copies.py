@@ -1,8 +1,8 @@
 """Copies: the snapshots in a node's memory that are not in the slots of its ranks.
 
-A copy is the file ``copies-<step>/snap-<rank>-0``, in the format of a slot. It comes from the
-inbox, from a slot of an earlier set of active nodes, or from another node for a resize. One with
-only the rank's own part is sparse. Copies are verified when they are used.
+A copy is the file ``copies-<step>/snap-<rank>-0``, in the format of a slot. It comes from a
+slot of an earlier set of active nodes, or from another node for a resize. One with only
+the rank's own part is sparse. Copies are verified when they are used.
 
 A slot is a file in which a rank of this node keeps a snapshot. The own part of a snapshot is
 rank-local, and a whole one also has the part that all ranks share.
@@ -16,15 +16,12 @@ import os
 import re
 import shutil
 from collections.abc import Collection
-from dataclasses import replace
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.formats.slots import (
     COMPLETE,
     OWN_ONLY,
-    SlotHeader,
-    SlotSection,
     copy_path,
     read_header,
 )
@@ -51,28 +48,6 @@ def list_copies(shm: Path) -> tuple[SnapshotCopy, ...]:
                 SnapshotCopy(header.rank, header.step, header.complete, header.world_size)
             )
     return tuple(sorted(copies, key=lambda copy: (copy.step, copy.rank)))
-
-
-def store_local_state(shm: Path, header: SlotHeader, data: bytes) -> None:
-    """Store the own part of another node's rank as a copy. Raises OSError.
-
-    ``data`` is the image of its arrays, followed by their description. Nothing is written if it is
-    damaged, or if that copy exists already.
-    """
-    path = copy_path(shm, header.rank, header.step)
-    view = memoryview(data)
-    part = SlotSection(path.name, view[: header.own_arrays], view[header.own_arrays :])
-    if path.exists() or not part.matches_checksum(header.own_xxh3):
-        return
-    path.parent.mkdir(mode=0o700, exist_ok=True)
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
-        # Each section goes where it would be in a slot. The place of the shared part stays a hole.
-        for section, content in zip(header.own_sections(), (part.image, part.text), strict=True):
-            file.seek(section.start)
-            file.write(content)
-        # The header comes last, so that half of a copy is never valid.
-        file.seek(0)
-        file.write(replace(header, state=OWN_ONLY).pack())
 
 
 def convert_slots_to_copies(shm: Path, ranks: Collection[int], world_size: int) -> None:
@@ -119,7 +94,6 @@ def _list_reassigned_steps(shm: Path, ranks: Collection[int], world_size: int) -
     """Return the steps of the copies from before a change of nodes.
 
     These are from another ``world_size``, or are whole snapshots of ranks that now run elsewhere.
-    An ordinary copy of a neighbor's rank has only its own part.
     """
     return {
         copy.step

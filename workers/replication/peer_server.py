@@ -1,5 +1,5 @@
-"""The one port on which an agent listens for the job's other nodes: for their ranks' streams, their
-agents' requests, and link probes.
+"""The one port on which an agent listens for the job's other nodes: for their agents' requests, and
+link probes.
 
 A caller gets a thread only after it has proved that it belongs to the job.
 """
@@ -11,21 +11,21 @@ import contextlib
 import hmac
 import secrets
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 from keepstep.protocol.peer_address import PeerAddress, address_family
-from keepstep.snapshot.writing.handshake import (
-    CALLER_ROLES,
+from keepstep.state.tree import StateError
+from workers.replication.channel import PeerChannel
+from workers.replication.handshake import (
+    CALLER_ROLE,
+    GREETING,
     LISTENER_ROLE,
     NONCE,
     PROOF,
-    RANK_GREETING,
     TOKEN_DIGITS,
     sign_nonces,
 )
-from keepstep.state.tree import StateError
-from workers.replication.channel import PeerChannel
 from workers.system.background import run_in_thread
 
 TOKEN_S = 10.0  # for a new connection to prove itself
@@ -37,11 +37,9 @@ T = TypeVar("T")
 
 
 class PeerServer:
-    """Listens on a free port of ``host``. ``stream`` reads what a rank sends. Raises OSError."""
+    """Listens on a free port of ``host``. Raises OSError."""
 
-    def __init__(
-        self, host: str, stream: Callable[[asyncio.StreamReader], Awaitable[None]]
-    ) -> None:
+    def __init__(self, host: str) -> None:
         self._listener = socket.create_server(
             (host, 0), family=address_family(host), backlog=BACKLOG
         )
@@ -49,7 +47,6 @@ class PeerServer:
         self.address = PeerAddress(
             host, self._listener.getsockname()[1], secrets.token_hex(TOKEN_DIGITS // 2)
         )
-        self._read_rank_stream = stream
         self._handlers: dict[type[Any], Callable[[Any, PeerChannel], None]] = {}
         self._callers: set[asyncio.Task[None]] = set()
         self._untrusted_peers: dict[socket.socket, None] = {}  # oldest first
@@ -83,14 +80,9 @@ class PeerServer:
                 task.cancel()
 
     async def _serve_one(self, connection: socket.socket) -> None:
-        """Authenticate a caller. Then read a rank's stream, or answer an agent in a thread."""
+        """Authenticate a caller, and answer it in a thread."""
         with connection, contextlib.suppress(EOFError, OSError):
-            if await self._authenticate_caller(connection) == RANK_GREETING:
-                # The stream closes its own duplicate of the socket.
-                reader, writer = await asyncio.open_connection(sock=connection.dup())
-                with contextlib.closing(writer):
-                    await self._read_rank_stream(reader)
-                return
+            await self._authenticate_caller(connection)
             # The thread closes this duplicate, because it may outlive this task.
             channel = PeerChannel(connection.dup())
             try:
@@ -101,11 +93,10 @@ class PeerServer:
                 with contextlib.suppress(OSError):
                     connection.shutdown(socket.SHUT_RDWR)
 
-    async def _authenticate_caller(self, connection: socket.socket) -> bytes:
-        """Return the caller's greeting, which tells a rank from an agent.
+    async def _authenticate_caller(self, connection: socket.socket) -> None:
+        """Raise OSError or EOFError unless the caller proves in time that it belongs to the job.
 
-        Raises OSError or EOFError if it does not prove in time that it belongs to the job. If too
-        many callers have yet to do so, the oldest is cut off.
+        If too many callers have yet to do so, the oldest is cut off.
         """
         if len(self._untrusted_peers) >= MAX_UNTRUSTED_PEERS:
             oldest = next(iter(self._untrusted_peers))
@@ -115,7 +106,7 @@ class PeerServer:
         self._untrusted_peers[connection] = None
         try:
             async with asyncio.timeout(TOKEN_S):
-                return await _challenge_caller(connection, self.address.token)
+                await _challenge_caller(connection, self.address.token)
         finally:
             self._untrusted_peers.pop(connection, None)
 
@@ -130,21 +121,18 @@ class PeerServer:
                     channel.refuse(str(error))
 
 
-async def _challenge_caller(connection: socket.socket, token: str) -> bytes:
-    """Do the listener's half of the handshake, and return the caller's greeting.
-
-    Raises EOFError, OSError.
-    """
-    greeting = await _read_exactly(connection, len(RANK_GREETING))
-    if greeting in CALLER_ROLES:  # each side signs both nonces with the job's token
+async def _challenge_caller(connection: socket.socket, token: str) -> None:
+    """Do the listener's half of the handshake. Raises EOFError, OSError."""
+    greeting = await _read_exactly(connection, len(GREETING))
+    if greeting == GREETING:  # each side signs both nonces with the job's token
         our_nonce = secrets.token_bytes(NONCE)
         nonces = await _read_exactly(connection, NONCE) + our_nonce
         await asyncio.get_running_loop().sock_sendall(
             connection, our_nonce + sign_nonces(token, LISTENER_ROLE, nonces)
         )
         proof = await _read_exactly(connection, PROOF)
-        if hmac.compare_digest(proof, sign_nonces(token, CALLER_ROLES[greeting], nonces)):
-            return greeting
+        if hmac.compare_digest(proof, sign_nonces(token, CALLER_ROLE, nonces)):
+            return
     raise PermissionError("the caller does not belong to this job")
 
 

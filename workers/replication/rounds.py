@@ -1,8 +1,9 @@
 """One agent's part in the rounds of a generation: threads and connections around ``round_rules``.
 
-Nothing happens until a rank takes a large snapshot and rings the bell, a named pipe. That news
-climbs the tree, and the root then keeps one call open. A node holds its answer back until it has
-something to say, so a round costs a few messages, and no node polls.
+Nothing happens until a rank rings the bell, a named pipe. On several nodes, each snapshot rings it.
+On one node, only a large one does. That news climbs the tree, and the root then keeps one call
+open. A node holds its answer back until it has something to say, so a round costs a few messages,
+and no node polls.
 
 In a round, the agents agree on a step that all ranks have, protect it with parity, and then call it
 safe. The root is the first node of the tree. Each request carries a verdict, which tells the ranks
@@ -114,15 +115,17 @@ class RoundRunner:
         # One parity write at a time: that of a step which the root has given up may still run.
         self._protecting = threading.Lock()
         self._bell = self._files.install_bell()
-        if any(
+        has_restored_large = any(
             header.complete and header.large
             for slots in self._read_slot_headers()
             for header in slots
-        ):
-            # The restored state is large, so the ranks must hold it until a newer step is safe.
-            self._files.publish(
-                RoundState.first(position.generation, position.restored).request.verdict
-            )
+        )
+        # Ranks that see a verdict take part in rounds, and hold the restored step until a newer one
+        # is safe.
+        if parity is not None or has_restored_large:
+            first = RoundState.first(position.generation, position.restored)
+            self._files.publish(first.request.verdict)
+        if has_restored_large:
             self._files.ring()  # begin the rounds now, because that step may lack parity
         start_thread(self._listen_to_bell)
 

@@ -89,7 +89,7 @@ class ParameterServerAdapter(TensorFlowAdapter):
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], RankLocalState]:
         """Return everything as the chief's own state.
 
-        No other node has a replica, so its neighbor must keep a copy.
+        No other node has a replica, so parity must protect it.
         """
         shared, rank_local = super().capture(parts)
         rank_local.parts |= {name: state | rank_local.parts[name] for name, state in shared.items()}

@@ -9,7 +9,7 @@ and keep memory alive that the script has freed.
   ``writer.slot_limit`` says how many fit, and is 0 once snapshots are off. ``writer.newest`` is the
   step of the newest complete snapshot.
 - A "flight" is a copy that runs in the background during the next step.
-- The agents protect a large state in "rounds". Their "verdict", ``writer.read_round_verdict()``,
+- The agents protect the state in "rounds". Their "verdict", ``writer.read_round_verdict()``,
   names the newest step that is safe on all ranks. It is None without rounds.
 - A restart may go back on purpose and repeat steps, to verify the resume against a "sketch":
   samples of the state before and after a step.
@@ -137,7 +137,7 @@ class StageSnapshotter:
         config = self._config
         step = self._stage.job_steps
         assert config.shm is not None
-        self.writer = SnapshotWriter(config.shm, config.position, step, config.neighbor)
+        self.writer = SnapshotWriter(config.shm, config.position, step)
 
     def resume(self, restored: RankLocalState) -> None:
         """Go on with the snapshot interval and the replica settings from before the restart.
@@ -150,8 +150,8 @@ class StageSnapshotter:
         if self.interval.auto and saved_interval:
             self.interval.every = saved_interval
             self._first_step_after_resume = self._stage.job_steps + 1
-            # Take the first snapshot at once. If this node is new, the neighbor that keeps a copy
-            # of its state has none yet.
+            # Take the first snapshot at once. After a restore from storage or a resize, other
+            # nodes protect none of this rank's state yet.
             self.overdue = True
 
     def agree_on_interval(self) -> None:

@@ -90,7 +90,7 @@ class SlotHeader:
     ``sequence`` grows with each snapshot of the rank, across generations. ``valid`` means that the
     header matches its checksum, which covers everything except ``state`` and ``pinned``. ``large``:
     the snapshot is safe only after a round of the agents, because it was copied in the background
-    or its own part is too large to send to the neighbor.
+    or its job has several nodes.
     """
 
     state: int

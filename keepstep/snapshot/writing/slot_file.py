@@ -23,7 +23,6 @@ from keepstep.snapshot.formats.slots import (
     COMPLETE,
     HEADER,
     NOTHING,
-    PACKED_HEADER,
     WRITING,
     SlotHeader,
     read_header,
@@ -192,12 +191,6 @@ class SlotFile:
     def pin(self) -> None:
         if self.memory is not None:
             _WORD.pack_into(self.memory, AT_PINNED, 1)
-
-    def own_message(self) -> bytes:
-        """Return the header and the own part, for the neighbor."""
-        assert self.memory is not None
-        arrays, text = self.header.own_sections()
-        return b"".join((self.memory[:PACKED_HEADER], self.memory[arrays], self.memory[text]))
 
 
 def padded_size(size: int) -> int:

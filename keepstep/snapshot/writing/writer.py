@@ -8,8 +8,9 @@
   together hold one copy.
 - Memory is reserved before use, so that a full /dev/shm raises OSError instead of causing SIGBUS.
 
-A *large* snapshot was copied in the background, or is too big to send to the next node. It is
-*safe* only after a round of the agents. A *pin* keeps a snapshot until its checkpoint is written.
+A snapshot counts as *large* if it was copied in the background, or if its job has several nodes. It
+is *safe* only after a round of the agents. A *pin* keeps a snapshot until its checkpoint is
+written.
 """
 
 from __future__ import annotations
@@ -22,7 +23,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.round_files import RoundFiles, RoundVerdict
 from keepstep.snapshot.formats.blocks import checksums_size
@@ -42,7 +42,6 @@ from keepstep.snapshot.transfer.frozen_arrays import FrozenArrayDetector
 from keepstep.snapshot.writing import slot_rule
 from keepstep.snapshot.writing.admission import count_fitting_slots
 from keepstep.snapshot.writing.draft import SnapshotDraft
-from keepstep.snapshot.writing.neighbor import MAX_BYTES, NeighborSender
 from keepstep.snapshot.writing.plan import SlotPlan, plan_section
 from keepstep.snapshot.writing.slot_file import SPARE, SlotFile, padded_size
 
@@ -73,12 +72,9 @@ class SnapshotWriter:
     large snapshot safe, and their *verdict* says which steps a rank must keep.
     """
 
-    def __init__(
-        self, shm: Path, position: RankPosition, restored: int, neighbor: PeerAddress | None = None
-    ) -> None:
+    def __init__(self, shm: Path, position: RankPosition, restored: int) -> None:
         discard_newer(shm, [position.rank], restored)
         self._position = position
-        self._neighbor = None if neighbor is None else NeighborSender(neighbor)
         self._slots = [SlotFile(slot_path(shm, position.rank, i)) for i in range(SLOTS)]
         self._third_slot = ThirdSlotAllocator(self._slots)
         # The accelerators of the newest snapshot. None unless that was a large one.
@@ -209,9 +205,8 @@ class SnapshotWriter:
             shared_xxh3=0,
             own_xxh3=0,
         )
-        is_too_large_to_send = self._neighbor is not None and header.own_bytes > MAX_BYTES
-        # Once any rank's state is large, all ranks take part in rounds.
-        large = large or is_too_large_to_send or self.read_round_verdict() is not None
+        # A job on several nodes has a verdict from its start, and others once any state is large.
+        large = large or self.read_round_verdict() is not None
         return SnapshotDraft(slot, replace(header, large=large), plan, arrays, texts)
 
     def copy(self, draft: SnapshotDraft) -> WriteResult:
@@ -237,8 +232,6 @@ class SnapshotWriter:
         self._large_snapshot_devices = draft.devices if draft.header.large else None
         if draft.header.large:
             self._rounds.ring()  # wake the agent for a round
-        elif self._neighbor is not None:
-            self._neighbor.send(draft.slot.own_message())
         self.newest_step = draft.header.step
         self.bytes_written = draft.written_bytes
 

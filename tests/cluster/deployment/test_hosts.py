@@ -15,7 +15,7 @@ from functools import partial
 import psutil
 import pytest
 
-from tests.cluster.conftest import SCRIPTS, Job, Server, wait_for
+from tests.cluster.conftest import ROUND_STEPS, SCRIPTS, Job, Server, wait_for
 from tests.cluster.deployed import BUCKET, STATE_DIR, Deployed
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 from tests.cluster.moving import assert_replaced, assert_undisturbed, moving, node_of, wait_event
@@ -64,7 +64,7 @@ def test_a_training_with_checkpoints_in_s3_survives_a_kill_a_crashed_server_and_
     assert server.post(f"/jobs/{job.id}/drills", {"fault": "kill", "rank": 1}).is_success
     incident = job.recovered(1)
     assert (incident["cause"], incident["restored_from"]) == ("signal", "memory")
-    assert incident["lost_steps"] <= 1
+    assert incident["lost_steps"] <= ROUND_STEPS
 
     server.crash_server()
     job.wait_step(job.get()["step"] + 20)

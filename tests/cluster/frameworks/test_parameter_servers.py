@@ -10,7 +10,7 @@ import psutil
 import pytest
 import yaml
 
-from tests.cluster.conftest import EXAMPLES, Job, Server, kill, wait_for
+from tests.cluster.conftest import EXAMPLES, ROUND_STEPS, Job, Server, kill, wait_for
 from tests.cluster.inspecting import raylet_of
 from tests.cluster.moving import assert_replaced, node_of
 
@@ -40,7 +40,7 @@ def survive(job: Job, fault: str, rank: int) -> tuple[str, str, int | None, str]
     count = len(job.items("incidents"))
     job.server.post(f"/jobs/{job.id}/drills", {"fault": fault, "rank": rank}).raise_for_status()
     incident = job.recovered(count + 1, 180)
-    assert incident["lost_steps"] <= 1
+    assert incident["lost_steps"] <= ROUND_STEPS
     return incident["cause"], incident["action"], incident["blamed_rank"], incident["restored_from"]
 
 

@@ -61,8 +61,7 @@ def test_a_hang_and_nan_on_one_rank(server: Server, library: str) -> None:
     (job.home / "work" / "sleep").touch()
     hang = job.recovered(1, 180)
     print(library, hang["message"], hang["phases_ms"])
-    assert (hang["cause"], hang["blamed_rank"], set(hang["stacks"])) == ("hang", 1, {"0", "1"})
-    assert hang["lost_steps"] <= 1
+    assert (hang["cause"], hang["blamed_rank"], hang["restored_from"], set(hang["stacks"])) == ("hang", 1, "memory", {"0", "1"})
     assert "fault (train.py:" in hang["stacks"]["1"]
 
     job.assert_nan_rolls_back_once()

@@ -16,7 +16,7 @@ import yaml
 
 from api.rest.examples import BODIES
 from tests.api.curl_guide import GUIDE, OTHER_CALLS, SETUP, THREE_CALLS
-from tests.cluster.conftest import EXAMPLES, Job, Server, wait_for
+from tests.cluster.conftest import EXAMPLES, ROUND_STEPS, Job, Server, wait_for
 
 pytestmark = [
     pytest.mark.cluster,
@@ -81,7 +81,7 @@ def test_the_example_survives_a_kill_and_its_model_comes_home(server: Server, tm
     assert json.loads(shell(get_job))["state"] == "SUCCEEDED"
     (incident,) = json.loads(shell(list_incidents))["items"]
     assert (incident["drill"], incident["blamed_rank"]) == ("kill", 1)
-    assert incident["lost_steps"] <= 1
+    assert incident["lost_steps"] <= ROUND_STEPS
     shell(download_checkpoint)
     assert tarfile.is_tarfile(folder / f"{job.id}-step-{job.get()['checkpoint_step']}.tar")
 

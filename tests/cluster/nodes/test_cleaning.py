@@ -9,7 +9,7 @@ import pytest
 
 from orchestrator.adapters.ray import session
 from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
-from tests.cluster.conftest import agent_of, kill, running, wait_for
+from tests.cluster.conftest import ROUND_STEPS, agent_of, kill, running, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
@@ -30,7 +30,7 @@ def test_a_job_outlives_full_memory_and_cleaned_folders(tmp_path: Path, monkeypa
         before = len(job.items("incidents"))
         for count in (before + 1, before + 2):  # Ray may have had one idle worker
             kill(agent_of(job.pid(1)).pid)
-            assert job.recovered(count, 120)["lost_steps"] in (0, 1)
+            assert job.recovered(count, 120)["lost_steps"] <= ROUND_STEPS
         job.let_finish()
         assert job.wait()["state"] == "SUCCEEDED"
         job.assert_nothing_left()

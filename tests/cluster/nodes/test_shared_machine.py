@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.cluster.conftest import AS_MODULE, MONITORS_ON_DEMAND, Server, wait_for
+from tests.cluster.conftest import AS_MODULE, MONITORS_ON_DEMAND, ROUND_STEPS, Server, wait_for
 from tests.cluster.moving import finish, moving
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
@@ -63,5 +63,5 @@ def test_a_job_spans_two_workers_and_a_new_one_is_cordoned_like_its_machine(tmp_
         server.post("/nodes/gpu-1/uncordon", {"reason": "done"}).raise_for_status()
         incident = job.recovered(1, 120)
         assert (incident["cause"], incident["restored_from"]) == ("node_lost", "peer")
-        assert incident["lost_steps"] <= 1
+        assert incident["lost_steps"] <= ROUND_STEPS
         finish(job)

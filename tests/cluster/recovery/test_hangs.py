@@ -47,7 +47,7 @@ def test_a_rank_that_sleeps_outside_of_the_collective_is_named_with_its_stack(se
     assert "read_sample (train.py:" in incident["excerpt"]
     assert set(incident["stacks"]) == {"0", "1"}
     assert "torch/" in incident["stacks"]["0"]
-    assert incident["lost_steps"] <= 1
+    assert incident["restored_from"] == "memory"
     recovered_after = incident["recovery_seconds"]
     assert 3.0 <= recovered_after < time.time() - stuck_at + 1
     assert 3 <= incident["phases_ms"]["detect"] / 1000 < stretch_by_load(10)
@@ -63,8 +63,7 @@ def test_a_rank_that_is_stuck_is_ended_on_proof_and_long_before_the_limit(server
     ended = job.wait()
     (incident,) = job.items("incidents")
     assert ended["state"] == "SUCCEEDED"
-    assert (incident["cause"], incident["blamed_rank"]) == ("hang", 1)
-    assert incident["lost_steps"] <= 1
+    assert (incident["cause"], incident["blamed_rank"], incident["restored_from"]) == ("hang", 1, "memory")
     assert "called at read_sample (train.py:" in incident["message"]
     assert "and waits for a lock" in incident["message"]
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 from pathlib import Path
 
 import pytest
 
 from keepstep.snapshot.formats.slots import read_header
-from tests.cluster.conftest import Job, Server, char_lm, kill, weights
+from tests.cluster.conftest import ROUND_STEPS, Job, Server, char_lm, kill, weights
 from workers.system.processes import SHARED
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
@@ -52,15 +51,16 @@ def test_damaged_and_lost_memory_is_made_whole_by_the_other_node(server: Server,
     kill(victim)
     incident = job.recovered(1)
     assert (incident["restored_from"], incident["blamed_rank"]) == ("peer", 1)
-    assert incident["lost_steps"] in (0, 1)
+    assert incident["lost_steps"] <= ROUND_STEPS
 
     job.wait_step(35)
     _, victim = stop(job)
-    shutil.rmtree(memory(job, 1))
+    for slot in memory(job, 1).glob("snap-*"):
+        slot.unlink()
     kill(victim)
     incident = job.recovered(2)
     assert incident["restored_from"] == "peer"
-    assert incident["lost_steps"] in (0, 1)
+    assert incident["lost_steps"] <= ROUND_STEPS
 
     assert job.wait(120)["state"] == "SUCCEEDED"
     assert len(job.messages("Restoring", "from other nodes' memory")) == 2

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from tests.cluster.conftest import Server, kill, wait_for
+from tests.cluster.conftest import ROUND_STEPS, Server, kill, wait_for
 from tests.cluster.inspecting import assert_no_gap
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
@@ -21,7 +21,7 @@ def test_training_outlives_rank_agent_coordinator_all_of_these_and_server(server
     incident = job.recovered(1)
     assert (incident["cause"], incident["signal"], incident["blamed_rank"], incident["class"]) == ("signal", 9, 1, "infrastructure")
     assert incident["restored_from"] == "memory"
-    assert incident["lost_steps"] in (0, 1)
+    assert incident["lost_steps"] <= ROUND_STEPS
     assert incident["resumed_step"] == incident["last_step"] - incident["lost_steps"]
     assert incident["verification"] == "exact", incident["verification_detail"]
     assert set(incident["phases_ms"]) == {"detect", "stop", "launch", "load", "restore", "first_step"}

@@ -11,7 +11,7 @@ import time
 import psutil
 import pytest
 
-from tests.cluster.conftest import FINAL, STEPS, Job, Server, char_lm, wait_for, weights
+from tests.cluster.conftest import FINAL, ROUND_STEPS, STEPS, Job, Server, char_lm, wait_for, weights
 from tests.cluster.disturbing import Fault, inject, send
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
@@ -43,7 +43,7 @@ def test_any_faults_leave_the_weights_of_the_uninterrupted_run(server: Server, u
     for incident in job.items("incidents"):
         assert incident["recovered_at"] is not None, incident
         assert incident["restored_from"] in ("memory", "none"), incident
-        assert (incident["lost_steps"] or 0) <= 1, incident
+        assert (incident["lost_steps"] or 0) <= ROUND_STEPS, incident
     job.assert_nothing_left()
 
 

@@ -6,7 +6,7 @@ import json
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import grpc
 import httpx
@@ -16,9 +16,10 @@ from torch.distributed import TCPStore
 
 from keepstep.launcher.store_gate import STORE_HOST
 from orchestrator.adapters.ray.cluster import cluster_processes, embedded_cluster
-from tests.cluster.conftest import SCRIPTS, Server, wait_for
+from tests.cluster.conftest import SCRIPTS, Server, agent_of, wait_for
 from tests.cluster.inspecting import LOOPBACK, listening
 from tests.users import needs_root
+from workers.replication.handshake import GREETING, NONCE, PROOF
 from workers.system.ray_tls import issue_pem
 
 pytestmark = pytest.mark.cluster
@@ -104,14 +105,20 @@ def test_the_cluster_holds_the_guards_of_the_servers_port(server: Server) -> Non
     assert len(cluster_processes.list_guard_holders(cluster)) == 1
 
 
+def greets_like_an_agent(port: int) -> bool:
+    with suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=5) as connection, connection.makefile("rb") as stream:
+        connection.sendall(GREETING + bytes(NONCE))
+        return len(stream.read(NONCE + PROOF)) == NONCE + PROOF
+    return False
+
+
 @pytest.mark.slow
 def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
-    script = "import os; print(os.environ['KEEPSTEP_NEIGHBOR'])\n" + (SCRIPTS / "trains.py").read_text()
-    job = server.submit({"train.py": script}, checkpoint={})
+    job = server.submit({"train.py": (SCRIPTS / "trains.py").read_text()}, checkpoint={})
     server.start_monitor("local-1")
     job.wait_step(5)
     ranks, gloo, stores = {job.pid(0), job.pid(1)}, [], []
-    inboxes = [json.loads(job.log(rank).splitlines()[0])["port"] for rank in (0, 1)]
+    agents, peer_ports = {agent_of(pid).pid for pid in ranks}, []
     agents_pem = issue_pem(json.loads((server.state_dir / "cluster.json").read_text())["token"])
     for address, port, process in listening(server):
         command = read_command(process)
@@ -124,10 +131,12 @@ def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
             (gloo if process.pid in ranks else stores).append(port)
         elif " up " in command:
             assert httpx.get(f"http://127.0.0.1:{port}/api/v1/jobs").status_code == httpx.codes.UNAUTHORIZED
-        elif port not in inboxes:  # they have a token of their own
+        elif process.pid in agents and greets_like_an_agent(port):  # it has a token of its own
+            peer_ports.append(port)
+        else:
             assert_ray_refuses(command, port, agents_pem)
-    assert (len(gloo), len(stores)) == (2, 2)  # a store for this generation, and one for the next
-    for port in gloo + stores + inboxes:
+    assert (len(gloo), len(stores), len(peer_ports)) == (2, 2, 2)  # a store for this generation, and one for the next
+    for port in gloo + stores + peer_ports:
         disturb(port)
     reached = job.get()["step"]
     with planting([TCPStore("127.0.0.1", port, is_master=False) for port in stores], reached, reached + 400):

@@ -8,7 +8,6 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from workers.replication.inbox import SnapshotInbox
 from workers.replication.parity_rebuild import serve_parity
 from workers.replication.peer_server import PeerServer
 from workers.replication.resize_shares import serve_pieces
@@ -19,7 +18,7 @@ from workers.replication.stripes import serve_stripes
 @contextlib.contextmanager
 def listening(shm: Path) -> Iterator[PeerServer]:
     """Yield a port that serves the snapshots in ``shm``."""
-    port, done = PeerServer("127.0.0.1", SnapshotInbox().receive), threading.Event()
+    port, done = PeerServer("127.0.0.1"), threading.Event()
     serve_snapshots(port, MemorySource(shm))
     serve_stripes(port, MemorySource(shm))
     serve_parity(port, shm)

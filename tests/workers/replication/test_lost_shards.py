@@ -229,3 +229,16 @@ def test_four_nodes_shrink_to_one_and_leave_nothing_of_earlier_sizes(tmp_path: P
         return {held.world_size for agent in job.agents for held in list_held_parity(agent.context.shm)}
 
     run(tmp_path, monkeypatch, FULLY_SHARD, 4, story, min_nodes=1, shrink_s=0.0)
+
+
+CHIEF = "import os, signal\nif os.environ['KEEPSTEP_ROLE'] != 'chief':\n    signal.pause()\n" + PLAIN.replace("2_500_000", "100")
+
+
+def test_parity_on_serving_nodes_protects_the_chief(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(job: Job) -> None:
+        await job.train()
+        await job.train()
+        assert await job.lose(0) == (Source.PEER, job.step)
+        await job.train()
+
+    run(tmp_path, monkeypatch, CHIEF, 3, story, roles=("chief", "worker", "ps"))

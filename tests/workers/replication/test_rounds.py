@@ -85,7 +85,7 @@ def run(tmp_path: Path, sizes: list[int], test: Callable[[Job], Awaitable[None]]
 
 
 def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The tree is a chain, and only the rank at its far end is large."""
+    """The tree is a chain, and the ranks differ in size."""
     monkeypatch.setattr(round_rules, "FAN_OUT", 1)
     monkeypatch.setattr(rounds, "HOLD_S", 0.2)
 
@@ -179,15 +179,9 @@ def test_a_damaged_snapshot_does_not_hide_a_later_loss_of_parity(tmp_path: Path,
     run(tmp_path, [LARGE, LARGE], test)
 
 
-def test_small_ranks_have_no_rounds_and_a_neighbor_counts_only_while_it_receives(tmp_path: Path) -> None:
+def test_small_ranks_get_parity_too(tmp_path: Path) -> None:
     async def test(job: Job) -> None:
-        await job.train(3)
-        await job.shows(3, 3)
-        assert [RoundFiles(agent.context.shm).verdict() for agent in job.agents] == [None, None]
-        for agent in job.agents:
-            for caller in agent.parts.peer_server._callers:
-                caller.cancel()
-        await job.train(3)
-        await job.shows(6, 0)
+        await job.train()
+        await job.shows(1, 1)
 
     run(tmp_path, [SMALL, SMALL], test)

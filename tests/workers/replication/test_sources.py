@@ -15,12 +15,12 @@ import pytest
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.formats.blocks import BLOCK
 from keepstep.snapshot.formats.slots import SectionKind, open_slot, slot_path
-from keepstep.snapshot.writing.handshake import AGENT_GREETING, NONCE, PROOF
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.workers.replication.ports import listening
 from workers.replication import peer_server as ports
 from workers.replication.channel import PeerChannel
+from workers.replication.handshake import GREETING, NONCE, PROOF
 from workers.replication.sources import MemorySource, PeerSource, ReadRange, SectionAddress, SnapshotSource, section_size
 
 OWN = SectionAddress(step=7, world_size=2, rank=1, part=SectionKind.OWN)
@@ -73,12 +73,29 @@ def test_both_ends_must_know_the_token(shm: Path) -> None:
         with pytest.raises(ConnectionError, match="does not belong to this job"):
             PeerSource(replace(port.address, token="0" * 32)).header(OWN)
         with contextlib.closing(PeerChannel(socket.create_connection((port.address.host, port.address.port)))) as untrusted_peer:
-            untrusted_peer.send_bytes(AGENT_GREETING + bytes(NONCE))
+            untrusted_peer.send_bytes(GREETING + bytes(NONCE))
             untrusted_peer.send_bytes(untrusted_peer.receive_bytes(NONCE + PROOF)[NONCE:])  # the listener's own proof
             with contextlib.suppress(ConnectionError):
                 untrusted_peer.send(ReadRange(OWN, 0, 10))
             with pytest.raises(ConnectionError):
                 untrusted_peer.receive_bytes(1)
+
+
+def test_an_eavesdropper_learns_no_token_and_cannot_replay_a_caller(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sent = bytearray()
+    sendall = socket.socket.sendall
+    with listening(shm) as port:
+        with monkeypatch.context() as tap:
+            tap.setattr(socket.socket, "sendall", lambda self, data, *flags: (sent.extend(data), sendall(self, data, *flags)))
+            PeerChannel.open(port.address).close()
+        assert len(sent) == len(GREETING) + NONCE + PROOF
+        with contextlib.closing(PeerChannel(socket.create_connection((port.address.host, port.address.port)))) as replay:
+            replay.send_bytes(bytes(sent))
+            assert port.address.token.encode() not in sent + replay.receive_bytes(NONCE + PROOF)
+            with contextlib.suppress(ConnectionError):
+                replay.send(ReadRange(OWN, 0, 10))
+            with pytest.raises(ConnectionError):
+                replay.receive_bytes(1)
 
 
 def test_silent_untrusted_peers_lock_no_agent_out(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,6 @@ from workers.agent.state.staging import CheckpointStager
 from workers.agent.state.state_fetch import StateFetch
 from workers.contract.agent_messages import LaunchOrder
 from workers.replication.copies import drop_reassigned_copies, prune_copies
-from workers.replication.inbox import SnapshotInbox
 from workers.replication.parity import ParityWriter
 from workers.replication.parity_rebuild import serve_parity
 from workers.replication.peer_server import PeerServer
@@ -33,11 +32,9 @@ class NodeSnapshots:
     def __init__(
         self,
         context: NodeContext,
-        inbox: SnapshotInbox,
         redundancy: RedundancyManager,
     ) -> None:
         self._context = context
-        self._inbox = inbox
         self._parity = ParityWriter(context.shm)  # each launch makes a new one
         self._relay: PieceRelay | None = None  # of a generation that resizes
         self.redundancy = redundancy
@@ -80,7 +77,7 @@ class NodeSnapshots:
         # The survey unpins all snapshots, except those that a checkpoint is being written from.
         saving = self.shares.progress
         saving_step = saving.step if saving else None
-        await self.survey.take(generation, saving_step, self._inbox.take(generation))
+        await self.survey.take(generation, saving_step)
         notes = self._context.notes
         unreported = [note for note in self.survey.describe_damaged() if note not in notes]
         for note in unreported:

@@ -1,13 +1,12 @@
 """How a node keeps its ranks' state safe while they train.
 
-A step is *safe* if all ranks keep a snapshot of it, so that a restart can use it. Ranks send small
-snapshots to the *inbox* of the next node. For large ones, the agents run *rounds* along a tree of
-nodes, whose root announces the safe step in its request.
+A step is *safe* if all ranks keep a snapshot of it, so that a restart can use it. The agents run
+*rounds* along a tree of nodes, whose root announces the safe step in its request. A job on one node
+needs them only for large snapshots.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -18,11 +17,8 @@ from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.messages import RankReport, SafeSteps
-from workers.replication.inbox import SnapshotInbox
 from workers.replication.parity import ParityWriter
 from workers.replication.rounds import RoundPosition, RoundRunner
-
-RECEIVING_S = 1.0  # with short steps, the inbox lags behind the slots even while all is well
 
 
 class RedundancyManager:
@@ -36,12 +32,10 @@ class RedundancyManager:
         self,
         context: NodeContext,
         ranks: RankProcesses,
-        inbox: SnapshotInbox,
         changed: Callable[[], object],
     ) -> None:
         self._context = context
         self._ranks = ranks
-        self._inbox = inbox
         self._notify_change = changed
         self.rounds: RoundRunner | None = None
         self._has_parity = False
@@ -117,9 +111,8 @@ class RedundancyManager:
         """Return what this node knows about the steps that a restart would find.
 
         ``in_memory`` is the step that survives the loss of a rank, and ``on_peers`` the one that
-        survives the loss of a node. While no rounds run, we judge by our ranks' snapshots, and by
-        what our inbox has received. Otherwise we report the steps that the rounds
-        have settled, if our ranks still have them.
+        survives the loss of a node. While no rounds run, we judge by our ranks' snapshots.
+        Otherwise we report the steps that the rounds have settled, if our ranks still have them.
         """
         # The newest decision of the rounds.
         round_request = self.rounds.request if self.rounds else None
@@ -127,9 +120,7 @@ class RedundancyManager:
         snapshots = [self._list_snapshot_steps(rank) for rank in self._context.training_ranks]
         if round_request is None:
             newest_of_all_ranks = min((max(steps, default=0) for steps in snapshots), default=None)
-            oldest_of_all_ranks = max((min(steps, default=0) for steps in snapshots), default=0)
-            on_peers = self._find_received_step(oldest_of_all_ranks)
-            return SafeSteps(finished_step, in_memory=newest_of_all_ranks, on_peers=on_peers)
+            return SafeSteps(finished_step, in_memory=newest_of_all_ranks, on_peers=0)
 
         def confirm_step(step: int) -> int:
             """Return ``step`` if all ranks here still have it, and 0 if it is lost."""
@@ -147,20 +138,3 @@ class RedundancyManager:
     def _list_snapshot_steps(self, rank: int) -> set[int]:
         slots = iter_headers(self._context.shm, [rank])
         return {header.step for *_, header in slots if header.complete}
-
-    def _find_received_step(self, oldest: int) -> int | None:
-        """Return the newest step that the previous node's ranks have all sent here.
-
-        Return 0 if they have stopped sending: their step is older than this node's ``oldest``
-        snapshot, and nothing has arrived lately.
-        """
-        spec = self._context.spec
-        if len(spec.nodes) < 2:
-            return 0
-        senders = spec.ranks_on(spec.neighbor(self._context.index, -1))
-        arrivals = [self._inbox.newest(rank, self._ranks.generation) for rank in senders]
-        steps = []
-        for step, arrived_at in arrivals:
-            is_current = step >= oldest or time.monotonic() - arrived_at < RECEIVING_S
-            steps.append(step if is_current else 0)
-        return min(steps, default=None)

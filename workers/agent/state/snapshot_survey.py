@@ -10,7 +10,6 @@ snapshots, and *parity* from which to rebuild them. A *sketch* is a sample that 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,14 +18,13 @@ from keepstep.protocol.replicas import RankDigests, group_ranks, read_digests
 from keepstep.protocol.verification import SketchHeader
 from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.slots import (
-    SlotHeader,
     StoredSnapshot,
     list_snapshots,
     pinned_steps,
     unpin_snapshots,
 )
 from workers.contract.agent_messages import HeldParity, SnapshotCopy
-from workers.replication.copies import convert_slots_to_copies, list_copies, store_local_state
+from workers.replication.copies import convert_slots_to_copies, list_copies
 from workers.replication.parity_file import list_held_parity
 from workers.replication.replica_samples import ReplicaSamples
 from workers.replication.sketches import list_sketches
@@ -74,13 +72,10 @@ class SnapshotSurvey:
         self.pinned = {rank: step for rank, step in pins.items() if step is not None}
         return self.pinned != before
 
-    async def take(
-        self, generation: int, saving: int | None, received: Sequence[tuple[SlotHeader, bytes]]
-    ) -> None:
+    async def take(self, generation: int, saving: int | None) -> None:
         """List the snapshots that ``generation`` left, and unpin them.
 
         ``saving``: the step that a checkpoint is being written from, which stays pinned.
-        ``received``: the snapshots that other nodes have sent here. They become copies.
         """
         # If a cleanup script has removed our folder in /dev/shm, another user may have taken its
         # name, and planted snapshots. Then we report none.
@@ -89,7 +84,7 @@ class SnapshotSurvey:
             self.pinned = {}
             self.generation = generation
             return
-        snapshots = await asyncio.to_thread(self._organize_snapshots, received)
+        snapshots = await asyncio.to_thread(self._organize_snapshots)
         for snapshot in snapshots:
             if snapshot.pinned and snapshot.step != saving:
                 unpin_snapshots(self.shm, self.ranks, snapshot.step)
@@ -106,17 +101,12 @@ class SnapshotSurvey:
         self.samples = ReplicaSamples(self.shm, self._list_ranks())
         self.generation = generation  # last, because the node counts as stopped from now on
 
-    def _organize_snapshots(
-        self, received: Sequence[tuple[SlotHeader, bytes]]
-    ) -> list[StoredSnapshot]:
+    def _organize_snapshots(self) -> list[StoredSnapshot]:
         """Turn what belongs to other ranks into copies, and return our own ranks' snapshots.
 
         Only small snapshots are verified here.
         """
         convert_slots_to_copies(self.shm, self.ranks, self.world_size)
-        with contextlib.suppress(OSError):  # shared memory is full or was removed
-            for header, data in received:
-                store_local_state(self.shm, header, data)
         return list_snapshots(
             self.shm, self.ranks, lambda header: header.end <= SMALL_SNAPSHOT_BYTES
         )

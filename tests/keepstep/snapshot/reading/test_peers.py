@@ -6,7 +6,6 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from keepstep.protocol.report import Source
@@ -87,17 +86,6 @@ def test_a_replica_with_other_bits_is_refused(nodes: list[Node]) -> None:
     restore, (problem,) = recover(nodes)
     assert "differs between the nodes" in problem
     assert restore.step == 39
-
-
-def test_a_neighbor_holds_no_memory_for_shared_arrays(shm: Path) -> None:
-    with trained(shm, 2) as nodes:
-        for node in nodes:
-            for rank, writer in zip(node.ranks, node.writers, strict=True):
-                writer.write(41, {"w": np.ones(1 << 18), "v": np.ones(1 << 18)}, own(41, rank), pin=False)
-        send_own(nodes, 41)
-    copy = copy_path(nodes[0].shm, 2, 41).stat()
-    assert copy.st_size > 2 << 20
-    assert copy.st_blocks * 512 < 64 << 10
 
 
 def test_a_restart_keeps_only_the_copies_of_its_step_and_the_one_before(shm: Path) -> None:

@@ -1,4 +1,4 @@
-"""How a rank or an agent gets into an agent's port.
+"""How an agent gets into another agent's port.
 
 Both ends prove that they know the port's token, without sending it.
 
@@ -14,9 +14,8 @@ import hmac
 import secrets
 import socket
 
-AGENT_GREETING = b"KEEPSTEP"
-RANK_GREETING = b"KEEPRANK"  # of the same length
-CALLER_ROLES = {AGENT_GREETING: b"caller", RANK_GREETING: b"rank"}
+GREETING = b"KEEPSTEP"
+CALLER_ROLE = b"caller"
 LISTENER_ROLE = b"listener"
 TOKEN_DIGITS = 48
 NONCE = 24  # bytes
@@ -28,15 +27,13 @@ def sign_nonces(token: str, role: bytes, nonces: bytes) -> bytes:
     return hmac.digest(token.encode(), role + nonces, "sha256")
 
 
-def open_connection(
-    host: str, port: int, token: str, greeting: bytes, timeout_s: float
-) -> socket.socket:
+def open_connection(host: str, port: int, token: str, timeout_s: float) -> socket.socket:
     """Connect to an agent's port, and do the caller's half of the handshake. Raises OSError."""
     with contextlib.ExitStack() as close_on_error:
         connection = close_on_error.enter_context(socket.create_connection((host, port), timeout_s))
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         our_nonce = secrets.token_bytes(NONCE)
-        connection.sendall(greeting + our_nonce, socket.MSG_NOSIGNAL)
+        connection.sendall(GREETING + our_nonce, socket.MSG_NOSIGNAL)
         with connection.makefile("rb") as stream:
             answer = stream.read(NONCE + PROOF)
         if len(answer) < NONCE + PROOF:
@@ -45,6 +42,6 @@ def open_connection(
         their_proof = answer[NONCE:]
         if not hmac.compare_digest(their_proof, sign_nonces(token, LISTENER_ROLE, nonces)):
             raise ConnectionError(f"port {port} of {host} does not belong to this job")
-        connection.sendall(sign_nonces(token, CALLER_ROLES[greeting], nonces), socket.MSG_NOSIGNAL)
+        connection.sendall(sign_nonces(token, CALLER_ROLE, nonces), socket.MSG_NOSIGNAL)
         close_on_error.pop_all()
         return connection

@@ -1,0 +1,47 @@
+"""The probes of the link between neighbors."""
+
+from __future__ import annotations
+
+import itertools
+import socket
+import time
+
+import pytest
+
+from keepstep.protocol.peer_address import PeerAddress
+from workers.network import link_probes
+from workers.system.processes import CLUSTER_MARK
+
+
+def test_a_stalled_neighbor_is_not_a_broken_link(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [0.0]
+    monkeypatch.setattr(link_probes, "seconds_since_boot", lambda: now[0])
+
+    def broken_after(seconds: float, restart_is_cheap: bool = False) -> list[float]:
+        now[0] += seconds
+        watched.probe(restart_is_cheap)
+        time.sleep(0.02)  # for the kernel's handshake
+        return [link.silent_s for link in watched.list_broken()]
+
+    watched = link_probes.LinkMonitor("auto")
+    with socket.create_server(("127.0.0.1", 0)) as stalled:  # accepts nothing
+        address = stalled.getsockname()
+        watched.connect([PeerAddress(*address, "token")])
+        assert [broken_after(100) for _ in range(3)] == [[], [], []]
+    assert [broken_after(0), broken_after(10), broken_after(0, restart_is_cheap=True), broken_after(1)] == [[], [], [10], [11]]
+    with socket.create_server(address):
+        assert [broken_after(1), broken_after(1)] == [[12], []]
+    watched.connect(())
+
+
+def test_no_link_of_the_built_in_cluster_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(CLUSTER_MARK, "a cluster")
+    monkeypatch.setattr(link_probes, "seconds_since_boot", itertools.count(step=1000).__next__)
+    with socket.socket() as refuses:
+        refuses.bind(("127.0.0.1", 0))
+        for watched in (link_probes.LinkMonitor("auto"), link_probes.LinkMonitor(1.0)):
+            watched.connect([PeerAddress(*refuses.getsockname(), "token")])
+            for restart_is_cheap in (False, False, True):
+                watched.probe(restart_is_cheap)
+                assert watched.list_broken() == ()
+            watched.connect(())
