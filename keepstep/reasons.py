@@ -124,7 +124,9 @@ class Reason(StrEnum):
     repeats
     """
     BUDGET_SPENT = "BudgetSpent"
-    """too often out of memory without a new step. For a lost attempt: another budget is spent"""
+    """too often out of memory without a new step, or `restart.enabled` is false. For a lost
+    attempt: another budget is spent
+    """
     NO_VALID_CHECKPOINT = "NoValidCheckpoint"
     """checkpoints exist, but none can be restored"""
     UNSUITED_CHECKPOINT = "UnsuitedCheckpoint"
@@ -168,15 +170,13 @@ class EventReason(StrEnum):
     RECOVERED = "Recovered"
     """training reached a new step after a failure"""
     RESTORING = "Restoring"
-    """which state training continues from, and which files a restart keeps"""
+    """which state training continues from"""
     STARTED_OVER = "StartedOver"
     """a restart began the training again, or may have. The message says which, and how many steps
     that cost
     """
     STATE_UNUSABLE = "StateUnusable"
     """a snapshot, its copy on another node or a checkpoint is damaged or cannot be read"""
-    FILES_KEPT = "FilesKept"
-    """a restarted script replaced or deleted files. You can download the old ones"""
     COMPONENT_RESTARTED = "ComponentRestarted"
     """an agent, the coordinator or the ranks' rendezvous store restarted"""
 

@@ -144,8 +144,8 @@ class File(TypedDict):
     """A file of a job."""
 
     path: str
-    """Begins with outputs/NAME/, work/ (the working directory), saved/ (KEEPSTEP_CHECKPOINT_DIR) or
-    kept/ (replaced by a restart).
+    """Begins with outputs/NAME/, work/ (the working directory) or saved/
+    (KEEPSTEP_CHECKPOINT_DIR).
     """
     bytes: int
     xxh3: str | None

@@ -12,7 +12,9 @@ down_revision = "0017"
 JOBS = sa.table("jobs", sa.column("id"), sa.column("spec"))
 TARGETS = sa.table("targets", sa.column("id"), sa.column("events"))
 # Each is (section, field).
-REMOVED_FIELDS: list[tuple[str, str]] = []
+REMOVED_FIELDS: list[tuple[str, str]] = [
+    ("restart", "keep_gb"),
+]
 
 
 def upgrade() -> None:

@@ -22,8 +22,8 @@ from workers.checkpoint import catalog
 
 pytestmark = pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
 CLOCK_FIELDS = {"suspended_seconds", "used"}  # of answers; they change while a job waits, as its restarts leave the window of a budget
-REMOVED_FIELDS = {"ettr", "copy_holder", "copy_message", "verification_steps"}  # the changelog names what replaces each
-ADVICE = ("largest_waste.message", ".next_step")  # each release words these itself
+REMOVED_FIELDS = {"ettr", "copy_holder", "copy_message", "verification_steps", "keep_gb"}  # the changelog names what replaces each
+ADVICE = ("largest_waste.message", ".next_step", ".protection_cost")  # each release words these itself
 
 
 def lost(old: Any, new: Any, path: str = "") -> Iterator[str]:

@@ -104,7 +104,7 @@ def collect_status(
         awaits_launch=parts.files.awaits_launch,
         retries_files=parts.files.is_retrying,
         storage=context.storage.status,
-        doubtful_checkpoint=parts.files.doubtful_checkpoint,
+        script_checkpoint=parts.files.script_checkpoint,
         stacks_asked_at=ranks.evidence.asked_at,
         stacks=ranks.evidence.stacks,
         notes=notes,

@@ -264,8 +264,9 @@ class AgentStatus:
     storage: StorageStatus = StorageStatus()
     # An object store has not accepted the last files or logs of its ended ranks yet.
     retries_files: bool = False
-    # Fingerprint of the script's own, if the ranks start from one that may be half-written.
-    doubtful_checkpoint: str | None = None
+    # Fingerprint of the script's newest checkpoint, if the ranks start from it, and a next start
+    # could try an older one.
+    script_checkpoint: str | None = None
     # The script's files or its logs are on their way to or from an object store.
     copying: bool = False
     # The exception of a launcher or a store that is behind ``problem``.

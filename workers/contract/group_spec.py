@@ -63,7 +63,7 @@ class RestartPolicy:
     stop_on_nan: bool = False
     resume: ResumePolicy | None = None
     min_protection: str = "none"  # a ProtectionLevel
-    keep_gb: float = 10.0
+    enabled: bool = True
     verification: Literal["warn", "pause", "skip"] = "warn"
     divergence: Literal["auto", "warn"] = "auto"
 

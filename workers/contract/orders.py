@@ -70,7 +70,7 @@ class PrepareFiles(AgentOrder[tuple[str, ...] | None]):
 
     generation: int
     has_state: bool  # the ranks restore a state from KeepStep
-    rejected: str | None = None  # fingerprint of a checkpoint on which the script has failed
+    rejected: tuple[str, ...] = ()  # fingerprints of checkpoints on which the script has failed
     needs_arguments: bool = False  # even with ``has_state``, for a training without snapshots
 
     @property

@@ -76,7 +76,7 @@ from workers.policy.model.checkpoint_actions import CheckpointTask
 from workers.policy.model.group import REPEAT_S, CoordinatorState, Group
 from workers.policy.model.observation import AgentEvent, AgentObservation, GroupObservation
 from workers.policy.model.saved_group import SavedGroup
-from workers.policy.recovery.script_checkpoints import find_rejected
+from workers.policy.recovery.script_checkpoints import list_rejected
 from workers.policy.snapshots.restore_plan import plan_fetches
 from workers.system.clock import StallDetector, SteadyClock
 from workers.system.ray_settings import copy_parent_settings
@@ -340,11 +340,10 @@ class Coordinator:
         # The addresses of all active nodes. Only these may connect to the ranks.
         hosts = tuple(sorted({address for status in statuses for address in status.addresses}))
         # This finds the checkpoint that the script has written itself, if it needs one.
-        # ``rejected`` is one on which it has failed.
         prepare_files = PrepareFiles(
             action.generation,
             has_state=action.restore.source != Source.NONE,
-            rejected=find_rejected(self.group.history.failures),
+            rejected=list_rejected(self.group.history.failures),
             needs_arguments=self.group.protection.needs_resume_arguments,
         )
         first_node = spec.active_indexes[0]  # it has rank 0

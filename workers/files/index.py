@@ -19,13 +19,12 @@ from pydantic import Field, TypeAdapter
 from keepstep.common.validation.file_paths import is_plain_path
 from keepstep.state.tree import StateError
 from workers.files.json_entries import FLAT_OBJECT, STRING, split_entries
-from workers.files.script_files import BACKUP, KEPT, SCRIPT_TOPS
+from workers.files.script_files import SCRIPT_TOPS
 from workers.storage.folders import RemoteFolder, open_folder
 from workers.system.memory_budget import MemoryBudget
 
 FOLDER = "files"
 DATA = "data"
-TOPS = (*SCRIPT_TOPS, KEPT, BACKUP)
 INDEX_BYTES = 256 << 20
 # (attempt, generation): an attempt may repeat numbers that the server never learned of.
 FileGeneration = tuple[int, int]
@@ -133,13 +132,13 @@ def _read_index_files(files: RemoteFolder, limit_bytes: int) -> Iterator[tuple[s
 def find_newest_versions(indexes: Iterable[MirrorIndex]) -> dict[str, FileVersion]:
     """Return the newest version of each path.
 
-    Ignores paths outside of TOPS, because a job can write to its storage.
+    Ignores paths outside of SCRIPT_TOPS, because a job can write to its storage.
     """
     pairs = [
         (path, version)
         for index in indexes
         for path, version in index.versions.items()
-        if is_plain_path(path) and path.split("/")[0] in TOPS
+        if is_plain_path(path) and path.split("/")[0] in SCRIPT_TOPS
     ]
     # The newest version of a path comes last, and so replaces the others in the dict.
     return dict(sorted(pairs, key=lambda pair: pair[1].age_key))

@@ -34,7 +34,6 @@ from workers.files.index import (
     DATA,
     FOLDER,
     NEVER,
-    TOPS,
     FileGeneration,
     FileVersion,
     MirrorIndex,
@@ -42,7 +41,7 @@ from workers.files.index import (
     find_newest_versions,
     read_indexes,
 )
-from workers.files.script_files import BACKUP, SCRIPT_TOPS, format_file_names, is_transient
+from workers.files.script_files import SCRIPT_TOPS, format_file_names
 from workers.files.tree import (
     Changed,
     TickCallback,
@@ -113,8 +112,7 @@ class FileMirror:
             if state.generation < generation:
                 # First upload what an earlier agent left when it died.
                 self._push(state, state.generation, tick, _list_no_inodes, killed=True)
-                # Then download ``work/``, ``saved/`` and the backup of the script's own checkpoint.
-                self._pull(state, tick, (*SCRIPT_TOPS, BACKUP))
+                self._pull(state, tick, SCRIPT_TOPS)
                 state.generation = generation
                 self._save_state(state)
 
@@ -202,11 +200,7 @@ class FileMirror:
         # Killed ranks may have left the changed files half-written. Record those files on the node
         # first, because the upload may fail now, and succeed only in a later call.
         if killed:
-            state.doubtful = {
-                path: file_stamp(info)
-                for path, info in changed.items()
-                if path.startswith(SCRIPT_TOPS)
-            }
+            state.doubtful = {path: file_stamp(info) for path, info in changed.items()}
             self._save_state(state)
         new_versions = {}
         unfinished = [path for path, info in changed.items() if info.st_ino in open_inodes]
@@ -363,9 +357,9 @@ class FileMirror:
         """Return the files to mirror, and the folders that we cannot look into."""
         entries = {
             path: info
-            for top in TOPS
+            for top in SCRIPT_TOPS
             for path, info in walk_files(self._root, top)
-            if not is_transient(path)
+            if "/__pycache__/" not in path
         }
         # ``walk_files`` yields a folder only if it cannot list it.
         unlisted_folders = [path for path, info in entries.items() if stat.S_ISDIR(info.st_mode)]

@@ -20,9 +20,16 @@ from keepstep.common.validation.file_paths import is_plain_path
 from keepstep.state.tree import StateError
 from workers.contract.group_spec import GroupSpec
 from workers.files.json_entries import FLAT_OBJECT, split_entries
-from workers.files.script_files import ScriptFiles
-from workers.files.tree import MAX_DEPTH, TickCallback, is_below, locate_file
-from workers.storage.folders import ReadableFolder, open_folder
+from workers.files.script_files import resolve_name
+from workers.files.tree import (
+    MAX_DEPTH,
+    TickCallback,
+    is_below,
+    locate_file,
+    read_unchanged,
+    walk_files,
+)
+from workers.storage.folders import LocalFolder, ReadableFolder, open_folder
 from workers.storage.owner import FolderOwner, check_ownership
 
 FOLDER = "outputs"
@@ -85,7 +92,8 @@ def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: TickCallba
             # If the output is a single file, nothing follows its path, so we use its name.
             path_in_output = path[len(spec.outputs[name]) + 1 :] or os.path.basename(path)
             folder, base = locate_file(outputs_folder.child(name), path_in_output)
-            size, xxh3 = folder.write(base, ScriptFiles(home).read(real_name, info, tick))
+            chunks = read_unchanged(LocalFolder(home, home), real_name, info, tick)
+            size, xxh3 = folder.write(base, chunks)
             stored.append(OutputFile(path_in_output, size, xxh3))
         tick()
         check_ownership(spec.storage_url, owner)
@@ -95,10 +103,10 @@ def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: TickCallba
 
 def list_outputs(spec: GroupSpec, home: Path) -> dict[str, OutputListing]:
     """Return what this node has of each output. Raises BadOutputError, OSError."""
-    return {name: _list_output(ScriptFiles(home), name, top) for name, top in spec.outputs.items()}
+    return {name: _list_output(home, name, top) for name, top in spec.outputs.items()}
 
 
-def _list_output(files: ScriptFiles, name: str, top: str) -> OutputListing:
+def _list_output(home: Path, name: str, top: str) -> OutputListing:
     """List the files of the output ``name`` at the path ``top``, following its links.
 
     A problem behind a link only leaves that path out. Any other raises BadOutputError.
@@ -110,7 +118,7 @@ def _list_output(files: ScriptFiles, name: str, top: str) -> OutputListing:
     while pending:
         path, links = pending.pop()
         # Where the path leads in the job's folder; None if that is outside work/ and saved/.
-        target = files.resolve(files.home / "work" / path)
+        target = resolve_name(home, home / "work" / path)
         if links or target != f"work/{path}":
             output.has_links = True
         # Listing a folder that contains one of the links that led here would never end.
@@ -118,7 +126,7 @@ def _list_output(files: ScriptFiles, name: str, top: str) -> OutputListing:
         entries = {}
         # ``files_left`` is negative once a link has exceeded MAX_FILES. Then we list nothing more.
         if target is not None and not is_circular and files_left >= 0:
-            entries = dict(files.walk(target))
+            entries = dict(walk_files(LocalFolder(home, home), target))
         problem = _find_problem(path, entries, files_left)
         if problem and not links:
             raise BadOutputError(f"outputs.{name}: {problem}")

@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
-from workers.contract.messages import FailureClass, RankReport
+from workers.contract.messages import FailureClass, Outcome, RankReport
 from workers.policy.accounting import set_preparing, update_time_account
 from workers.policy.checkpoints.checkpointing import apply_task_results, decide_checkpointing
 from workers.policy.diagnosis.counted_steps import follow_reporting, remember_counted
@@ -81,6 +81,7 @@ from workers.policy.preemption import (
     has_started_small,
     save_and_vacate,
 )
+from workers.policy.recovery.budget import RESTARTS_FORBIDDEN
 from workers.policy.recovery.hang_check import check_hang
 from workers.policy.recovery.node_replacement import (
     begin_move,
@@ -121,6 +122,7 @@ from workers.policy.shutdown import (
     decide_ended,
     decide_ending,
     decide_saving,
+    end_after_failure,
     end_idle_group,
     finish_group,
     lose_group,
@@ -372,11 +374,14 @@ def _decide_warming(group: Group, observation: GroupObservation, now: float) -> 
     return GroupDecision(group, (), "Warming", now + REPEAT_S)
 
 
-def _start_generation(group: Group, observation: GroupObservation, now: float) -> Group:
+def _start_generation(group: Group, observation: GroupObservation, now: float) -> Transition:
     """Start the next generation with the current agents.
 
     It begins by locating the state to restore.
     """
+    if group.generation.number >= 0 and not group.spec.restart.enabled:  # as after a drain
+        text = f"the ranks had to stop; {RESTARTS_FORBIDDEN}"
+        return end_after_failure(group, now, Outcome.FAILED, Reason.BUDGET_SPENT, text)
     # Remember each agent's process. If another one answers later, the agent has restarted.
     incarnations = {
         agent.index: agent.status.incarnation for agent in observation.agents if agent.status
@@ -456,7 +461,7 @@ def _decide_training(group: Group, observation: GroupObservation, now: float) ->
     storage_result = blame_storage(group, observation, now, verdict)
     if storage_result is not None:
         return storage_result
-    verdict = blame_checkpoint(verdict, observation, ranks, group.history.failures)
+    verdict = blame_checkpoint(verdict, observation, ranks, group)
     return handle_rank_failure(group, now, verdict)
 
 

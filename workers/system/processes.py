@@ -179,9 +179,9 @@ def _open_environment(pid: int) -> BinaryIO:
         return path.open("rb", buffering=0)
 
 
-def inodes_being_written(pids: Sequence[int]) -> dict[int, Path]:
-    """Return the path of each plain file that these processes have open for writing, by inode."""
-    inodes = {}
+def inodes_being_written(pids: Sequence[int]) -> set[int]:
+    """Return the inodes of the plain files that these processes have open for writing."""
+    inodes = set()
     for pid in pids:
         with contextlib.suppress(OSError):
             for link in Path(f"/proc/{pid}/fd").iterdir():
@@ -191,7 +191,7 @@ def inodes_being_written(pids: Sequence[int]) -> dict[int, Path]:
                         continue
                     info = link.stat()
                     if stat.S_ISREG(info.st_mode):
-                        inodes[info.st_ino] = link.readlink()
+                        inodes.add(info.st_ino)
     return inodes
 
 

@@ -25,7 +25,7 @@ def files(
     """List a job's outputs and the files that it has saved.
 
     outputs/ has the stored outputs, work/ is the working directory, and saved/ is
-    KEEPSTEP_CHECKPOINT_DIR. kept/ has the files that restarts have replaced.
+    KEEPSTEP_CHECKPOINT_DIR.
     """
     items = connect(state_dir).files(job, path.rstrip("/"))
     if as_json:

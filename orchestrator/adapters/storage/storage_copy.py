@@ -13,9 +13,8 @@ import stat
 import subprocess
 from pathlib import Path
 
-from workers.files.index import TOPS
 from workers.files.mirror import FileMirror
-from workers.files.script_files import ScriptFiles
+from workers.files.script_files import SCRIPT_TOPS, mark_code, read_start_ns
 from workers.files.tree import locate_file, read_unchanged, walk_files
 from workers.storage.folders import LocalFolder, RemoteFolder, local_path, open_folder
 from workers.system.private_files import make_storage_folder
@@ -49,7 +48,9 @@ def _copy_to_folder(source: Path, target: Path, staging: Path) -> None:
     # KeepStep tells a job's code from the files that it wrote by their times. Record in the copy
     # how old the code is, so that this still works there.
     for job_id in LocalFolder(source / JOBS).folders():
-        ScriptFiles(source / JOBS / job_id).mark_code_in(ScriptFiles(staging / JOBS / job_id))
+        home = source / JOBS / job_id
+        copy = staging / JOBS / job_id
+        mark_code(LocalFolder(home, home), LocalFolder(copy, copy))
     _redirect_links(staging, source, target)
     # The data must be on disk before it gets its final names.
     _run("sync", "-f", str(staging))
@@ -122,15 +123,15 @@ def _copy_to_bucket(source: Path, url: str) -> None:
     for top in BY_CONTENT:
         _upload_tree(LocalFolder(source, source), top, open_folder(url))
     for job_id in LocalFolder(source / JOBS).folders():
-        files = ScriptFiles(source / JOBS / job_id)
+        home = source / JOBS / job_id
+        root = LocalFolder(home, home)
         job_url = f"{url}/{JOBS}/{job_id}"
         target = open_folder(job_url)
         target.remove_all()
-        for top in set(os.listdir(files.home)).difference(TOPS):
-            _upload_tree(files.root, top, target)
-        # TOPS are the folders with the script's own files, such as ``work/``. A bucket keeps those
-        # as versions with an index, which FileMirror writes.
-        FileMirror(files.home, job_url, _log.warning).export(files.read_start_ns())
+        for top in set(os.listdir(home)).difference(SCRIPT_TOPS):
+            _upload_tree(root, top, target)
+        # A bucket keeps the script's own files as versions with an index, which FileMirror writes.
+        FileMirror(home, job_url, _log.warning).export(read_start_ns(root))
 
 
 def _upload_tree(root: LocalFolder, top: str, target: LocalFolder | RemoteFolder) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from keepstep.common.formatting.failure_cost import format_steps
-from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.report import Source
 from orchestrator.core.model.entities import Job, is_training
 
@@ -66,17 +66,8 @@ def describe_cost(job: Job) -> str | None:
     report = job.protection.report
     if report is None:
         return None
-    places = "the working directory or KEEPSTEP_CHECKPOINT_DIR"
-    # KeepStep can also keep the files of other folders, but not for a job in a container.
-    if job.spec.runtime is None or job.spec.runtime.image is None:
-        places += ", or put their folder's absolute path in `env`"
-    return (
-        f"{_describe_lost_steps(job, report)}. "
-        f"To get back files that a restart overwrites, save them in {places}"
-    )
-
-
-def _describe_lost_steps(job: Job, report: ProtectionReport) -> str:
+    if not job.spec.restart.enabled:
+        return "A failure ends the job, because `restart.enabled` is false"
     if report.level is ProtectionLevel.SNAPSHOTS:
         return (
             "A failure repeats only the steps since the newest snapshot, "
@@ -86,7 +77,11 @@ def _describe_lost_steps(job: Job, report: ProtectionReport) -> str:
         return "A failure repeats the steps since the script's newest checkpoint"
     loss = _estimate_loss_from_start(job)
     so_far = f" and repeats {format_steps(loss.steps, loss.seconds)}" if loss else ""
-    return f"After a failure, the training starts over{so_far}, unless the script resumes by itself"
+    text = f"After a failure, the training starts over{so_far}, unless the script resumes by itself"
+    return (
+        f"{text}. A restart may overwrite the script's results. "
+        "To forbid restarts, set `restart.enabled: false`"
+    )
 
 
 def _estimate_loss_from_start(job: Job) -> WorkAtRisk | None:

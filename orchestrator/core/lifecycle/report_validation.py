@@ -53,7 +53,6 @@ EVENT_REASONS = NOTE_REASONS | {
     EventReason.RESTORING,
     EventReason.RETENTION_FAILED,
     EventReason.STATE_UNUSABLE,
-    EventReason.FILES_KEPT,
     EventReason.STARTED_OVER,
     Reason.NON_FINITE,
     Reason.STORAGE_UNAVAILABLE,

@@ -69,6 +69,7 @@ from orchestrator.core.model.states import AttemptState, DesiredJobState, JobSta
 from workers.contract.group_spec import grace_period
 from workers.contract.messages import GroupPhase, GroupReport, Outcome
 from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
+from workers.policy.recovery.budget import RESTARTS_FORBIDDEN
 
 END_MARGIN_S = 60.0  # after the grace period, before a group that does not end is removed
 NEVER_ANSWERED_S = 10.0  # time to end for a group that never answered, which has no ranks yet
@@ -827,6 +828,14 @@ def _set_next_state(decision: JobDecision) -> None:
             attempt.reason,
             attempt.message + unsaved_remark(job, attempt),
             ended_at=attempt.ended_at,
+        )
+    elif not job.spec.restart.enabled:
+        cause = attempt.message or "the ranks had to stop"
+        decision.set_job_state(
+            JobState.FAILED,
+            Reason.BUDGET_SPENT,
+            f"{cause}; {RESTARTS_FORBIDDEN}",
+            ended_at=attempt.ended_at or decision.now,
         )
     elif job.is_paused_by_verification:
         suspend_job(

@@ -1,4 +1,9 @@
 """Fields that the job spec had in 0.3, and what to do instead. PURE."""
 
 # By dotted name. A migration removes the same fields from stored specs.
-REMEDY_BY_REMOVED_FIELD: dict[str, str] = {}
+REMEDY_BY_REMOVED_FIELD: dict[str, str] = {
+    "restart.keep_gb": (
+        "KeepStep no longer copies a script's files. Save under new names, "
+        "or forbid restarts with restart.enabled: false"
+    ),
+}

@@ -303,7 +303,7 @@ class Resume(SpecSection):
         description=(
             "Added to `command` if such a checkpoint exists: "
             "at most 20 strings of up to 200 characters. "
-            "`{newest}` stands for the path of the newest whole one."
+            "`{newest}` stands for the path of the newest one."
         ),
     )
 
@@ -333,6 +333,13 @@ class Restart(SpecSection):
     by itself.
     """
 
+    enabled: bool = Field(
+        default=True,
+        description=(
+            "False: the script never starts twice. The job fails instead, also if it is "
+            "suspended, preempted or moved."
+        ),
+    )
     max_user_errors: Annotated[int, Field(ge=0, le=1000)] | Literal["auto"] = Field(
         default="auto",
         description=(
@@ -373,15 +380,6 @@ class Restart(SpecSection):
         default="none",
         description=(
             "The least protection with which the job may train: none, own_checkpoints or snapshots."
-        ),
-    )
-    keep_gb: float = Field(
-        default=10,
-        ge=0,
-        le=100000,
-        description=(
-            "GiB for copies of the files that restarts overwrite, 0 to 100000. "
-            "Also the largest checkpoint of `resume` of which KeepStep keeps a backup."
         ),
     )
     verification: Literal["warn", "pause", "skip"] = Field(

@@ -23,7 +23,11 @@ def test_a_job_without_protection_says_that_a_failure_costs_all_steps(server: Ru
     job = Client().get(trained(server, ranks=1, protection=UNSAVED).id)
     assert (job["protection"], job["rank_loss"]["steps"], job["rank_loss"]["source"]) == ("none", job["step"], "none")
     assert f"starts over and repeats {job['step']:,} steps" in job["protection_cost"]
-    assert "files that a restart overwrites, save them in the working directory" in job["protection_cost"]
+
+
+def test_a_job_without_protection_is_warned_of_restarts(server: Running) -> None:
+    job = Client().get(trained(server, ranks=1, protection=UNSAVED).id)
+    assert "A restart may overwrite the script's results. To forbid restarts, set `restart.enabled: false`" in job["protection_cost"]
 
 
 def test_it_stays_after_the_end(server: Running) -> None:

@@ -108,5 +108,5 @@ def test_a_deadlock_in_a_script_that_never_calls_keepstep(server: Server) -> Non
     (incident,) = job.items("incidents")
     assert (incident["cause"], incident["last_step"], incident["resumed_step"], incident["lost_steps"]) == ("hang", 17, 10, 7)
     assert incident["phases_ms"]["first_step"] >= 7 * 20
-    assert job.messages("Restoring", "") == job.messages("Restoring", "overwrites its files")
+    assert job.messages("Restoring", "") == []
     assert not {"FinishedWithoutProgress", "CheckpointFailed"} & set(job.reasons())

@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 SCRIPT = """import os, sys, time, torch
 epoch = 1 + (torch.load(sys.argv[2] + "/optimizer.bin") if sys.argv[1:] else 0)
 for number, names in (epoch, ["model.bin", "optimizer.bin"]), (epoch + 1, ["model.bin"]):
-    os.makedirs(f"out/epoch_{number}")
+    os.makedirs(f"out/epoch_{number}", exist_ok=True)
     for name in names:
         torch.save(number, f"out/epoch_{number}/{name}")
 print(f"finished epoch {epoch}, and half of the next save")
@@ -39,6 +39,6 @@ def test_a_kill_a_suspension_a_lost_node_and_a_retry_each_go_on(server: Server) 
     await_epoch(4)
     verb(server, job.id, "cancel")
     job.wait()
-    assert len(job.messages("StateUnusable", "only 1 of the 2 files")) == 3
+    assert len(job.messages("Restoring", "because the script failed on")) == 3
     job = Job(server, verb(server, job.id, "retry", 201)["id"])
     await_epoch(5)

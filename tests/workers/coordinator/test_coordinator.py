@@ -7,13 +7,14 @@ import os
 import signal
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from tests.workers.local_agents import led_spec
-from workers.contract.group_spec import GroupSpec
+from workers.contract.group_spec import GroupSpec, ResumePolicy
 from workers.contract.messages import GroupPhase, StaleServer
 from workers.contract.orders import PrepareFiles
 from workers.contract.secrets import Secrets
@@ -117,7 +118,8 @@ def test_a_successor_continues_a_launch_that_has_only_prepared_the_files(tmp_pat
 
 def test_no_order_leaves_before_its_state_is_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
-        async with coordinated(led_spec(tmp_path, 1), monkeypatch) as group:
+        given = led_spec(tmp_path, 1)
+        async with coordinated(replace(given, restart=replace(given.restart, resume=ResumePolicy("last"))), monkeypatch) as group:
             await trains(group)
             group.store.answers.clear()
             kill_the_rank(group)

@@ -4,16 +4,9 @@ outputs. With an object store, it also copies logs and the script's own files.
 Storage may hang, so all work runs in threads. We stop waiting for work that makes no progress, and
 report that.
 
-A script may save its own checkpoints, which ``restart.resume`` describes. The first node chooses
-the one to resume from, and *watches* the later saves. A restarted script may also overwrite its
-earlier files, so the *guard* copies those beforehand. ``RestartFiles`` holds the watch and the
-guard of one generation.
-
 Each background task has a generation and one of these kinds:
 
 - "prepare": gets the files ready before a launch.
-- "hold", then "guard": makes the guard's copies, then checks whether the script overwrites files.
-- "watch": follows the script's saves.
 - "logs", "files": upload while ranks run.
 - "stop", then "retry": copies the last files after the ranks have ended, and tries again.
 - "share", "store": upload a node's files after a success, and store the job's outputs.
@@ -27,13 +20,11 @@ import re
 import time
 from collections.abc import Callable, Coroutine
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from keepstep.reasons import EventReason
-from workers.agent.files.restart_files import RestartFiles
+from workers.agent.files.script_resume import ScriptResume
 from workers.agent.node_context import NodeContext
-from workers.agent.ranks.job_environment import JobEnvironment
 from workers.agent.ranks.processes import RankProcesses
 from workers.contract.agent_messages import OutputsResult
 from workers.contract.messages import FailureClass
@@ -44,18 +35,12 @@ from workers.files.script_files import SCRIPT_TOPS, format_file_names
 from workers.files.tree import Changed, TickCallback
 from workers.policy.membership.lost_nodes import FILES_LOST
 from workers.storage import folders
-from workers.storage.owner import NotMounted
 from workers.system.background import start_thread
 from workers.system.processes import inodes_being_written, list_group_processes
 
 # The pauses between uploads while ranks run.
 LOGS_S = 2.0
 FILES_S = 5.0
-# The pause between checks of the script's checkpoints, and of the files that it may overwrite.
-WATCH_S = 0.5
-WATCH_SHARE = 0.2  # these checks take at most this share of the time
-QUICK_S = 0.1  # the longest that a recovery from KeepStep's state waits for copies
-QUICK_OUTSIDE_S = 1.0  # in addition, if it has to search places outside the job's folder
 STALL_S = 20.0  # we give up work after this long without progress, if ranks wait for it
 PATIENT_STALL_S = 120.0  # the same when no rank waits
 # The pauses between attempts to store files. If outputs still fail, the ranks have to run again.
@@ -73,15 +58,13 @@ class JobFileManager:
     def __init__(
         self,
         context: NodeContext,
-        environment: JobEnvironment,
         ranks: RankProcesses,
         find_parent_url: Callable[[], str | None],
     ) -> None:
         self._find_parent_url = find_parent_url
         # This belongs to the newest generation that this node has prepared.
-        self._restart_files: RestartFiles | None = None
+        self._resume: ScriptResume | None = None
         self._context = context
-        self._environment = environment
         self._ranks = ranks
         self._loop = asyncio.get_running_loop()
         self._remote_logs = ranks.remote_logs
@@ -131,36 +114,20 @@ class JobFileManager:
         )
 
     @property
-    def doubtful_checkpoint(self) -> str | None:
-        """The fingerprint of the script's checkpoint that we resumed from, if it may be torn."""
-        restart = self._current_restart_files
-        return restart.watch.doubtful_fingerprint if restart and restart.watch else None
-
-    @property
-    def _current_restart_files(self) -> RestartFiles | None:
-        restart = self._restart_files
-        if restart and restart.order.generation == self._ranks.generation:
-            return restart
+    def script_checkpoint(self) -> str | None:
+        """See ``AgentStatus.script_checkpoint``."""
+        if self._resume and self._resume.order.generation == self._ranks.generation:
+            return self._resume.fingerprint
         return None
 
     def on_ranks_stopped(self, generation: int) -> None:
-        """Cancel the tasks of a generation that has ended, and start its "stop" task if needed.
-
-        That task uploads the last files and logs to an object store. After a success, it removes
-        our copies of the script's files. It also puts back a *suspect*: a checkpoint that we moved
-        aside because the script kept failing on it.
-        """
-        kinds_to_end = ("store", "share", "prepare", "hold", "guard", "watch")
+        """Cancel the tasks of an ended generation, and copy its last files to an object store."""
+        kinds_to_end = ("store", "share", "prepare")
         self._cancel_tasks(
             lambda kind, task_generation: kind in kinds_to_end and task_generation <= generation
         )
-        restart = self._current_restart_files
-        has_copies = restart and (restart.watch or restart.guard.has_copies)
-        must_upload = self._mirror is not None
-        must_remove_copies = has_copies and self._ranks.all_succeeded
-        must_return_suspect = restart and restart.has_suspect
-        if must_upload or must_remove_copies or must_return_suspect:
-            self._start_task_once("stop", generation, self._copy_last_files)
+        if self._mirror is not None:
+            self._start_task_once("stop", generation, partial(self._copy_last_files, self._mirror))
 
     async def prepare(self, order: PrepareFiles, wait_s: float) -> tuple[str, ...] | None:
         """Get the script's files ready, once for each generation.
@@ -168,11 +135,7 @@ class JobFileManager:
         Return the arguments of ``restart.resume``. Return None if the files are not ready within
         ``wait_s``, or if the work failed. The caller then calls again.
         """
-        # With a shared disk, work is needed only for ``restart.resume``, and to guard the files at
-        # a restart. The first node guards them for all nodes.
-        must_guard_files = self._is_first_node and order.generation > 0
-        has_work = self._context.spec.restart.resume or must_guard_files
-        if self._mirror is None and not has_work:
+        if self._mirror is None and self._context.spec.restart.resume is None:
             return ()
         task = self._start_task_once("prepare", order.generation, partial(self._prepare, order))
         await asyncio.wait([task], timeout=wait_s)
@@ -183,134 +146,32 @@ class JobFileManager:
             self._tasks.pop(("prepare", order.generation), None)
         return arguments
 
-    @property
-    def _is_first_node(self) -> bool:
-        return self._context.index == self._context.spec.active_indexes[0]
-
     async def _prepare(self, order: PrepareFiles) -> tuple[str, ...] | None:
         """Do the work of ``prepare``. Return None if the ranks must not start yet."""
         # Stop retrying the last generation's uploads: the new generation uploads what is left.
         self._cancel_tasks(lambda kind, _generation: kind == "retry")
         if self._mirror is not None and not await self._pull_files(self._mirror, order.generation):
             return None
-        restart = RestartFiles(self._context, self._environment, self._ranks, order, self._report)
-        if self._is_first_node and not await self._choose_checkpoint(restart):
-            return None
-        self._restart_files = restart
-        # A file outside the job's folder counts as the job's only if it is newer than the job. With
-        # an object store, the time when a node unpacked the code does not show when the job began,
-        # because the node may have joined later. So the first node records that time for all.
-        if self._mirror is not None and self._is_first_node:
-            await self._try_keeping_copies(restart.mark_start, STALL_S)
-        # On a shared disk, the first node guards the files of all nodes.
-        guards_files = self._is_first_node or self._mirror is not None
-        if order.generation > 0 and guards_files:
-            await self._wait_for_copies(restart)
-        # Only the first node has a watch. Other nodes that write to the same checkpoints help it.
-        if restart.watch or restart.shares_checkpoints:
-            self._start_watching_saves(restart)
-        return restart.arguments
-
-    def _start_watching_saves(self, restart: RestartFiles) -> None:
-        """Start the task that follows the script's saves, on the node that has the watch.
-
-        On the other nodes, the task tells that node which files our ranks are writing.
-        """
-        generation = restart.order.generation
-        check = restart.follow_saves if restart.watch else restart.publish_open_files
-        list_open_inodes = partial(self._list_open_inodes, generation)
-        check_forever = partial(self._check_forever, lambda tick: check(list_open_inodes, tick))
-        self._start_task_once("watch", generation, check_forever)
-
-    async def _wait_for_copies(self, restart: RestartFiles) -> None:
-        """Begin to copy the files that new ranks may overwrite, and wait until the ranks may start.
-
-        Ranks that restore a state from KeepStep wait only briefly, so that their recovery stays
-        fast. They wait a little longer if we also have to search places outside the job's folder.
-        All other ranks wait until the copies are done.
-        """
-        may_start = asyncio.Event()
-        copy_files = partial(self._copy_endangered_files, restart, may_start)
-        self._start_task_once("hold", restart.order.generation, copy_files)
-        timeout_s = QUICK_S if restart.order.has_state else None
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(may_start.wait(), timeout_s)
-        if restart.may_write_outside:
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(may_start.wait(), QUICK_OUTSIDE_S)
-
-    async def _choose_checkpoint(self, restart: RestartFiles) -> bool:
-        """Choose the script's checkpoint to resume from, and return whether the ranks may start.
-
-        After an error they must wait, because they would otherwise start over.
-        """
         spec = self._context.spec
-        if spec.restart.resume is None:
-            return True
-        # If the ranks will restore a snapshot, choose no checkpoint: the script must not load an
-        # older one over the restored state.
-        if not restart.order.uses_own_checkpoint:
-            await self._try_keeping_copies(
-                partial(restart.skip_checkpoint, spec.restart.resume), STALL_S
-            )
-            return True
+        # The first node chooses the checkpoint for all.
+        if spec.restart.resume is None or self._context.index != spec.active_indexes[0]:
+            return ()
+        resume = ScriptResume(self._context, spec.restart.resume, order, self._report)
         try:
-            await self._run_until_stalled(
-                partial(restart.choose_checkpoint, spec.restart.resume, self._find_parent_url),
-                PATIENT_STALL_S,
-            )
-            # Choosing may have replaced a half-written checkpoint with our backup of it. Upload
-            # that change, because the other nodes must resume from the same checkpoint.
-            if self._mirror is not None and len(spec.nodes) > 1:
-                await self._run_until_stalled(
-                    partial(self._mirror.push, (self._attempt, restart.order.generation)),
-                    PATIENT_STALL_S,
-                )
-        except Exception as error:
+            choose = partial(resume.choose, self._find_parent_url)
+            await self._run_until_stalled(choose, PATIENT_STALL_S)
+            # A retry may have copied checkpoints, which the other nodes need too.
+            if self._mirror is not None and len(spec.nodes) > 1 and order.uses_own_checkpoint:
+                push = partial(self._mirror.push, (self._attempt, order.generation))
+                await self._run_until_stalled(push, PATIENT_STALL_S)
+        except Exception as error:  # the ranks must wait, or they would start over
             self._report(
                 "the ranks wait, because KeepStep cannot prepare the checkpoint of "
                 f"restart.resume.when: {_summarize_error(error)}"
             )
-            return False
-        return True
-
-    async def _copy_endangered_files(self, restart: RestartFiles, may_start: asyncio.Event) -> None:
-        """Copy the files that new ranks may overwrite, then keep checking whether they do.
-
-        Sets ``may_start`` as soon as the ranks need not wait any longer.
-        """
-        generation = restart.order.generation
-        let_ranks_start = partial(self._loop.call_soon_threadsafe, may_start.set)
-        await self._try_keeping_copies(
-            partial(restart.copy_endangered_files, let_ranks_start), PATIENT_STALL_S
-        )
-        may_start.set()
-        if restart.guard.has_copies:
-            check_forever = partial(self._check_forever, restart.guard.keep_overwritten)
-            self._start_task_once("guard", generation, check_forever)
-
-    async def _check_forever(self, work: Callable[[TickCallback], object]) -> None:
-        """Repeat a check of the script's files. The longer it takes, the longer we pause."""
-        took_s = 0.0
-        while True:
-            await asyncio.sleep(max(WATCH_S, took_s / WATCH_SHARE))
-            started = time.monotonic()
-            await self._try_keeping_copies(work, stall_s=None)
-            took_s = time.monotonic() - started
-
-    async def _try_keeping_copies(
-        self, work: Callable[[TickCallback], object], stall_s: float | None
-    ) -> None:
-        """Run work that protects the script's files. If it fails, only warn the user."""
-        try:
-            await self._run_until_stalled(work, stall_s)
-        except NotMounted:  # so the script cannot overwrite anything either
-            pass
-        except Exception as error:
-            self._report(
-                "KeepStep cannot keep copies of the script's files, "
-                f"so they are lost if it overwrites them: {_summarize_error(error)}"
-            )
+            return None
+        self._resume = resume
+        return resume.arguments
 
     async def share(self, generation: int) -> OutputsResult:
         """Upload the files of ranks that have succeeded, for the node that stores the outputs."""
@@ -362,15 +223,7 @@ class JobFileManager:
         self._cancel_tasks(lambda _kind, _generation: True)
 
     async def settle(self, limit_s: float) -> None:
-        """After ``close``, remove the copies that were not needed, and upload the last logs.
-
-        Each of the two may take ``limit_s``.
-        """
-        if self._restart_files and self._restart_files.guard.has_copies:
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(
-                    self._try_keeping_copies(self._restart_files.guard.release, limit_s), limit_s
-                )
+        """After ``close``, upload the last logs, for at most ``limit_s``."""
         if self._remote_logs is not None:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(
@@ -459,18 +312,13 @@ class JobFileManager:
             return ran_last_generation
         return True
 
-    async def _copy_last_files(self) -> None:
-        """After the ranks have ended, finish guarding their files, and upload what is left."""
-        restart = self._current_restart_files
-        if restart:
-            await self._try_keeping_copies(restart.finish, STALL_S)
-        if self._mirror is None:
-            return
+    async def _copy_last_files(self, mirror: FileMirror) -> None:
+        """After the ranks have ended, upload what is left."""
         # Each upload records the generation that wrote the file. If we have no reports of ranks, an
         # earlier agent ran them. With None, the mirror then uses the generation that it remembers.
         written_by = (self._attempt, self._ranks.generation) if self._ranks.reports() else None
         # ``killed`` marks the files as possibly half-written.
-        push = partial(self._mirror.push, written_by, killed=not self._ranks.all_succeeded)
+        push = partial(mirror.push, written_by, killed=not self._ranks.all_succeeded)
         successes = await asyncio.gather(
             self._try_upload("files", push, STALL_S),
             self._try_upload("logs", self._upload_last_logs, STALL_S),
@@ -505,8 +353,8 @@ class JobFileManager:
         list_open_inodes = partial(self._list_open_inodes, generation)
         self._mirror.push((self._attempt, generation), tick, list_open_inodes)
 
-    def _list_open_inodes(self, generation: int) -> dict[int, Path] | None:
-        """Return the files that the job's processes have open for writing, by inode.
+    def _list_open_inodes(self, generation: int) -> set[int] | None:
+        """Return the inodes of the files that the job's processes have open for writing.
 
         A killed rank closes its files too, although they are not finished. So return None unless
         each training rank of ``generation`` still runs, or has succeeded.

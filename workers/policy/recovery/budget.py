@@ -51,6 +51,7 @@ FINAL_REASONS = {
     FailureCause.LOW_PROTECTION: Reason.PROTECTION_TOO_LOW,
     FailureCause.INTERNAL_ERROR: Reason.INTERNAL_ERROR,
 }
+RESTARTS_FORBIDDEN = "restart.enabled is false, so the script does not start again"
 
 
 class RestartRefusal(NamedTuple):
@@ -153,6 +154,11 @@ def charge_failure(
         repeat_count = _count_quick_failures(failures, verdict)
     delay_s = max(pause_s, backoff_s(repeat_count))
     charged = group.with_history(failures=failures, not_before=now + delay_s)
+    if not restart.enabled:
+        reason = Reason.BUDGET_SPENT
+        if verdict.kind == FailureClass.USER:
+            reason = USER_REASONS.get(verdict.cause, Reason.USER_ERROR)
+        return charged, RestartRefusal(reason, RESTARTS_FORBIDDEN)
     # With "auto", no number applies: the script gets another try as long as it makes progress.
     if verdict.kind == FailureClass.USER and restart.max_user_errors == "auto":
         return charged, _judge_user_error(group, verdict)

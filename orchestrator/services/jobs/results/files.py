@@ -1,5 +1,4 @@
-"""The files of a job that users can list and download: ``outputs/``, ``work/``, ``saved/`` and
-``kept/``.
+"""The files of a job that users can list and download: ``outputs/``, ``work/`` and ``saved/``.
 
 A job can write to its folder. So we offer only plain files with plain paths, and follow no links.
 
@@ -23,7 +22,7 @@ from keepstep.state.tree import StateError
 from orchestrator.errors import NotFoundError, RefusedError
 from orchestrator.ports import ArchiveStream
 from workers.files import index, outputs
-from workers.files.script_files import BACKUP, KEPT, SCRIPT_TOPS
+from workers.files.script_files import SCRIPT_TOPS
 from workers.files.tree import MAX_DEPTH, is_below, locate_file, walk_files
 from workers.storage.folders import LocalFolder, Untrusted, open_folder
 from workers.system.memory_budget import ListTooLarge, MemoryBudget, estimate_size
@@ -103,11 +102,10 @@ class JobFileReader:
                 for file in outputs.stream_manifest(self._root.child(outputs.FOLDER), name):
                     path = f"{folder}/{file.path}"
                     yield JobFileEntry(path, file.bytes, file.xxh3, stored_at=path)
-        script_folders = (*SCRIPT_TOPS, KEPT)
-        if top and not any(is_below(top, folder) for folder in script_folders):
+        if top and not any(is_below(top, folder) for folder in SCRIPT_TOPS):
             return
         if isinstance(self._root, LocalFolder):
-            for start in [top] if top else script_folders:
+            for start in [top] if top else SCRIPT_TOPS:
                 # A download always has a ``top``, and must not skip a folder that we cannot enter.
                 yield from self._walk_local_files(self._root, start, must_be_complete=bool(top))
         else:
@@ -133,9 +131,7 @@ class JobFileReader:
             index.files_folder(self._url), top, INDEXES_BYTES, self._new_budget()
         )
         for path, version in index.find_newest_versions(indexes).items():
-            # A version without data is a deletion or a link. BACKUP is KeepStep's own copy of the
-            # script's checkpoint.
-            if version.data is not None and not is_below(path, BACKUP):
+            if version.data is not None:  # otherwise it is a deletion or a link
                 stored_at = f"{index.FOLDER}/{index.DATA}/{version.data}"
                 yield JobFileEntry(path, version.bytes, version.xxh3, stored_at)
 

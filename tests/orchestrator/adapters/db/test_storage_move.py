@@ -21,7 +21,7 @@ from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.orchestrator.adapters.db.values import new_job, submitted
 from workers.files.mirror import FileMirror
 from workers.files.script_checkpoints import ScriptCheckpoints
-from workers.files.script_files import UNPACKED, ScriptFiles
+from workers.files.script_files import UNPACKED
 from workers.storage.folders import open_folder, read_small_file
 
 HOME = "jobs/job-aaaaaaaaaaaa"
@@ -96,7 +96,7 @@ def test_copied_code_does_not_count_as_written_by_the_job(used: SqlStore, tmp_pa
         time.sleep(0.02)  # the clock of files is coarse
     os.utime(tmp_path / "storage" / HOME / "work/inherited.pt", (5, 5))
     adopt_storage(load_server_settings(tmp_path, storage=str(tmp_path / "shared")), used, print)
-    found = ScriptCheckpoints(ScriptFiles(tmp_path / "shared" / HOME), "*.pt", print).list_all(lambda: None)
+    found = ScriptCheckpoints(tmp_path / "shared" / HOME, "*.pt", reaches_outside=False).list_newest_first(lambda: None)
     assert [(one.path, one.written_ns > 0) for one in found] == [
         ("best.pt", True),
         ("inherited.pt", True),

@@ -133,6 +133,8 @@ AFTER = [
     ("succeeded before it was suspended", running(**SUSPEND), {"outcome": Outcome.SUCCEEDED}, S.SUCCEEDED, "Completed"),
     ("failed before it was suspended", running(**SUSPEND), {"outcome": Outcome.FAILED, "reason": "UserError"}, S.FAILED, "UserError"),
     ("lost", running(), LOST, S.PENDING, "GroupLost"),
+    ("lost, restarts forbidden", running(spec=spec(restart={"enabled": False})), LOST, S.FAILED, "BudgetSpent"),
+    ("suspended, restarts forbidden", running(spec=spec(restart={"enabled": False}), **SUSPEND), STOPPED, S.FAILED, "BudgetSpent"),
     ("lost, budget spent", running(spec=TWO, failures=INFRA), LOST, S.PENDING, "GroupLost"),
     ("lost, budget just not spent", running(spec=TWO, failures=INFRA[:2]), LOST, S.PENDING, "GroupLost"),
     ("lost, failures outside the window", running(spec=TWO, failures=OLD), LOST, S.PENDING, "GroupLost"),
