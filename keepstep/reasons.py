@@ -172,9 +172,7 @@ class EventReason(StrEnum):
     RESTORING = "Restoring"
     """which state training continues from"""
     STARTED_OVER = "StartedOver"
-    """a restart began the training again, or may have. The message says which, and how many steps
-    that cost
-    """
+    """a restart began the training again, or may have. The message says which"""
     STATE_UNUSABLE = "StateUnusable"
     """a snapshot, its copy on another node or a checkpoint is damaged or cannot be read"""
     COMPONENT_RESTARTED = "ComponentRestarted"

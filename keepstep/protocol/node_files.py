@@ -95,9 +95,6 @@ class NodeFiles:
         """A second status page, for a script that reports no steps itself."""
         return self.shm / f"counted-{rank}"
 
-    def first_update(self, rank: int) -> Path:
-        return self.shm / f"first-update-{rank}.json"
-
     def protection(self, rank: int) -> Path:
         """Exists while the rank trains with less than snapshots, and knows why."""
         return self.shm / f"protection-{rank}.json"

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated
 
 from keepstep.compat import StrEnum
-from keepstep.protocol.sanitizing import ValueLimits
 
 
 class ProtectionLevel(StrEnum):
@@ -41,17 +39,6 @@ class ProtectionReport:
             f"restart.min_protection is {demanded}, but the job's protection is {self.level}. "
             f"{self.text}. Or lower that setting"
         )
-
-
-@dataclass(frozen=True)
-class FirstUpdate:
-    """The state before the first counted update of a start.
-
-    Two starts that share a fingerprint began with the same weights.
-    """
-
-    fingerprints: Annotated[tuple[Annotated[str, ValueLimits(16)], ...], ValueLimits(2)]
-    has_optimizer_state: bool
 
 
 ADD_RESUME = (

@@ -252,10 +252,6 @@ class StatusPage:
         self._put_word(_AT_RESTORED, step)
         self._put_time(_AT_RESTORED_AT, unix_time())
 
-    def forget_restored(self) -> None:
-        """Record that counted steps do not follow the optimizer's own count."""
-        self._put_time(_AT_RESTORED_AT, 0.0)
-
     def allow_resize(self, elastic: bool) -> None:
         self._put_word(_AT_ELASTIC, elastic)
 

@@ -58,8 +58,8 @@ class Incident(_Blame):
     lost_steps: int | None
     """Finished steps that were repeated or never saved. With `warnings`, more may be lost."""
     at_least: bool
-    """No agent saw the ranks end. `lost_steps` and `recovery_seconds` then rest on the metric
-    history and the last reports, and may be too low.
+    """`lost_steps` and `recovery_seconds` may be too low: no agent saw the ranks end, or they ran a
+    later training without snapshots.
     """
     verification: Literal["exact", "close", "differs", "unverified"] | None
     """How a sample of the state after a repeated step compares with the step's first run. `close`:

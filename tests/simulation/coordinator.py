@@ -17,7 +17,6 @@ from workers.contract.messages import Grant, GroupReport, SaveProgress
 from workers.coordinator.agents import TAKE_OVER_S
 from workers.coordinator.decision_loop import CoordinatorCore, begin_term
 from workers.policy.checkpoints.checkpointing import committing_generation
-from workers.policy.diagnosis.incidents import needs_last_step
 from workers.policy.membership.lost_nodes import RANKS_END_S
 from workers.policy.membership.parity_groups import covered_members
 from workers.policy.model import actions as orders
@@ -133,7 +132,6 @@ class SimCoordinator:
     def _observe(self, now: float, results: tuple[tasks.TaskResult, ...] = ()) -> GroupObservation:
         group, state = self._group, self._core.group
         members = tuple(self._poll(group.everyone[place.index], now) for place in state.members) if group.placed else ()
-        generation = state.spec.attempt, state.generation.number
         return GroupObservation(
             members[: len(state.spec.nodes)],
             self._catalog,
@@ -143,7 +141,6 @@ class SimCoordinator:
             task_results=results,
             released=frozenset(index for index, agent in group.everyone.items() if agent.released),
             outputs=OutputsResult(state.generation.number),
-            last_step=self._storage.logs.last_step(state.spec.job_id, generation) if needs_last_step(state) else None,
             shutdowns={node: NodeShutdown(since, deadline, node == "head") for node, (since, deadline) in group.shutdowns.items()},
         )
 

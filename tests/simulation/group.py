@@ -125,7 +125,7 @@ class SimGroup:
         self._follow_nan(before, after)
         for rank in ranks:
             rank.reach(after, now)
-        self.storage.logs.add(self.spec, self.agents[0].generation, after, now)
+        self.storage.logs.add(self.spec, self.agents[0].generation, after)
         for agent in self.agents:
             agent.compare(self.repeats_as)
         reached = max(before, *(agent.restore.step for agent in self.agents if agent.restore))

@@ -9,7 +9,6 @@ from itertools import pairwise
 from keepstep.protocol.report import Source
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import LastStep
 
 
 @dataclass
@@ -19,11 +18,11 @@ class Start:
     nodes: list[str]
     source: Source
     step: int  # of the state that survived; a step that is repeated only to verify the resume is not lost
-    last: LastStep | None = None
+    last: int = 0  # its newest step
 
     @property
     def reached(self) -> int:
-        return max(self.step, self.last.step if self.last else 0)
+        return max(self.step, self.last)
 
 
 class StepLogs:
@@ -34,15 +33,11 @@ class StepLogs:
         start = Start([place.node_id for place in spec.nodes], restore.source, restore.step)
         self._starts[spec.job_id].setdefault((spec.attempt, generation), start)
 
-    def add(self, spec: GroupSpec, generation: int, step: int, now: float) -> None:
-        self._starts[spec.job_id][spec.attempt, generation].last = LastStep(spec.attempt, generation, step, now, 0.5)
+    def add(self, spec: GroupSpec, generation: int, step: int) -> None:
+        self._starts[spec.job_id][spec.attempt, generation].last = step
 
     def starts(self, job_id: str) -> list[Start]:
         return list(self._starts[job_id].values())
-
-    def last_step(self, job_id: str, before: tuple[int, int]) -> LastStep | None:
-        earlier = [start.last for key, start in self._starts[job_id].items() if key < before and start.last]
-        return earlier[-1] if earlier else None
 
     def best_step(self, job_id: str) -> int:
         return max((start.reached for start in self.starts(job_id)), default=0)

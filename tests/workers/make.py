@@ -24,7 +24,6 @@ from workers.contract.agent_messages import (
 )
 from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Success, Timeouts
 from workers.contract.messages import CheckpointRecord, FailureClass, Incident, NodePlace, RankReport, RankState
-from workers.contract.protection import ProtectionState, StartHistory, StartKind
 from workers.policy.model.actions import LaunchGeneration, StopRanks, TerminateRanks
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
 from workers.policy.model.group import CoordinatorState, Group, GroupDecision, new_group
@@ -83,7 +82,6 @@ def group(stage: CoordinatorState, since: float = NOW - 10, **changes: Any) -> G
         "incarnations": {0: "i0", 1: "i1"},
         "reports_steps": True,
         "best_step": 40,
-        "protection": ProtectionState(starts=StartHistory(GENERATION, StartKind.RESUMED)),
         **changes,
     }
     given = fields.pop("given", None) or spec()

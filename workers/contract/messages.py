@@ -11,14 +11,14 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Annotated
 
-from keepstep.protocol.protection import FirstUpdate, ProtectionReport
+from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
 from keepstep.protocol.roles import is_serving_role
 from keepstep.protocol.sanitizing import MetricValue, ValueLimits
 from keepstep.protocol.verification import Verification
 from keepstep.reasons import Reason
 from workers.contract.names import short_id
-from workers.contract.protection import CountedUpdates, ProtectionState
+from workers.contract.protection import ProtectionState
 from workers.contract.timesheet import Timesheet
 
 SCHEMA = 5
@@ -266,11 +266,10 @@ class RankReport:
     # Only for the first rank of a node: numbers or UUIDs of the job's GPUs there.
     node_gpus: tuple[Identifier, ...] = ()
     protection: ProtectionReport | None = None  # if the rank knows that it has less than snapshots
-    first_update: FirstUpdate | None = None  # only for rank 0, with ``updates``
     # Its script has no KeepStep calls, so it cannot announce the work that follows.
     has_left_trainer: bool = False
     is_unasked: bool = False  # a trainer's callback has joined the job, and not the script
-    updates: CountedUpdates | None = None  # only for rank 0, while it reports no steps
+    has_updates: bool = False  # an optimizer has stepped since the last reported step or restore
     finite_step: int | None = None  # the newest at which a sample of its weights was valid
     nan_step: int | None = None  # the first of the newest series in which it was NaN
 
@@ -363,7 +362,7 @@ class Incident:
     number: int = 0
     verification: Verification | None = None  # None until the resume has a verdict
     verification_detail: str = ""
-    # No agent saw the ranks end, so they may have made more steps, or stood for longer.
+    # The ranks may have made more steps, or stood for longer, as when no agent saw them end.
     at_least: bool = False
 
     @property
@@ -380,26 +379,14 @@ class Incident:
 
 
 @dataclass(frozen=True)
-class LastStep:
-    """The end of the metric history before a restart. ``seconds``: of one step."""
-
-    attempt: int
-    generation: int
-    step: int
-    at: float
-    seconds: float
-
-
-@dataclass(frozen=True)
 class FirstRestore:
-    """Where an attempt took over from the earlier ones, and how far these had come.
+    """Where an attempt took over from the earlier ones.
 
-    Other fields are those of a ``RestoreOrder``.
+    Its fields are those of a ``RestoreOrder``.
     """
 
     step: int
     source: Source
-    last: LastStep | None = None
 
 
 @dataclass(frozen=True)

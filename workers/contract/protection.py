@@ -6,72 +6,12 @@ It passes from each attempt to the server, and from there to the next attempt.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import StrEnum
 from typing import Annotated
 
-from keepstep.protocol.protection import FirstUpdate, ProtectionReport
+from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.sanitizing import ValueLimits
 
 KEPT_ROLLBACKS = 20
-
-
-class StartKind(StrEnum):
-    """From where a generation began to train."""
-
-    FIRST = "first"  # no earlier one had trained
-    RESUMED = "resumed"
-    STARTED_OVER = "started_over"
-    UNVERIFIED = "unverified"
-
-
-@dataclass(frozen=True)
-class StartHistory:
-    """How a job's newest generation began to train, and what earlier starts have shown."""
-
-    generation: int = -1  # the newest one with ranks
-    kind: StartKind | None = None  # of that generation; None until it trains
-    # What the job had reached before it; 0: unknown; None: KeepStep saw no step.
-    step_before: int | None = None
-    first_update: FirstUpdate | None = None  # of the job's first start, if its steps were counted
-    first_step: int = 0  # the optimizer's own count before that update
-    highest_lost_step: int = 0  # of all starts that were lost
-    # The newest generation that went on with another optimizer or state.
-    switched_in: int | None = None
-
-    @property
-    def counts_from_zero(self) -> bool:
-        """Whether this start began at step 0, so that its count of updates is the job's step."""
-        is_from_scratch = self.kind in (StartKind.FIRST, StartKind.STARTED_OVER)
-        first_start_counted_from_zero = self.first_update is not None and not self.first_step
-        return is_from_scratch and first_start_counted_from_zero
-
-
-@dataclass(frozen=True)
-class CountedUpdates:
-    """The updates of a rank's optimizer.
-
-    The fields mean the same as in a ``RankReport`` that is ``counted``.
-    """
-
-    step: int
-    loaded_step: int | None
-    first_step_at: float
-    step_at: float
-
-
-@dataclass(frozen=True)
-class LaterStage:
-    """A training without snapshots that follows one with them.
-
-    It counts its own steps, because those of the job stand for saved state.
-    """
-
-    after_step: int  # the job's
-    first_generation: int
-    previous_generation: int | None = None  # the one that ran it before that of ``starts``
-    starts: StartHistory = StartHistory()
-    step: int | None = None  # the newest; 0: unknown; None: KeepStep saw no step
-    resumed_step: int | None = None  # of the newest start; None: unknown
 
 
 @dataclass(frozen=True)
@@ -95,12 +35,10 @@ class Rollback:
 
 @dataclass(frozen=True)
 class ProtectionState:
-    """What is known about a job's protection, starts and rollbacks."""
+    """What is known about a job's protection and rollbacks."""
 
     report: ProtectionReport | None = None  # None until it is known
     has_stepped_down: bool = False  # its newest training runs as it would without KeepStep
-    starts: StartHistory = StartHistory()
-    later_stage: LaterStage | None = None  # until the job reports a new step
     is_unasked: bool = False  # in any generation; see ``RankReport``
     # Some training of the job, or of the one that it retries, had no snapshots.
     needs_resume_arguments: bool = False

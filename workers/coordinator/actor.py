@@ -264,7 +264,6 @@ class Coordinator:
             storage_hangs=self.checkpoints.storage_hangs,
             inactive_agents=members[active_count:],
             outputs=self._outputs,
-            last_step=self.listing.last_step,
             released=frozenset(self.agents.released),
             shutdowns=self._shutdowns.shutdowns,
         )

@@ -27,11 +27,9 @@ from workers.checkpoint.catalog import (
 )
 from workers.contract.agent_messages import CatalogEntry, CheckpointProblem, RestoreRejection
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import LastStep, Origin, RunEnded
+from workers.contract.messages import Origin, RunEnded
 from workers.contract.protection import ProtectionState, Rollback
-from workers.metrics.history import SegmentStore
 from workers.policy.accounting import build_timesheet
-from workers.policy.diagnosis.incidents import needs_last_step
 from workers.policy.model.group import CoordinatorState, Group
 from workers.storage.folders import local_path
 from workers.storage.outcome import FINAL_OUTCOMES, read_outcome, write_outcome
@@ -63,39 +61,18 @@ class CatalogReader:
     run_ended: RunEnded | None = None
     # The newest write of each mark, by its rollback.
     _mark_writes: dict[Rollback, Future[None]] = field(default_factory=dict)
-    # The read of ``last_step``, by generation. Only the newest is kept.
-    _last_step_reads: dict[int, Future[LastStep | None]] = field(default_factory=dict)
-
-    @property
-    def last_step(self) -> LastStep | None:
-        """The last step in the stored metrics of earlier generations, once it has been read.
-
-        No recovery waits for it. Without it, the incident's figures are still lower bounds.
-        """
-        read = self._last_step_reads.get(self.group().generation.number)
-        if read is None or not read.done() or read.exception():
-            return None
-        return read.result()
 
     def follow_decision(self) -> None:
         """Do the background work in storage that the group's new state calls for.
 
-        Call this after each decision. Once a recovery is over, it drops the listing. It also reads
-        ``last_step`` if needed, and writes the marks for rollbacks.
+        Call this after each decision. Once a recovery is over, it drops the listing. It also writes
+        the marks for rollbacks.
         """
         group = self.group()
         generation = group.generation.number
         if group.stage not in STAGES_THAT_USE_LISTING:
             self.entries = None
             self.problem = None
-        # The previous ranks may have trained further than we saw. Their stored metrics show how
-        # far.
-        if needs_last_step(group) and generation not in self._last_step_reads:
-            current_generation_id = (self.spec.attempt, generation)
-            read = start_thread(
-                lambda: SegmentStore(self.spec.storage_url, current_generation_id).last_step()
-            )
-            self._last_step_reads = {generation: read}
         for rollback in group.protection.rollbacks:
             self._start_writing_mark(rollback)
 

@@ -58,10 +58,4 @@ def shift_to_local_clock(status: AgentStatus, offset: float) -> AgentStatus:
 
 def _shift_times(rank: RankReport, offset: float) -> RankReport:
     times = {name: getattr(rank, name) for name in _TIME_FIELDS}
-    rank = replace(rank, **{name: at + offset for name, at in times.items() if at is not None})
-    if rank.updates is None:
-        return rank
-    first_step_at = rank.updates.first_step_at + offset
-    step_at = rank.updates.step_at + offset
-    updates = replace(rank.updates, first_step_at=first_step_at, step_at=step_at)
-    return replace(rank, updates=updates)
+    return replace(rank, **{name: at + offset for name, at in times.items() if at is not None})

@@ -22,7 +22,6 @@ from workers.contract.messages import (
 )
 from workers.policy.accounting import build_timesheet
 from workers.policy.checkpoints.schedule import sum_save_progress
-from workers.policy.diagnosis.counted_steps import find_resumed_step, job_step
 from workers.policy.membership.active_nodes import build_node_report
 from workers.policy.model.group import Group, GroupDecision, new_group
 from workers.policy.model.group_phase import describe_phase
@@ -57,10 +56,6 @@ def _with_progress_of(saved: Group, group: Group) -> Group:
 
     These change too often to save each change, so a comparison must ignore them.
     """
-    later = group.protection.later_stage
-    saved_later = saved.protection.later_stage
-    if later and saved_later:
-        group = group.with_protection(later_stage=replace(later, step=saved_later.step))
     # Keep ``reports_steps``, so that a change of this flag is still noticed and saved.
     progress = replace(saved.progress, reports_steps=group.progress.reports_steps)
     return replace(group, time_account=saved.time_account, progress=progress)
@@ -227,7 +222,7 @@ class CoordinatorCore:
             message=message,
             waits_for_storage=group.storage_wait is not None,
             ranks=reported_ranks,
-            step=_find_slowest_step(group, ranks),
+            step=_find_slowest_step(ranks),
             best_step=group.progress.best_step,
             counted_step=group.progress.counted_step,
             longest_pause=group.progress.longest_pause,
@@ -240,7 +235,7 @@ class CoordinatorCore:
             checks=group.inventory.checks,
             saving=sum_save_progress(observation.agents),
             started_at=group.started_at,
-            resumed_step=_find_resumed_step(group, ranks),
+            resumed_step=_find_resumed_step(group),
             restored_from=group.restore.source if group.restore else Source.NONE,
             outcome=group.result.outcome if phase == GroupPhase.ENDED else None,
             checkpoint_step=group.checkpoint_step,
@@ -281,20 +276,14 @@ def _merge_metrics(agents: Sequence[AgentObservation]) -> dict[str, float]:
     return metrics
 
 
-def _find_slowest_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
+def _find_slowest_step(ranks: Sequence[RankReport]) -> int | None:
     """Return the step that all ranks have reached; None if a rank has no step yet."""
-    steps = [job_step(rank, group.protection.starts.counts_from_zero) for rank in ranks]
-    if not all(steps):
-        return None
-    return min((step for step in steps if step), default=None)
+    return min((rank.step or 0 for rank in ranks), default=0) or None
 
 
-def _find_resumed_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
-    """Return the step from which this generation has continued, or None if that is unknown.
-
-    If the script reports no steps and KeepStep has restored nothing, its optimizer's count decides.
-    """
+def _find_resumed_step(group: Group) -> int | None:
+    """Return the step from which this generation has continued, or None if that is unknown."""
     restore = group.restore
     if restore is not None and (group.progress.reports_steps or restore.source != Source.NONE):
         return restore.step
-    return find_resumed_step(group, ranks)
+    return None

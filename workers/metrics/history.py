@@ -29,7 +29,6 @@ import numpy as np
 
 from keepstep.protocol.status_page import MAX_STEP
 from keepstep.rank.reporting.metric_buffer import MAX_NAMES
-from workers.contract.messages import LastStep
 from workers.metrics.segment import (
     MAX_POINTS,
     DamagedSegmentError,
@@ -39,8 +38,6 @@ from workers.metrics.segment import (
     summarize_metrics,
 )
 from workers.metrics.series import (
-    STEP,
-    TIME,
     SeriesArray,
     SeriesDownsampler,
     choose_level,
@@ -133,24 +130,6 @@ class SegmentStore:
             lambda: self._read_summaries(_plan_spans(self._list_segments(), 0, MAX_STEP))
         )
         return sorted({name for summary in summaries for name in summary.series})[:MAX_NAMES]
-
-    def last_step(self) -> LastStep | None:
-        """Return the newest step of the newest generation, with the median duration of a step."""
-        files = self._list_segments()
-        if not files:
-            return None
-        metrics = _read_segment(self._folder.url, files[-1], summary=False).series
-        if not metrics:
-            return None
-        # Use the metric that reaches the furthest step.
-        points = max(metrics.values(), key=lambda series: series[-1, STEP])
-        # Neighboring points may be several steps apart. ``clip`` avoids a division by zero.
-        durations_s = np.diff(points[:, TIME]) / np.diff(points[:, STEP]).clip(1)
-        step_s = float(np.median(durations_s)) if len(durations_s) else 0.0
-        key = _parse_name(files[-1])
-        return LastStep(
-            key.attempt, key.generation, int(points[-1, STEP]), float(points[-1, TIME]), step_s
-        )
 
     def overview(
         self, names: Collection[str], first: int, last: int, points: int

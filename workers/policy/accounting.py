@@ -18,9 +18,7 @@ from dataclasses import replace
 
 from keepstep.protocol.report import RankPhase, StepTimes
 from workers.contract.messages import Outcome, RankReport
-from workers.contract.protection import LaterStage
 from workers.contract.timesheet import Bucket, Timesheet
-from workers.policy.diagnosis.counted_steps import find_resumed_step
 from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.group_state import TimeAccount
 
@@ -63,9 +61,8 @@ def update_time_account(group: Group, now: float) -> Group:
             account = _book_start(group, account, now)
         if first_rank.generation == account.generation:  # its start is settled, maybe just now
             account = _book_training(group, account, now)
-        # In a later stage, we see only the calls of optimizer.step(), and only rank 0 counts them.
-        if first_rank.rank == 0 and group.later_stage:
-            account = _book_later_stage(group, account, group.later_stage, now)
+        if group.stage is CoordinatorState.TRAINING and group.runs_later_stage:
+            account = _book_later_stage(group, account, now)
     if group.stage is CoordinatorState.ENDED:
         account = replace(_settle_pending(group, account, now), closed=True)
     if account is group.time_account:
@@ -262,10 +259,8 @@ def _book_steps(group: Group, account: TimeAccount, now: float) -> TimeAccount:
         for bucket, share in _split_step_time(group.ranks, account.times).items()
     }
     # A step number that comes up again proves a repetition only if the numbering goes on across
-    # restarts. It does after run.restore, or if we count the optimizer's steps for the script and
-    # know from which one it has resumed.
-    has_restored = any(rank.restored is not None for rank in group.ranks)
-    if has_restored or _continues_counted_steps(group, account):
+    # restarts, as it does after run.restore.
+    if any(rank.restored is not None for rank in group.ranks):
         shares[Bucket.REPEATED_STEPS] = repeated_share
     else:
         # Without run.restore, steps count from 1 again even if the script has loaded its own
@@ -277,55 +272,14 @@ def _book_steps(group: Group, account: TimeAccount, now: float) -> TimeAccount:
     return _advance_to_step(replace(account, times=account.times | times), step)
 
 
-def _book_later_stage(
-    group: Group, account: TimeAccount, later: LaterStage, now: float
-) -> TimeAccount:
-    """Settle the time of a training without snapshots that follows one with them.
-
-    All that we may see of it are "updates": the calls of optimizer.step() on rank 0. They are not
-    the job's steps, so their time is unmeasured, unless they provably repeat updates from before a
-    restart.
-    """
-    rank = group.ranks[0]
-    updates = group.ranks[0].updates
-    # ``later.step`` is None if we have never seen an update of this training. Its time can then be
-    # settled at once, because no report will explain it.
-    runs_without_updates = (
-        later.step is None and rank.has_stepped_down and group.stage is CoordinatorState.TRAINING
-    )
-    if not (updates or runs_without_updates):
-        return account
+def _book_later_stage(group: Group, account: TimeAccount, now: float) -> TimeAccount:
+    """Settle the time of a later stage at once, because no report will explain it."""
+    generation = group.generation.number
     # The generation has begun with this training, so the time of its restart is not settled yet.
-    if account.generation < rank.generation:
-        began_at = updates.first_step_at if updates else now
-        gap_bucket = _classify_gap(group, account, rank.generation)
-        account = _settle(account, began_at, now, {gap_bucket: 1.0})
-        account = replace(account, generation=rank.generation, step=later.after_step, times={})
-    if updates is None:
-        return _settle(account, now, now, {Bucket.UNMEASURED: 1.0})
-    # Find the last settled update. After a restart, that is the first one of this generation,
-    # because the first update counts toward the restart.
-    settled_generation, settled_step = account.later_step
-    if settled_generation != rank.generation:
-        settled_step = (later.resumed_step or 0) + 1
-    # Updates count as repeated only if we know from which one the stage has resumed.
-    step_before_restart = 0
-    if later.resumed_step is not None:
-        step_before_restart = max(later.starts.step_before or 0, later.starts.highest_lost_step)
-    repeated_steps = max(0, min(updates.step, step_before_restart) - settled_step)
-    repeated_share = repeated_steps / max(1, updates.step - settled_step)
-    shares = {Bucket.REPEATED_STEPS: repeated_share, Bucket.UNMEASURED: 1 - repeated_share}
-    account = _settle(account, updates.step_at, now, shares)
-    return replace(account, later_step=(rank.generation, updates.step))
-
-
-def _continues_counted_steps(group: Group, account: TimeAccount) -> bool:
-    """Return whether a script's optimizer updates have the same numbers as before its restart.
-
-    This is for scripts that report no steps. Only then can we tell repeated updates from new ones.
-    """
-    highest_count = max(group.progress.counted_step or 0, group.protection.starts.highest_lost_step)
-    return find_resumed_step(group, group.ranks) is not None and highest_count >= account.best_step
+    if account.generation < generation:
+        account = _settle(account, now, now, {_classify_gap(group, account, generation): 1.0})
+        account = replace(account, generation=generation, step=account.best_step, times={})
+    return _settle(account, now, now, {Bucket.UNMEASURED: 1.0})
 
 
 def _advance_to_step(account: TimeAccount, step: int) -> TimeAccount:
@@ -402,7 +356,7 @@ def _guess_pending_bucket(group: Group, account: TimeAccount) -> Bucket:
         return gap_bucket
     if group.stage is not CoordinatorState.TRAINING:
         return Bucket.ENDING if group.stage in LAST_STAGES else Bucket.MOVING
-    if group.later_stage:  # a training without snapshots, whose steps are not the job's
+    if group.runs_later_stage:
         return Bucket.UNMEASURED
     for rank in ranks:
         # The script has announced what it does, such as an evaluation.
@@ -412,6 +366,6 @@ def _guess_pending_bucket(group: Group, account: TimeAccount) -> Bucket:
         return Bucket.PRODUCTIVE
     # The step is below the best one. That proves a repetition only if the steps keep their numbers
     # across a restart, instead of counting from 1 again.
-    if group.progress.reports_steps or _continues_counted_steps(group, account):
+    if group.progress.reports_steps:
         return Bucket.REPEATED_STEPS
     return Bucket.UNMEASURED

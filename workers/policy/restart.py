@@ -22,17 +22,19 @@ from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, Outcome, RankReport
 from workers.policy.accounting import set_preparing, update_time_account
 from workers.policy.checkpoints.checkpointing import apply_task_results, decide_checkpointing
-from workers.policy.diagnosis.counted_steps import follow_reporting, remember_counted
 from workers.policy.diagnosis.incidents import (
     correct_by_survivors,
     mark_training,
-    remember_last_step,
 )
-from workers.policy.diagnosis.lost_progress import remember_later_stage, remember_start
-from workers.policy.diagnosis.protection import judge_protection, remember_protection
+from workers.policy.diagnosis.protection import (
+    judge_protection,
+    remember_protection,
+    warn_if_started_over,
+)
 from workers.policy.diagnosis.rank_progress import (
     can_unstage,
     find_training_start,
+    follow_reporting,
     mark_ended_if_raised,
     report_nonfinite,
 )
@@ -265,8 +267,6 @@ def _record_observation(group: Group, observation: GroupObservation, now: float)
         # ``again``: an earlier coordinator may have recorded this note already.
         if not (note.again and _is_recorded(group, note)):
             group = group.with_event(now, note.reason, note.text, note.rank)
-    # The last step in the stored metrics corrects the figures of the open incident.
-    group = remember_last_step(group, observation.last_step)
     group = set_preparing(group, _describe_preparation(group, observation), now)
     # With roles, some ranks only serve the others, like parameter servers. Their last reports stay
     # if no new ones have come.
@@ -293,21 +293,17 @@ def _record_training_ranks(group: Group, observation: GroupObservation, now: flo
         group = updated
         ranks = list_rank_reports(group, observation)
     group = finish_rollback(replace(group, ranks=ranks))
-    # Judge whether this start has resumed or started over. That needs the progress from before
-    # these reports, so it comes before ``best_step`` is updated.
-    group = remember_start(group, now)
+    reached_step = group.progress.reached_step
     group = report_nonfinite(group, ranks, now)
     reported_steps = [rank.step for rank in ranks if rank.step and not rank.counted]
     best_step = max([*reported_steps, group.progress.best_step or 0]) or None
     pauses_s = [rank.longest_pause for rank in ranks if rank.longest_pause is not None]
     longest_pause_s = max([group.progress.longest_pause, *pauses_s])
-    group = remember_counted(group, ranks)
+    if len(ranks) == group.spec.world_size and all(rank.counted for rank in ranks):
+        group = group.with_progress(counted_step=max(rank.step or 0 for rank in ranks))
     group = group.with_progress(best_step=best_step, longest_pause=longest_pause_s)
-    # Track a training without snapshots that follows one with them. This needs the new
-    # ``best_step``.
-    group = remember_later_stage(group, now)
     # The job's protection says how much of its work a restart would keep.
-    return remember_protection(group, now)
+    return warn_if_started_over(remember_protection(group, now), reached_step, now)
 
 
 def _describe_preparation(group: Group, observation: GroupObservation) -> str:
@@ -407,9 +403,8 @@ def _decide_launching(group: Group, observation: GroupObservation, now: float) -
     if now - group.stage_since > LAUNCH_S + copying_s:
         return handle_failure(group, now, launch_timeout_verdict(now))
     # The ranks report when they finish ``first_new_step``, which no earlier generation has reached.
-    # That ends the recovery. ``counted_step`` stands in for a script that reports no steps.
-    best_step = group.progress.best_step or group.progress.counted_step or 0
-    first_new_step = max(best_step, group.restore.step) + 1
+    # That ends the recovery.
+    first_new_step = max(group.progress.best_step or 0, group.restore.step) + 1
     launch = LaunchGeneration(generation, group.restore, first_new_step)
     return GroupDecision(group, (launch,), "Launching", now + REPEAT_S)
 

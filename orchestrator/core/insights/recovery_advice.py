@@ -44,20 +44,4 @@ def advise_on_recovery(incident: Incident) -> str:
             else "before KeepStep could restore its state"
         )
         advice.append(f"The script's own loading took {slow_phases['load']}, {until}. {LOAD_LESS}.")
-    if resumes_itself and incident.lost_steps and "first_step" in slow_phases:
-        advice.append(
-            f"Repeating lost steps took {slow_phases['first_step']}. "
-            "Let the script save more often, or call run.restore and run.step."
-        )
-    # The job has recovered, but KeepStep has neither of the two figures.
-    if (
-        incident.recovered_at is not None
-        and incident.recovery_seconds is None
-        and incident.lost_steps is None
-    ):
-        advice.append(
-            "KeepStep could not see where the script resumed and when it caught up, "
-            "so lost steps and recovery time are unknown. "
-            "To get them, call run.restore and run.step."
-        )
     return " ".join(advice)

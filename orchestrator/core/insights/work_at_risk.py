@@ -91,6 +91,5 @@ def _estimate_loss_from_start(job: Job) -> WorkAtRisk | None:
     is_of_earlier_stage = job.protection.has_stepped_down and job.best_step is not None
     if not is_training(job) or not job.step or is_of_earlier_stage:
         return None
-    steps = max(0, job.step - job.protection.starts.first_step)
     speed = job.pace.steps_per_second
-    return WorkAtRisk(steps, steps / speed if speed else None, Source.NONE)
+    return WorkAtRisk(job.step, job.step / speed if speed else None, Source.NONE)

@@ -206,8 +206,7 @@ def _build_incident(decision: JobDecision, reason: Reason, message: str, at: flo
         kind=FailureClass.INFRASTRUCTURE,
         evidence=message,
         action=FollowUp.RELAUNCH,
-        # For a script that reports no steps, KeepStep counts the optimizer's updates.
-        last_step=decision.job.pace.counted_step or _find_last_step(decision),
+        last_step=_find_last_step(decision),
         # No agent saw the ranks end, so they may have got further.
         at_least=True,
     )

@@ -6,9 +6,8 @@ best step.
 
 A generation is one start of all ranks. An incident is one failure and its recovery, and stays in
 ``job.open_incidents`` until the job trains again. ``report.first_restore`` is the state with which
-this attempt took over from earlier ones. A ``counted_step`` is set if the script reports no steps,
-so that KeepStep counts its optimizer's updates instead. Each new coordinator of an attempt has a
-higher term, and numbers its reports and events from term * ``TERM_NUMBERS``.
+this attempt took over from earlier ones. Each new coordinator of an attempt has a higher term, and
+numbers its reports and events from term * ``TERM_NUMBERS``.
 """
 
 from __future__ import annotations
@@ -37,11 +36,8 @@ from workers.contract.messages import (
 )
 from workers.policy.diagnosis.incidents import (
     close_incident,
-    correct_outage,
     resume_outage,
-    with_later_loss,
     with_lost_steps,
-    with_script_resume,
 )
 from workers.policy.model.group import KEPT_INCIDENTS
 from workers.policy.recovery.budget import trim_failures
@@ -152,14 +148,13 @@ def _record_progress(decision: JobDecision, report: GroupReport) -> None:
 def _current_step(job: Job, report: GroupReport) -> int | None:
     """Return the step to show for a job: the last finished one, or else the one it resumed from.
 
-    If the report has neither, the job keeps its old step. But if KeepStep counts the script's
-    steps, and that count is at 0, return None, so that the old step is no longer shown.
+    If the report has neither, the job keeps its old step.
     """
     if report.step is not None:
         return report.step
     if report.resumed_step is not None:
         return report.resumed_step
-    return None if report.counted_step == 0 else job.step
+    return job.step
 
 
 def _follow_rollback(decision: JobDecision, report: GroupReport) -> None:
@@ -339,31 +334,11 @@ def _count_lost_steps(decision: JobDecision, report: GroupReport) -> None:
     earlier = tuple(
         incident for incident in decision.job.open_incidents if incident.attempt < report.attempt
     )
-    # If KeepStep counts the script's steps itself, the lost steps are worked out later, when the
-    # incidents close.
-    if restore is None or not earlier or report.counted_step is not None:
+    if restore is None or not earlier:
         return
-    updated = earlier
-    # ``restore.last`` is the last step in the job's stored metrics. It proves that the script
-    # reports steps, even if none has reached the server. So an incident without a last step gets
-    # the lower bound 0, from which its lost steps can be counted.
-    if restore.last:
-        updated = tuple(_with_last_step(incident) for incident in earlier)
-    # Both calls return only the incidents that they change. The first sets the lost steps. The
-    # second adds those that the metrics show, but that no agent had reported.
-    resumed = resume_outage(updated, restore.step, restore.source)
-    updated = merge_open_incidents(updated, tuple(resumed))
-    corrected = correct_outage(updated, restore.last, decision.job.created_at)
-    updated = merge_open_incidents(updated, tuple(corrected))
+    updated = tuple(resume_outage(earlier, restore.step, restore.source))
     decision.record(incidents=tuple(incident for incident in updated if incident not in earlier))
     decision.update_job(open_incidents=merge_open_incidents(decision.job.open_incidents, updated))
-
-
-def _with_last_step(incident: Incident) -> Incident:
-    """Give an incident without a last step the lower bound 0, so that lost steps can be counted."""
-    if incident.last_step is not None:
-        return incident
-    return replace(incident, last_step=0, at_least=True)
 
 
 def _recount_loss_while_leaving(decision: JobDecision, report: GroupReport) -> None:
@@ -391,10 +366,7 @@ def _close_earlier_incidents(
     ]
     if not earlier:
         return
-    closed = (
-        _close_earlier_incident(incident, decision.job, report, recovered_at)
-        for incident in earlier
-    )
+    closed = (_close_earlier_incident(incident, report, recovered_at) for incident in earlier)
     record_incidents(decision, report, closed)
     still_open = tuple(
         incident for incident in decision.job.open_incidents if incident.attempt >= report.attempt
@@ -403,26 +375,9 @@ def _close_earlier_incidents(
 
 
 def _close_earlier_incident(
-    incident: Incident, job: Job, report: GroupReport, recovered_at: float
+    incident: Incident, report: GroupReport, recovered_at: float
 ) -> Incident:
     """Close an incident of an earlier attempt, with the lost steps that this report shows."""
-    if report.counted_step is not None:  # the script reports no steps, so KeepStep counts them
-        return _with_counted_steps(close_incident(incident, recovered_at), report)
     if incident.resumed_step is None:  # no report has had a first restore
         incident = with_lost_steps(incident, report.resumed_step, report.restored_from)
-    # The script may have gone on to a later training without snapshots, whose lost steps add to it.
-    return with_later_loss(close_incident(incident, recovered_at), job.protection.later_stage)
-
-
-def _with_counted_steps(incident: Incident, report: GroupReport) -> Incident:
-    """Add the resumed and lost steps to an incident of a script that reports no steps itself.
-
-    The reported ``resumed_step`` is trusted only once the script has made a new step, or has
-    started over. That the attempt has started is not enough: it also counts as started if a drain
-    or the script's end comes first.
-    """
-    has_new_step = (report.counted_step or 0) > (incident.last_step or 0)
-    has_started_over = report.resumed_step == 0
-    return with_script_resume(
-        incident, report.resumed_step if has_new_step or has_started_over else None
-    )
+    return close_incident(incident, recovered_at)

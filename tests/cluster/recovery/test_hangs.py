@@ -106,7 +106,6 @@ def test_a_deadlock_in_a_script_that_never_calls_keepstep(server: Server) -> Non
     ended = job.wait()
     assert (ended["state"], ended["step"], ended["best_step"]) == ("SUCCEEDED", 30, None)
     (incident,) = job.items("incidents")
-    assert (incident["cause"], incident["last_step"], incident["resumed_step"], incident["lost_steps"]) == ("hang", 17, 10, 7)
-    assert incident["phases_ms"]["first_step"] >= 7 * 20
+    assert (incident["cause"], incident["lost_steps"]) == ("hang", None)
     assert job.messages("Restoring", "") == []
     assert not {"FinishedWithoutProgress", "CheckpointFailed"} & set(job.reasons())

@@ -1,4 +1,4 @@
-"""A script that cannot resume says so beforehand, and its lost steps count as lost."""
+"""A script that cannot resume says so beforehand, and warns after each restart."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def test_after_a_kill_and_after_a_suspension(server: Server) -> None:
     server.post(f"/jobs/{job.id}/resume", {}).raise_for_status()
     ended = job.wait(180)
     assert (ended["state"], ended["protection"]) == ("SUCCEEDED", "none")
-    assert [warning["message"].partition(".")[0] for warning in ended["warnings"]] == [
-        "Generation 1 started over, so the job lost 20 steps",
-        "Generation 2 started over, so the job lost 30 steps",
+    assert [warning["message"].partition(",")[0] for warning in ended["warnings"]] == [
+        "Generation 1 started over",
+        "Generation 2 started over",
     ]
-    assert [incident["lost_steps"] for incident in job.items("incidents")] == [20]
+    assert [incident["lost_steps"] for incident in job.items("incidents")] == [None]
     ledger = server.get(f"/jobs/{job.id}/ledger")
-    assert (ledger["steps"], ledger["buckets"]["repeated_steps"] > 0, ledger["buckets"]["unmeasured"]) == (40, True, 0)
+    assert (ledger["steps"], ledger["buckets"]["repeated_steps"], ledger["buckets"]["unmeasured"] > 0) == (40, 0, True)

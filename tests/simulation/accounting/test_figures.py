@@ -26,13 +26,6 @@ def wipe(group: SimGroup) -> None:
         agent.loses_memory()
 
 
-def assert_figures(run: Run, count: int, stopped_at: float) -> None:
-    until(run, lambda: len(incidents(run)) == count and all(each.recovered_at for each in incidents(run)))
-    first = incidents(run)[0]
-    assert sum(each.lost_steps for each in incidents(run)) == lost_steps(run) > 0
-    assert first.recovery_seconds == pytest.approx(first.recovered_at - stopped_at, abs=1)
-
-
 def test_steps_that_the_server_never_saw_make_the_loss_a_lower_bound(run: Run) -> None:
     group = training(run, nodes=2)
     run.cluster.storage.full.add(run.jobs[0])
@@ -51,8 +44,10 @@ def test_coordinator_and_agents_are_away_together(run: Run) -> None:
     group.coordinator.dies(stopped_at, 100)
     for agent in group.agents:
         agent.dies(stopped_at, 100)
-    assert_figures(run, 1, stopped_at)
-    assert incidents(run)[0].at_least
+    until(run, lambda: incidents(run) and incidents(run)[0].recovered_at)
+    (incident,) = incidents(run)
+    assert incident.at_least
+    assert incident.lost_steps <= lost_steps(run)
 
 
 def test_a_rank_fails_while_steps_are_repeated(run: Run) -> None:
@@ -61,7 +56,10 @@ def test_a_rank_fails_while_steps_are_repeated(run: Run) -> None:
     group.rank_fails("kill", stopped_at)
     until(run, lambda: len(starts(run)) == 2 and starts(run)[1].last)
     group.rank_fails("kill", run.clock.at)
-    assert_figures(run, 2, stopped_at)
+    until(run, lambda: len(incidents(run)) == 2 and all(each.recovered_at for each in incidents(run)))
+    first = incidents(run)[0]
+    assert sum(each.lost_steps for each in incidents(run)) == lost_steps(run) > 0
+    assert first.recovery_seconds == pytest.approx(first.recovered_at - stopped_at, abs=1)
     assert [each.at_least for each in incidents(run)] == [False, False]
 
 

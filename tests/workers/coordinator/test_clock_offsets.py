@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from tests.workers.make import NOW, rank, status
-from workers.contract.protection import CountedUpdates
 from workers.coordinator.clock_offsets import ClockOffset, shift_to_local_clock
 
 
 def test_all_times_of_a_node_whose_clock_is_ahead_move_back() -> None:
     theirs = NOW + 300
-    updates = CountedUpdates(7, None, first_step_at=theirs - 8, step_at=theirs - 2)
-    sent = status(0, rank(0, restored_at=theirs - 9, updates=updates), at=theirs)
+    sent = status(0, rank(0, restored_at=theirs - 9), at=theirs)
     offset = ClockOffset()
     offset.add_sample(sent, NOW)
 
     (report,) = shift_to_local_clock(sent, offset.seconds).ranks
 
     assert (report.restored_at, report.ended_at) == (NOW - 9, None)
-    assert report.updates == CountedUpdates(7, None, first_step_at=NOW - 8, step_at=NOW - 2)

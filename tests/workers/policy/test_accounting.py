@@ -132,8 +132,8 @@ def test_a_script_that_loads_its_own_checkpoint_is_not_said_to_repeat_steps() ->
     assert story.end(20) == START | {"unmeasured": 10}
 
 
-@pytest.mark.parametrize(("loaded", "expected"), [(10, {"repeated_steps": 4, "productive": 5}), (0, {"unmeasured": 9})])
-def test_counted_steps_are_repeated_only_if_the_optimizer_says_so(loaded: int, expected: dict[str, float]) -> None:
+@pytest.mark.parametrize(("loaded", "expected"), [(10, {"unmeasured": 4, "productive": 5}), (0, {"unmeasured": 9})])
+def test_counted_steps_that_may_be_repeated_are_unmeasured(loaded: int, expected: dict[str, float]) -> None:
     story = Story(reports_steps=False, follows_failure=True, first_generation=3, prior_counted_step=15)
     story.launch(7, restored=None)
     story.step(10, loaded + 1, counted=True, loaded_step=loaded, first_step_at=10)

@@ -135,7 +135,7 @@ class RankProcesses:
         context = self._context
         files = context.shm_files
         # Remove what the rank's previous process has reported, or it would count for the new one.
-        for path_for_rank in (files.error, files.status_page, files.protection, files.first_update):
+        for path_for_rank in (files.error, files.status_page, files.protection):
             path_for_rank(number).unlink(missing_ok=True)
         report = replace(
             self._make_first_report(number, order.generation), recent_times=recent_times

@@ -13,7 +13,6 @@ from typing import Any
 from keepstep.protocol.report import ENOUGH_STEPS, RankPhase, StepTimes
 from keepstep.protocol.status_page import StatusView
 from workers.contract.messages import RankReport, RankState
-from workers.contract.protection import CountedUpdates
 
 WINDOW_S = 180.0  # recent times cover once to twice this much, or more if steps are slow
 _ZERO = StepTimes(0, 0.0)
@@ -96,37 +95,26 @@ def apply_status_page(report: RankReport, status_page: StatusView, await_step: i
     )
 
 
-def apply_counted_steps(report: RankReport, counted: StatusView, await_step: int) -> RankReport:
-    """Return the report of a script that reports no steps, with those that KeepStep counted.
-
-    ``await_step``: the first step that the job had not finished before its last restart. The
-    report's ``new_step_at`` is when the rank first reached it. If the script loaded no step, its
-    count starts over, so its first step already counts as new.
-    """
-    # The step that the script has loaded from its own checkpoint, if any.
-    loaded_step = counted.restored if counted.restored_at else None
-    new_step_at = report.new_step_at
-    if not new_step_at:
-        new_step_times = (at for step, at in counted.steps if step >= await_step)
-        new_step_at = min(new_step_times, default=None) if loaded_step else counted.first_step_at
+def apply_counted_steps(report: RankReport, counted: StatusView) -> RankReport:
+    """Return the report of a script that reports no steps, with those that KeepStep counted."""
     return replace(
         report,
         state=RankState.RUNNING if report.state == RankState.LAUNCHED else report.state,
         phase=RankPhase.STEP,
         phase_at=counted.first_step_at,
         counted=True,
-        loaded_step=loaded_step,
+        loaded_step=counted.restored if counted.restored_at else None,
         step=counted.step,
         step_at=counted.step_at,
         times=counted.times,
         step_seconds=statistics.median(counted.gaps) if counted.gaps else None,
         first_step_at=counted.first_step_at,
-        new_step_at=new_step_at,
+        new_step_at=counted.first_step_at,
     )
 
 
-def find_updates(status_page: StatusView, counted: StatusView | None) -> CountedUpdates | None:
-    """Return the optimizer updates that KeepStep has counted on the page ``counted``.
+def find_update_count(status_page: StatusView, counted: StatusView | None) -> int | None:
+    """Return the count of optimizer updates on the page ``counted``.
 
     Return None if there are none, or if the script has reported a step or a restore since.
     """
@@ -134,10 +122,7 @@ def find_updates(status_page: StatusView, counted: StatusView | None) -> Counted
         return None
     if counted.step_at < max(status_page.step_at or 0.0, status_page.restored_at or 0.0):
         return None
-    loaded_step = counted.restored if counted.restored_at else None
-    return CountedUpdates(
-        counted.step, loaded_step, counted.first_step_at or counted.step_at, counted.step_at
-    )
+    return counted.step
 
 
 def urgent_fields(report: RankReport) -> tuple[object, ...]:
@@ -153,6 +138,5 @@ def urgent_fields(report: RankReport) -> tuple[object, ...]:
         report.nonfinite,
         report.nan_since,
         report.protection,
-        # The count of optimizer updates keeps growing, so only its presence is urgent.
-        report.updates is None,
+        report.has_updates,
     )

@@ -14,10 +14,9 @@ import time
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
 
 from keepstep.protocol.node_files import NodeFiles, read_rank_file, read_rank_json
-from keepstep.protocol.protection import FirstUpdate, ProtectionReport
+from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from keepstep.protocol.status_page import KILLED, StatusPage, StatusView, TrainingProcess
 from keepstep.protocol.verification import read_verdict
@@ -28,11 +27,10 @@ from workers.agent.ranks.rank_reports import (
     StepTimeWindow,
     apply_counted_steps,
     apply_status_page,
-    find_updates,
+    find_update_count,
 )
 from workers.contract.agent_messages import LaunchOrder, MergedVerdict
 from workers.contract.messages import RankReport, RankState
-from workers.contract.protection import CountedUpdates
 from workers.evidence.liveness import LivenessTracker
 from workers.logs.fatal_lines import FatalLineBuffer
 from workers.system.disks import describe_full_disks
@@ -128,9 +126,8 @@ class WatchedRank:
         """Do a full reading: update the report and the signs of life from the rank's pages.
 
         The report's steps come from ``status_page``. If the script has never reported any, the
-        optimizer updates on ``counted_page`` serve as its steps. Those updates are also reported
-        separately, as ``updates``, because a script that has reported steps may go on with another
-        training that reports none.
+        optimizer updates on ``counted_page`` serve as its steps. They are always signs of life,
+        because a script that has reported steps may go on with another training that reports none.
         """
         report = self.report
         # Read the outline first, so that a change during this reading leads to another reading.
@@ -144,7 +141,7 @@ class WatchedRank:
             self.training_exit_code = status_page.training.exit_code
         self._read_verdict()
         counted = None if status_page.reports_steps else self._read_counted_steps()
-        updates = find_updates(status_page, counted)
+        updates = find_update_count(status_page, counted)
         # Once the script has reported a step or a restore, counted updates are not the job's steps.
         if status_page.step or status_page.restored_at:
             counted = None
@@ -154,7 +151,7 @@ class WatchedRank:
             self.window = StepTimeWindow()
         new_report = apply_status_page(report, status_page, self.order.await_step)
         if counted:
-            new_report = apply_counted_steps(new_report, counted, self.order.await_step)
+            new_report = apply_counted_steps(new_report, counted)
         # Progress within a restore is a sign of life, because a large resize takes minutes.
         restore_progress = status_page.progress if status_page.phase is RankPhase.RESTORE else None
         # Remember these values, so that ``update_if_urgent`` can note a new step without a full
@@ -173,12 +170,11 @@ class WatchedRank:
         self._stepping_page = page_with_steps if new_report.new_step_at else None
         self._last_outline = outline
         self._read_at = time.monotonic()
-        self.liveness.note_report(
-            (updates.step if updates else new_report.step, self._state_besides_step)
-        )
+        self.liveness.note_report((updates or new_report.step, self._state_besides_step))
         self.liveness.note_batches(status_page.progress, status_page.thread)
         self.window = self.window.moved_to(new_report.times)
-        self._complete_report(new_report, updates, had_failed=report.failed_at is not None)
+        new_report = replace(new_report, has_updates=bool(updates))
+        self._complete_report(new_report, had_failed=report.failed_at is not None)
 
     def _read_view(self) -> StatusView | None:
         """Open and read the status page. Return None if this generation has no valid one."""
@@ -205,29 +201,21 @@ class WatchedRank:
             return None
         return view
 
-    def _complete_report(
-        self, report: RankReport, updates: CountedUpdates | None, had_failed: bool
-    ) -> None:
+    def _complete_report(self, report: RankReport, had_failed: bool) -> None:
         """Store ``report``, together with what the rank's files and its process show.
 
-        ``updates``: the optimizer updates that KeepStep counts while the script reports no steps.
         ``had_failed``: an earlier reading has already seen the rank's failure.
         """
         files = NodeFiles(self.shm)
-        protection = _read_optional(self._protection_file, ProtectionReport)
-        first_update = None
-        if updates:
-            # This file shows with which weights the counted updates began.
-            first_update = _read_optional(files.first_update(report.rank), FirstUpdate)
+        protection = None
+        with contextlib.suppress(OSError, ValueError):
+            protection = read_rank_json(self._protection_file, ProtectionReport)
         # Look for full disks only once, right after the failure.
         failed_now = report.failed_at is not None and not had_failed
         running_pid = report.pid if report.ended_at is None else None
         self.report = replace(
             report,
             protection=protection,
-            first_update=first_update,
-            # The coordinator takes the count of rank 0 for the whole job.
-            updates=updates if report.rank == 0 else None,
             recent_times=self.window.recent,
             error=read_error(files.error(report.rank)) if report.failed_at else report.error,
             disk_full=describe_full_disks(self.folders) if failed_now else report.disk_full,
@@ -319,10 +307,3 @@ class WatchedRank:
         # reports no steps may be one of a group, whose launch tool kills it after another's error.
         is_explained = code < 0 or code in _SHELL_SIGNAL_CODES or report.failed_at or report.drill
         return self.training_exit_code == KILLED and report.reports_steps and not is_explained
-
-
-def _read_optional(file: Path, kind: type) -> Any:
-    try:
-        return read_rank_json(file, kind)
-    except (OSError, ValueError):
-        return None

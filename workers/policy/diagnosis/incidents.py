@@ -4,9 +4,8 @@ The server does the same for lost attempts. An outage is a series of incidents w
 between them. Invariant: each lost step counts in one incident, even if an outage has several.
 
 A generation is one start of all ranks. ``group.recovery`` has the incident that the group is
-recovering from. ``progress.counted_step`` is set if the script reports no steps, so that KeepStep
-counts its optimizer's updates instead. An incident is ``at_least`` if no agent saw the ranks end,
-so that its figures are lower bounds.
+recovering from. An incident is ``at_least`` if its figures are lower bounds, as when no agent saw
+the ranks end.
 """
 
 from __future__ import annotations
@@ -19,13 +18,11 @@ from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RestoreOrder
-from workers.contract.messages import FirstRestore, FollowUp, Incident, LastStep, RankReport
-from workers.contract.protection import LaterStage
-from workers.policy.diagnosis.counted_steps import find_resumed_step
+from workers.contract.messages import FirstRestore, FollowUp, Incident, RankReport
 from workers.policy.diagnosis.gpu_faults import EXCERPT_CHARS
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.group import KEPT_INCIDENTS, CoordinatorState, Group
+from workers.policy.model.group import KEPT_INCIDENTS, Group
 from workers.policy.model.group_state import RecoveryProgress
 from workers.policy.model.observation import GroupObservation
 
@@ -105,20 +102,18 @@ def new_incident(group: Group, verdict: FailureVerdict, node: str | None, now: f
         stacks=verdict.stacks,
         drill=verdict.drill,
         last_step=_find_last_step(group),
-        at_least=verdict.is_unwitnessed,
+        # The job's steps leave out those of a later training without snapshots.
+        at_least=verdict.is_unwitnessed or group.runs_later_stage,
         phases_ms={"detect": round(max(0.0, now - at) * 1000, 3)},
     )
 
 
 def _find_last_step(group: Group) -> int | None:
     """Return the newest step that the failed generation has reached, or None if it is unknown."""
+    if not group.progress.reports_steps:
+        return None
     generation = group.generation.number
     steps = [rank.step for rank in group.ranks if rank.step and rank.generation == generation]
-    # If we only count optimizer updates, the count must come from the ranks' reports. The count
-    # that the coordinator has saved may be a minute old.
-    knows_step = group.progress.reports_steps or (group.progress.counted_step and steps)
-    if not knows_step:
-        return None
     # If the coordinator was lost with all agents, no rank has a report. Then use the newest step in
     # the coordinator's saved account of where the job's time went.
     if not steps and group.time_account.generation == generation:
@@ -156,51 +151,6 @@ def resume_outage(incidents: Sequence[Incident], step: int, source: Source) -> l
     return [with_lost_steps(incident, step, source) for incident in outage]
 
 
-def correct_outage(
-    incidents: Sequence[Incident], last: LastStep | None, not_before: float
-) -> list[Incident]:
-    """Correct an open incident whose ranks no agent saw end, by the last step in their metrics.
-
-    The ranks may have trained further, and stopped earlier, than the incident says. ``last`` is the
-    last step with stored metrics: it was made at ``last.at``, and a step took ``last.seconds``. The
-    incident's time never moves before ``not_before``.
-
-    Returns a list with the corrected incident, or an empty list if none needs a correction.
-    """
-    if last is None:
-        return []
-    candidates = [
-        each
-        for each in incidents
-        if each.attempt == last.attempt and each.generation <= last.generation
-    ]
-    if not candidates:
-        return []
-    incident = candidates[-1]  # it has ended the ranks that made the last step
-    # There is nothing to correct if an agent saw the ranks end, or if the figures are unknown.
-    if not incident.at_least or incident.last_step is None or incident.lost_steps is None:
-        return []
-    # Go by the order of the list, because keys start again if a coordinator loses its state.
-    earlier = incidents[: incidents.index(incident)]
-    # Don't count steps again that an earlier incident with the same resume has lost. A restart that
-    # we never saw may have continued from those steps, so ``last.step`` can include them.
-    already_lost = sum(
-        each.lost_steps or 0 for each in earlier if each.resumed_step == incident.resumed_step
-    )
-    unseen_steps = max(0, last.step - incident.last_step - already_lost)
-    # Not every step has metrics, so add the time of the known steps after the last that has.
-    stopped_at = last.at + max(0, incident.last_step - last.step) * last.seconds
-    failed_at = stopped_at if not_before <= stopped_at < incident.at else incident.at
-    return [
-        replace(
-            incident,
-            at=failed_at,
-            last_step=incident.last_step + unseen_steps,
-            lost_steps=incident.lost_steps + unseen_steps,
-        )
-    ]
-
-
 def _list_open_incidents(group: Group) -> list[Incident]:
     """Return the incidents that are still open, oldest first."""
     return sorted(
@@ -232,8 +182,6 @@ def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
     # The open incidents are read from the history below, so it must have the current one.
     if group.recovery is not None:
         group = put_incident(group, group.recovery.incident)
-    if group.progress.counted_step is not None:  # the script reports no steps, and restores nothing
-        return group
     # ``first_restore`` is where this attempt took over from earlier ones. Until the attempt trains,
     # a newly chosen state replaces it, unless a failure in this attempt has caused the new choice.
     if group.has_never_trained and (group.first_restore is None or group.recovery is None):
@@ -241,36 +189,6 @@ def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
         group = replace(group, first_restore=first_restore)
     outage = _list_open_incidents(group)
     return _replace_incidents(group, resume_outage(outage, restore.step, restore.source))
-
-
-def needs_last_step(group: Group) -> bool:
-    """Return whether to look up in the stored metrics how far the previous ranks have come.
-
-    That is needed while new ranks start, if the previous ones may have trained unseen: they
-    belonged to an earlier attempt, or no agent saw them end.
-    """
-    if group.stage is not CoordinatorState.TRAINING or group.generation.has_progressed:
-        return False
-    if group.has_never_trained and group.spec.attempt > 1:
-        return True
-    return any(incident.at_least for incident in _list_open_incidents(group))
-
-
-def remember_last_step(group: Group, last: LastStep | None) -> Group:
-    """Use the last step in the stored metrics to correct the figures of the current recovery.
-
-    If an earlier attempt made that step, only the server has the incident. The step then goes into
-    ``first_restore``, which the server receives.
-    """
-    if last is None or group.generation.has_progressed:
-        return group
-    if last.attempt < group.spec.attempt and group.first_restore is not None:
-        return replace(group, first_restore=replace(group.first_restore, last=last))
-    outage = _list_open_incidents(group)
-    # A failure must not be dated before the time from which this group accounts for the job's time.
-    return _replace_incidents(
-        group, correct_outage(outage, last, not_before=group.time_account.opened_at)
-    )
 
 
 def describe_doubt(reasons: Iterable[str]) -> str:
@@ -309,47 +227,6 @@ def _describe_cost(group: Group, incident: Incident) -> str:
 def close_incident(incident: Incident, at: float) -> Incident:
     """Return the incident, closed at ``at`` (Unix seconds)."""
     return replace(incident, recovered_at=at, recovery_seconds=round(max(0.0, at - incident.at), 6))
-
-
-def with_script_resume(incident: Incident, step: int | None) -> Incident:
-    """Add the lost steps to a closed incident of a script that resumes from its own checkpoints.
-
-    ``step`` is that of the checkpoint that it has loaded, or None if that is unknown.
-    """
-    # ``last_step`` is our count of optimizer updates. If the checkpoint is ahead of it, the count
-    # is wrong. Without both steps, we know neither the loss nor when the script has caught up.
-    if step is None or incident.last_step is None or step > incident.last_step:
-        return replace(incident, resumed_step=step, lost_steps=None, recovery_seconds=None)
-    # A script that starts over needs as long to catch up as it had run. So its incident was closed
-    # at the first repeated step, which is no recovery time.
-    if step == 0:
-        incident = replace(incident, recovery_seconds=None)
-    return with_lost_steps(incident, step, Source.NONE)
-
-
-def with_later_loss(incident: Incident, later: LaterStage | None) -> Incident:
-    """Add to a closed incident the steps that the job's later stage has lost.
-
-    A later stage is a training without snapshots that follows one with them. Its loss is the step
-    that it had reached minus the step from which it has resumed. If either is unknown, or they
-    contradict each other, the incident's lost steps become unknown too.
-    """
-    if later is None or incident.lost_steps is None or incident.generation < later.first_generation:
-        return incident
-    reached_step = later.starts.step_before
-    resumed_at_step = later.resumed_step
-    # The stage remembers its steps only for its last restart.
-    is_last_restart = incident.generation == later.previous_generation
-    if (
-        not is_last_restart
-        or not reached_step
-        or resumed_at_step is None
-        or resumed_at_step > reached_step
-    ):
-        return replace(incident, lost_steps=None, recovery_seconds=None)
-    lost_steps = incident.lost_steps + reached_step - resumed_at_step
-    # There is no recovery time, because the training has yet to catch up.
-    return replace(incident, lost_steps=lost_steps, recovery_seconds=None)
 
 
 def with_phases(recovery: RecoveryProgress, ranks: tuple[RankReport, ...], now: float) -> Incident:
@@ -444,21 +321,13 @@ def name_source(source: Source) -> str:
 
 def _describe_recovery(group: Group, incident: Incident) -> str:
     """Return in words how long the recovery took and where it resumed, as far as that is known."""
-    is_counted = group.progress.counted_step is not None  # we only count optimizer updates
-    if is_counted and incident.resumed_step == 0:
-        return "the script has started over"
-    # A later stage is a training without snapshots that follows one with them.
-    if group.later_stage and incident.lost_steps is not None:
-        return "the training without snapshots runs again"
-    if incident.recovery_seconds is None:
-        return "the script runs again, but KeepStep cannot tell which steps it repeats"
     if "first_step" in incident.phases_ms:  # all ranks have made a new step
-        source = name_source(incident.restored_from)
-        if is_counted:
-            source = "the script's own checkpoint"
         at_least = "at least " if incident.at_least else ""
-        return f"recovered in {at_least}{incident.recovery_seconds:.3f} s from {source}"
-    if group.progress.reports_steps or is_counted:
+        duration = f"{at_least}{incident.recovery_seconds:.3f} s"
+        if not group.progress.reports_steps:
+            return f"the script trains again after {duration}"
+        return f"recovered in {duration} from {name_source(incident.restored_from)}"
+    if group.expects_steps or group.progress.counted_step is not None:
         reason = "the script has made no new step"
     else:
         reason = "the script reports no steps"
@@ -480,19 +349,7 @@ def _close_open_incidents(
         return group, None
     newest = with_phases(group.recovery, ranks, now)
     assert newest.recovered_at is not None
-
-    def add_script_losses(incident: Incident) -> Incident:
-        """Add the lost steps that only the restarted script shows, because it has no snapshots."""
-        if group.progress.counted_step is None:
-            return with_later_loss(incident, group.protection.later_stage)
-        has_new_step = "first_step" in newest.phases_ms
-        step = find_resumed_step(group, ranks) if has_new_step else None
-        return with_script_resume(incident, step)
-
     for incident in group.history.incidents:
         if incident.recovered_at is None and incident.key != newest.key:
-            group = put_incident(
-                group, add_script_losses(close_incident(incident, newest.recovered_at))
-            )
-    newest = add_script_losses(newest)
+            group = put_incident(group, close_incident(incident, newest.recovered_at))
     return replace(put_incident(group, newest), recovery=None), newest

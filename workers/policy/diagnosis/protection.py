@@ -10,14 +10,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from keepstep.common.formatting.failure_cost import format_steps
 from keepstep.protocol.protection import (
     ADD_RESUME,
     NEVER_RESTORES,
     ProtectionLevel,
     ProtectionReport,
 )
+from keepstep.reasons import EventReason
 from workers.contract.messages import FailureClass, RankReport
-from workers.contract.protection import StartKind
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group
@@ -30,11 +31,6 @@ SNAPSHOTS = ProtectionReport(
 DECLARED = ProtectionReport(
     ProtectionLevel.OWN_CHECKPOINTS,
     "`restart.resume` names the script's own checkpoints",
-    ADD_CALLS,
-)
-PROVEN = ProtectionReport(
-    ProtectionLevel.OWN_CHECKPOINTS,
-    "The script has loaded its own checkpoint after a restart",
     ADD_CALLS,
 )
 UNSEEN = ProtectionReport(
@@ -72,27 +68,40 @@ def decide_protection(group: Group, now: float) -> ProtectionReport | None:
     """
     reports = [report for report in map(_find_protection, group.ranks) if report]
     # A script that has shown nothing for long enough counts as unprotected.
-    if not reports and group.protection.report is None and runs_without_visible_steps(group, now):
+    if not reports and group.protection.report is None and _runs_without_visible_steps(group, now):
         reports = [UNSEEN]
     lowest = min(reports, key=lambda report: report.level.order, default=None)
     if lowest is SNAPSHOTS and len(reports) < group.spec.world_size:  # the others may have less
         return None
-    if lowest is None or lowest.level is not ProtectionLevel.NONE:
-        return lowest
-    # The rank knows of no protection. But the script still counts as having its own checkpoints if
-    # the spec names them (DECLARED), or if it has loaded one after a restart (PROVEN).
-    if group.spec.restart.resume is not None:
+    if lowest and lowest.level is ProtectionLevel.NONE and group.spec.restart.resume is not None:
         return DECLARED
-    # ``later_stage`` is a training without snapshots that the script runs after one with them. If
-    # there is one, that training itself must have resumed. Otherwise the proof comes from a script
-    # that reports no steps, so that KeepStep counts its optimizer's updates instead.
-    later = group.later_stage
-    if later:
-        has_resumed = later.starts.kind is StartKind.RESUMED
+    return lowest
+
+
+def warn_if_started_over(group: Group, reached_step: int | None, now: float) -> Group:
+    """Warn at a generation's first step if the job had trained, and now shows no loaded state.
+
+    ``reached_step`` is how far the job had come before the ranks' newest reports.
+    """
+    rank = next((rank for rank in group.ranks if rank.step), None)
+    if rank is None or group.generation.has_stepped:
+        return group
+    group = group.with_generation(has_stepped=True)
+    start_step = rank.loaded_step if rank.restored is None else rank.restored
+    report = group.protection.report
+    is_unprotected = report is not None and report.level is ProtectionLevel.NONE
+    has_started_over = is_unprotected if start_step is None else start_step == 0
+    if not reached_step or not has_started_over:
+        return group
+    text = f"Generation {group.generation.number} started over"
+    if rank.restored is None:
+        text += ", unless the script has loaded its own weights. Check that it saves and loads them"
     else:
-        is_counted = any(rank.counted for rank in group.ranks)
-        has_resumed = is_counted and group.protection.starts.kind is StartKind.RESUMED
-    return PROVEN if has_resumed else lowest
+        text += (
+            f", so the job lost {format_steps(reached_step, None)}. "
+            "To have a checkpoint sooner, lower `checkpoint.every_steps`"
+        )
+    return group.with_event(now, EventReason.STARTED_OVER, text)
 
 
 def _find_protection(rank: RankReport) -> ProtectionReport | None:
@@ -109,7 +118,7 @@ def _lacks_snapshots(rank: RankReport) -> bool:
     return _find_protection(rank) not in (None, SNAPSHOTS)
 
 
-def runs_without_visible_steps(group: Group, now: float) -> bool:
+def _runs_without_visible_steps(group: Group, now: float) -> bool:
     """Return whether the script seems to do its work without any step that KeepStep sees."""
     if any(rank.step or rank.restored is not None for rank in group.ranks):
         return False

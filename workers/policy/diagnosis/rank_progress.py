@@ -4,14 +4,13 @@ Times are those of the events themselves, converted to the coordinator's clock, 
 reports.
 
 A generation is one start of all ranks. In a script that reports no steps, KeepStep counts the
-optimizer's updates instead: its reports are ``counted``, and the job has a ``counted_step``. A
-later stage is a training without snapshots that follows one with them.
+optimizer's updates instead: its reports are ``counted``, and the job has a ``counted_step``.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from keepstep.protocol.protection import LATER_LOOP
@@ -42,6 +41,54 @@ def mark_ended_if_raised(rank: RankReport, now: float) -> RankReport:
     return rank
 
 
+def follow_reporting(group: Group, ranks: Sequence[RankReport]) -> Group:
+    """Update whether the script counts as one that reports its steps.
+
+    Calling keepstep.start() is not proof. A trainer may call it at every start and then step down,
+    which means that it trains as it would without KeepStep.
+    """
+    # A rank has reported if it has a step of its own, or has restored its state. The step counts
+    # even after the rank has stepped down, because a short training may begin and end between two
+    # reports.
+    has_reported = any(
+        (rank.step and not rank.counted) or (rank.reports_steps and rank.restored is not None)
+        for rank in ranks
+    )
+    if not group.progress.reports_steps:
+        has_called_start = any(rank.reports_steps for rank in ranks)
+        if has_reported or (has_called_start and not group.protection.has_stepped_down):
+            return _begin_reporting(group)
+        return group
+    # So far, the script counts as one that reports. That is withdrawn only if all ranks have
+    # stepped down, and the job has never had a step or a restored state.
+    has_state = (
+        has_reported
+        or group.progress.best_step is not None
+        or bool(group.restore and group.restore.step)
+    )
+    if not has_state and all(rank.has_stepped_down for rank in ranks):
+        return group.with_progress(reports_steps=False)
+    return group
+
+
+def _begin_reporting(group: Group) -> Group:
+    """Record that the script has called keepstep.start().
+
+    Its steps count from 1, whatever its optimizers did before.
+    """
+    account = group.time_account
+    # If the time account has a best step and the job has none, the account has booked only counted
+    # updates. Reset its steps, and move its generation back, so that it books this start again.
+    if account.best_step and group.progress.best_step is None:
+        account = replace(
+            account,
+            generation=min(account.generation, group.generation.number - 1),
+            step=0,
+            best_step=0,
+        )
+    return replace(group, time_account=account).with_progress(reports_steps=True, counted_step=None)
+
+
 def find_training_start(group: Group, ranks: tuple[RankReport, ...], now: float) -> float | None:
     """Return the Unix time from which the generation counts as training. None: not known yet.
 
@@ -53,9 +100,8 @@ def find_training_start(group: Group, ranks: tuple[RankReport, ...], now: float)
     new_step_times = [rank.new_step_at for rank in ranks if rank.new_step_at is not None]
     if len(new_step_times) == len(ranks):
         return max(new_step_times)
-    # A later stage trains from its first optimizer update. Only rank 0 reports ``updates``.
-    if group.later_stage and ranks[0].updates:
-        return ranks[0].updates.first_step_at
+    if group.runs_later_stage:  # it makes no steps that we could wait for
+        return now
     # The script reports steps, so wait until each rank has a new one.
     if group.expects_steps or any(rank.reports_steps for rank in ranks):
         return None
@@ -68,14 +114,8 @@ def find_training_start(group: Group, ranks: tuple[RankReport, ...], now: float)
     # those. Don't wait if a node is draining, because the job moves only once it counts as
     # training.
     is_draining = any(node.index in group.membership.draining for node in group.spec.nodes)
-    later_stage = group.protection.later_stage
-    if later_stage and later_stage.step is not None and not is_draining:
-        # Wait for the later stage's first update, which shows how many updates the restart lost.
-        return max(rank.phase_at or launched_at for rank in ranks) + start_s
     if group.progress.counted_step is not None and not is_draining:
-        # Once all ranks count updates, wait for their first new one. Until then the wait has a
-        # limit, because the script may have no updates left to make.
-        return None if all(rank.counted for rank in ranks) else launched_at + start_s
+        return launched_at + start_s
     # At a first start, give the script QUIET_S to call keepstep.start().
     return launched_at if group.recovery is not None else launched_at + QUIET_S
 

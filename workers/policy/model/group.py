@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
+from keepstep.protocol.protection import LATER_LOOP
 from keepstep.reasons import WARNINGS, EventReason, Reason, WarningScope
 from workers.contract.agent_messages import CatalogEntry, RestoreOrder
 from workers.contract.group_spec import GroupSpec
@@ -23,7 +24,7 @@ from workers.contract.messages import (
     RankReport,
     ResumeResult,
 )
-from workers.contract.protection import LaterStage, ProtectionState
+from workers.contract.protection import ProtectionState
 from workers.policy.model.actions import CoordinatorAction
 from workers.policy.model.checkpoint_actions import CheckpointState
 from workers.policy.model.group_state import (
@@ -166,10 +167,17 @@ class Group:
         return replace(self, protection=replace(self.protection, **changes))
 
     @property
-    def later_stage(self) -> LaterStage | None:
-        """The training without snapshots that follows one with them, if this generation runs it."""
-        later = self.protection.later_stage
-        return later if later and later.starts.generation == self.generation.number else None
+    def runs_later_stage(self) -> bool:
+        """Whether the ranks run a training without snapshots that follows one with them."""
+        if not self.ranks or not self.protection.has_stepped_down:
+            return False
+        rank = self.ranks[0]
+        if rank.counted or rank.generation != self.generation.number:
+            return False
+        if rank.step or rank.restored is not None:
+            return rank.has_stepped_down
+        # A restarted script may skip the finished stage.
+        return rank.has_updates and rank.protection != LATER_LOOP
 
     @property
     def members(self) -> tuple[NodePlace, ...]:
@@ -322,10 +330,6 @@ def new_group(spec: GroupSpec, now: float) -> Group:
     numbered across attempts, and the number before ``first_generation`` means that none is launched
     yet.
     """
-    protection = spec.prior_protection or ProtectionState()
-    # If the script reports no steps, KeepStep counts the steps of its optimizer instead. Take the
-    # highest count so far, which may come from a start whose progress was lost.
-    counted_best = max(spec.prior_counted_step or 0, protection.starts.highest_lost_step)
     return Group(
         spec,
         CoordinatorState.PLACING,
@@ -336,9 +340,9 @@ def new_group(spec: GroupSpec, now: float) -> Group:
             opened_at=now,
             until=now,
             generation=spec.first_generation - 1,
-            best_step=spec.prior_best_step or counted_best,
+            best_step=spec.prior_best_step or spec.prior_counted_step or 0,
         ),
-        protection=protection,
+        protection=spec.prior_protection or ProtectionState(),
         history=FailureHistory(spec.prior_failures),
         progress=StepProgress(
             best_step=spec.prior_best_step,

@@ -100,12 +100,6 @@ def _describe_start(group: Group) -> str:
         return "verifying the state, and copying missing parts from other nodes' memory"
     if group.is_stepping and group.restore is not None and group.progress.best_step is not None:
         return f"repeating steps {group.restore.step + 1} to {group.progress.best_step}"
-    # In a script that reports no steps, we count optimizer updates. ``loaded_step`` shows that it
-    # has loaded its own checkpoint.
-    counted_step = group.progress.counted_step
-    ranks = (rank for rank in group.ranks if rank.generation == group.generation.number)
-    if counted_step and any(rank.loaded_step for rank in ranks):
-        return f"repeating the steps from the script's own checkpoint to step {counted_step}"
     return "waiting for the first new step"
 
 

@@ -88,7 +88,6 @@ class TimeAccount:
     new_steps: int = 0
     closed: bool = False
     drill_s: float = 0.0  # see ``Timesheet``
-    later_step: tuple[int, int] = (-1, 0)  # (generation, newest settled step) of a ``LaterStage``
 
 
 @dataclass(frozen=True)
@@ -96,6 +95,7 @@ class Generation:
     """One start of all ranks. Each launch begins with a new one, which resets these fields."""
 
     number: int  # ``spec.first_generation - 1`` before the first launch
+    has_stepped: bool = False  # a rank has finished a step, even a repeated one
     has_progressed: bool = False  # it has made progress
     move: PlannedMove | None = None
     nonfinite_metrics: tuple[str, ...] = ()  # metrics that an event reported as NaN or infinite
@@ -108,7 +108,7 @@ class StepProgress:
 
     reports_steps: bool = False  # in any generation of the job, so later ones are expected to
     best_step: int | None = None
-    # The optimizer's highest step, if the script reports none; 0: a restart does not continue it.
+    # The newest count of the optimizer's updates, if the script reports no steps.
     counted_step: int | None = None
     # The most seconds between two steps that did not end in a hang, over all attempts.
     longest_pause: float = 0.0
@@ -116,7 +116,7 @@ class StepProgress:
     @property
     def reached_step(self) -> int | None:
         """The best step that the script has reported, or else its optimizer's count."""
-        return self.best_step if self.reports_steps else self.counted_step or None
+        return self.best_step if self.reports_steps else self.counted_step
 
 
 @dataclass(frozen=True)

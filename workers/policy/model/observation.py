@@ -8,7 +8,6 @@ from keepstep.reasons import EventReason
 from workers.contract.agent_messages import AgentStatus, CatalogEntry, OutputsResult
 from workers.contract.messages import (
     Grant,
-    LastStep,
     RankReport,
     RunEnded,
 )
@@ -84,7 +83,6 @@ class GroupObservation:
     grant: Grant | None = None  # the newest one
     released: frozenset[int] = frozenset()  # retired nodes of which nothing is left
     outputs: OutputsResult | None = None
-    last_step: LastStep | None = None  # before this generation, if ``incidents.needs_last_step``
     shutdowns: dict[str, NodeShutdown] = field(default_factory=dict)  # by node id
     # since the last decision
     task_results: tuple[TaskResult, ...] = ()  # of checkpoint tasks

@@ -24,7 +24,6 @@ from keepstep.protocol.report import RankPhase
 from keepstep.reasons import Reason
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Failure, FailureClass, Outcome, RankReport
-from workers.contract.protection import StartKind
 from workers.policy.diagnosis.verdict import FailureVerdict, is_secondary_failure
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group
@@ -313,9 +312,8 @@ def _is_other_exception(verdict: FailureVerdict, earlier: Failure) -> bool:
 def _would_resume(group: Group) -> bool:
     """Return whether a restart would continue the training instead of starting it over."""
     level = group.protection.report.level if group.protection.report else None
-    # A script with its own checkpoints is trusted, unless its last start may have started over.
     if level is ProtectionLevel.OWN_CHECKPOINTS:
-        return group.protection.starts.kind in (StartKind.FIRST, StartKind.RESUMED)
+        return True
     # Otherwise KeepStep must have the state: the ranks report their steps, and are not known to be
     # unprotected.
     return group.expects_steps and level is not ProtectionLevel.NONE
@@ -358,12 +356,11 @@ def _check_budget(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
 def _knows_progress(group: Group, verdict: FailureVerdict) -> bool:
     """Return whether equal failures at the same step show that the job makes no progress.
 
-    Most classes of failures need reported steps for that. A hang needs none, unless the count of
-    the optimizer's updates is known not to continue after a restart.
+    Most classes of failures need reported steps for that. A hang needs none.
     """
     if group.expects_steps or BUDGET_BY_CLASS[verdict.kind].applies_without_steps:
         return True
-    return verdict.cause == FailureCause.HANG and group.progress.counted_step != 0
+    return verdict.cause == FailureCause.HANG
 
 
 def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:

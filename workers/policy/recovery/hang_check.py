@@ -182,10 +182,9 @@ def _report_pause(
 ) -> Group:
     """Report a long pause once per attempt and place, because work such as evaluation repeats."""
     rank, place, text = describe_pause(ranks, stacks, silence)
-    # ``updates`` are the optimizer steps that we count for a script that reports no steps itself.
-    # Until its first one, such a script may still be loading, so a pause within the time allowed
-    # for the start is normal.
-    has_stepped = any(report.step or report.updates for report in ranks)
+    # Until its first update, a script that reports no steps may still be loading. So a pause
+    # within the time allowed for the start is normal.
+    has_stepped = any(report.step or report.has_updates for report in ranks)
     is_loading = expects_no_steps(group, ranks) and not has_stepped
     shortest_s = group.spec.timeouts.start_s if is_loading else MIN_PAUSE_S
     if silence.age_s < shortest_s or place in group.event_log.pauses:

@@ -27,7 +27,7 @@ def blame_checkpoint(
     fingerprint = next(filter(None, (status.script_checkpoint for status in statuses)), None)
     if fingerprint is None or verdict.kind != FailureClass.USER:
         return verdict
-    if any(rank.first_step_at or rank.updates for rank in ranks):
+    if any(rank.first_step_at or rank.has_updates for rank in ranks):
         return verdict
     # Never twice in a row: a script whose steps we cannot see may save before each of its errors.
     previous = group.generation.number - 1

@@ -4,16 +4,13 @@ A status page is a small file in shared memory, from which the agent reads a ran
 of a script may be many updates: of several optimizers, or of one group after the other, as in
 DeepSpeed. So only the kind of update that came first counts: the "lead".
 
-We also publish two clues that show whether a restarted script has resumed from its own checkpoint.
-One is the "restored" step, which the lead optimizer's own step count tells. The other is the "first
-update": fingerprints of the weights before it, which are the same in a script that has started
-over. We withdraw ("forget") a clue once it may be wrong.
+The count continues the optimizer's own, so that a script that has loaded its own checkpoint still
+reaches ``success.steps``.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 import math
 import os
 import statistics
@@ -22,13 +19,11 @@ import time
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from dataclasses import asdict
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
-import xxhash
 from torch.optim.optimizer import (
     Optimizer,
     register_optimizer_step_post_hook,
@@ -39,15 +34,12 @@ from keepstep.common.protection_reports import require_protection
 from keepstep.common.training_exit import watch_training
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.pytorch import STEP_COUNTING
-from keepstep.protocol.node_files import NodeFiles, write_atomically
-from keepstep.protocol.protection import NEVER_RESTORES, FirstUpdate
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.protection import NEVER_RESTORES
 from keepstep.protocol.status_page import StatusPage, unix_time
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
-
-SAMPLE_SIZE = 64  # values of each parameter
-
 
 TAKEOVER_UPDATES = 3  # another update becomes the lead if it runs this often without the lead
 # A step has included other work if it took over PAUSE_S, and over PAUSE_FACTOR times the usual.
@@ -132,18 +124,13 @@ class _StepCounter:
         self._publisher: _StepPublisher | None = None  # None until the first step
         self._lead: _UpdateKey | None = None
         self._uncounted: Counter[_UpdateKey] = Counter()  # the updates since the last step
-        # ``load_state_dict`` replaces an optimizer's ``state``, so its id reveals a load. These are
-        # the ids at the lead's last checked update, and at the first step.
-        self._checked_state_id = 0
-        self._first_state_id = 0
-        self._initial_weights: InitialWeights | None = None
 
     def enter(self, optimizer: Optimizer) -> None:
         """Note that an optimizer's update begins. Raises ProtectionTooLow.
 
-        Before the first step, sample the weights, and check that the job may train without
-        ``run.restore``. A ``before_update`` callback replaces that check, and runs before later
-        steps too. Updates with a learning rate of 0 train nothing, so they get none of this.
+        Before the first step, check that the job may train without ``run.restore``. A
+        ``before_update`` callback replaces that check, and runs before later steps too. Updates
+        with a learning rate of 0 train nothing, so they get none of this.
         """
         # A wrapper's ``step`` calls that of its inner optimizer, so one update may enter twice.
         is_outermost = not self._has_entered
@@ -155,8 +142,6 @@ class _StepCounter:
         changes_weights = True
         with contextlib.suppress(Exception):  # ``leave`` reports an unusual optimizer
             changes_weights = not _has_zero_learning_rate(optimizer)
-            if changes_weights and not self._publisher and _first_update_file():
-                self._initial_weights = InitialWeights(optimizer)
         if not changes_weights:
             return
         if not self.before_update:
@@ -176,11 +161,6 @@ class _StepCounter:
             self._count_update(optimizer)
         except Exception as error:  # an unusual optimizer must not end the script
             self._is_off = True
-            # Withdraw both clues. Otherwise the report of a failure would treat the last counted
-            # step as the script's last one.
-            if self._publisher:
-                self._publisher.status_page.forget_restored()
-                _forget_first_update()
             print(
                 "keepstep: The job will show no more steps, because counting them failed: "
                 f"{error!r}",
@@ -208,33 +188,15 @@ class _StepCounter:
         elif publisher.pid != os.getpid():  # this is a fork of the process that counts
             self._is_off = True
         elif update == self._lead:
-            self._check_for_loaded_state(optimizer, publisher.status_page)
             publisher.finish_step(publisher.status_page.step + 1)
         elif self._lead.optimizer() is None or self._uncounted[update] >= TAKEOVER_UPDATES:
             # The lead is gone or idle, so this update takes over, and its uncounted runs become
-            # steps. We no longer know where this training has begun.
-            publisher.status_page.forget_restored()
-            _forget_first_update()
+            # steps.
             publisher.finish_step(publisher.status_page.step + self._uncounted[update])
         else:
             return  # another update within the lead's step
         self._lead = update
         self._uncounted.clear()
-
-    def _check_for_loaded_state(self, optimizer: Optimizer, status_page: StatusPage) -> None:
-        """Withdraw the clues if the lead optimizer's own step count does not match ours.
-
-        That happens if the script loads a checkpoint after its first step. Reading the count may
-        wait for the GPU, so we do it only once for each ``state`` object.
-        """
-        state_id = id(optimizer.state)
-        is_unchecked = state_id != self._checked_state_id
-        if is_unchecked and _read_optimizer_step(optimizer) != status_page.step + 1:
-            status_page.forget_restored()
-            # The fingerprints stay valid unless the script has really loaded another state.
-            if state_id != self._first_state_id:
-                _forget_first_update()
-        self._checked_state_id = state_id
 
     def _publish_first_step(self, optimizer: Optimizer, updates: int) -> None:
         """Claim the status page, and publish the first step and the step from which it resumed.
@@ -249,18 +211,9 @@ class _StepCounter:
             self._is_off = True
             return
         self._publisher = _StepPublisher(status_page)
-        self._first_state_id = id(optimizer.state)
-
         # If the job is a shell script, an earlier program in it may have counted steps on this
-        # page. Then our weights are not those with which the job began.
-        has_earlier_steps = bool(status_page.step)
-        if has_earlier_steps:
-            _forget_first_update()
-        elif self._initial_weights and (file := _first_update_file()):
-            first_update = self._initial_weights.describe(optimizer)
-            write_atomically(file, json.dumps(asdict(first_update)).encode())
-
-        step = None if has_earlier_steps else _read_optimizer_step(optimizer)
+        # page.
+        step = None if status_page.step else _read_optimizer_step(optimizer)
         if step:
             # The optimizer has counted more updates than this process has made, so it has loaded a
             # checkpoint.
@@ -268,7 +221,6 @@ class _StepCounter:
             status_page.restored(step - 1 if has_resumed else 0)
         else:
             # We cannot tell where this training began, so just go on with the page's count.
-            status_page.forget_restored()
             step = status_page.step + 1
         self._publisher.finish_step(step)
 
@@ -278,23 +230,6 @@ _counter = _StepCounter()
 
 def _has_zero_learning_rate(optimizer: Optimizer) -> bool:
     return all(group.get("lr") == 0 for group in optimizer.param_groups)
-
-
-def _first_update_file() -> Path | None:
-    """Return the file for the fingerprints of the initial weights. Only rank 0 of a job has one."""
-    shm = os.environ.get("KEEPSTEP_SHM")
-    return (
-        NodeFiles(Path(shm)).first_update(0)
-        if shm and os.environ.get("KEEPSTEP_RANK") == "0"
-        else None
-    )
-
-
-def _forget_first_update() -> None:
-    """Withdraw the fingerprints, because the training may no longer follow from these weights."""
-    file = _first_update_file()
-    if file:
-        file.unlink(missing_ok=True)
 
 
 def _read_optimizer_step(optimizer: Optimizer) -> int | None:
@@ -385,63 +320,3 @@ class _StepPublisher:
         )
         self.status_page.times(step, totals)
         self.status_page.finish_step(step, unix_time())
-
-
-class InitialWeights:
-    """Samples the weights before the first update.
-
-    Create it before the update, and call ``describe`` after it. Both wait for the GPU.
-    """
-
-    def __init__(self, optimizer: Optimizer) -> None:
-        self._has_optimizer_state = any(optimizer.state.values())
-        self._samples = _sample_weights(optimizer)
-
-    def describe(self, optimizer: Optimizer) -> FirstUpdate:
-        """Return the fingerprints of the initial weights, and whether the optimizer had state.
-
-        Two starts that share a fingerprint began with the same weights. The first one covers all
-        samples. But a script without a seed begins with other random weights each time. So a second
-        one covers only the parameters that begin as a constant, such as those of norms.
-        """
-        constants = {
-            index: sample
-            for index, sample in self._samples.items()
-            if len(sample) > 1 and len(set(sample)) == 1
-        }
-        updated = _sample_weights(optimizer)
-        # Constants that training does not change would be the same in a resumed script too.
-        constants_train = any(updated.get(index) != sample for index, sample in constants.items())
-        evidence = (self._samples, constants) if constants_train else (self._samples,)
-        fingerprints = tuple(
-            xxhash.xxh64_hexdigest(repr(samples).encode()) for samples in evidence if samples
-        )
-        return FirstUpdate(fingerprints, self._has_optimizer_state)
-
-
-def _sample_weights(optimizer: Optimizer) -> dict[int, list[float]]:
-    """Return values of each trainable parameter by its index. Empty if they cannot be read."""
-    try:
-        # Reading a value would break the capture of a CUDA graph.
-        if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
-            return {}
-        parameters = (
-            parameter
-            for group in optimizer.param_groups
-            for parameter in group["params"]
-            if parameter.requires_grad
-        )
-        return {
-            index: sample
-            for index, sample in enumerate(map(_sample_parameter, parameters))
-            if sample
-        }
-    except Exception:  # subclasses of Tensor may support none of this
-        return {}
-
-
-def _sample_parameter(parameter: torch.Tensor) -> list[float]:
-    tensor = parameter.detach()
-    values = (tensor.to_local() if hasattr(tensor, "to_local") else tensor).flatten()
-    sample: list[float] = values[:: len(values) // SAMPLE_SIZE + 1].tolist()
-    return sample

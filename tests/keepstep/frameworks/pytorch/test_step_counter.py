@@ -14,10 +14,10 @@ from workers.agent.ranks.watched_rank import WatchedRank
 pytestmark = pytest.mark.slow
 
 
-def watched(warm: Warm, shm: Path, style: str, await_step: int = 1) -> WatchedRank:
+def watched(warm: Warm, shm: Path, style: str) -> WatchedRank:
     warm.run(shm, 1, f"never_calls.py {style}", [0])
     assert ("counting them failed" in warm.text(0)) == (style == "unusual")
-    rank = WatchedRank(silent(0, generation=warm.generation, pid=None), order(await_step=await_step), StepTimeWindow(), shm, [])
+    rank = WatchedRank(silent(0, generation=warm.generation, pid=None), order(), StepTimeWindow(), shm, [])
     rank.read_status_page()
     return rank
 
@@ -26,21 +26,16 @@ def watched(warm: Warm, shm: Path, style: str, await_step: int = 1) -> WatchedRa
 @pytest.mark.parametrize(
     ("style", "step", "loaded"),
     [
-        *((style, 5, 0) for style in ("two", "groups", "subclass", "warmup")),
-        *((style, 5, None) for style in ("sgd", "switches", "loads-late")),
+        *((style, 5, 0) for style in ("two", "groups", "subclass", "warmup", "switches", "loads-late")),
+        ("sgd", 5, None),
         *((style, None, None) for style in ("calls", "compiled")),
         ("loads", 105, 100),
-        ("unusual", 1, None),
+        ("unusual", 1, 0),
     ],
 )
 def test_each_step_counts_once(warm: Warm, shm: Path, style: str, step: int | None, loaded: int | None) -> None:
     report = watched(warm, shm, style).report
     assert (report.step, report.loaded_step, report.restored_at) == (step, loaded, None)
-
-
-def test_a_repeated_step_is_not_new(warm: Warm, shm: Path) -> None:
-    report = watched(warm, shm, "loads", await_step=105).report
-    assert report.first_step_at < report.new_step_at == report.step_at
 
 
 def test_an_evaluation_is_work_between_steps(warm: Warm, shm: Path) -> None:

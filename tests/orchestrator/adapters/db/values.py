@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, replace
 from typing import Any
 
-from keepstep.protocol.protection import NEVER_RESTORES, FirstUpdate
+from keepstep.protocol.protection import NEVER_RESTORES
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from keepstep.protocol.verification import Verification
 from orchestrator.core.actions import JobUpdate
@@ -38,7 +38,7 @@ from workers.contract.messages import (
     RankState,
     SaveProgress,
 )
-from workers.contract.protection import LaterStage, ProtectionState, StartHistory, StartKind
+from workers.contract.protection import ProtectionState
 from workers.contract.timesheet import Bucket, Timesheet
 
 FENCE = 0  # of a lease that was never acquired
@@ -64,8 +64,7 @@ def new_job(number: int = 0, **fields: Any) -> Job:
 def retried(job: Job) -> Job:
     """A job that was submitted as a retry and is being deleted."""
     job = replace(job, project="vision", user="ann", chosen=("name",), message_source="attempt-2")
-    job = replace(job, protection=ProtectionState(NEVER_RESTORES, True, StartHistory(1, StartKind.FIRST, 9, FirstUpdate(("f0",), True))))
-    job = replace(job, protection=replace(job.protection, later_stage=LaterStage(9, 0, 0, job.protection.starts, 3, 0), is_unasked=True))
+    job = replace(job, protection=ProtectionState(NEVER_RESTORES, True, is_unasked=True))
     return replace(job, parent=job_id(7), origin=Origin(job_id(7), "/store/x/checkpoints/step-5", 5), deleting_at=T0 + 13)
 
 

@@ -27,7 +27,6 @@ from workers.contract.messages import (
     RankState,
     ResumeResult,
 )
-from workers.contract.protection import LaterStage, ProtectionState, StartHistory
 from workers.policy.model.group import KEPT_INCIDENTS
 
 
@@ -123,23 +122,13 @@ def test_after_a_rollback_the_job_continues_from_the_older_checkpoint() -> None:
     assert training.job.stored_step == 120
 
 
-@pytest.mark.parametrize(("loaded", "counted", "figures"), [(30, 41, (10, 9)), (30, 40, (None, None)), (None, 1, (None, None))])
-def test_counted_steps_outlive_a_lost_attempt(loaded: int | None, counted: int, figures: tuple[int | None, int | None]) -> None:
+def test_counted_steps_outlive_a_lost_attempt() -> None:
     training = TrainingJob()
     training.report(GroupPhase.ENDED, counted_step=40, outcome=Outcome.LOST)
     training.job, training.attempt = replace(training.job, attempt=2), attempt(number=2)
     assert build_group_spec(training.job, training.attempt, ROOTS).prior_counted_step == 40
-    (closed,) = training.report(attempt=2, counted_step=counted, resumed_step=loaded, started_at=NOW + 9).incidents
-    assert (closed.last_step, (closed.lost_steps, closed.recovery_seconds)) == (40, figures)
-
-
-def test_a_lost_attempt_includes_the_loss_of_a_later_stage() -> None:
-    training = TrainingJob()
-    (lost,) = training.report(GroupPhase.ENDED, best_step=40, outcome=Outcome.LOST).incidents
-    training.job, training.attempt = replace(training.job, attempt=2), attempt(number=2)
-    later = LaterStage(40, lost.generation, lost.generation, StartHistory(step_before=7), step=1, resumed_step=0)
-    (closed,) = training.report(attempt=2, resumed_step=40, started_at=NOW + 9, protection=ProtectionState(later_stage=later)).incidents
-    assert closed.lost_steps == 7
+    (closed,) = training.report(attempt=2, counted_step=41, started_at=NOW + 9).incidents
+    assert (closed.lost_steps, closed.recovery_seconds) == (None, 9)
 
 
 def test_a_crash_loop_saves_every_incident_but_does_not_grow_the_job() -> None:

@@ -8,22 +8,20 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.protection import LATER_LOOP, NEVER_RESTORES, FirstUpdate, ProtectionLevel, ProtectionReport
+from keepstep.protocol.protection import LATER_LOOP, NEVER_RESTORES, ProtectionLevel, ProtectionReport
 from keepstep.reasons import Reason
 from tests.workers.make import GENERATION, NOW, change_group, group, look, rank, ranks_seen, recovery, silent, spec, stacks, status
 from workers.contract.group_spec import ResumePolicy
 from workers.contract.messages import RankReport
-from workers.contract.protection import CountedUpdates, ProtectionState, StartHistory, StartKind
+from workers.contract.protection import ProtectionState
 from workers.contract.timesheet import Bucket
-from workers.policy.diagnosis.protection import DECLARED, PROVEN, SNAPSHOTS, UNSEEN
+from workers.policy.diagnosis.protection import DECLARED, SNAPSHOTS, UNSEEN
 from workers.policy.diagnosis.rank_progress import measure_silence
 from workers.policy.model.group import CoordinatorState, Group, new_group
 from workers.policy.restart import decide_group
 
 FALLBACK = ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "The trainer resumes by itself")
 RESUME = {"resume": ResumePolicy("last.pt", ("--resume",))}
-FIRST = FirstUpdate(("all", "constant"), False)
-OTHER = FirstUpdate(("other",), False)
 
 
 def both(**fields: Any) -> list[RankReport]:
@@ -42,12 +40,6 @@ def new_job(**fields: Any) -> Group:
     return change_group(
         new_group(spec(**fields), NOW - 30), stage=CoordinatorState.TRAINING, generation=GENERATION, incarnations={0: "i0", 1: "i1"}
     )
-
-
-def restarted(**fields: Any) -> Group:
-    """Return a new attempt of a job that had reached step 40."""
-    state = ProtectionState(NEVER_RESTORES, starts=StartHistory(GENERATION - 1, StartKind.FIRST, None, FIRST))
-    return new_job(prior_protection=state, prior_counted_step=40, **fields)
 
 
 def warnings(after: Group) -> list[str]:
@@ -93,75 +85,44 @@ def test_too_little_protection_ends_the_job_without_retries(demanded: str, ranks
 
 
 @pytest.mark.parametrize(
-    ("loaded", "update", "words", "lost", "report"),
+    ("fields", "ranks", "count"),
     [
-        pytest.param(0, FIRST, "so the job lost 40 steps", 40, NEVER_RESTORES, id="the same weights"),
-        pytest.param(None, FIRST, "so the job lost 40 steps", 40, NEVER_RESTORES, id="the same with SGD"),
-        pytest.param(0, FirstUpdate(("other", "constant"), False), "so the job lost 40 steps", 40, NEVER_RESTORES, id="the same norms"),
-        pytest.param(0, OTHER, "Unless the script has loaded its weights", None, NEVER_RESTORES, id="other weights"),
-        pytest.param(None, OTHER, "may have started over", None, NEVER_RESTORES, id="other weights with SGD"),
-        pytest.param(None, FirstUpdate((), True), None, None, PROVEN, id="SGD has its momentum"),
-        pytest.param(4, OTHER, None, 36, PROVEN, id="its own checkpoint"),
+        pytest.param({}, counted(loaded_step=0), 0, id="the first start"),
+        pytest.param({"prior_counted_step": 40}, counted(loaded_step=0), 1, id="a new optimizer"),
+        pytest.param({"prior_counted_step": 40}, counted(loaded_step=4), 0, id="a loaded optimizer"),
+        pytest.param({"prior_counted_step": 40}, counted(), 1, id="no count and no protection"),
+        pytest.param({"prior_counted_step": 40} | RESUME, counted(), 0, id="no count, but its own checkpoints"),
+        pytest.param(RESUME, both(started_at=NOW - 31), 0, id="no steps"),
+        pytest.param({"prior_best_step": 40}, [rank(n, restored=0, step=1) for n in range(2)], 1, id="nothing restored"),
+        pytest.param({"prior_best_step": 40}, [rank(n, restored=30) for n in range(2)], 0, id="restored"),
     ],
 )
-def test_only_proof_books_steps_as_lost(
-    loaded: int | None, update: FirstUpdate, words: str | None, lost: int | None, report: ProtectionReport
-) -> None:
-    ranks = counted(loaded_step=loaded, first_update=update, step=9)
-    after = decide(decide(replace(restarted(), recovery=recovery(NOW - 21, NOW - 21, NOW - 21)), ranks), ranks)
-    assert [words in text for text in warnings(after)] == ([True] if words else [])
-    assert (after.history.incidents[0].lost_steps, after.protection.report) == (lost, report)
-    assert (Bucket.REPEATED_STEPS in after.time_account.seconds) == (lost is not None)
+def test_a_job_that_starts_over_gets_one_warning(fields: dict[str, Any], ranks: list[RankReport], count: int) -> None:
+    assert len(warnings(decide(decide(new_job(**fields), ranks), ranks))) == count
 
 
-def test_starting_over_needs_no_incident_to_be_noticed() -> None:
-    assert "lost 40 steps. Check that the script saves" in warnings(decide(restarted(**RESUME), counted(first_update=FIRST)))[0]
-    assert "may have started over" in warnings(decide(new_job(), both(started_at=NOW - 31)))[0]
-    assert "lost 40 steps" in warnings(decide(new_job(prior_best_step=40), [rank(n, restored=0, step=1) for n in range(2)]))[0]
+def test_a_loaded_optimizer_does_not_raise_the_level() -> None:
+    assert decide(new_job(prior_counted_step=40), counted(loaded_step=4)).protection.report == NEVER_RESTORES
 
 
-@pytest.mark.parametrize(
-    ("before", "ranks", "is_in_doubt"),
-    [
-        pytest.param(restarted(**RESUME), counted(first_update=OTHER), True, id="SGD without a seed"),
-        pytest.param(new_job(**RESUME), both(started_at=NOW - 31), True, id="no steps"),
-        pytest.param(new_job(), both(started_at=NOW - 31, protection=FALLBACK), False, id="the rank checks its backups"),
-    ],
-)
-def test_own_checkpoints_do_not_prove_a_resume(before: Group, ranks: list[RankReport], is_in_doubt: bool) -> None:
-    assert ["cannot tell" in text for text in warnings(decide(before, ranks))] == [True] * is_in_doubt
+LATER_STAGE = {"restored": 40, "protection": NEVER_RESTORES}
 
 
-@pytest.mark.parametrize("had_switched", [True, False])
-def test_a_resumed_optimizer_proves_nothing_about_the_next_one(had_switched: bool) -> None:
-    job = new_job().with_generation(number=GENERATION - 1)
-    job = decide(job, counted(generation=GENERATION - 1, first_update=None if had_switched else FIRST))
-    job = decide(job.with_generation(number=GENERATION), counted(loaded_step=4, first_update=OTHER))
-    assert not warnings(job)
-    assert len(warnings(decide(decide(job, counted()), counted()))) == had_switched
+@pytest.mark.parametrize("fields", [LATER_STAGE, {"has_updates": True}], ids=["restored", "skipped"])
+def test_a_restart_into_a_later_stage_ends_its_recovery(fields: dict[str, Any]) -> None:
+    job = new_job(prior_best_step=40, prior_protection=ProtectionState(NEVER_RESTORES, has_stepped_down=True))
+    assert decide(replace(job, recovery=recovery()), both(**fields)).recovery is None
 
 
-@pytest.mark.parametrize("first_stage", [{"restored": 40, "protection": NEVER_RESTORES}, {}], ids=["restored", "skipped"])
-@pytest.mark.parametrize(
-    ("loaded", "update", "words", "lost", "repeated_s"),
-    [(None, FIRST, "lost 7 steps", 7, 6), (None, OTHER, "cannot tell", None, 0), (4, OTHER, None, 3, 2)],
-)
-def test_a_later_stage_has_its_own_start(
-    first_stage: dict[str, Any], loaded: int | None, update: FirstUpdate, words: str | None, lost: int | None, repeated_s: float
-) -> None:
-    job = new_job(prior_best_step=40).with_generation(number=GENERATION - 1)
-    before = {"updates": CountedUpdates(7, None, NOW - 28, NOW - 22), "first_update": FIRST, "started_at": NOW - 29}
-    job = decide(job, both(generation=GENERATION - 1, restored=40, protection=NEVER_RESTORES, **before))
-    failure = recovery(NOW - 21, NOW - 21, NOW - 21)
-    failure = replace(failure, incident=replace(failure.incident, generation=GENERATION - 1, lost_steps=0))
-    job = decide(change_group(job, generation=GENERATION, has_progressed=False, recovery=failure), both(**first_stage))
-    ranks = both(updates=CountedUpdates((loaded or 0) + 11, loaded, NOW - 11, NOW - 1), first_update=update, **first_stage)
-    job = decide(decide(job, ranks), ranks)
-    assert [words in text for text in warnings(job)] == ([True] if words else [])
-    assert (job.history.incidents[0].lost_steps, job.progress.best_step) == (lost, 40)
-    seconds = job.time_account.seconds
-    assert (seconds.get(Bucket.REPEATED_STEPS, 0), seconds[Bucket.UNMEASURED]) == pytest.approx((repeated_s, 16 - repeated_s))
-    assert decide(job, [rank(n, step=41) for n in range(2)]).protection.later_stage is None
+def test_the_time_of_a_later_stage_is_unmeasured() -> None:
+    job = decide(new_job(prior_best_step=40), both(**LATER_STAGE))
+    job = decide_group(job, ranks_seen(*both(**LATER_STAGE)), NOW + 9).group
+    assert job.time_account.seconds[Bucket.UNMEASURED] == 9
+
+
+def test_the_loss_of_a_later_stage_is_a_lower_bound() -> None:
+    ranks = [silent(0, **LATER_STAGE), silent(1, signal=9, ended_at=NOW, **LATER_STAGE)]
+    assert decide(new_job(prior_best_step=40), ranks).history.incidents[0].at_least
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,6 @@ import pytest
 from keepstep.protocol.protection import NEVER_RESTORES
 from tests.workers.make import NOTHING, NOW, group, rank, spec
 from workers.contract.messages import CheckpointRecord, Failure, FailureClass
-from workers.contract.protection import StartHistory, StartKind
 from workers.policy.checkpoints.schedule import checkpoint_interval_s
 from workers.policy.diagnosis.protection import DECLARED
 from workers.policy.diagnosis.verdict import FailureVerdict
@@ -271,17 +270,9 @@ def test_a_leak_ends_a_script_that_starts_over() -> None:
     assert follow(training(reports_steps=False), verdict(MEMORY), [90, 80, 85, 88]) == "rrrF"
 
 
-@pytest.mark.parametrize(
-    ("report", "start", "expected"),
-    [
-        (NEVER_RESTORES, StartKind.FIRST, "F"),
-        (DECLARED, StartKind.FIRST, "r"),
-        (DECLARED, StartKind.RESUMED, "r"),
-        (DECLARED, StartKind.STARTED_OVER, "F"),
-    ],
-)
-def test_only_a_job_that_resumes_gets_another_try(report: Any, start: StartKind, expected: str) -> None:
-    before = training(max_user_errors="auto").with_protection(report=report, starts=StartHistory(kind=start))
+@pytest.mark.parametrize(("report", "expected"), [(NEVER_RESTORES, "F"), (DECLARED, "r")])
+def test_only_a_job_that_resumes_gets_another_try(report: Any, expected: str) -> None:
+    before = training(max_user_errors="auto").with_protection(report=report)
     assert follow(before, replace(verdict(USER), cause=FailureCause.EXCEPTION), [5]) == expected
 
 
