@@ -25,7 +25,7 @@ from systems.keepstep import KeepStep
 from systems.system import SCRIPTS, START_LIMIT_S, end_in_order, environment, program, wait_for
 
 NODES = 3
-SETTLE_S = 45.0  # until monitors and unused workers have started, and the first checks of the nodes are over
+SETTLE_S = 45.0  # until monitors have started, and the first checks of the nodes are over
 RAY_CORE = ("gcs_server", "raylet")
 
 

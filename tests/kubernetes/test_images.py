@@ -42,7 +42,7 @@ def list_layers(image: str) -> list[str]:
 
 @pytest.mark.parametrize("image", [SERVER, WORKER], ids=["server", "worker"])
 def test_an_image_is_complete_and_compiles_nothing_when_it_starts(image: str, tmp_path: Path) -> None:
-    modules = "api.server.app, workers.coordinator.preload, psycopg, s3fs, apprise" + (", torch" if image == WORKER else "")
+    modules = "api.server.app, workers.coordinator.actor, psycopg, s3fs, apprise" + (", torch" if image == WORKER else "")
     run_in_image(
         image,
         tmp_path,

@@ -69,7 +69,6 @@ class CatalogReader:
         the marks for rollbacks.
         """
         group = self.group()
-        generation = group.generation.number
         if group.stage not in STAGES_THAT_USE_LISTING:
             self.entries = None
             self.problem = None

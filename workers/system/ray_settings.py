@@ -16,10 +16,7 @@ RAYLET_PID = "RAY_RAYLET_PID"  # Ray sets it in each worker
 
 
 def find_raylet() -> int:
-    """In a Ray worker, return the pid of its raylet.
-
-    A worker template may stand between the two.
-    """
+    """In a Ray worker, return the pid of its raylet."""
     return int(os.environ.get(RAYLET_PID) or os.getppid())
 
 

@@ -85,8 +85,6 @@ def ray_environment(token: str | None, loopback: bool = True) -> dict[str, str]:
         "RAY_gcs_rpc_server_connect_timeout_s": "60",
         # By default, workers have low priority, and with them our agents and ranks.
         "RAY_worker_niceness": "0",
-        # Prepares idle workers to be agents and coordinators.
-        "RAY_preload_python_modules": "workers.coordinator.preload",
     }
     if token is None:
         return settings

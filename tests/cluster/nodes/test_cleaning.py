@@ -28,7 +28,7 @@ def test_a_job_outlives_full_memory_and_cleaned_folders(tmp_path: Path, monkeypa
         step = job.get()["step"]
         wait_for("a new checkpoint", lambda: (job.get()["checkpoint_step"] or 0) > step)
         before = len(job.items("incidents"))
-        for count in (before + 1, before + 2):  # Ray may have had one idle worker
+        for count in (before + 1, before + 2):  # Ray may have started one worker in advance
             kill(agent_of(job.pid(1)).pid)
             assert job.recovered(count, 120)["lost_steps"] <= ROUND_STEPS
         job.let_finish()

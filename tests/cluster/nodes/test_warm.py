@@ -3,24 +3,14 @@
 from __future__ import annotations
 
 import subprocess
-from contextlib import suppress
 from pathlib import Path
 
 import psutil
 import pytest
 
-from tests.cluster.conftest import KEEPSTEP, agent_of, raylet_above, running, wait_for
+from tests.cluster.conftest import KEEPSTEP, agent_of, running, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
-
-
-def idle_workers(raylet: psutil.Process) -> set[int]:
-    found = set()
-    for process in raylet.children(recursive=True):
-        with suppress(psutil.Error):
-            if process.name().startswith("ray::IDLE"):
-                found.add(process.pid)
-    return found
 
 
 def test_warm_nodes_and_how_to_turn_them_off(tmp_path: Path) -> None:
@@ -33,24 +23,11 @@ def test_warm_nodes_and_how_to_turn_them_off(tmp_path: Path) -> None:
         wait_for("its memory is shown", lambda: (server.get("/nodes/local-1")["usage"] or {}).get("warm_launchers"))
         assert "pytorch (" in subprocess.check_output([KEEPSTEP, "node", "get", "local-1", "--state-dir", tmp_path], text=True)
 
-        raylet, idle = raylet_above(agent_of(job.pid(1)).pid), set()
-        template = agent_of(job.pid(1)).parent()
-        assert template.parent() == raylet
-
-        def agent_takes_an_idle_worker() -> bool:  # a worker that has run a task looks idle too
-            idle.update(wait_for("another idle worker", lambda: idle_workers(raylet) - idle, 90))
-            rank, incidents = job.pid(1), len(job.items("incidents"))
-            agent_of(rank).kill()
-            job.recovered(incidents + 1)
-            assert rank not in job.processes()
-            return agent_of(job.pid(1)).pid in idle
-
-        assert any(agent_takes_an_idle_worker() for _ in range(3))
+        agent_of(job.pid(1)).kill()
+        job.recovered(1)
         assert warm in psutil.Process(job.pid(1)).parents()
 
         rank = job.pid(1)
-        assert agent_of(rank).parent() == template
-        template.kill()
         server.kill()
         server.settings["KEEPSTEP_WARM_FRAMEWORKS"] = "off"
         server.up()

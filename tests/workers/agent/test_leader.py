@@ -41,7 +41,7 @@ def test_only_a_node_of_another_machine_can_be_cut_off(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("is_reaped", [False, True])
-def test_an_agent_ends_with_a_raylet_that_is_not_its_parent(monkeypatch: pytest.MonkeyPatch, is_reaped: bool) -> None:
+def test_an_agent_ends_with_its_raylet(monkeypatch: pytest.MonkeyPatch, is_reaped: bool) -> None:
     monkeypatch.setattr(leading, "CHECK_INTERVAL_S", 0.001)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as raylet:
         monkeypatch.setenv(RAYLET_PID, str(raylet.pid))

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from orchestrator.adapters.ray.cluster import worker_template
 from orchestrator.errors import Unavailable
 from workers.health.admission import check_versions, local_versions, run_check
 
@@ -74,7 +73,6 @@ def start_ray_node(outlives_us: bool, **parameters: Any) -> Node:
         include_dashboard=False,
         include_log_monitor=False,  # ranks write their own logs
         no_monitor=True,  # no autoscaler
-        worker_path=worker_template.__file__,
         **parameters,
     )
     return MinimalNode(

@@ -147,19 +147,16 @@ class RayMonitors:
     ``here``: the whole cluster runs on this machine, so its head needs no monitor of its own.
 
     ``listing`` returns Ray's list of nodes and its time; each reconciler pass renews that list.
-    Setting ``activity`` tells IdleWorkers, which keeps one unused Ray worker process on every node,
-    that a node may need a new one. ``warm`` says which frameworks the nodes import in advance.
+    ``warm`` says which frameworks the nodes import in advance.
     """
 
     def __init__(
         self,
         listing: Callable[[], RayNodeListing],
-        activity: threading.Event,
         here: bool,
         warm: WarmPolicy,
     ) -> None:
         self._listing = listing
-        self._activity = activity
         self._here = here
         self._warm = warm
         self._settings: MonitorSettings | None = None
@@ -187,7 +184,7 @@ class RayMonitors:
             if (report := report_machine(workers)) is not None
         }
 
-    def are_wanted(self) -> bool:
+    def _are_wanted(self) -> bool:
         """Return whether the server asks for reports, which only the leading one does."""
         return self._settings is not None and time.monotonic() - self._settings.at <= UNWANTED_S
 
@@ -322,7 +319,7 @@ class RayMonitors:
     def _tick(self, settings: MonitorSettings, now: float) -> None:
         """Follow Ray's list of nodes, start or replace monitors, and poll those that are due."""
         listed_at, ray_nodes = self._listing()
-        if not self.are_wanted():  # this server no longer leads, so end all monitors
+        if not self._are_wanted():  # this server no longer leads, so end all monitors
             self._replace_nodes({})
         elif listed_at > self._listed_at:
             start_at = now + settings.config.start_delay_seconds
@@ -390,8 +387,6 @@ class RayMonitors:
                     start_at=start_at,
                     runs_jobs=runs_jobs,
                 )
-                # Tell IdleWorkers to start a Ray worker process on the new node.
-                self._activity.set()
         return monitored
 
     def _replace_nodes(self, nodes: dict[str, MonitoredNode]) -> None:
@@ -436,8 +431,6 @@ class RayMonitors:
             .options(scheduling_strategy=on_node)
             .remote(settings.config, settings.storage, memory, warm)
         )
-        # The actor takes the node's idle Ray worker, which IdleWorkers then replaces.
-        self._activity.set()
 
     def _poll(
         self,

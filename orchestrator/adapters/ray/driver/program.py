@@ -20,14 +20,8 @@ from typing import Any
 from orchestrator import errors
 from orchestrator.adapters.ray import session
 from orchestrator.adapters.ray.driver.client import ClusterAddress
-from orchestrator.adapters.ray.driver.idle_workers import IdleWorkers
 from orchestrator.adapters.ray.driver.monitors import RayMonitors
-from orchestrator.adapters.ray.driver.requests import (
-    AutoscaleRequest,
-    DriverRequest,
-    RayAdapters,
-    RemoveGroupRequest,
-)
+from orchestrator.adapters.ray.driver.requests import DriverRequest, RayAdapters
 from orchestrator.adapters.ray.version_check import require_same_keepstep
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.ports import NodeBackend
@@ -73,31 +67,18 @@ def main() -> None:
         except Exception as error:
             responses.send(0, succeeded=False, value=str(error))
             os._exit(1)
-        # These two tell IdleWorkers to check soon whether each node still has an unused Ray worker.
-        activity = threading.Event()
-        job_ends = threading.Event()
-        adapters = _start_adapters(cluster, responses, activity, job_ends)
+        adapters = _start_adapters(cluster, responses)
         gc.freeze()  # or each full collection would scan all modules again
         responses.send(0, succeeded=True, value=None)
         with ThreadPoolExecutor(THREADS, "call") as pool:
             while True:
                 number, request = server.recv()
                 pool.submit(_respond, responses, number, request, adapters)
-                if isinstance(request, RemoveGroupRequest):
-                    job_ends.set()
-                # Routine polls and requests to the autoscaler start no actor or task.
-                if not request.is_frequent and not isinstance(request, AutoscaleRequest):
-                    activity.set()  # the request may take an idle worker
     except (EOFError, OSError):
         os._exit(0)  # a normal exit would wait for the cluster, which may be gone
 
 
-def _start_adapters(
-    cluster: ClusterAddress,
-    responses: _ResponseSender,
-    activity: threading.Event,
-    job_ends: threading.Event,
-) -> RayAdapters:
+def _start_adapters(cluster: ClusterAddress, responses: _ResponseSender) -> RayAdapters:
     """Create the parts that carry out requests, with their threads. Needs ``session.connect``."""
     # These import Ray, which needs the settings that ``connect`` has made.
     from orchestrator.adapters.ray.driver.groups import RayGroups
@@ -106,21 +87,11 @@ def _start_adapters(
 
     # ``here`` is empty unless the whole cluster runs on this machine.
     is_local = bool(cluster.here)
-    report_news = partial(_report_news, responses, activity)
-    groups = RayGroups(report_news, cluster.namespace, here=is_local, warm=cluster.warm)
+    groups = RayGroups(responses.wake, cluster.namespace, here=is_local, warm=cluster.warm)
     nodes = RayNodes(SteadyClock())
-    monitors = RayMonitors(lambda: nodes.listing, activity, here=is_local, warm=cluster.warm)
-    # IdleWorkers keeps an unused Ray worker ready on each node. It runs in its own thread, and acts
-    # only while this server is the leader, which is when monitors are wanted.
-    if cluster.warm.frameworks:
-        IdleWorkers(monitors.are_wanted, activity, job_ends)
+    monitors = RayMonitors(lambda: nodes.listing, here=is_local, warm=cluster.warm)
     warm_ups = RayWarmUps(cluster.namespace, cluster.warm.frameworks)
     return RayAdapters(groups, warm_ups, nodes, monitors, partial(_list_nodes_or_exit, nodes))
-
-
-def _report_news(responses: _ResponseSender, activity: threading.Event) -> None:
-    responses.wake()
-    activity.set()  # a coordinator may replace an agent
 
 
 def _list_nodes_or_exit(nodes: NodeBackend) -> tuple[Node, ...]:

@@ -21,7 +21,6 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from keepstep.frameworks.registry import base_framework
-from orchestrator.adapters.ray.driver.idle_workers import add_worker
 from orchestrator.adapters.ray.tls import check_certificates_for_unix_user
 from workers.agent.warm_up import NodeWarmUp
 from workers.contract.group_spec import GroupSpec
@@ -64,9 +63,7 @@ class RayWarmUps:
         # so the cleanup of orphans spares everything that is listed in ``_ended_at``.
         self._ended_at[spec.key] = math.inf
         try:
-            # Start an extra Ray worker for our actor, so that the node's idle one stays for a job.
-            add_worker(node_id, end_event)
-            return UNFINISHED if end_event.is_set() else self._run_actor(spec, secrets, end_event)
+            return self._run_actor(spec, secrets, end_event)
         finally:
             self._ended_at[spec.key] = time.monotonic()
             self._end_events.pop(node_id, None)
