@@ -36,7 +36,7 @@ def _list_comparisons() -> Iterator[Comparison]:
     yield Comparison("1 GB sharded: killed rank", "sharded", "keepstep_rank", "ray_rank", "Ray Train")
     yield Comparison("1 GB sharded: killed rank", "sharded", "keepstep_rank", "torchrun_rank", "torchrun", goal=5)
     yield Comparison("small model: killed rank", "small", "keepstep_rank", "torchrun_rank", "torchrun")
-    yield Comparison("small model: first step of jobs in a row", "small", "keepstep_start", "torchrun_start", "torchrun", goal=5)
+    yield Comparison("small model: first step", "small", "keepstep_start", "torchrun_start", "torchrun", goal=1.5, is_speedup=False)
     for part, name in STACKS.items():
         title = f"{name}: lost node, once it is noticed"
         yield Comparison(title, part, "node_after_notice", "rank", "a killed rank", goal=1.5, is_speedup=False)

@@ -48,7 +48,7 @@ def measure(system: System, folder: Path, ranks: int, starts: int, kills: int, p
     with ExitStack() as stack:
         (home := folder / "service").mkdir()
         service = stack.enter_context(system.up(home))
-        if pause_s:  # a job that does not count warms the nodes and the page cache
+        if pause_s:  # a job that does not count warms the page cache
             one_job(service, folder / "warm-up", ranks, Measured(), 0, 0.0)
         while len(seen.starts) < starts or len(seen.costs) < kills:
             one_job(service, folder / f"job-{len(seen.starts)}", ranks, seen, kills if len(seen.starts) >= starts - 1 else 0, pause_s)

@@ -95,7 +95,7 @@ def compare_pairs(client: Client) -> bool:
 
 def measure_comparisons() -> None:
     with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder:
-        (Path(folder) / "config.toml").write_text('warm_frameworks = "off"\n[[prices]]\ngpu_hour = 360\n')
+        (Path(folder) / "config.toml").write_text("[[prices]]\ngpu_hour = 360\n")
         with KeepStep("studies", "", {}, nodes=3, gpus_per_node=2).up(Path(folder)):
             if not compare_pairs(Client(state_dir=Path(folder))):
                 sys.exit(f"`study compare` missed a winner, or a cost by more than {100 * TOLERANCE:.0f} %")

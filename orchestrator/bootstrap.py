@@ -204,7 +204,6 @@ def assemble_control_plane(
     monitors: MonitorBackend | None = None,
     proofs: StorageProofs | None = None,
     warm_ups: WarmUpBackend | None = None,
-    warm_frameworks: Sequence[str] = (),
     costs: CostService | None = None,
     config: SchedulerConfig | None = None,
     user_limits: UserLimits | None = None,
@@ -273,8 +272,8 @@ def assemble_control_plane(
         store, service, drills, measurements, costs, clock, lambda: leadership.fence, wake
     )
     warm_up_pass = None
-    if warm_ups and warm_frameworks:
-        warm_up_pass = WarmUpPass(warm_ups, warm_frameworks, layout, secrets, unix_users.with_user)
+    if warm_ups:
+        warm_up_pass = WarmUpPass(warm_ups, layout, secrets, unix_users.with_user)
     reconciler = Reconciler(
         store,
         groups,
@@ -386,7 +385,6 @@ def run_control_plane(
             wake=wake,
             # The API can answer from the database while Ray is down.
             required=role is not ServerRole.API,
-            warm=settings.warm,
         )
         cluster = stack.enter_context(connection)
         control = _assemble_for_ray(
@@ -457,7 +455,6 @@ def _assemble_for_ray(
         user_limits=settings.user_limits,
         isolate_admins=settings.isolate_admins,
         warm_ups=cluster,
-        warm_frameworks=settings.warm.frameworks,
         closed=[str(settings.state_dir), "/proc", "/dev"],
         webhook_url=settings.webhook_url.get_secret_value() if settings.webhook_url else None,
     )

@@ -28,7 +28,6 @@ from pydantic_settings import (
 from keepstep.client.discovery import TOKEN_FILE, read_stored_token, state_folder
 from keepstep.client.errors import SettingsError
 from keepstep.common.validation.secret_detection import has_url_secret
-from keepstep.frameworks.registry import WARMABLE
 from orchestrator import saved_options
 from orchestrator.core.access.isolation import DEFAULT_UIDS
 from orchestrator.core.access.user_limits import UserLimits
@@ -37,7 +36,6 @@ from orchestrator.core.model.workloads import QueueOrder, SchedulerConfig
 from orchestrator.core.spec.sections import HOUR, NO_PASSWORD
 from orchestrator.core.spec.value_types import LabelName, LabelValue
 from orchestrator.state_folder import KEY_FILE
-from workers.contract.health import WarmPolicy
 
 CONFIG_FILE = "config.toml"
 STORAGE_FOLDER = "storage"
@@ -234,27 +232,6 @@ class ServerSettings(BaseSettings):
     def uids(self) -> range:
         return _parse_uids(self.project_uids)
 
-    warm_frameworks: str = Field(
-        "auto",
-        description=(
-            "what nodes keep imported: auto, all, off, or frameworks with commas between them"
-        ),
-    )
-
-    @field_validator("warm_frameworks")
-    @classmethod
-    def _require_known_frameworks(cls, text: str) -> str:
-        if not set(_parse_frameworks(text)) <= set(WARMABLE):
-            raise ValueError(f"must be auto, all, off, or some of {','.join(WARMABLE)}")
-        return text
-
-    @property
-    def warm(self) -> WarmPolicy:
-        return WarmPolicy(
-            _parse_frameworks(self.warm_frameworks),
-            ahead=self.warm_frameworks not in ("auto", "off"),
-        )
-
     @field_validator("storage")
     @classmethod
     def _normalize_storage(cls, storage: str) -> str:
@@ -318,16 +295,6 @@ def _parse_uids(text: str) -> range:
             "must be FIRST-LAST within 1000-65533 or 65536-2147483647, such as 50000-59999"
         )
     return uids
-
-
-def _parse_frameworks(text: str) -> tuple[str, ...]:
-    """Return the frameworks that the setting ``warm_frameworks`` names."""
-    # Both allow every framework. They differ only in whether nodes import them ahead of any job.
-    if text in ("auto", "all"):
-        return WARMABLE
-    if text == "off":
-        return ()
-    return tuple(name.strip() for name in text.split(","))
 
 
 def load_server_settings(state_dir: Path | str | None = None, **chosen: Any) -> ServerSettings:

@@ -77,10 +77,6 @@ PROMISES = {
         "workers/replication/test_sources.py::test_both_ends_must_know_the_token",
         "workers/replication/test_sources.py::test_an_eavesdropper_learns_no_token_and_cannot_replay_a_caller",
     ],
-    "Warm launchers, from other users of the machine, including those of other projects": [
-        "keepstep/launcher/warm/test_warm_launcher.py::test_another_user_gets_no_fork_even_if_the_socket_is_open",
-        "keepstep/launcher/warm/test_warm_launcher.py::test_a_rank_sees_the_same_as_after_a_cold_start_and_nothing_of_the_job_before",
-    ],
     "`secrets` of jobs": [
         "api/rest/routes/test_secrets.py::test_a_job_shows_the_names_only",
         "workers/logs/test_secret_masking.py::test_a_rank_gets_its_secrets_and_leaks_none",

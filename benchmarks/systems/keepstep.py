@@ -14,7 +14,6 @@ from typing import Any, Literal
 
 from keepstep.client.client import Client
 from systems.system import SCRIPTS, START_LIMIT_S, Job, Service, environment, program, wait_for
-from workers.system.processes import SEPARATE_MARK
 
 KEEPSTEP = ("-P", "-m", "keepstep.cli.main")
 WARM_UP_LIMIT_S = 300.0
@@ -25,7 +24,7 @@ POLL_S = 0.5  # a faster look at the server would take CPU time from the job
 class KeepStep:
     """``checkpoint``, ``env``, ``runtime``, ``framework``: as in the job spec. ``resources``: further fields of that section.
 
-    ``extra_node``: there is one more node, and kills hit whole nodes. Then nodes share no imports, just like real machines."""
+    ``extra_node``: there is one more node, and kills hit whole nodes."""
 
     name: str
     script: str
@@ -43,8 +42,6 @@ class KeepStep:
     @contextmanager
     def up(self, folder: Path) -> Iterator[Service]:
         env = environment()
-        if self.extra_node:
-            env[SEPARATE_MARK] = "1"
         if self.unix_user:
             folder.parent.chmod(0o711)
             env |= {"KEEPSTEP_STORAGE": f"{folder}-storage", "KEEPSTEP_NODE_CACHE": f"{folder}-cache"}

@@ -58,7 +58,7 @@ class Job:
         node: list[psutil.Process] = []
         if self.repair is not None:
             rank = psutil.Process(pid)
-            worker = psutil.Process(int(rank.environ().get("KEEPSTEP_AGENT_PID", pid)))  # a warm rank does not descend from its raylet
+            worker = psutil.Process(int(rank.environ().get("KEEPSTEP_AGENT_PID", pid)))  # a container's rank has other ancestors
             raylet = next(parent for parent in worker.parents() if parent.name() == "raylet")
             pid, node = raylet.pid, [*raylet.children(recursive=True), *rank.parents()[:1], rank]
         at = time.time()

@@ -6,7 +6,6 @@ The result only chooses what to preload.
 from __future__ import annotations
 
 import ast
-import re
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import accumulate
@@ -41,16 +40,6 @@ class ImportScan:
         self._folders = folders
         self._with_optional = with_optional
         self._visited_files: set[Path] = set()
-        self._source_texts: list[bytes] = []
-
-    def find_quoted_names(self, program: PythonProgram) -> set[str]:
-        """Return all quoted words in the program, which include the variables that it reads."""
-        list(self.read_program(program))  # this collects the source texts
-        return {
-            name.decode()
-            for text in self._source_texts
-            for name in re.findall(rb"""["'](\w+)["']""", text)
-        }
 
     def read_program(self, program: PythonProgram) -> Iterator[ImportAction]:
         """Yield the program's imports and changes of the environment, in order.
@@ -90,9 +79,6 @@ class ImportScan:
         ``path`` is None for the code of ``python -c``. An action of the kind "unknown" may affect
         later imports in a way that the scan cannot follow.
         """
-        self._source_texts.append(
-            source.encode(errors="replace") if isinstance(source, str) else source
-        )
         try:
             nodes = parse_import_actions(source, in_blocks)
         except (SyntaxError, ValueError, RecursionError):

@@ -66,8 +66,6 @@ class FrameworkSpec:
     # Libraries that the launcher also preloads if the program imports them. They must do no harm
     # to a program that never reaches that import.
     preloadable: tuple[str, ...] = ()
-    # "module:function" that renews, for each job, what the import in a warm launcher has fixed.
-    after_fork: str | None = None
     rendezvous_store: bool = False  # torch's store listens before the ranks start
     # Defaults for the ranks of every job: plain ones may use it too.
     environment: Mapping[str, str] = field(default_factory=dict)
@@ -88,7 +86,7 @@ class FrameworkSpec:
     errors: FrameworkErrors = FrameworkErrors()
     advice: BottleneckAdvice = BottleneckAdvice()
     # Only for a trainer.
-    base: str | None = None  # the framework that it runs on. They share a warm launcher
+    base: str | None = None  # the framework that it runs on
     packages: tuple[str, ...] = ()  # that a runtime needs besides ``module``
     # Modules that training imports if they are installed, even if the script does not.
     libraries: tuple[str, ...] = ()
@@ -180,7 +178,6 @@ BASES = {
             "keepstep.lightning",
             "keepstep.transformers",
         ),
-        after_fork="torch:init_num_threads",
         rendezvous_store=True,
         read_at_import={"torch": ("TORCH", "PYTORCH_", "ATEN_")},
         read_later=("TORCH_HOME", "PYTORCH_NVML_BASED_CUDA_CHECK"),
@@ -320,8 +317,6 @@ FRAMEWORKS = BASES | {
         libraries=("keepstep.lightning",),
     ),
 }
-# A node can keep a warm launcher for these.
-WARMABLE = tuple(name for name, row in BASES.items() if row.preload)
 LOST_PEER_ABORTS = tuple(text for row in BASES.values() for text in row.errors.lost_peer_aborts)
 
 

@@ -7,12 +7,8 @@ shows in the engine's command line or records. When ``run_on_host`` dies, the so
 ``run_in_container`` ends all processes of the container. The engine and ``run_in_container`` lack
 the job's mark, so no sweep kills them before they have removed the container.
 
-The container of a warm launcher stays after its command has returned. It ends with that launcher
-and the last of its forks.
-
 The "engine" is the program that runs containers, such as Podman. A job's "mark" is a variable in
-the environment of its processes, by which a cleanup "sweep" finds them. A warm launcher is a daemon
-that keeps a framework imported.
+the environment of its processes, by which a cleanup "sweep" finds them.
 """
 
 from __future__ import annotations
@@ -27,26 +23,14 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from keepstep.system.process_tree import (
-    adopt_orphans,
-    end_orphans,
-    list_children,
-    list_descendants,
-    send_signal,
-)
+from keepstep.system.process_tree import adopt_orphans, end_orphans
 
 NOT_STARTED = "the container did not start"
 POLL_S = 0.05
-DAEMON_CHECK_S = 1.0
-# If the command has this variable, a daemon that it starts may stay while that path exists.
-KEEP_WHILE = "KEEPSTEP_KEEP_WHILE"
-# That daemon gets this variable. It holds the variables that image and engine have set, as JSON.
-CONTAINER_VARIABLES = "KEEPSTEP_CONTAINER_VARIABLES"
 MOST_FILES = 253  # Linux's limit for one message
 _CALL_TEMPLATE = (
     f"import sys; sys.path.append({str(Path(__file__).parents[2])!r}); "
@@ -61,16 +45,11 @@ class ContainerCommand:
     ``command``: starts the image's Python with the arguments that follow.
     ``env``: for the engine.
     ``hidden``: the command does not get these variables while they have these values.
-    ``mounts``: the node's paths that it sees.
     """
 
     command: list[str]
     env: dict[str, str]
     hidden: dict[str, str]
-    mounts: list[str]
-
-    def drop_hidden(self, env: Mapping[str, str]) -> dict[str, str]:
-        return {name: value for name, value in env.items() if self.hidden.get(name) != value}
 
     def prefix(self, file: Path) -> tuple[str, ...]:
         """Return a command that runs the rest of the line in a new container.
@@ -95,7 +74,7 @@ def run_on_host() -> NoReturn:
     file, *command = sys.argv[1:]
     container = ContainerCommand(**json.loads(Path(file).read_text()))
     files = _inherited_files()
-    env = container.drop_hidden(os.environ)
+    env = {name: value for name, value in os.environ.items() if container.hidden.get(name) != value}
     request = {
         "command": command,
         "env": env,
@@ -167,8 +146,7 @@ def _start_engine(container: ContainerCommand, address: Path) -> socket.socket:
 def run_in_container() -> NoReturn:
     """Receive a command from ``run_on_host``, run it as a child, and send back its exit code.
 
-    Then end all other processes, except the daemons that KEEP_WHILE allows. ``sys.argv[1]`` is the
-    path of the socket.
+    Then end all other processes. ``sys.argv[1]`` is the path of the socket.
     """
     folder, name = os.path.split(sys.argv[1])
     # The whole path may be too long for a socket.
@@ -177,12 +155,9 @@ def run_in_container() -> NoReturn:
     connection.connect(name)
     _, files, _, _ = socket.recv_fds(connection, 1, MOST_FILES)
     request = json.loads(connection.makefile("rb").readline())
-    env = _merge_variables(os.environ, request["env"])
-    # KEEP_WHILE names a path. While it exists, a daemon that the command starts may stay. That
-    # daemon is a warm launcher, which needs the container's own variables for later jobs.
-    keep_while = env.pop(KEEP_WHILE, None)
-    if keep_while:
-        env[CONTAINER_VARIABLES] = json.dumps(dict(os.environ))
+    env = {**os.environ, **request["env"]}
+    if not os.access(env.get("HOME", ""), os.W_OK):  # libraries keep their caches there
+        env["HOME"] = env.get("TMPDIR", "/tmp")
     # Become the parent of processes whose own parent exits, so that we can end them later.
     adopt_orphans()
     # This pipe becomes readable whenever a child ends.
@@ -202,60 +177,10 @@ def run_in_container() -> NoReturn:
             break
         os.read(wake_read, 4096)
         code = _reap(child)
-    # What a successful command has left running counts as its daemons.
-    daemons = list_children() if keep_while and code == 0 else []
-    end_orphans(daemons)
+    end_orphans(())
     with contextlib.suppress(OSError):
         connection.send(str(code).encode())
-    if keep_while:
-        _wait_for_daemons(daemons, keep_while, wake_read)
     os._exit(0)
-
-
-def _wait_for_daemons(daemons: list[int], keep_while: str, wake_read: int) -> None:
-    """Keep the container alive until no child is left.
-
-    ``daemons`` may run while the path ``keep_while`` exists. Kill each other child with its
-    descendants, unless one of them has a job's mark. Such processes still serve that job, whose
-    agent or cleanup sweep ends them.
-    """
-    while living := list_children():
-        daemons = [pid for pid in daemons if pid in living and os.path.exists(keep_while)]
-        for orphan in set(living) - set(daemons):
-            tree = [orphan, *list_descendants(orphan)]
-            if not any(map(_has_job_mark, tree)):
-                for pid in tree:
-                    send_signal(pid, signal.SIGKILL)
-        # Sleep until a child ends or the next check is due, and reap those that have ended.
-        if select.select([wake_read], [], [], DAEMON_CHECK_S)[0]:
-            os.read(wake_read, 4096)
-        for pid in list_children():
-            os.waitpid(pid, os.WNOHANG)
-
-
-def _has_job_mark(pid: int) -> bool:
-    """Return whether a process belongs to a job, which its environment shows."""
-    with contextlib.suppress(OSError):
-        return b"\0KEEPSTEP_GROUP=" in b"\0" + Path(f"/proc/{pid}/environ").read_bytes()
-    return False
-
-
-def add_container_variables(given: dict[str, str]) -> dict[str, str]:
-    """Return the variables that a command would get in a container like this warm launcher's.
-
-    Without a container, return ``given``.
-    """
-    if CONTAINER_VARIABLES not in os.environ:
-        return given
-    return _merge_variables(json.loads(os.environ[CONTAINER_VARIABLES]), given)
-
-
-def _merge_variables(of_container: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
-    """Return the container's variables, overridden by the given ones, with a writable HOME."""
-    env = {**of_container, **given}
-    if not os.access(env.get("HOME", ""), os.W_OK):  # libraries keep their caches there
-        env["HOME"] = env.get("TMPDIR", "/tmp")
-    return env
 
 
 def _reap(child: int) -> int | None:

@@ -9,8 +9,7 @@
 
 A "generation" is one start of all ranks, and has its own "store": a child process in which the
 ranks meet. A rank starts "cold" if it executes a new interpreter instead of staying a fork. A
-"careful" launcher tries each library's import in a fork first. A "warm launcher" belongs to the
-node, and forks launchers that already have their imports.
+"careful" launcher tries each library's import in a fork first.
 
 Methods that fork return twice: None in the launcher, and a ``ForkedChild`` in the child.
 """
@@ -28,7 +27,6 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NoReturn
@@ -405,37 +403,17 @@ def preload_framework(framework: str) -> str | None:
     return None
 
 
-def find_preload_problem(framework: str) -> str | None:
-    """Return why forks cannot use a device after ``preload_framework``, as a clause, or None."""
-    started_device = find_started_device()
-    if started_device is None:
-        return None
-    return (
-        f"a plugin or site hook starts {started_device} while {framework} loads, "
-        "which a fork cannot inherit"
-    )
-
-
 def main() -> None:
-    run_launcher(int(sys.argv[1]), Path(sys.argv[2]), careful=len(sys.argv) > 3)
-
-
-def run_launcher(
-    link_fd: int, config_file: Path, careful: bool = False, ready: Ready | None = None
-) -> None:
-    """Serve an agent, in a new interpreter or in a fork of a warm launcher.
-
-    ``careful``: see ``preload_libraries``.
-
-    ``ready``: the result of the imports, if a warm launcher has done them all.
-    """
-    link = socket.socket(fileno=link_fd)
+    """Serve an agent. For the argument ``careful``, see ``preload_libraries``."""
+    link = socket.socket(fileno=int(sys.argv[1]))
+    config_file = Path(sys.argv[2])
+    careful = len(sys.argv) > 3
     link.set_inheritable(False)
     launcher = Launcher(link)
     config = _read_config(config_file, launcher)
     parent = os.getpid()
     try:
-        ready = _warm_up(launcher, config, config_file, careful, ready)
+        ready = _warm_up(link, config, config_file, careful)
         launcher.report(ready)
         child = launcher.serve()
     except (OSError, MemoryError):  # the node is to blame, and the agent starts another launcher
@@ -468,16 +446,12 @@ def _write_launcher_error(config: LauncherConfig, error: Exception, is_internal:
 
 
 def _warm_up(
-    launcher: Launcher,
-    config: LauncherConfig,
-    config_file: Path,
-    careful: bool,
-    ready: Ready | None,
+    link: socket.socket, config: LauncherConfig, config_file: Path, careful: bool
 ) -> Ready:
     """Prepare this process for forking, and return the report for the agent.
 
-    Unless ``ready`` is given, import the framework and the libraries. If an import turns out to be
-    unsafe, start over as a careful launcher, and do not return.
+    Import the framework and the libraries. If an import turns out to be unsafe, start over as a
+    careful launcher, and do not return.
     """
     adopt_orphans()
     reset_signals()
@@ -485,9 +459,9 @@ def _warm_up(
     # Imports may change the variables, and a careful launcher must start with the original ones.
     environment = dict(os.environ)
     try:
-        ready = ready or _prepare(config, careful)
+        ready = _prepare(config, careful)
     except UnsafeImportError:
-        _restart_as_careful(launcher.link, config_file, environment)
+        _restart_as_careful(link, config_file, environment)
     sys.stdout.flush()  # keep the imports' output out of the ranks' logs
     gc.collect()
     gc.freeze()  # keep the collector from writing to pages that forks share
@@ -504,41 +478,39 @@ def _prepare(config: LauncherConfig, careful: bool) -> Ready:
     problem = apply_launch(config)
     if problem:
         return Ready(problem, bad_command=True)
-    return load_libraries(config, careful)
+    return _load_libraries(config, careful)
 
 
-def parse_job_program(config: LauncherConfig) -> PythonProgram | None:
-    """Return the job's Python program; None for any other command. Raises BadCommand."""
-    return parse_python(rank_command(config.framework, config.command))
-
-
-def find_cold_reason(config: LauncherConfig) -> str | None:
+def _find_cold_reason(config: LauncherConfig, program: PythonProgram | None) -> str | None:
     """Return why the job's ranks cannot be forks of this process, as a clause, or None."""
-    program = parse_job_program(config)
-    cold_reason = find_preload_problem(config.framework)
-    if program is None or cold_reason:
-        return cold_reason
+    started_device = find_started_device()
+    if started_device is not None:
+        return (
+            f"a plugin or site hook starts {started_device} while {config.framework} loads, "
+            "which a fork cannot inherit"
+        )
+    if program is None:
+        return None
     return cold_start_reason(program, sys.modules, os.environ) or find_missed_secret(config.secrets)
 
 
-def find_job_libraries(config: LauncherConfig, loaded: Collection[str]) -> list[str]:
-    """Return the libraries to preload for the job's program, given the ``loaded`` modules."""
+def _find_job_libraries(config: LauncherConfig, program: PythonProgram) -> list[str]:
+    """Return the libraries to preload for the job's program."""
     # These are libraries that the program's own libraries import later, so its source does not show
     # them.
     implied = list(FRAMEWORKS[config.framework].libraries)
     if "ACCELERATE_USE_DEEPSPEED" in os.environ:
         implied.append("deepspeed")
-    program = parse_job_program(config)
-    return [] if program is None else find_libraries(program, loaded, os.environ, implied)
+    return find_libraries(program, sys.modules, os.environ, implied)
 
 
-def load_libraries(config: LauncherConfig, careful: bool) -> Ready:
+def _load_libraries(config: LauncherConfig, careful: bool) -> Ready:
     """Import the job's libraries, after ``preload_framework`` and ``apply_launch``.
 
     Raises UnsafeImportError, unless ``careful``.
     """
-    program = parse_job_program(config)
-    cold_reason = find_cold_reason(config)
+    program = parse_python(rank_command(config.framework, config.command))
+    cold_reason = _find_cold_reason(config, program)
     # A fork runs `python -m` through a private function of runpy. Raise now if that is missing.
     if program is not None and program.kind == "module":
         RUN_MODULE.check(runpy=importlib.import_module("runpy"))
@@ -547,7 +519,7 @@ def load_libraries(config: LauncherConfig, careful: bool) -> Ready:
     modules_before = len(sys.modules)
     try:
         left_to_ranks = preload_libraries(
-            program, find_job_libraries(config, sys.modules), config.secrets, careful
+            program, _find_job_libraries(config, program), config.secrets, careful
         )
     except UnsafeImportError as error:
         if not careful:

@@ -220,14 +220,12 @@ def _redirect_output(log: int) -> None:
 def _raise_oom_score() -> None:
     """Make the kernel's OOM killer choose a rank before the node's agent.
 
-    The agent looks large, because it maps the snapshots of all ranks. Warm launchers (idle
-    interpreters that have imported a framework) have the highest score, 1000, and still go first.
+    The agent looks large, because it maps the snapshots of all ranks.
     """
     score = Path("/proc/self/oom_score_adj")
     with contextlib.suppress(OSError):
         inherited = int(score.read_text())
-        # Stay below the warm launchers, but never lower the score.
-        score.write_text(str(max(inherited, min(999, inherited + OOM_HANDICAP))))
+        score.write_text(str(min(1000, inherited + OOM_HANDICAP)))
 
 
 def _allow_tracing() -> None:

@@ -1,6 +1,5 @@
 """Start the launcher: ``python start.py <socket fd> <config file> [careful]``.
-With ``warm <folder>``, start a warm launcher. With ``exec <socket fd>``, start the parent of a
-user's command.
+With ``exec <socket fd>``, start the parent of a user's command.
 
 A job's PYTHONPATH may contain modules named like ours or like standard ones. While we import our
 own modules, we sort the path so that the right ones win. The framework and the ranks then use the
@@ -28,9 +27,7 @@ def start() -> None:
         return 1 if entry == install_folder else 2
 
     sys.path.sort(key=search_order)
-    if sys.argv[1] == "warm":
-        from keepstep.launcher.warm.warm_launcher import main
-    elif sys.argv[1] == "exec":
+    if sys.argv[1] == "exec":
         from keepstep.launcher.exec_parent import main
     else:
         from keepstep.launcher.launcher import main

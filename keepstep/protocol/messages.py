@@ -139,47 +139,6 @@ class Killed(LauncherReport):
     stuck: list[int]
 
 
-# Between an agent and a warm launcher
-
-
-@dataclass(frozen=True)
-class StartLauncher(ProtocolMessage):
-    """Asks a warm launcher to fork a job's launcher.
-
-    ``config``: the file with a LauncherConfig. ``errors``: the file for the launcher's own output.
-
-    ``home``: the folder of a new warm launcher, if the job needs more imports. Empty: the job's
-    launcher does them.
-    """
-
-    env: dict[str, str] = field(repr=False)
-    cwd: str
-    config: str
-    errors: str
-    home: str = ""
-
-
-@dataclass(frozen=True)
-class LauncherImporting(ProtocolMessage):
-    """A warm launcher now imports the job's libraries in the request's ``home``. Ask that one."""
-
-
-@dataclass(frozen=True)
-class LauncherRefused(ProtocolMessage):
-    reason: str
-
-
-@dataclass(frozen=True)
-class LauncherForked(ProtocolMessage):
-    pid: ProcessId
-    reaper: ProcessId
-
-
-@dataclass(frozen=True)
-class LauncherExited(ProtocolMessage):
-    code: ExitCode
-
-
 # Between an agent and the parent of a command of `keepstep exec`
 
 

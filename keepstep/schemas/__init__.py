@@ -77,7 +77,6 @@ from keepstep.schemas.nodes import (
     NodeState,
     NodeStatus,
     Usage,
-    WarmUsage,
     Wish,
 )
 from keepstep.schemas.problems import FieldProblem, Problem
@@ -166,6 +165,5 @@ __all__ = [
     "User",
     "UserRole",
     "Verdict",
-    "WarmUsage",
     "Wish",
 ]

@@ -83,17 +83,6 @@ class GpuUsage(TypedDict):
     """The job whose ranks have this GPU. null if there is none, or if KeepStep cannot tell."""
 
 
-class WarmUsage(TypedDict):
-    """A warm launcher. ``ready``: it has finished its imports. ``memory_mb``: resident MiB, much of
-    it shared with running jobs.
-    """
-
-    framework: str
-    ready: bool
-    memory_mb: int
-    libraries: list[str]
-
-
 class Usage(TypedDict):
     """The newest sample. None: unknown."""
 
@@ -101,7 +90,6 @@ class Usage(TypedDict):
     memory_percent: float | None
     disk_free_gb: float | None
     gpus: list[GpuUsage]
-    warm_launchers: list[WarmUsage]
 
 
 class NodeEvent(TypedDict):

@@ -10,12 +10,11 @@ import ctypes
 import os
 import signal
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 
 from keepstep.system.process_stat import read_process_stat
 
 _PR_SET_CHILD_SUBREAPER = 36
-_PR_GET_CHILD_SUBREAPER = 37
 
 
 def adopt_orphans() -> frozenset[int]:
@@ -25,19 +24,6 @@ def adopt_orphans() -> frozenset[int]:
     """
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     return frozenset(list_children())
-
-
-@contextlib.contextmanager
-def suspend_adoption() -> Iterator[None]:
-    """Suspend ``adopt_orphans``, to start a daemon that outlives this process."""
-    prctl = ctypes.CDLL(None).prctl
-    before = ctypes.c_int()
-    prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(before), 0, 0, 0)
-    prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
-    try:
-        yield
-    finally:
-        prctl(_PR_SET_CHILD_SUBREAPER, before.value, 0, 0, 0)
 
 
 def end_orphans(own: Collection[int], wait_s: float = 5.0) -> None:

@@ -85,11 +85,6 @@ class NodePass:
         self._capacity = CapacityMeter(store)
         self._usage = UsageMeter(store)
 
-    @property
-    def reports(self) -> Mapping[str, HealthReport]:
-        """The monitors' reports from the last pass, by node name."""
-        return self._reports
-
     def run(self, cluster: ClusterView, fence: int) -> ClusterView:
         """Apply the node rules, and return ``cluster`` with their result.
 

@@ -283,8 +283,7 @@ class Reconciler:
     def _warm_free_nodes(self, cluster: ClusterView, now: float) -> None:
         try:
             if self._warm_up_pass is not None:
-                reports = self._node_pass.reports if self._node_pass else {}
-                self._warm_up_pass.run(cluster, reports, now)
+                self._warm_up_pass.run(cluster, now)
         except Exception:
             self._errors += 1
             _log.exception("KeepStep cannot warm free nodes, so they may take over more slowly")

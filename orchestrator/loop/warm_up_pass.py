@@ -1,11 +1,11 @@
 """The part of a reconciler pass that gets free nodes ready to take over running jobs.
 
 It runs after the jobs' actions have started. Nothing is saved. A new server repeats the warm-ups,
-which takes a moment on a node that is still warm.
+which takes seconds on a node that is still warm.
 
-A warm-up builds a job's runtime on a node, and leaves a launcher there: an interpreter that has
-imported the job's libraries. Jobs that need the same warm-up form one "workload". A "site" is a
-node with a workload. A "look" is a pass in which this part really runs.
+A warm-up builds a job's runtime on a node, and imports its libraries once. Jobs that need the same
+warm-up form one "workload". A "site" is a node with a workload. A "look" is a pass in which this
+part really runs.
 """
 
 from __future__ import annotations
@@ -33,7 +33,6 @@ from orchestrator.core.placement.warm_ups import (
 from orchestrator.loop.executor import UserAssigner
 from orchestrator.ports import WarmUpBackend
 from orchestrator.services.secrets import JobSecrets
-from workers.contract.health import HealthReport
 from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
 from workers.system.background import start_thread
@@ -46,38 +45,31 @@ NODES_PER_S = 100  # a large cluster gets fewer looks
 class WarmUpPass:
     """Gets free nodes ready to take over running jobs.
 
-    ``frameworks``: those that nodes may keep imported. ``warm_nodes``: the ids of the nodes that
-    are ready for a job, by job id.
+    ``warm_nodes``: the ids of the nodes that are ready for a job, by job id.
     """
 
     def __init__(
         self,
         warm_ups: WarmUpBackend,
-        frameworks: Collection[str],
         layout: StorageLayout,
         secrets: JobSecrets,
         with_user: UserAssigner,
         submit: Callable[[Callable[[], Any]], Future[Any]] = start_thread,
     ) -> None:
         self._warm_ups = warm_ups
-        self._frameworks = frameworks
         self._layout = layout
         self._secrets = secrets
         self._with_user = with_user
         self._submit = submit
         self._states: dict[WarmUpSite, WarmUpState] = {}
         self._calls: dict[WarmUpSite, Future[bool]] = {}
-        self._ready_launchers: dict[str, int] = {}  # their number at the last look, by node id
         self._previously_free_ids: Collection[str] = ()
         self._last_rule_input: object = None  # of ``choose_warm_ups``, if it chose nothing
         self._looked_at = -math.inf
         self.warm_nodes: dict[str, list[str]] = {}
 
-    def run(self, cluster: ClusterView, reports: Mapping[str, HealthReport], now: float) -> None:
-        """Start and end warm-ups, and update ``warm_nodes``, without waiting for any node.
-
-        ``reports``: the monitors' health reports, by node name.
-        """
+    def run(self, cluster: ClusterView, now: float) -> None:
+        """Start and end warm-ups, and update ``warm_nodes``, without waiting for any node."""
         if cluster.nodes is None:
             return
         interval_s = max(LOOK_INTERVAL_S, len(cluster.nodes) / NODES_PER_S)
@@ -86,9 +78,8 @@ class WarmUpPass:
             return
         self._looked_at = now
         free_nodes = find_free_nodes(cluster)
-        jobs = find_jobs(cluster, self._frameworks, now) if free_nodes or self._calls else []
+        jobs = find_jobs(cluster, now) if free_nodes or self._calls else []
         workloads = {job.id: warm_up_key(job) for job in jobs}
-        self._notice_lost_launchers(free_nodes, reports, now)
         self._collect_results(now)
         self._drop_unwanted(cluster, free_nodes, workloads)
         self._give_way_to_checks(cluster, now)
@@ -109,29 +100,6 @@ class WarmUpPass:
             for job_id, workload in workloads.items()
             if workload in nodes_by_workload
         }
-
-    def _notice_lost_launchers(
-        self, free_nodes: Mapping[str, Node], reports: Mapping[str, HealthReport], now: float
-    ) -> None:
-        """Repeat the warm-ups on nodes that report fewer ready launchers than at the last look.
-
-        We have only that count to go by, so all finished warm-ups on such a node count as cold.
-        """
-        ready_before = self._ready_launchers
-        self._ready_launchers = {}
-        for site, warm_up in self._states.items():
-            if site.node_id not in free_nodes:
-                continue
-            report = reports.get(free_nodes[site.node_id].name)
-            if not report:
-                continue
-            # A machine with several workers reports one part for each of them.
-            usage = dict(report.parts).get(site.node_id, report).usage
-            ready_count = sum(launcher.ready for launcher in usage.warm_launchers)
-            self._ready_launchers[site.node_id] = ready_count
-            has_lost_launcher = ready_count < ready_before.get(site.node_id, 0)
-            if has_lost_launcher and warm_up.is_warm and not warm_up.is_running:
-                self._states[site] = warm_up.lose_launcher(now)
 
     def _collect_results(self, now: float) -> None:
         finished = [site for site, call in self._calls.items() if call.done()]

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.workers.local_ranks import end_warm_launchers, ranked
-from workers.launchers.warm_launchers import WarmLauncher
+from tests.workers.local_ranks import ranked
 
 TRAINS = """
 import torch
@@ -27,20 +24,11 @@ def add_plugin(folder: Path, code: str) -> None:
     (folder / "eager.py").write_text(f"import os, torch\n{code}\ndef install(): pass\n")
 
 
-@contextmanager
-def warm_launcher(home: Path, framework: str = "pytorch") -> Iterator[WarmLauncher]:
-    launcher = WarmLauncher(home / "warm", framework)
-    try:
-        yield launcher
-    finally:
-        end_warm_launchers(launcher.home.parent)
-
-
-def run_job(home: Path, script: str, warm: WarmLauncher | None = None, framework: str = "pytorch", **changes: Any) -> tuple[str, str]:
+def run_job(home: Path, script: str, framework: str = "pytorch", **changes: Any) -> tuple[str, str]:
     """Run one rank on a GPU. Return its output and the job's events."""
 
     async def job() -> tuple[str, str]:
-        async with ranked(home, script, warm=warm, framework=framework, gpus_per_node=1, **changes) as one:
+        async with ranked(home, script, framework=framework, gpus_per_node=1, **changes) as one:
             (report,) = await one.all_ended()
             assert report.exit_code == 0, one.log(0)
             return one.log(0), " ".join(f"{reason}: {text}" for _, reason, text in one.context.notes)

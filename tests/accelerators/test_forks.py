@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,16 +10,12 @@ import pytest
 from keepstep.accelerators.vendors import AMD
 from keepstep.launcher.preload.started_device import find_started_device
 from tests.accelerators.devices import SIMULATED
-from tests.accelerators.forks import TRAINS, add_plugin, run_job, warm_launcher
-from workers.contract.health import Usage
-from workers.health import monitor
+from tests.accelerators.forks import TRAINS, add_plugin, run_job
 
 pytestmark = pytest.mark.slow
 
 STARTS = "import simulated_device; torch.ones(1, device='sim')"
 BY_PLUGIN = "a plugin or site hook starts PyTorch's accelerator while pytorch loads"
-# What the check sees of a started JAX, without the seconds that its import takes.
-STARTED_JAX = "import sys, types; sys.modules['jax._src.xla_bridge'] = types.SimpleNamespace(backends_are_initialized=lambda: True)"
 
 
 @pytest.fixture
@@ -49,47 +44,14 @@ def test_a_plugin_that_starts_the_device_makes_ranks_start_cold(tmp_path: Path, 
 
 
 @pytest.mark.exhaustive
-def test_a_warm_launcher_that_has_started_the_device_exits(tmp_path: Path, site: Path) -> None:
-    add_plugin(site, STARTS)
-    with warm_launcher(tmp_path) as warm:
-        assert f"which takes seconds: {BY_PLUGIN}" in run_job(tmp_path, "", warm)[1]
-        assert warm.process() is None
-
-
-@pytest.mark.exhaustive
 def test_a_launcher_frees_the_device_that_a_library_started(tmp_path: Path, site: Path) -> None:
     (tmp_path / "held").touch()
     # Not on PYTHONPATH, where it would count as the script's own module.
     (tmp_path / "accelerate.py").write_text(f"import torch\n{STARTS}\nheld = open({str(tmp_path / 'held')!r})")
     (site / "sitecustomize.py").write_text(f"import sys; sys.path.insert(0, {str(tmp_path)!r})")
     shows_launcher = "import os, psutil; print('launcher holds', [file.path for file in psutil.Process(os.getppid()).open_files()])"
-    with warm_launcher(tmp_path) as warm:
-        output, events = run_job(tmp_path, f"import accelerate\n{TRAINS}\n{shows_launcher}", warm)
+    output, events = run_job(tmp_path, f"import accelerate\n{TRAINS}\n{shows_launcher}")
     assert "device= sim:0 of 2" in output
     assert "/held'" not in output
     assert "import accelerate again: it starts PyTorch's accelerator" in events
     assert "new interpreter" not in events
-
-
-@pytest.mark.exhaustive
-def test_a_job_does_not_get_the_warm_launchers_number_of_gpus(tmp_path: Path, site: Path) -> None:
-    add_plugin(site, "import simulated_device; GPUS = torch.sim.device_count()")
-    with warm_launcher(tmp_path) as warm:
-        output, events = run_job(tmp_path, "import eager; print('counted', eager.GPUS)", warm)
-    assert "counted 2" in output
-    assert "a plugin reads CUDA_VISIBLE_DEVICES while pytorch loads" in events
-    assert "new interpreter" not in events
-
-
-def test_an_unusable_warm_launcher_is_not_started_again(tmp_path: Path, site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    starts = tmp_path / "starts"
-    (site / "sitecustomize.py").write_text(f"{STARTED_JAX}\nif 'warm' in sys.orig_argv: open({str(starts)!r}, 'a').write('.')")
-    monkeypatch.setattr(monitor, "SHM", tmp_path)
-    monkeypatch.setattr(monitor, "cgroup_percent", float)
-    with warm_launcher(tmp_path, "plain") as warm:
-        for _ in range(2):
-            assert "a plugin or site hook starts JAX's devices" in run_job(tmp_path, "", warm, "plain")[1]
-        assert starts.read_text() == "."
-        os.rename(warm.home, warm.home.with_name("jax"))  # a monitor starts only real frameworks
-        monitor.WarmLauncherManager(warm.home.parent, ["jax"]).tend(Usage(cpu_percent=1, memory_percent=10))
-        assert starts.read_text() == "."

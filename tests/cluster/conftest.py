@@ -250,16 +250,15 @@ class Job:
         return [int(line) for line in (self.home / "work" / f"steps-{rank}").read_text().splitlines()]
 
     def processes(self) -> list[int]:
-        """Living processes that carry the job's id in their environment, except a warm launcher that has imported for it."""
+        """Living processes that carry the job's id in their environment."""
         found = []
         for folder in Path("/proc").iterdir():
             if folder.name.isdigit():
                 try:
-                    environment, command = (folder / "environ").read_bytes(), (folder / "cmdline").read_bytes()
+                    environment = (folder / "environ").read_bytes()
                 except OSError:
                     continue
-                is_warm_launcher = b"start.py\0warm\0" in command and b"KEEPSTEP_GROUP=" not in environment  # its forks have that mark
-                if self.id.encode() in environment and not is_warm_launcher:
+                if self.id.encode() in environment:
                     found.append(int(folder.name))
         return found
 
@@ -415,7 +414,7 @@ def own_server(tmp_path: Path) -> Iterator[Server]:
 
 
 def agent_of(pid: int) -> psutil.Process:
-    """Return the agent of a rank or launcher. After a warm start, it is not their ancestor."""
+    """Return the agent of a rank or launcher. In a container, it is not their ancestor."""
     return psutil.Process(int(psutil.Process(pid).environ()[AGENT_MARK]))
 
 

@@ -10,10 +10,8 @@ from typing import Any
 import pytest
 
 import keepstep
-from keepstep.launcher.warm.rules import find_refusal_reason
 from keepstep.patches import list_patches
 from keepstep.patches.patch import OPTIONAL_PATCHES_VARIABLE, LibraryPatch, PatchMismatch
-from orchestrator.core.spec.job_spec import JobSpec
 from tests.keepstep.local_runs import note_texts
 from tests.private_names import find_private_names
 
@@ -88,11 +86,6 @@ def test_one_variable_turns_off_only_optional_patches(optional: LibraryPatch, mo
     optional.wrap(owner, first=double)
     LibraryPatch("library.required", "resume").wrap(owner, second=double)
     assert (owner.first, owner.second("a")) == (len, 2)
-
-
-def test_a_job_without_optional_patches_gets_no_warm_launcher() -> None:
-    job = JobSpec(name="a", framework="pytorch", command=["x"], env={OPTIONAL_PATCHES_VARIABLE: 0, "OMP_NUM_THREADS": 1})
-    assert OPTIONAL_PATCHES_VARIABLE in find_refusal_reason(job.env, {})
 
 
 @pytest.mark.slow

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import uuid
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -19,20 +18,12 @@ from workers.agent.ranks.processes import open_ranks
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import RankReport
 from workers.contract.secrets import Secrets
-from workers.launchers.warm_inventory import find_process
-from workers.launchers.warm_launchers import WarmLauncher
 from workers.network.interfaces import LOOPBACK
 from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
 from workers.system.processes import clean_up_group, make_folders, node_mark, temporary_folder
 
 NO_SECRETS = Secrets()
 Seen = TypeVar("Seen")
-
-
-def end_warm_launchers(folder: Path) -> None:
-    for home in folder.glob("*"):
-        if (process := find_process(home, os.geteuid())) is not None:
-            process.kill()
 
 
 class Ranked:
@@ -86,14 +77,11 @@ class Ranked:
 
 
 @contextlib.asynccontextmanager
-async def ranked(
-    home: Path, script: str, ranks: int = 1, warm: WarmLauncher | None = None, runtime: PreparedRuntime = NODE_RUNTIME, **changes: Any
-) -> AsyncIterator[Ranked]:
+async def ranked(home: Path, script: str, ranks: int = 1, runtime: PreparedRuntime = NODE_RUNTIME, **changes: Any) -> AsyncIterator[Ranked]:
     """The ranks of generation 0 have been launched; at the end nothing of them is left."""
     one = Ranked(home, script, ranks, **changes)
-    one.launcher.use_runtime(runtime, warm)
     try:
-        one.launcher.start(one.work)
+        one.launcher.start(runtime, one.work)
         await one.until(lambda: one.launcher.ready)
         peers = tuple(f"127.0.0.1:{port}" for port in one.ranks.peer_ports.reserve(0, "127.0.0.1", ranks))
         one.ranks.launch(LaunchOrder(0, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", 1, False, peers=peers), None)

@@ -21,7 +21,6 @@ from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.preparation import cache
 from workers.storage.folders import local_path
 from workers.system import memory_limits
-from workers.system.memory_limits import LauncherCgroups
 from workers.system.private_files import claim_folder, make_private
 from workers.system.processes import LINKS, SHM, TMP, USERS_TMP, make_folders, record_group
 from workers.system.ray_token import read_token
@@ -58,7 +57,6 @@ class IsolationResult:
 
     problem: str | None = None
     warning: str | None = None
-    cgroups: LauncherCgroups | None = None
     is_transient: bool = False
 
 
@@ -138,16 +136,13 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
         # coordinator or a refused agent would run those.
         _hold_folder(home, account)
     _hand_over_with_retries(user, spec, account)
-    cgroups = None
     warning = None
     if mark:  # only an agent runs ranks, so a coordinator needs no folders or limits
         # Leave a record that the job cannot delete, so that the cleanup finds its leftovers.
         record_group(mark)
         _prepare_local_folders(account, home, spec)
         try:
-            cgroups = memory_limits.limit_job(
-                mark, int(spec.resources.memory_gb * 2**30), account.pw_uid
-            )
+            memory_limits.limit_job(mark, int(spec.resources.memory_gb * 2**30))
         except OSError as error:
             warning = (
                 f"resources.memory_gb is not enforced on a node: {error}. "
@@ -160,7 +155,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     _check_rights(cache_of_root, Path(spec.storage_url) if user.gets_folder else None)
     if mark and home:
         make_private(home)
-    return IsolationResult(warning=warning, cgroups=cgroups)
+    return IsolationResult(warning=warning)
 
 
 def _switch_to_client_certificate() -> bool:

@@ -11,7 +11,6 @@ from workers.agent.isolation import IsolationResult
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.launcher_client import LauncherClient
 from workers.contract.messages import FailureClass
-from workers.launchers.warm_launchers import warm_launcher_for
 from workers.preparation.context import CannotPrepare, ChangedInput, PreparationContext, UnusableJob
 from workers.preparation.node import prepare_node
 from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
@@ -33,7 +32,6 @@ class NodeSetup:
         launcher: LauncherClient,
     ) -> None:
         self._context = context
-        self._cgroups = isolation.cgroups
         self._preparation = preparation
         self._folders = folders
         self._launcher = launcher
@@ -87,14 +85,11 @@ class NodeSetup:
         )
         # A job without a runtime of its own and without inputs just uses the node's Python.
         runtime = await self._build_runtime(working_dir) if spec.prepares else NODE_RUNTIME
-        # A warm launcher has already imported the framework, and our launcher is forked from it.
-        warm = warm_launcher_for(self._context.spec, runtime, self._cgroups)
-        self._launcher.use_runtime(runtime, warm)
         # A cleaner of /tmp may have removed the folders during a long build. From now on, we hold
         # them against that.
         self._folders.create()
         self._folders.hold()
-        self._launcher.start(working_dir)
+        self._launcher.start(runtime, working_dir)
         self.working_dir = working_dir
 
     async def _build_runtime(self, working_dir: Path) -> PreparedRuntime:
@@ -138,7 +133,7 @@ class NodeSetup:
             return
         try:
             self._folders.create()
-            self._launcher.start(self.working_dir)
+            self._launcher.start(self._launcher.runtime, self.working_dir)
         except OSError as error:
             self._launcher.give_up(f"cannot start its launcher: {error}")
 

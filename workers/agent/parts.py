@@ -37,7 +37,6 @@ from workers.replication.peer_server import PeerServer
 from workers.system.processes import (
     MARK,
     SHM,
-    container_temporary_folder,
     end_group,
     node_mark,
     remove_folders,
@@ -198,10 +197,5 @@ def _make_context(
 ) -> NodeContext:
     """Return what all parts of the agent share, including the node's folders, named by ``mark``."""
     tmp = temporary_folder(mark)
-    # A warm container keeps running after the attempt, so its temporary folder must outlive the
-    # attempt too. ``user_folder`` returns its argument unless the job has its own Unix user. Such a
-    # job gets no warm container: the container's engine would die with the attempt's cgroup.
-    if spec.warm and spec.in_container and user_folder(SHM) == SHM:
-        tmp = container_temporary_folder(mark)
     home = job_home(spec.storage_url, spec.job_id)
     return NodeContext(spec, index, mark, user_folder(SHM) / mark, tmp, home, notify_change)

@@ -1,14 +1,15 @@
 """Gets a free node ready to take over a job.
 
-It builds the runtime and starts a launcher, as an agent would, but no rank.
-Only the node's cache and its warm launchers stay. A temporary folder stands in for the job's own,
-which is only read.
+It builds the runtime and starts a launcher once, as an agent would, but no rank. The runtime and
+the image stay in the node's cache, and the files of the imports in its page cache. A temporary
+folder stands in for the job's own, which is only read.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +17,6 @@ import psutil
 
 from keepstep.accelerators.vendors import NVIDIA, detect_vendor
 from keepstep.common.validation.secret_masking import SecretMask
-from keepstep.launcher.warm.rules import AMPLE_MEMORY_PERCENT
 from keepstep.protocol.node_files import read_job_text
 from keepstep.system.free_memory import cgroup_percent
 from workers.agent.isolation import isolate_process
@@ -26,7 +26,6 @@ from workers.agent.ranks.launcher_client import LauncherClient
 from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.secrets import Secrets
 from workers.launchers.rank_environment import node_environment
-from workers.launchers.warm_launchers import warm_launcher_for
 from workers.network.interfaces import find_interface
 from workers.preparation.bundle import unpack_bundle
 from workers.preparation.context import CannotPrepare, PreparationContext
@@ -36,9 +35,10 @@ from workers.system.exit_cleanup import sweep_at_exit
 from workers.system.private_files import explain_planted
 from workers.system.processes import MARK, SHM, make_folders, node_mark, temporary_folder
 from workers.system.ray_settings import copy_parent_settings
-from workers.system.unix_users import choose_umask, user_folder
+from workers.system.unix_users import user_folder
 
 PROBLEM_CHARACTERS = 500
+AMPLE_MEMORY_PERCENT = 75  # in use; a node with more gets no warm-up
 
 
 class NodeWarmUp:
@@ -75,9 +75,6 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
     copy_parent_settings()
     # Start the process that cleans up after us while we still have root's rights.
     sweep_at_exit(spec.key)
-    if spec.unix_user and spec.unix_user.gets_folder:
-        # Set the umask as an agent does, because ranks inherit it from the warm launcher.
-        choose_umask(Path(spec.storage_url))
     # Become the job's Unix user, without touching the job's folders in storage. A warm-up needs
     # neither the job's inputs, nor the job that it retries.
     user = spec.unix_user
@@ -104,18 +101,14 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
     )
     # The job's first node has already chosen the package versions, and we have copied its choice.
     runtime = prepare_node(preparation, is_first=False)
-    warm = warm_launcher_for(spec, runtime, isolation.cgroups)
-    if warm is None:  # the job starts cold, so its runtime in the cache is all that helps
-        return
-    # The start of a launcher leaves a warm one behind, which is what stays on the node.
-    launcher = LauncherClient(context, environment)
-    launcher.use_runtime(runtime, warm)
-    launcher.start(home / "work")
-    while launcher.is_alive and not (launcher.ready or launcher.problem):
-        await changed.wait()
-        changed.clear()
-    if not launcher.ready:
-        raise CannotPrepare(launcher.problem or "its launcher exited")
+    # The launcher's imports compile and read the files that the job's own launcher will need.
+    with closing(LauncherClient(context, environment)) as launcher:
+        launcher.start(runtime, home / "work")
+        while launcher.is_alive and not (launcher.ready or launcher.problem):
+            await changed.wait()
+            changed.clear()
+        if not launcher.ready:
+            raise CannotPrepare(launcher.problem or "its launcher exited")
 
 
 def _show_first_gpus(count: int) -> None:

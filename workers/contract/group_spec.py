@@ -184,8 +184,6 @@ class GroupSpec:
     origin: Origin | None = None  # used until the job has its own checkpoint
     follows_failure: bool = False  # the job has not trained since its last incident
     roles: tuple[str, ...] = ()  # by rank, the training ones first; empty: all ranks train
-    warm: bool = False  # its launchers may be forks of warm launchers
-    project: str = ""  # its jobs share the warm launchers that hold libraries
     runtime: RuntimeSpec | None = None  # None: the node's own
     inputs: tuple[InputSpec, ...] = ()
     parent_url: str | None = None  # folder of the job that this one retries

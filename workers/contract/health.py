@@ -71,35 +71,6 @@ class GpuUsage:
 
 
 @dataclass(frozen=True)
-class WarmPolicy:
-    """Which frameworks a node keeps warm.
-
-    ``frameworks``: those that may have warm launchers.
-    ``ahead``: idle nodes import them before a job asks.
-    """
-
-    frameworks: tuple[str, ...] = ()
-    ahead: bool = False
-
-
-NO_WARMING = WarmPolicy()
-
-
-@dataclass(frozen=True)
-class WarmUsage:
-    """A warm launcher.
-
-    ``ready``: it has finished its imports. ``memory_mb``: resident MiB, much of it shared with
-    running jobs.
-    """
-
-    framework: str
-    ready: bool
-    memory_mb: int
-    libraries: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True)
 class Usage:
     """The newest sample of a node's usage. None: unknown."""
 
@@ -107,7 +78,6 @@ class Usage:
     memory_percent: float | None = None
     disk_free_gb: float | None = None
     gpus: tuple[GpuUsage, ...] = ()
-    warm_launchers: tuple[WarmUsage, ...] = ()
 
 
 @dataclass(frozen=True)

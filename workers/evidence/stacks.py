@@ -52,7 +52,6 @@ MAX_CHILDREN = 32  # per rank, whose stacks are taken; all are observed
 # Outer frames of every script: ours, and those of the interpreter that runs it.
 _OUTER_FRAMES = (
     "keepstep/launcher/start.py",
-    "keepstep/launcher/warm/warm_launcher.py",
     "keepstep/launcher/launcher.py",
     "keepstep/launcher/rank_process.py",
     "keepstep/command/program.py",

@@ -5,27 +5,19 @@ The server runs it as a Ray actor and calls ``poll`` every few seconds. It needs
 It keeps the normal CPU priority. On busy cores, a starved monitor would report probes that hang.
 
 A *condition* is a fault that a rule has found. A *recording* is a file with a device's readings
-over time, which a drill plays through the same rules. The monitor also *tends* the node's warm
-launchers: processes that have imported a framework in advance, so that jobs start fast.
+over time, which a drill plays through the same rules.
 """
 
 from __future__ import annotations
 
 import itertools
-import logging
 import os
 import threading
 import time
-from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from importlib.util import find_spec
-from pathlib import Path
 
 from keepstep.accelerators.vendors import NVIDIA, detect_vendor
-from keepstep.frameworks.registry import FRAMEWORKS
-from keepstep.launcher.warm.rules import SHORT_MEMORY_PERCENT, choose_framework_to_warm
-from keepstep.system.free_memory import cgroup_percent
 from workers.contract.health import (
     RECORDED_MARK,
     CheckLevel,
@@ -35,8 +27,6 @@ from workers.contract.health import (
     HealthAction,
     HealthReport,
     Usage,
-    WarmPolicy,
-    WarmUsage,
 )
 from workers.health import tracking
 from workers.health.check_runner import CheckRunner, Rendezvous
@@ -48,16 +38,7 @@ from workers.health.probes.spot import SpotWatcher
 from workers.health.recording import Recording, play_back_until
 from workers.health.rules import HealthConfig
 from workers.health.signals import ProbeReading
-from workers.launchers.warm_inventory import trim_launchers
-from workers.launchers.warm_launchers import FAILURES, WarmLauncher, node_folder, register_node
 from workers.network.tcp_ports import PortBlock
-from workers.system.background import BoundedExecutor
-from workers.system.memory_limits import expire_warm_cgroups
-from workers.system.processes import SHM
-from workers.system.unix_users import list_user_folders
-
-_log = logging.getLogger(__name__)
-RETRY_S = 600.0  # the pause before we try again to start a framework's warm launcher
 
 
 @dataclass(frozen=True)
@@ -78,18 +59,11 @@ class NodeMonitor:
 
     ``storage``: the URL of the installation's storage.
     ``memory``: the monitor's state from this node's last report, see ``MonitorState``.
-    ``warm``: the frameworks to keep warm; None outside of Ray, and on a node that runs no jobs.
 
     Every ``now`` is the server's time. For drills, a monitor also plays a recorded device.
     """
 
-    def __init__(
-        self, config: HealthConfig, storage: str, memory: str = "", warm: WarmPolicy | None = None
-    ) -> None:
-        self._warming: WarmLauncherManager | None = None
-        if warm is not None:
-            self._warming = WarmLauncherManager(node_folder(), warm.frameworks, warm.ahead)
-        self._tending = BoundedExecutor(1)
+    def __init__(self, config: HealthConfig, storage: str, memory: str = "") -> None:
         self._config = config
         self._storage = storage
         self._memory = load_monitor_state(memory)
@@ -112,7 +86,7 @@ class NodeMonitor:
             state = self._memory.real
             rules = self._config.rules
             # If a condition keeps jobs off the node, an operator may reset its GPUs. That fails
-            # while we or a warm launcher have them open.
+            # while we have them open.
             awaits_repair = any(
                 condition.action in tracking.BLOCKING
                 for condition in tracking.list_conditions(state, rules)
@@ -120,13 +94,6 @@ class NodeMonitor:
             poll = self._real.poll(now, clock_offset_s, release_gpus=awaits_repair)
             self._memory = replace(self._memory, real=tracking.apply_poll(state, poll, rules))
             self._play(recording, now)
-            if self._warming is not None:
-                # Tend the warm launchers in a thread, because that may hang on a sick disk. Skip it
-                # if the last call still runs, or if the machine has no thread left.
-                with suppress(TimeoutError, RuntimeError):
-                    self._tending.begin(
-                        self._warming.tend, _usage(self._real.latest), awaits_repair
-                    )
             return self._answer(now)
 
     def _play(self, recording: Recording | None, now: float) -> None:
@@ -182,14 +149,11 @@ class NodeMonitor:
             for name, subjects in device.latest.items()
             if any(subjects.values())
         }
-        usage = replace(
-            _usage(reading), warm_launchers=self._warming.latest if self._warming else ()
-        )
         report = HealthReport(
             list_all_conditions(monitor_state, rules),
             dump_monitor_state(monitor_state),
             now,
-            usage,
+            _usage(reading),
             settled,
             self._spot.notice(),
         )
@@ -297,76 +261,3 @@ def _usage(reading: ProbeReading) -> Usage:
         for index, gpu in reading.get("gpu", {}).items()
     )
     return Usage(host.get("cpu_percent"), host.get("memory_percent"), free_gb, gpus)
-
-
-class WarmLauncherManager:
-    """Starts a node's warm launchers while it is idle, ends them, and reports their memory.
-
-    ``wanted``: the frameworks that the operator allows.
-    ``ahead``: import them before a job asks.
-    ``latest``: the launchers that ``tend`` saw last.
-    """
-
-    def __init__(self, folder: Path, wanted: Sequence[str], ahead: bool = True) -> None:
-        self._folder = folder
-        self._wanted = wanted
-        self._launchers = {name: WarmLauncher(folder, name) for name in wanted if ahead}
-        self._retry_at: dict[str, float] = {}
-        self.latest: tuple[WarmUsage, ...] = ()
-
-    def tend(self, usage: Usage, release_gpus: bool = False) -> None:
-        """End the launchers that the node should not keep, and maybe start one.
-
-        It may hang on a sick disk. With ``release_gpus``, end all that have imported libraries. A
-        library that has counted the GPUs keeps their files open, which prevents a reset.
-        """
-        # In a container, the cgroup's limit may be reached long before the machine's memory is
-        # full.
-        memory_percent = max(usage.memory_percent or 0.0, cgroup_percent())
-        try:
-            # Note our raylet's pid in the folder. Its warm launchers live as long as a raylet that
-            # is noted there.
-            register_node(self._folder)
-            self.latest = trim_launchers(self._folder, self._wanted, memory_percent, release_gpus)
-            # This ends the warm launchers of projects with their own Unix user.
-            expire_warm_cgroups(memory_percent >= SHORT_MEMORY_PERCENT)
-            # We start launchers only on an idle node, so we need readings of both CPU and memory.
-            if (
-                self._launchers
-                and usage.cpu_percent is not None
-                and usage.memory_percent is not None
-            ):
-                self._start_next(usage.cpu_percent, memory_percent)
-        except FAILURES as error:
-            _log.warning("cannot tend the warm launchers: %s", error)
-
-    def _start_next(self, cpu_percent: float, memory_percent: float) -> None:
-        """Start the warm launcher of one more framework, if the node is idle enough for that."""
-        now = time.monotonic()
-        is_ready_by_name = {
-            name: launcher.is_ready
-            for name, launcher in self._launchers.items()
-            if launcher.process() is not None
-        }
-        # ``_retry_at`` has the frameworks that we must not start yet. Drop those whose pause is
-        # over.
-        self._retry_at = {name: at for name, at in self._retry_at.items() if at > now}
-        # Renew the pause of each launcher that is still importing. If its import kills it, we then
-        # wait RETRY_S before we start it again.
-        self._retry_at |= {
-            name: now + RETRY_S for name in is_ready_by_name if not is_ready_by_name[name]
-        }
-        candidates = [
-            name
-            for name in self._wanted
-            if name not in self._retry_at and find_spec(str(FRAMEWORKS[name].module))
-        ]
-        candidates = [name for name in candidates if self._launchers[name].why_unusable is None]
-        # Each job on this machine has a folder in shared memory.
-        has_jobs = any(any(root.glob("job-*")) for root in (SHM, *list_user_folders(SHM)))
-        name = choose_framework_to_warm(
-            candidates, is_ready_by_name, has_jobs, cpu_percent, memory_percent
-        )
-        if name is not None:
-            self._retry_at[name] = now + RETRY_S
-            self._launchers[name].start()

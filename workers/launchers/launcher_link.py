@@ -23,31 +23,12 @@ from keepstep.protocol.messages import (
     LauncherOrder,
     LauncherReport,
     Ready,
-    StartLauncher,
     decode_untrusted,
     encode_message,
 )
 from keepstep.protocol.node_files import NodeFiles
-from workers.launchers.warm_launchers import ForkedLauncher, WarmLauncher, WarmStartError
 from workers.preparation.runtime import PreparedRuntime
 from workers.system.processes import AGENT_MARK
-
-
-def _start_cold(
-    runtime: PreparedRuntime, link: socket.socket, request: StartLauncher
-) -> subprocess.Popen[bytes]:
-    """Start a launcher in a new interpreter. ``link`` is its end of the agent's socket."""
-    with open(request.errors, "ab") as log:
-        return subprocess.Popen(
-            runtime.command(*launcher_arguments(link.fileno(), Path(request.config))),
-            pass_fds=[link.fileno()],
-            env=request.env,
-            cwd=request.cwd,
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=log,
-            start_new_session=True,
-        )
 
 
 def read_report(data: bytes) -> LauncherReport:
@@ -77,27 +58,14 @@ class LauncherLink:
         self._socket: socket.socket | None = None
         self._unsent = deque[tuple[bytes, tuple[int, ...]]]()  # orders with their file descriptors
         self._closed = asyncio.Event()
-        self.process: subprocess.Popen[bytes] | ForkedLauncher | None = None
-        self.why_not_warm: str | None = None  # why the warm launcher could not be used
-        self._starting: asyncio.Task[None] | None = None
+        self.process: subprocess.Popen[bytes] | None = None
 
     @property
     def is_open(self) -> bool:
         return self._socket is not None
 
-    def start(
-        self,
-        runtime: PreparedRuntime,
-        config: LauncherConfig,
-        env: dict[str, str],
-        warm: WarmLauncher | None,
-        project: str,
-    ) -> None:
-        """Start the launcher in ``config.cwd``, as a fork of ``warm`` if possible.
-
-        ``warm`` has already imported the framework. Without it, we start a new interpreter.
-        Raises OSError.
-        """
+    def start(self, runtime: PreparedRuntime, config: LauncherConfig, env: dict[str, str]) -> None:
+        """Start the launcher in ``config.cwd``. Raises OSError."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         # With SEQPACKET, a whole message must fit into the send buffer.
         for end in (ours, theirs):
@@ -107,41 +75,22 @@ class LauncherLink:
         # Create the file first, so that only our user can ever read it.
         files.launcher_config().touch(mode=0o600)
         files.launcher_config().write_bytes(encode_message(config))
-        request = StartLauncher(
-            # The job's processes inherit this variable. It names their agent, even if we are not
-            # their ancestor.
-            env | {AGENT_MARK: str(os.getpid())},
-            config.cwd,
-            str(files.launcher_config()),
-            str(files.launcher_output()),
-        )
-        self.process = None
-        self.why_not_warm = None
-        if warm is None or warm.runtime != runtime:
-            with theirs:
-                self.process = _start_cold(runtime, theirs, request)
-        else:
-            # The warm launcher may still be importing, so wait for it in the background. Orders
-            # wait in the socket meanwhile.
-            self._starting = asyncio.create_task(self._start_warm(warm, theirs, request, project))
-            self._starting.add_done_callback(lambda _: theirs.close())
+        with theirs, open(files.launcher_output(), "ab") as log:
+            self.process = subprocess.Popen(
+                runtime.command(*launcher_arguments(theirs.fileno(), files.launcher_config())),
+                pass_fds=[theirs.fileno()],
+                # The job's processes inherit this variable. It names their agent, even if we are
+                # not their ancestor.
+                env=env | {AGENT_MARK: str(os.getpid())},
+                cwd=config.cwd,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
         self._socket = ours
         self._closed.clear()
         asyncio.get_running_loop().add_reader(ours.fileno(), self._receive)
-
-    async def _start_warm(
-        self, warm: WarmLauncher, theirs: socket.socket, request: StartLauncher, project: str
-    ) -> None:
-        """Fork the launcher from ``warm``. If that fails, start it in a new interpreter."""
-        try:
-            self.process = await warm.fork(theirs, request, project)
-            self.why_not_warm = self.process.why_not_warm
-        except WarmStartError as reason:
-            self.why_not_warm = str(reason)
-            # If this fails too, the socket closes, which looks like the launcher's exit. The next
-            # ``start`` then uses no warm launcher, and raises the error to its caller.
-            with contextlib.suppress(OSError):
-                self.process = _start_cold(warm.runtime, theirs, request)
 
     def send(self, order: LauncherOrder, fds: tuple[int, ...] = ()) -> None:
         """Send an order, or queue it until the launcher can take it.
@@ -201,8 +150,6 @@ class LauncherLink:
 
         Waits for that.
         """
-        if self._starting is not None:
-            self._starting.cancel()
         self._close_socket()
         if self.process is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -224,9 +171,9 @@ class LauncherLink:
                 continue
             # The launcher has closed its socket. Make sure that it ends, so that ``wait`` returns.
             self._close_socket()
-            if self.process is not None:
-                self.process.kill()
-            self._on_exit(1 if self.process is None else self.process.wait())
+            assert self.process is not None
+            self.process.kill()
+            self._on_exit(self.process.wait())
 
     def _close_socket(self) -> None:
         if self._socket is not None:

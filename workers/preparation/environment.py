@@ -94,7 +94,7 @@ def prepare_runtime(
     env = _activation_variables(preparation, folder / "venv", runtime, interpreter)
     if image is None:
         return PreparedRuntime(python=python, env=env)
-    return PreparedRuntime(image.prefix, python, env, image.env, image.hidden, image.container)
+    return PreparedRuntime(image.prefix, python, env, image.env, image.hidden)
 
 
 def _describe_replaced(base: BaseInterpreter, site: Path) -> list[str]:

@@ -43,7 +43,7 @@ from workers.preparation.interpreter import FIND_PACKAGES, OLDEST, BaseInterpret
 from workers.preparation.uv import index_variables
 from workers.storage.folders import local_path
 from workers.system.private_files import make_private
-from workers.system.processes import LINKS, SHM, USERS_TMP, container_folder
+from workers.system.processes import LINKS, SHM, USERS_TMP
 from workers.system.unix_users import user_folder
 
 _NO_PROGRAM = re.compile(
@@ -84,7 +84,7 @@ class ImagePython(BaseInterpreter):
     ``described``: the folder of the cache that stands in for them. Its name depends on the image's
     content.
     ``prefix``: a command that runs the rest of the line in a new container.
-    ``env``, ``hidden``, ``container``: see ``PreparedRuntime``.
+    ``env``, ``hidden``: see ``PreparedRuntime``.
     """
 
     described: Path
@@ -93,7 +93,6 @@ class ImagePython(BaseInterpreter):
     prefix: tuple[str, ...] = field(default=(), repr=False)
     env: dict[str, str] = field(default_factory=dict, repr=False)
     hidden: dict[str, str] = field(default_factory=dict, repr=False)
-    container: ContainerCommand | None = field(default=None, repr=False)
 
     def listing(self) -> list[str]:
         return []  # an image never changes
@@ -145,14 +144,14 @@ def open_image(preparation: PreparationContext, runtime: RuntimeSpec) -> ImagePy
         preparation.env, python.env, job_names, visible_paths
     )
     command = engine.command(image, python.path, mounts, _list_devices(preparation), inputs)
-    container = ContainerCommand(command, engine_env, hidden, sorted({*mounts, *inputs.values()}))
+    container = ContainerCommand(command, engine_env, hidden)
     # A reference such as $PATH in the job's ``env`` expands to the value that the container has
     # before ``env`` is applied. So list the hidden variables again, as if the job set none.
     hidden_before_job = container_engines.hidden_variables(
         preparation.env, python.env, job_names=(), mounts=visible_paths
     )
     prefix = container.prefix(preparation.tmp / ".container.json")
-    return replace(python, prefix=prefix, hidden=hidden_before_job, container=container)
+    return replace(python, prefix=prefix, hidden=hidden_before_job)
 
 
 def _inspect_python(
@@ -201,15 +200,11 @@ def _choose_mounts(preparation: PreparationContext) -> dict[str, bool]:
     """Return all paths of the node that the job's containers see, and whether each is writable."""
     spec = preparation.spec
     index_settings = index_variables(preparation.env, {})
-    tmp = preparation.tmp
-    # A container that stays warm serves later attempts too, so mount the parent of their folders.
-    if tmp.parent == container_folder(spec.job_id):
-        tmp = tmp.parent
     writable = [
         preparation.cache.root,
         # The job's folder. With an object store, it is a temporary one.
         local_path(spec.storage_url) or user_folder(USERS_TMP) / spec.job_id,
-        tmp,
+        preparation.tmp,
         user_folder(SHM),
     ]
     # uv runs in the container too, and needs the files that the node's index settings name.

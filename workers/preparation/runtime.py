@@ -5,9 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from hashlib import blake2b
-
-from keepstep.launcher.container import ContainerCommand
 
 
 @dataclass(frozen=True)
@@ -18,12 +15,10 @@ class PreparedRuntime:
     ``env``: added to the node's variables, below the job's own.
 
     ``prefix``: a command that runs the rest of the line. It must pass on open files, and show the
-    node's paths and process ids. Variables belong in ``env``, because a warm start loses those that
-    a prefix sets.
+    node's paths and process ids.
 
     ``image_env``: the variables of its image, if it has one. ``hidden``: those of the node that do
     not reach the container.
-    ``container``: what ``prefix`` starts.
     """
 
     prefix: tuple[str, ...] = ()
@@ -31,7 +26,6 @@ class PreparedRuntime:
     env: Mapping[str, str] = field(default_factory=dict)
     image_env: Mapping[str, str] | None = None
     hidden: Mapping[str, str] = field(default_factory=dict)
-    container: ContainerCommand | None = field(default=None, repr=False)
 
     def variables_inside(self, given: Mapping[str, str]) -> dict[str, str]:
         """Return the variables that a command sees if we start it with ``given``."""
@@ -47,14 +41,6 @@ class PreparedRuntime:
     def command(self, *arguments: str) -> list[str]:
         """Return the command that runs Python with these arguments."""
         return [*self.prefix, self.python, *arguments]
-
-    @property
-    def key(self) -> str:
-        """A short name that equal runtimes share."""
-        # A container's ``prefix`` names a file of one attempt, so we use its command instead.
-        prefix = self.container.command if self.container else self.prefix
-        description = repr((prefix, self.python, sorted(self.env.items())))
-        return blake2b(description.encode(), digest_size=6).hexdigest()
 
 
 NODE_RUNTIME = PreparedRuntime()  # the node's own Python

@@ -1,7 +1,6 @@
 """Enforces a job's memory on a node with a cgroup, v1 or v2.
 
-Its agent joins it as root, so no process of the job can leave it. The warm launchers of a Unix user
-outlive its jobs, so they share a cgroup of their own.
+Its agent joins it as root, so no process of the job can leave it.
 """
 
 from __future__ import annotations
@@ -11,45 +10,14 @@ import os
 import signal
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
-
-import psutil
 
 from keepstep.system.cgroups import find_memory_cgroups
 from keepstep.system.process_tree import send_signal
 
 PREFIX = "keepstep-"  # then the node's mark
-WARM_PREFIX = "keepstep-warm."  # then the uid
 PROCESSES = "cgroup.procs"
-WARM_BYTES = 4 * 2**30
-WARM_IDLE_S = 3600.0
 REMOVE_S = 2.0
-
-
-class CgroupHandle:
-    """Moves processes into a cgroup, also after this process has given up root.
-
-    Methods raise OSError.
-    """
-
-    def __init__(self, folder: Path) -> None:
-        self._descriptor = os.open(folder / PROCESSES, os.O_WRONLY)
-
-    def add(self, pid: int) -> None:
-        """Move a process of this user into the cgroup."""
-        # Signal 0 raises if the process is another user's. The kernel would move that too, and a
-        # job can choose the pid.
-        os.kill(pid, 0)
-        os.write(self._descriptor, str(pid).encode())
-
-
-@dataclass(frozen=True)
-class LauncherCgroups:
-    """Where an agent puts a warm launcher that it starts, and the fork that its job gets."""
-
-    warm: CgroupHandle
-    job: CgroupHandle
 
 
 def find_parent_cgroup() -> Path | None:
@@ -73,27 +41,20 @@ def find_cgroup_problem() -> str | None:
     return None if os.access(folder, os.W_OK) else f"{folder} is read-only"
 
 
-def limit_job(mark: str, limit_bytes: int, uid: int) -> LauncherCgroups:
+def limit_job(mark: str, limit_bytes: int) -> None:
     """Move this process into a new cgroup for one node of a job, with this limit of memory.
 
     ``mark`` is the unique name of the job's processes on this node. The limit includes the job's
-    files in shared memory. Return the job's cgroup, together with the one that the warm launchers
-    of the user ``uid`` share. Raises OSError.
+    files in shared memory. Raises OSError.
     """
     parent = find_parent_cgroup()
     if parent is None:
         raise OSError(find_cgroup_problem())
-    job = _create_cgroup(parent / f"{PREFIX}{mark}", limit_bytes)
-    job.add(os.getpid())
-    return LauncherCgroups(_create_cgroup(parent / f"{WARM_PREFIX}{uid}", WARM_BYTES), job)
-
-
-def _create_cgroup(folder: Path, limit_bytes: int) -> CgroupHandle:
+    folder = parent / f"{PREFIX}{mark}"
     folder.mkdir(exist_ok=True)
-    os.utime(folder)  # the time of its last use
     name = "memory.max" if (folder / "memory.max").exists() else "memory.limit_in_bytes"
     (folder / name).write_text(str(limit_bytes))
-    return CgroupHandle(folder)
+    (folder / PROCESSES).write_text(str(os.getpid()))
 
 
 def remove_cgroup(folder: Path) -> None:
@@ -107,31 +68,6 @@ def remove_cgroup(folder: Path) -> None:
                 send_signal(pid, signal.SIGKILL)
             folder.rmdir()
         time.sleep(0.005)
-
-
-def warm_cgroups() -> dict[int, Path]:
-    """Return the cgroups of warm launchers by uid. Empty unless we are root."""
-    parent = find_parent_cgroup() if os.geteuid() == 0 else None
-    if parent is None:
-        return {}
-    folders = parent.glob(f"{WARM_PREFIX}*")
-    return {int(folder.suffix.removeprefix(".")): folder for folder in folders}
-
-
-def expire_warm_cgroups(memory_is_short: bool) -> None:
-    """End the warm launchers of users who have had no job here for WARM_IDLE_S. Raises OSError.
-
-    If memory is short, end those of all users.
-    """
-    uids_with_jobs = set()
-    for pid, _ in list_cgroup_processes():
-        with contextlib.suppress(psutil.NoSuchProcess):
-            uids_with_jobs.add(psutil.Process(pid).uids().real)
-    for uid, folder in warm_cgroups().items():
-        if uid in uids_with_jobs:
-            os.utime(folder)  # the time of its last use
-        if memory_is_short or time.time() - folder.stat().st_mtime > WARM_IDLE_S:
-            remove_cgroup(folder)
 
 
 def list_job_cgroups() -> dict[str, Path]:

@@ -37,8 +37,6 @@ AGENT_MARK = "KEEPSTEP_AGENT_PID"
 # Set on every process of an embedded cluster, so that all can be ended together.
 CLUSTER_MARK = "KEEPSTEP_CLUSTER"
 JOINABLE_MARK = "KEEPSTEP_CLUSTER_JOINABLE"  # set beside it if other machines can join that cluster
-# For measurements: its nodes share no warm launchers, just like real machines.
-SEPARATE_MARK = "KEEPSTEP_SEPARATE_LAUNCHERS"
 SHM_ROOT = "KEEPSTEP_SHM_ROOT"  # set if a cluster has its own folder
 # Contains one folder per node of a group.
 SHM = Path(os.environ.get(SHM_ROOT) or f"/dev/shm/keepstep-{os.geteuid()}")
@@ -48,7 +46,6 @@ TMP = Path(os.environ.get(TMP_ROOT) or USERS_TMP)
 # Not below TMPDIR, which may differ between nodes.
 LINKS = Path(f"/tmp/keepstep-{os.geteuid()}-inputs")
 SHARED = Path("/dev/shm")
-CONTAINER_PREFIX = "c-"  # see ``container_folder``
 REMOVE_TIMEOUT_S = 2.0
 # The most that exec accepts; afterward, a process can declare terabytes to be its environment.
 ENVIRONMENT_BYTES = 6 << 20
@@ -72,23 +69,6 @@ def temporary_folder(mark: str) -> Path:
     Its name is short because Unix socket paths end at 107 bytes.
     """
     return user_folder(TMP) / blake2b(os.fsencode(mark), digest_size=4).hexdigest()
-
-
-def container_folder(job: str) -> Path:
-    """Return the folder for a job's warm launchers in containers.
-
-    They end with it, when nothing else of the job is left on this machine. A running container gets
-    no new mounts, so the temporary files of all attempts are in there too.
-    """
-    return (
-        user_folder(TMP)
-        / f"{CONTAINER_PREFIX}{blake2b(os.fsencode(job), digest_size=5).hexdigest()}"
-    )
-
-
-def container_temporary_folder(mark: str) -> Path:
-    """Return what replaces ``temporary_folder`` if the job's container outlives its agent."""
-    return container_folder(mark.partition(".")[0]) / temporary_folder(mark).name
 
 
 def make_folders(mark: str) -> None:
@@ -238,13 +218,11 @@ def remove_folders(key: str) -> None:
         if time.monotonic() > deadline:
             break
         time.sleep(0.005)
-    # The job's attempts and nodes on this machine share its working directory and its folder for
-    # containers. So those go only with the last of them.
+    # The job's attempts and nodes on this machine share its working directory. So it goes only with
+    # the last of them.
     job_has_folders = any(any(root.glob(f"{job}.*")) for root in _list_own_roots())
     if not job_has_folders:
         remove_home(job)
-        if is_own_folder(user_folder(TMP)):
-            remove_own(container_folder(job))
 
 
 def _list_node_folders(roots: Sequence[Path], key: str) -> list[Path]:
@@ -258,15 +236,13 @@ def _list_node_folders(roots: Sequence[Path], key: str) -> list[Path]:
 
 
 def _remove_node_folder(path: Path) -> None:
-    """Remove a node's folder, or a link together with the temporary folders that it stands for.
+    """Remove a node's folder, or a link together with the temporary folder that it stands for.
 
-    Such a link is named after the node's mark. The temporary folders, one on the host and one for
-    the job's container, are named after a hash of that mark.
+    Such a link is named after the node's mark, and the temporary folder after a hash of that mark.
     """
     if not path.is_symlink():
         shutil.rmtree(path, ignore_errors=True)
         return
-    remove_own(container_temporary_folder(path.name))
     shutil.rmtree(temporary_folder(path.name), ignore_errors=True)
     if not path.exists():  # the link goes last, so that the next try finds what is left
         path.unlink(missing_ok=True)

@@ -20,22 +20,19 @@ def find_raylet() -> int:
     return int(os.environ.get(RAYLET_PID) or os.getppid())
 
 
-def copy_parent_settings(pid: int = 0, with_limits: bool = True) -> None:
-    """Give a process the raylet's out-of-memory score, niceness and resource limits.
+def copy_parent_settings() -> None:
+    """Give this process the raylet's out-of-memory score, niceness and resource limits.
 
-    ``pid`` 0 means this process. What the kernel does not permit is skipped. A process in a
-    container needs ``with_limits=False``, because the container engine may have set other limits.
+    What the kernel does not permit is skipped.
     """
     raylet = find_raylet()
     with contextlib.suppress(OSError):
-        Path(f"/proc/{pid or 'self'}/oom_score_adj").write_text(
+        Path("/proc/self/oom_score_adj").write_text(
             Path(f"/proc/{raylet}/oom_score_adj").read_text()
         )
     with contextlib.suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, pid, os.getpriority(os.PRIO_PROCESS, raylet))
-    if not with_limits:
-        return
+        os.setpriority(os.PRIO_PROCESS, 0, os.getpriority(os.PRIO_PROCESS, raylet))
     for name in filter(lambda name: name.startswith("RLIMIT_"), dir(resource)):
         limit = getattr(resource, name)
         with contextlib.suppress(OSError, ValueError):
-            resource.prlimit(pid, limit, resource.prlimit(raylet, limit))
+            resource.prlimit(0, limit, resource.prlimit(raylet, limit))

@@ -177,27 +177,17 @@ def check_ray(name: str) -> None:
         )
 
 
-def choose_umask(folder: Path) -> bool:
-    """Return whether ``folder`` is shared with the server's group. Raises OSError.
-
-    It is if the group can write in its parent, but others cannot. Then we set the umask so that
-    the group can read and delete our files.
-    """
-    shared = folder.parent.stat().st_mode & 0o022 == 0o020
-    if shared:
-        os.umask(0o007)
-    return shared
-
-
 def hand_over_folder(folder: Path, account: pwd.struct_passwd) -> None:
     """Create a folder for the user, or make the user the owner of an existing one and its content.
 
     Only call this if users cannot write to the folders above it, where they could swap it for
     another one. Raises OSError.
     """
-    # If the parent is shared with the server's group, this folder is too, and our umask changes to
-    # match.
-    shared = choose_umask(folder)
+    # The parent is shared with the server's group if the group can write there, but others cannot.
+    # Then this folder is too, and our umask lets the group read and delete our files.
+    shared = folder.parent.stat().st_mode & 0o022 == 0o020
+    if shared:
+        os.umask(0o007)
     folder.mkdir(mode=0o770 if shared else 0o700, exist_ok=True)
     with closing_fd(os.open(folder, FOLDER_HANDLE)) as handle:
         # ``change_owner`` changes the folder itself last, so the right owner means that all is

@@ -164,8 +164,6 @@ def _list_node_facts(node_info: Node) -> list[tuple[str, Any]]:
     if labels:
         facts.append(("labels", labels))
     facts.append(("jobs", node_info["jobs"]))
-    # Warm launchers are idle interpreters that have imported a framework, so that jobs start fast.
-    facts.append(("warm", _format_warm_launchers(node_info)))
     cordons = node_info["cordons"]
     facts += [("cordon", f"by {c['owner']} since {show.format_time(c['at'])}") for c in cordons]
     facts += [("goes away", show.format_time(c["deadline"])) for c in cordons if c["deadline"]]
@@ -404,18 +402,6 @@ def _format_labels(node_info: Node) -> str | None:
         if name not in ("gpu_type", "ray.io/accelerator-type")
     ]
     return " ".join(labels) or None
-
-
-def _format_warm_launchers(node_info: Node) -> str:
-    """List what each of the node's warm launchers has imported, with its memory."""
-    launchers = node_info["usage"]["warm_launchers"] if node_info["usage"] else []
-    descriptions = []
-    for launcher in launchers:
-        imports = " + ".join([launcher["framework"], *launcher.get("libraries", [])])
-        descriptions.append(
-            f"{imports} ({launcher['memory_mb']} MiB{'' if launcher['ready'] else ', importing'})"
-        )
-    return ", ".join(descriptions)
 
 
 def _describe_condition(condition: Condition) -> list[tuple[str, Any]]:

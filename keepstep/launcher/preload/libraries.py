@@ -78,7 +78,6 @@ GENERATORS = {
     "wandb.sdk.lib.runid": "_random",
     "sympy.core.random": "rng",
 }
-NOT_INHERITED = "which a fork cannot inherit"
 # By preloaded name: the variables that its import has read in this process.
 VARIABLES_READ_BY_IMPORT: dict[str, set[str]] = {}
 _SECRET_READ_TEMPLATE = (
@@ -233,7 +232,7 @@ def _import_and_check(names: list[str], folders: list[str], secrets: Collection[
     if not started and threading.active_count() > threads_before:
         started = "a thread"
     if started:
-        return f"it starts {started}, {NOT_INHERITED}"
+        return f"it starts {started}, which a fork cannot inherit"
     # Only ranks get the secrets and variables such as RANK, so an import here has missed them.
     for variable, modules in readers_by_variable:
         if variable in secrets:

@@ -50,7 +50,6 @@ from orchestrator.core.scheduling.demand import ClusterDemand
 from orchestrator.errors import ClusterGone, Unavailable
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
-from workers.contract.health import NO_WARMING, WarmPolicy
 from workers.contract.messages import Grant
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
@@ -128,7 +127,6 @@ class RayCluster:
         namespace: str,
         log: Path,
         wake: threading.Event,
-        warm: WarmPolicy = NO_WARMING,
     ) -> None:
         """``log`` receives the driver's output.
 
@@ -138,7 +136,6 @@ class RayCluster:
         self._namespace = namespace
         self._driver_log = log
         self._wake = wake
-        self._warm = warm
         self._driver: DriverClient | None = None
         self._outage = ClusterOutage(time.time(), "not connected yet")
         self._opened_at = 0.0  # monotonic
@@ -231,9 +228,7 @@ class RayCluster:
     def open(self) -> None:
         """Connect, without retries. Raises Unavailable."""
         address, variables = self._provider.open()
-        cluster = ClusterAddress(
-            address, variables, self._namespace, dict(self._provider.here), self._warm
-        )
+        cluster = ClusterAddress(address, variables, self._namespace, dict(self._provider.here))
         self._driver = DriverClient(cluster, self._driver_log, self._wake.set, self._check_now.set)
         self._opened_at = time.monotonic()
 
@@ -335,13 +330,12 @@ def connect_cluster(
     log: Path,
     wake: threading.Event,
     required: bool = True,
-    warm: WarmPolicy = NO_WARMING,
 ) -> Iterator[RayCluster]:
     """Connect, and stay connected until the context ends.
 
     Raises Unavailable if the first try fails and is ``required``.
     """
-    cluster = RayCluster(home, namespace, log, wake, warm)
+    cluster = RayCluster(home, namespace, log, wake)
     try:
         cluster.open()
     except Unavailable as error:

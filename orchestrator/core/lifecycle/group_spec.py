@@ -80,7 +80,6 @@ def build_group_spec(job: Job, attempt: Attempt, layout: StorageLayout) -> Group
     )
     return GroupSpec(
         job_id=job.id,
-        project=job.project,
         attempt=attempt.number,
         framework=spec.framework,
         strategy=spec.strategy,

@@ -3,8 +3,8 @@
 A node keeps its workloads until their jobs end or the node is taken. So jobs that compete for a
 node never evict each other.
 
-A warm-up builds a running job's runtime and imports its libraries on a free node, so that the node
-can replace a lost one quickly. A workload stands for all jobs that need the same warm-up, and a
+A warm-up builds a running job's runtime and imports its libraries once on a free node, so that the
+node can replace a lost one sooner. A workload stands for all jobs that need the same warm-up, and a
 site is one workload on one node. A mask has one bool for each node of the ``pool``.
 """
 
@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import NamedTuple
 
-from keepstep.frameworks.registry import base_framework
+from keepstep.frameworks.registry import FRAMEWORKS
 from orchestrator.core.model.entities import ClusterView, Job, Node, NodeState, Wish, is_training
 from orchestrator.core.model.resources import NodeRequirements, node_requirements
 from orchestrator.core.model.states import AttemptState, DesiredJobState
@@ -27,13 +27,13 @@ from orchestrator.core.scheduling.pool import NodePool
 
 AFTER_S = 20.0  # from a job's first step; shorter jobs pay nothing
 NODES_PER_WORKLOAD = 2
-WORKLOADS_PER_NODE = 2  # their warm launchers fit a node's budget
+WORKLOADS_PER_NODE = 2
 MOST_RUNNING = 16  # in the cluster; each takes a thread of the driver
 MOST_PER_PROJECT = 4  # so that one whose builds hang holds up no other
 RETRY_S = 60.0  # doubles with each setback in a row
 # The least pause after a failure, in times its duration, because warm-ups are not billed.
 PAUSE_FACTOR = 10
-REFRESH_S = 1800.0  # before a node ends a warm launcher as unused
+REFRESH_S = 1800.0  # because the node's caches may have dropped the job's files
 
 
 class WarmUpKey(NamedTuple):
@@ -52,8 +52,7 @@ class WarmUpSite(NamedTuple):
 class WarmUpState:
     """The state of one workload's warm-up on one node.
 
-    ``due_at``: when to repeat it, in Unix seconds. ``setbacks``: failures and lost launchers in a
-    row.
+    ``due_at``: when to repeat it, in Unix seconds. ``setbacks``: failures in a row.
     """
 
     due_at: float = math.inf
@@ -87,12 +86,6 @@ class WarmUpState:
         """Reset the start time, so that the time so far does not lengthen the retry pause."""
         return replace(self, started_at=now)
 
-    def lose_launcher(self, now: float) -> WarmUpState:
-        """Return the state after the launcher has ended. A first setback is retried at once."""
-        if self.setbacks:
-            return self.fail(now)
-        return WarmUpState(due_at=now, is_warm=False, setbacks=1)
-
 
 @dataclass(frozen=True)
 class WarmRequest:
@@ -123,11 +116,11 @@ def warm_up_key(job: Job) -> WarmUpKey:
     )
 
 
-def find_jobs(cluster: ClusterView, frameworks: Collection[str], now: float) -> list[Job]:
+def find_jobs(cluster: ClusterView, now: float) -> list[Job]:
     """Return the jobs that gain from warm nodes, the most important first.
 
-    That includes those that wait for a relaunch. A job gains if its framework is among the
-    ``frameworks`` that nodes keep imported, or if it has a runtime to build.
+    That includes those that wait for a relaunch. A job gains if it has a framework to import, or a
+    runtime to build.
     """
     # Skip the jobs that have only just begun to train, so that short jobs cause no warm-up.
     started = (
@@ -143,7 +136,7 @@ def find_jobs(cluster: ClusterView, frameworks: Collection[str], now: float) -> 
     gaining = (
         job
         for job in active
-        if base_framework(job.spec.framework) in frameworks or job.spec.runtime is not None
+        if FRAMEWORKS[job.spec.framework].preload or job.spec.runtime is not None
     )
     return sorted(gaining, key=lambda job: (-job.spec.priority, job.created_at))
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.accelerators.forks import TRAINS, add_plugin, run_job, warm_launcher
+from tests.accelerators.forks import TRAINS, add_plugin, run_job
 
 LIBRARIES = """
 import sys
@@ -37,8 +37,7 @@ def node(tmp_path: Path, stand_in: dict[str, str], monkeypatch: pytest.MonkeyPat
 
 
 def test_ranks_fork_after_the_trainers_and_deepspeed(tmp_path: Path) -> None:
-    with warm_launcher(tmp_path) as warm:
-        output, events = run_job(tmp_path, LIBRARIES + TRAINS, warm)
+    output, events = run_job(tmp_path, LIBRARIES + TRAINS)
     assert events == ""
     assert "preloaded= [True, True, True, True]" in output
     assert "device= cuda:0 of 2" in output
@@ -53,14 +52,12 @@ def test_a_plugin_that_only_asks_whether_cuda_is_available_makes_ranks_start_col
     assert "a plugin or site hook starts the GPU driver" in events
 
 
-def test_a_site_hook_that_starts_cuda_ends_the_warm_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The hook runs before the warm launcher detaches, and the driver says "not started" in that fork."""
+def test_a_site_hook_that_starts_cuda_makes_ranks_start_cold(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "site").mkdir()
     (tmp_path / "site/sitecustomize.py").write_text("import ctypes; CUDA = ctypes.CDLL('libcuda.so.1'); CUDA.cuInit(0)")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site"))
-    with warm_launcher(tmp_path, "plain") as warm:
-        run_job(tmp_path, "import sitecustomize; assert sitecustomize.CUDA.cuInit(0) == 0", warm, "plain")
-        assert warm.process() is None
+    _, events = run_job(tmp_path, "import sitecustomize; assert sitecustomize.CUDA.cuInit(0) == 0", "plain")
+    assert "a plugin or site hook starts the GPU driver" in events
 
 
 @pytest.mark.parametrize(

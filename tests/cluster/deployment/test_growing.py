@@ -20,7 +20,7 @@ from tests.cluster.hosts import NEEDS_HOSTS, Hosts
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster, pytest.mark.timeout(900), NEEDS_HOSTS]
 STATE = "/var/lib/state"
-KEEPSTEP = f"env KEEPSTEP_STATE_DIR={STATE} KEEPSTEP_WARM_FRAMEWORKS=off {Path(sys.executable).with_name('keepstep')}"
+KEEPSTEP = f"env KEEPSTEP_STATE_DIR={STATE} {Path(sys.executable).with_name('keepstep')}"
 ADDS = """
 import os, time, keepstep
 run = keepstep.start()

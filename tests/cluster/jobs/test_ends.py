@@ -217,7 +217,7 @@ def test_the_server_is_killed_while_jobs_wait_start_end_and_are_cancelled(server
     server.post(f"/jobs/{cancelled.id}/cancel")
     cancelled.wait_state("CANCELLING")
     starts = server.counting(preemptible=True)  # so it may use the reserved room
-    wait_for("it starts", lambda: starts.get()["state"] != "PENDING")  # on a warm node, a poll may miss STARTING
+    wait_for("it starts", lambda: starts.get()["state"] != "PENDING")  # a poll may miss STARTING
 
     killed_at = time.time()
     server.kill()

@@ -26,7 +26,7 @@ def cloud() -> Iterator[Metadata]:
 def site(tmp_path_factory: pytest.TempPathFactory, cloud: Metadata) -> Iterator[Server]:
     state = tmp_path_factory.mktemp("shared-by-two")
     (state / "health.toml").write_text(f'poll_seconds = 1\nstart_delay_seconds = 0\ncloud = "aws"\nmetadata_url = "{cloud.url}"\n')
-    with running(state, gpus=2, KEEPSTEP_MIN_RUN_S="1", KEEPSTEP_WARM_FRAMEWORKS="pytorch") as server:
+    with running(state, gpus=2, KEEPSTEP_MIN_RUN_S="1") as server:
         for project in ("vision", "speech"):
             server.post(f"/projects/{project}", {"quota": 2}).raise_for_status()
         yield server

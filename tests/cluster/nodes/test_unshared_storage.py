@@ -42,7 +42,7 @@ def run_doctor(server: Server) -> dict[tuple[str, bool], list[str]]:
 def test_a_node_gets_jobs_only_while_it_shares_the_storage(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    server = Server(tmp_path, KEEPSTEP_RAY_ADDRESS=f"127.0.0.1:{port}", KEEPSTEP_WARM_FRAMEWORKS="off", **RAY)
+    server = Server(tmp_path, KEEPSTEP_RAY_ADDRESS=f"127.0.0.1:{port}", **RAY)
     server.storage.mkdir(mode=0o700)
     (tmp_path / "health.toml").write_text("start_delay_seconds = 0\npoll_seconds = 1\n")
 

@@ -1,4 +1,4 @@
-"""A free node holds a job's imports before it has to take over. These nodes share no warm launchers."""
+"""A free node gets ready for a job as that job's Unix user, leaves nothing behind, and takes over."""
 
 from __future__ import annotations
 
@@ -18,18 +18,13 @@ from workers.system.processes import SHARED
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, needs_root]
 
 
-def has_libraries(server: Server, node: str) -> bool:
-    launchers = (server.get(f"/nodes/{node}")["usage"] or {}).get("warm_launchers", ())
-    return any(launcher["ready"] and "accelerate" in launcher["libraries"] for launcher in launchers)
-
-
 def list_leftovers(server: Server) -> list[object]:
     folders = SHARED.glob(f"*{server.cluster_id()}*/job-warm*")
     return [*folders, *(mark for mark in memory_limits.list_job_cgroups() if mark.startswith("job-warm"))]
 
 
-def test_a_free_node_takes_over_without_an_import(tmp_path: Path) -> None:
-    with running_for_users(tmp_path, nodes=3, KEEPSTEP_SEPARATE_LAUNCHERS="1") as server:
+def test_a_free_node_warms_up_and_takes_over(tmp_path: Path) -> None:
+    with running_for_users(tmp_path, nodes=3) as server:
         server.add_submitter("ann", "*")
         server.storage.chmod(0o771)  # shared with the server's group, so ranks need another umask
         script = "import accelerate\n" + (SCRIPTS / "moves.py").read_text()
@@ -37,23 +32,18 @@ def test_a_free_node_takes_over_without_an_import(tmp_path: Path) -> None:
         job.wait_step(5, 180)
         used = [rank["node_id"] for rank in job.items("ranks")]
         (free,) = (node["name"] for node in server.get("/nodes")["items"] if node["id"] not in used)
-        server.post(f"/nodes/{free}/check", {"reason": "it starts the monitor"}).raise_for_status()
-        wait_for("the free node is warm", lambda: has_libraries(server, free), 180)
+        wait_for("the free node is warm", lambda: f"node {free} is warm for this job" in (server.state_dir / "server.log").read_text(), 180)
         with suppress(AssertionError):  # the next line names what is left
             wait_for("the warm-up has cleaned up", lambda: not list_leftovers(server))
         assert list_leftovers(server) == []
 
-        before, rank = set(psutil.pids()), psutil.Process(job.pid(1))
-        old = {psutil.Process(job.pid(number)).parents()[2] for number in (0, 1)}
+        rank = psutil.Process(job.pid(1))
         raylet = raylet_above(agent_of(rank.pid).pid)
         for process in (raylet, *raylet.children(recursive=True), rank):
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         assert_replaced(job, 1, used[1])
-        warm = psutil.Process(job.pid(1)).parents()[2]
-        assert len({warm, *old}) == 3
-        assert {warm.pid, agent_of(job.pid(1)).pid} <= before
-        assert warm.uids() == psutil.Process(job.pid(1)).uids() != os.getresuid()
+        assert psutil.Process(job.pid(1)).uids() != os.getresuid()
         assert "ColdStart" not in job.reasons()
         assert "Umask:\t0007" in Path(f"/proc/{job.pid(1)}/status").read_text()
         finish(job)

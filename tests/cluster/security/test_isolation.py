@@ -54,20 +54,15 @@ def address_for_ray(pid: int) -> tuple[str, int]:
     return "127.0.0.1", next(one.laddr.port for one in listeners if os.stat(f"/proc/{pid}/fd/{one.fd}").st_uid == 0)
 
 
-def warm_launcher_of(job: Job) -> psutil.Process:
-    return psutil.Process(job.pid(0)).parents()[2]
-
-
 def targets(site: Server, victim: Job) -> dict[str, object]:
     rank = psutil.Process(victim.pid(0))
     env, cluster = json.loads((victim.home / "work/variables-0").read_text()), json.loads((site.state_dir / "cluster.json").read_text())
     checkpoint = next(victim.home.rglob("manifest.json"))
     own = [site.state_dir / "token", site.state_dir / "cluster.json", cluster["certificate"], cluster["temp_dir"], site.storage / "bundles"]
-    warm = warm_launcher_of(victim)
     return {
-        "files": [str(path) for path in (*own, victim.home, checkpoint, warm.cwd(), env["HOME"], env["KEEPSTEP_SHM"], env["TMPDIR"])],
+        "files": [str(path) for path in (*own, victim.home, checkpoint, env["HOME"], env["KEEPSTEP_SHM"], env["TMPDIR"])],
         "secrets": [SECRET, OF_ROOT, cluster["token"], (site.state_dir / "token").read_text().strip(), env["KEEPSTEP_STORE_SECRET"]],
-        "pids": [rank.pid, warm.pid, agent_of(rank.pid).pid, *victim.actors("Coordinator")],
+        "pids": [rank.pid, rank.ppid(), agent_of(rank.pid).pid, *victim.actors("Coordinator")],
         "store": [env["MASTER_ADDR"], int(env["MASTER_PORT"])],
         "cgroup": f"{memory_limits.find_parent_cgroup()}/cgroup.procs",
     }
@@ -84,8 +79,8 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     victim = site.submit(script, project="vision", secrets={"KEY": SECRET}, resources=resources, env={"STEP_S": "0.1"})
     wait_for("a checkpoint", lambda: victim.items("checkpoints"), 180)
     uid, client = uid_of(site, "vision"), Client(state_dir=site.state_dir)
-    warm = warm_launcher_of(victim)
-    everyone = [warm.pid, victim.pid(0), victim.pid(1), *victim.actors("Agent"), *victim.actors("Coordinator")]
+    launcher = psutil.Process(victim.pid(0)).ppid()
+    everyone = [launcher, victim.pid(0), victim.pid(1), *victim.actors("Agent"), *victim.actors("Coordinator")]
     assert {psutil.Process(pid).uids() for pid in everyone} == {(uid, uid, uid)}
     command = [KEEPSTEP, "exec", "--state-dir", str(site.state_dir), victim.id, "--", "id", "-u"]
     assert subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True) == f"{uid}\n"
@@ -120,10 +115,6 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     assert (victim.wait()["state"], victim.get()["attempt"]) == ("SUCCEEDED", 1)
     assert [path for path in victim.home.rglob("*") if path.lstat().st_uid != uid] == [victim.home / "work/enough"]
     assert_nothing_left(victim)
-    following = site.training(project="vision", resources={"nodes": 1})
-    assert warm_launcher_of(following) == warm
-    site.post(f"/jobs/{following.id}/cancel", {"force": True}).raise_for_status()
-    following.wait()
 
 
 @pytest.mark.parametrize("project", ["default", "visoin"])

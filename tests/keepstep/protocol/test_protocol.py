@@ -58,7 +58,7 @@ def test_a_launcher_of_another_version_fails_the_start(tmp_path: Path) -> None:
     async def start() -> str | None:
         node = Ranked(tmp_path, "", 1, env={"PYTHONPATH": str(tmp_path)})
         try:
-            node.launcher.start(node.work)
+            node.launcher.start(NODE_RUNTIME, node.work)
             await node.until(lambda: node.launcher.problem or node.launcher.ready)
             assert not node.launcher.ready
             return node.launcher.problem

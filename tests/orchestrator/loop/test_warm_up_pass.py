@@ -20,7 +20,6 @@ from orchestrator.core.scheduling.pool import NodePool
 from orchestrator.loop.warm_up_pass import LOOK_INTERVAL_S, WarmUpPass
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
 from workers.contract.group_spec import GroupSpec
-from workers.contract.health import HealthReport, Usage, WarmUsage
 from workers.contract.messages import NodePlace, NodeReport
 from workers.contract.secrets import Secrets
 
@@ -36,8 +35,8 @@ class Cluster:
     def __init__(self, jobs: list[Job], free: list[Node]) -> None:
         attempts = {one.id: attempt(job_id=one.id, nodes=(NodePlace(0, one.id),)) for one in jobs}
         self.world = ClusterView(tuple(jobs), attempts, {}, (*(node(one.id, labels={"rack": "r1"}) for one in jobs), *free))
-        self.warm_up_pass = WarmUpPass(self, ["pytorch"], ROOTS, cast(Any, None), lambda given: given, self._submit)
-        self.now, self.problem, self.launchers = NOW, cast(str | None, None), 2
+        self.warm_up_pass = WarmUpPass(self, ROOTS, cast(Any, None), lambda given: given, self._submit)
+        self.now, self.problem = NOW, cast(str | None, None)
         self.started: list[tuple[str, str]] = []
         self.ended: list[str] = []
         self._answers: list[tuple[Future[Any], Any]] = []
@@ -56,10 +55,9 @@ class Cluster:
     def run(self, seconds: float = 12, *, finish: bool = True) -> list[tuple[str, str]]:
         """Return the warm-ups that have started meanwhile."""
         self.started = []
-        report = HealthReport((), "", NOW, Usage(warm_launchers=(WarmUsage("pytorch", True, 300),) * self.launchers))
         for _ in range(int(seconds / LOOK_INTERVAL_S)):
             self.now += LOOK_INTERVAL_S
-            self.warm_up_pass.run(self.world, {"x": report}, self.now)
+            self.warm_up_pass.run(self.world, self.now)
             while finish and self._answers:
                 future, answer = self._answers.pop()
                 future.set_result(answer)
@@ -133,16 +131,6 @@ def test_a_warm_up_gives_way_to_another_job_and_is_repeated_later(arriving: str,
     assert "x" not in cluster.warm_up_pass.warm_nodes.get("a", ())
     cluster.move(arriving, "a")
     assert cluster.run() == [("a", "x")]
-
-
-def test_a_lost_launcher_is_replaced_at_once_and_then_after_a_pause() -> None:
-    cluster = Cluster([training()], [node("x")])
-    cluster.run()
-    cluster.launchers -= 1
-    assert cluster.run() == [("a", "x")]
-    cluster.launchers -= 1
-    assert (cluster.run(), cluster.warm_up_pass.warm_nodes) == ([], {})
-    assert cluster.run(2 * RETRY_S) == [("a", "x")]
 
 
 def test_failures_are_repeated_ever_more_rarely() -> None:

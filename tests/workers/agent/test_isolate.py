@@ -44,7 +44,7 @@ def public() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:
         os.chmod(folder, 0o1777)
         yield Path(folder)
-    for cgroup in filter(None, (memory_limits.list_job_cgroups().get(MARK), memory_limits.warm_cgroups().get(UID))):
+    if cgroup := memory_limits.list_job_cgroups().get(MARK):
         memory_limits.remove_cgroup(cgroup)
 
 

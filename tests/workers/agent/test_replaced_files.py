@@ -8,10 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.launcher.warm.warm_launcher import UNUSABLE
 from keepstep.protocol.node_files import read_job_text, read_rank_file
 from keepstep.snapshot.formats.slots import read_header
-from workers.launchers.warm_launchers import WarmLauncher
 from workers.preparation.interpreter import list_distributions
 from workers.preparation.uv import index_variables
 from workers.system.ray_tls import hold_pem
@@ -43,13 +41,6 @@ def test_a_site_may_link_its_folders(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("text")
     (tmp_path / "folder").symlink_to(tmp_path)
     assert read_job_text(tmp_path / "folder/file") == "text"
-
-
-def test_a_launchers_planted_problem_is_not_quoted(tmp_path: Path, plant: Plant) -> None:
-    launcher = WarmLauncher(tmp_path, "pytorch")
-    launcher.home.mkdir()
-    plant(launcher.home / UNUSABLE)
-    assert launcher.why_unusable is None
 
 
 def test_a_packages_planted_metadata_is_not_read(tmp_path: Path, plant: Plant) -> None:

@@ -13,7 +13,6 @@ import xxhash
 
 import keepstep
 from tests.workers.local_ranks import ranked
-from workers.launchers.warm_launchers import WarmLauncher
 from workers.preparation.runtime import PreparedRuntime
 
 pytestmark = pytest.mark.slow
@@ -23,9 +22,8 @@ import importlib.util, json, os, shutil, sys, time, numpy, keepstep
 run = keepstep.start()
 state = run.restore(state={"w": numpy.arange(9.0)}).state
 run.step(state=state)
-forked = b"\\0warm\\0" in open("/proc/self/cmdline", "rb").read()
 server = [name for name in ("workers", "psutil", "fsspec", "pydantic") if importlib.util.find_spec(name)]
-print(json.dumps([sys.executable, shutil.which("python"), os.environ["OF_RUNTIME"], os.umask(0o037), server, forked]))
+print(json.dumps([sys.executable, shutil.which("python"), os.environ["OF_RUNTIME"], os.umask(0o037), server]))
 time.sleep(300)
 """
 
@@ -39,19 +37,13 @@ def runtime(tmp_path: Path) -> PreparedRuntime:
     return PreparedRuntime(("sh", "-c", 'umask 037; exec "$@"', "sh"), str(tmp_path / "venv/bin/python"), {"OF_RUNTIME": "yes"})
 
 
-@pytest.mark.parametrize("forks", [False, True], ids=["cold", "warm"])
-def test_a_job_trains_without_the_server(tmp_path: Path, runtime: PreparedRuntime, forks: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_trains_without_the_server(tmp_path: Path, runtime: PreparedRuntime, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONPATH", raising=False)
-    warm = WarmLauncher(tmp_path / "warm", "plain", runtime)
 
     async def job() -> None:
-        async with ranked(tmp_path, SCRIPT, warm=warm if forks else None, runtime=runtime, snapshot_every_steps=1) as node:
+        async with ranked(tmp_path, SCRIPT, runtime=runtime, snapshot_every_steps=1) as node:
             await node.until(lambda: node.log(0).endswith("]\n") or not node.ranks.living)
             assert node.ranks.living, node.log(0)
-            assert json.loads(node.log(0).splitlines()[-1]) == [runtime.python, runtime.python, "yes", 0o037, [], forks]
+            assert json.loads(node.log(0).splitlines()[-1]) == [runtime.python, runtime.python, "yes", 0o037, []]
 
-    try:
-        asyncio.run(job())
-    finally:
-        if (process := warm.process()) is not None:
-            process.kill()
+    asyncio.run(job())

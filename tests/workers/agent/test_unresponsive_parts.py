@@ -53,7 +53,7 @@ def test_a_launcher_that_still_imports_is_not_asked_to_stop_what_it_does_not_hav
             assert first is not None
             os.kill(first, signal.SIGKILL)
             await one.until(lambda: not one.ranks.living)
-            one.launcher.start(one.work)
+            one.launcher.start(one.launcher.runtime, one.work)
             second = one.launcher.pid
             assert second is not None
             os.kill(second, signal.SIGSTOP)
@@ -71,7 +71,7 @@ def test_a_launcher_that_keeps_exiting_is_given_up_even_if_its_output_was_delete
         async with ranked(tmp_path, SLEEPS) as one:
             for _ in range(launcher_client.MAX_EARLY_EXITS + 1):  # the first launcher is ready
                 if not one.launcher.is_alive:
-                    one.launcher.start(one.work)
+                    one.launcher.start(one.launcher.runtime, one.work)
                 assert one.launcher.pid is not None
                 os.kill(one.launcher.pid, signal.SIGKILL)
                 one.context.shm_files.launcher_output().unlink(missing_ok=True)

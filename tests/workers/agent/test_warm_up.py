@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.users import needs_root
+from tests.workers.local_agents import run_warm_up
 from tests.workers.make import spec
 from workers.agent import warm_up
 from workers.contract.group_spec import RuntimeSpec
@@ -29,6 +30,14 @@ def test_the_cleanup_does_not_hold_the_output_of_its_worker() -> None:
             assert select.select([output], [], [], 30)[0]
             assert output.read() == b""
         assert process.poll() is None
+
+
+@pytest.mark.slow
+def test_it_imports_the_framework_once(tmp_path: Path) -> None:
+    (tmp_path / "torch.py").write_text(f"open({str(tmp_path / 'imports')!r}, 'a').write('.')")
+    job = spec(1, job_id=f"job-{os.urandom(6).hex()}", framework="pytorch", bundle_url=None, env={"PYTHONPATH": str(tmp_path)})
+    assert run_warm_up(job) is None
+    assert (tmp_path / "imports").read_text() == "."
 
 
 @needs_root

@@ -7,7 +7,6 @@ import contextlib
 import json
 import os
 import pickle
-import resource
 import shutil
 import signal
 import subprocess
@@ -15,7 +14,6 @@ import sys
 import tarfile
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import fsspec
@@ -24,7 +22,7 @@ import pytest
 
 from keepstep.system.process_tree import read_process_state
 from tests.users import NOBODY, needs_root
-from tests.workers.local_agents import led, led_spec
+from tests.workers.local_agents import led, led_spec, run_warm_up
 from tests.workers.local_group import coordinated
 from tests.workers.preparation.images import PREFIX, Podman, pack_python, serving_registry
 from tests.workers.preparation.index import serving_index
@@ -33,13 +31,12 @@ from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec, InputSpec, RuntimeSpec
 from workers.contract.secrets import Secrets
 from workers.evidence.stacks import take_stacks
-from workers.launchers.warm_inventory import trim_launchers
 from workers.preparation import cache
 from workers.preparation.container_engines import ENGINE, OPTIONS, PODMAN, ContainerEngine
 from workers.preparation.context import CannotPrepare, UnusableJob
 from workers.preparation.image import open_image
 from workers.preparation.image_pull import ImagePuller
-from workers.system.processes import AGENT_MARK, CLUSTER_MARK, clean_up_group, container_folder
+from workers.system.processes import clean_up_group
 
 pytestmark = pytest.mark.slow
 
@@ -62,12 +59,9 @@ def train_forever(state):
 train_forever(state)
 """
 AGENT = """
-import asyncio, os, pickle, sys, types
+import asyncio, pickle, sys
 from tests.workers.local_agents import led
 async def main(spec, script, *secrets):
-    if spec.warm:
-        from ray._private import worker
-        worker._global_node = types.SimpleNamespace(get_session_dir_path=lambda: os.path.dirname(spec.storage_url))
     async with led(spec, script, *secrets) as group:
         await group.until(lambda: group.agents[0].parts.launcher.ready, within=90)
         await group.launch()
@@ -238,103 +232,11 @@ def test_a_killed_agent_leaves_no_container_even_if_its_launcher_is_frozen(podma
     eventually(lambda: have_ended(launcher, rank, facts(tmp_path)[3]) and not podman.containers())
 
 
-@contextlib.contextmanager
-def running_agent(given: GroupSpec, raylet: tuple[str, ...] = ()) -> Iterator[psutil.Process]:
-    """Yield the rank of an agent that has its own process. Then kill that agent, or the command that stands in for its ``raylet``."""
-    script = f"import json, os\njson.dump(dict(os.environ), open('variables.json', 'w'))\n{SCRIPT}"
-    env = os.environ | {CLUSTER_MARK: "tests"}
-    with subprocess.Popen([*raylet, sys.executable, "-c", AGENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=env) as agent:
-        try:
-            agent.stdin.write(pickle.dumps((given, script, Secrets({"TOKEN": "very-secret"}))))
-            agent.stdin.close()
-            yield psutil.Process(int(agent.stdout.readline()))
-        finally:
-            agent.kill()
-
-
-@pytest.fixture
-def warm_job(podman: Podman, tmp_path: Path) -> Iterator[GroupSpec]:
-    yield (given := replace(in_image(tmp_path), warm=True))
-    clean_up_group(given.job_id)
-    eventually(lambda: not podman.containers())
-
-
 @pytest.mark.exhaustive
-def test_new_agents_fork_in_the_same_container_until_the_attempt_ends(podman: Podman, warm_job: GroupSpec, tmp_path: Path) -> None:
-    with running_agent(warm_job) as rank:
-        warm, containers = rank.parents()[2], podman.containers()
-        assert facts(tmp_path)[:3] == [PREFIX, ["image", "node", "job:image", None, "very-secret"], True]
-        assert "very-secret" not in f"{podman.run('inspect', '--latest').stdout!r} {warm.environ()}"
-    eventually(lambda: have_ended(rank.pid, facts(tmp_path)[3]))
-    with running_agent(warm_job) as rank:
-        launcher, reaper, parent = rank.parents()[:3]
-        assert parent == warm
-        launcher.suspend()
-        reaper.suspend()  # so only the container can end the daemon
-        assert set(podman.containers()) <= set(containers)
-        assert [one.framework for one in trim_launchers(tmp_path / "warm")] == ["plain"]
-    assert clean_up_group(warm_job.key) == []
-    eventually(lambda: have_ended(rank.pid, facts(tmp_path)[3]))
-    eventually(lambda: have_ended(warm.pid) and not podman.containers())
-    assert not container_folder(warm_job.job_id).exists()
-
-
-@pytest.mark.exhaustive
-def test_a_fork_has_the_variables_of_a_new_container(warm_job: GroupSpec, tmp_path: Path) -> None:
-    seen = []
-    for is_warm in (False, True):
-        with running_agent(replace(warm_job, warm=is_warm)):
-            variables = json.loads((tmp_path / "job/work/variables.json").read_text())
-            variables["KEEPSTEP_AGENT_PID"] = ""
-            seen.append({name: value.replace(variables["TMPDIR"], "TMP") for name, value in variables.items()})
-    assert seen[0] == seen[1]
-
-
-@pytest.mark.exhaustive
-def test_ranks_outlive_the_warm_launcher_of_their_container(podman: Podman, warm_job: GroupSpec, tmp_path: Path) -> None:
-    with running_agent(warm_job) as rank:
-        warm = rank.parents()[2]
-        assert trim_launchers(tmp_path / "warm", memory_percent=99.0) == ()
-        eventually(lambda: not warm.is_running())
-        time.sleep(0.2)
-        assert is_seen_training(rank.pid)
-    eventually(lambda: not podman.containers())
-
-
-@pytest.mark.exhaustive
-def test_imports_that_serve_only_one_launcher_are_not_wasted(warm_job: GroupSpec, tmp_path: Path) -> None:
-    (own := tmp_path / "job/work/own").mkdir(parents=True)
-    (own / "sitecustomize.py").write_text("import os, time\nos.register_at_fork(after_in_child=lambda: time.sleep(0.2))")
-    with running_agent(replace(warm_job, env={"PYTHONPATH": str(own)})) as rank:
-        assert "warm" in rank.cmdline()
-        assert trim_launchers(tmp_path / "warm") == ()
-
-
-@pytest.mark.exhaustive
-def test_a_fork_keeps_the_limits_of_its_container(warm_job: GroupSpec, monkeypatch: pytest.MonkeyPatch) -> None:
-    hard = resource.getrlimit(resource.RLIMIT_MSGQUEUE)[1]
-    monkeypatch.setenv(OPTIONS, f"--ulimit=msgqueue=1234:{hard}", prepend=" ")
-    with running_agent(warm_job) as rank:
-        assert "warm" in rank.cmdline()
-        assert rank.rlimit(resource.RLIMIT_MSGQUEUE) == (1234, hard)
-
-
-@pytest.mark.exhaustive
-def test_a_replaced_folder_gets_a_new_container(warm_job: GroupSpec, tmp_path: Path) -> None:
-    with running_agent(warm_job) as rank:
-        warm = rank.parents()[2]
-    eventually(lambda: have_ended(rank.pid))
-    shutil.copytree((tmp_path / "job").rename(tmp_path / "old"), tmp_path / "job")
-    with running_agent(warm_job) as rank:
-        assert rank.parents()[2] != warm
-        assert os.path.samefile(f"/proc/{rank.pid}/cwd", tmp_path / "job/work")
-
-
-@pytest.mark.exhaustive
-def test_a_container_ends_with_its_node(podman: Podman, warm_job: GroupSpec) -> None:
-    with running_agent(warm_job, raylet=("sh", "-c", '"$@"; exit', "sh")) as rank:
-        assert "warm" in rank.parents()[2].cmdline()
-        os.kill(int(rank.environ()[AGENT_MARK]), signal.SIGKILL)
+def test_a_warm_up_leaves_no_container(podman: Podman, node: Node, tmp_path: Path) -> None:
+    given = job(tmp_path, image=IMAGE, packages=("tool",))
+    node.prepare(given)  # as the job's first node, which chooses the versions
+    assert run_warm_up(given) is None
     eventually(lambda: not podman.containers())
 
 

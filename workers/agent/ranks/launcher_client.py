@@ -1,8 +1,7 @@
 """Starts a node's launcher, gives it orders, and tracks whether it can start ranks.
 
 The launcher is an interpreter that has imported the framework, and forks the ranks. It also runs
-their rendezvous stores. A *cold* start of a rank needs a new interpreter instead of a fork. The
-launcher itself is usually a fork of the node's *warm* launcher, which outlives jobs.
+their rendezvous stores. A *cold* start of a rank needs a new interpreter instead of a fork.
 """
 
 from __future__ import annotations
@@ -14,6 +13,7 @@ from typing import Protocol
 
 from keepstep.command.program import parse_python
 from keepstep.command.translation import rank_command
+from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.protocol import messages
 from keepstep.protocol.node_files import read_job_text
 from keepstep.protocol.report import ErrorReport
@@ -24,7 +24,6 @@ from workers.agent.node_context import NodeContext
 from workers.agent.ranks.job_environment import JobEnvironment
 from workers.agent.ranks.rendezvous import RendezvousStores
 from workers.launchers.launcher_link import LauncherLink
-from workers.launchers.warm_launchers import WarmLauncher
 from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime
 from workers.system.processes import end_group
 
@@ -56,7 +55,6 @@ class LauncherClient:
 
         # How it starts
         self.runtime = NODE_RUNTIME
-        self._warm_launcher: WarmLauncher | None = None
         self.cwd = Path()
         self.variables: dict[str, str] = {}
 
@@ -109,12 +107,7 @@ class LauncherClient:
         """Become the parent of all that a launcher leaves behind, so that we can end it."""
         self._children_to_spare = adopt_orphans()
 
-    def use_runtime(self, runtime: PreparedRuntime, warm: WarmLauncher | None) -> None:
-        """Start launchers in ``runtime`` from now on, as forks of ``warm`` if there is one."""
-        self.runtime = runtime
-        self._warm_launcher = warm
-
-    def start(self, cwd: Path) -> None:
+    def start(self, runtime: PreparedRuntime, cwd: Path) -> None:
         """Start a launcher. It is ``ready`` once it has imported the framework. Raises OSError."""
         spec = self._context.spec
         config = messages.LauncherConfig(
@@ -127,10 +120,9 @@ class LauncherClient:
             processes_per_node=spec.resources.processes_per_node,
             gpus_per_node=spec.resources.gpus_per_node,
         )
-        variables = self._environment.prepare_launcher(self.runtime, cwd)
-        # If the last launcher exited before it was ready, start this one in a new interpreter.
-        warm = None if self._early_exits else self._warm_launcher
-        self._link.start(self.runtime, config, variables, warm, spec.project or spec.job_id)
+        variables = self._environment.prepare_launcher(runtime, cwd)
+        self._link.start(runtime, config, variables)
+        self.runtime = runtime
         self.cwd = cwd
         self.variables = variables
         self._expects_ranks = False
@@ -224,7 +216,7 @@ class LauncherClient:
         self.job_is_at_fault = report.bad_command or (has_untried_runtime and not self.ready)
         # This says why each rank needs a new interpreter. It is None if ranks can be forked.
         why_cold = report.cold
-        if self._warm_launcher is not None and not self._runs_python:
+        if FRAMEWORKS[spec.framework].preload and not self._runs_python:
             why_cold = "the command does not run a script with the runtime's own `python`"
         for text in self._explain_slow_starts(report, why_cold):
             self._context.notes.add(0, EventReason.COLD_START, text)
@@ -233,17 +225,14 @@ class LauncherClient:
 
     def _explain_slow_starts(self, report: messages.Ready, why_cold: str | None) -> list[str]:
         """Return sentences for the user. Only the first node says what holds for all nodes."""
-        is_first = self._context.index == 0
+        if self._context.index != 0:
+            return []
         texts = []
-        if is_first:
-            # These are the libraries that the launcher could not import in advance.
-            for library, reason in report.left_to_ranks.items():
-                texts.append(f"each start of the ranks has to import {library} again: {reason}")
-        if self.ready and self._link.why_not_warm is not None:
-            effect = f"a node had to import {self._context.spec.framework} for this job"
-            texts.append(f"{effect}, which takes seconds: {self._link.why_not_warm}")
+        # These are the libraries that the launcher could not import in advance.
+        for library, reason in report.left_to_ranks.items():
+            texts.append(f"each start of the ranks has to import {library} again: {reason}")
         # Don't repeat it if ranks already started cold under the previous launcher.
-        if is_first and why_cold is not None and not self._starts_ranks_cold:
+        if why_cold is not None and not self._starts_ranks_cold:
             effect = "each start of the ranks has to repeat the script's imports"
             texts.append(f"{effect}, because they need a new interpreter: {why_cold}")
         return texts

@@ -21,7 +21,7 @@ from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord, fold
 from workers.preparation import cache, container_engines
 from workers.system.inherited_variables import INHERIT_ENV
 from workers.system.private_files import private_opener
-from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK, SEPARATE_MARK
+from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK
 
 HEALTH_TIMEOUT = "RAY_health_check_timeout_ms"  # how soon a silent machine counts as lost
 STARTER = "orchestrator.adapters.ray.cluster.local_nodes"
@@ -133,7 +133,4 @@ def _build_environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str
     timeout = os.environ.get(HEALTH_TIMEOUT)
     if timeout:
         added[HEALTH_TIMEOUT] = timeout
-    # For measurements: the nodes then share no warm launchers, just like real machines.
-    if os.environ.get(SEPARATE_MARK) == "1":
-        added[SEPARATE_MARK] = "1"
     return inherited | cluster.ray_variables | folder_variables(cluster) | added

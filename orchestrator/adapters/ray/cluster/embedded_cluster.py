@@ -68,7 +68,7 @@ from orchestrator.adapters.ray.session import START_S
 from orchestrator.errors import Unavailable
 from orchestrator.machine_load import describe_overload
 from orchestrator.saved_options import save_network
-from workers.system import memory_limits, ray_tls
+from workers.system import ray_tls
 from workers.system.private_files import is_own_folder, make_private, remove_own
 from workers.system.processes import clean_up_group, remove_home
 from workers.system.unix_users import list_user_folders, remove_as_user
@@ -334,12 +334,6 @@ def _end_processes(cluster: ClusterRecord) -> None:
     for group_folder in tmp_folder.glob("job-*"):
         if is_own_folder(tmp_folder) and is_own_folder(group_folder):
             clean_up_group(group_folder.name)  # also its cgroup
-    # Each project's Unix user has a cgroup for its warm launchers (interpreters that have imported
-    # a framework). Remove only those of this cluster's users, who have a folder ``<tmp>.<uid>``.
-    uids = list_user_folders(tmp_folder).values()
-    for uid, cgroup in memory_limits.warm_cgroups().items():
-        if uid in uids:
-            memory_limits.remove_cgroup(cgroup)
     # The holders of the guards end last, when no job can take the server's port.
     while living := list_cluster_processes(cluster.id):
         kill_all(living)

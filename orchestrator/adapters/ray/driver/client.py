@@ -29,7 +29,6 @@ import psutil
 
 from orchestrator.adapters.ray.driver.requests import DriverRequest, Response
 from orchestrator.errors import Unavailable
-from workers.contract.health import NO_WARMING, WarmPolicy
 from workers.system.private_files import private_opener
 
 _EXITED = "ray: the driver process exited; KeepStep is starting a new one"
@@ -49,14 +48,13 @@ class ClusterAddress:
     """Where a driver connects.
 
     ``namespace``: Ray's; it separates installations that share a cluster. ``variables``, ``here``:
-    see ClusterProvider. ``warm``: the frameworks that nodes keep warm.
+    see ClusterProvider.
     """
 
     address: str
     variables: dict[str, str]
     namespace: str
     here: dict[str, str] = field(default_factory=dict)
-    warm: WarmPolicy = NO_WARMING
 
 
 class DriverClient:

@@ -23,14 +23,12 @@ import re
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import ray
 from ray._private.state import actors
 
-from keepstep.frameworks.registry import base_framework
 from orchestrator.adapters.ray.driver.cleanup import ClusterCleanup
 from orchestrator.adapters.ray.driver.orphans import OrphanFinder
 from orchestrator.adapters.ray.session import call_with_timeout
@@ -40,7 +38,6 @@ from orchestrator.errors import LeaseLost, Unavailable
 from workers.agent.address import NodeGone
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
-from workers.contract.health import WarmPolicy
 from workers.contract.messages import Grant, NodePlace, StaleServer
 from workers.contract.names import JOB, agent_name, coordinator_name, group_key
 from workers.contract.profiles import Profile
@@ -86,16 +83,13 @@ class RayGroups:
     cannot load the class of an older one, and then refuses positional ones.
     """
 
-    def __init__(
-        self, wake: Callable[[], None], namespace: str, here: bool, warm: WarmPolicy
-    ) -> None:
+    def __init__(self, wake: Callable[[], None], namespace: str, here: bool) -> None:
         """Set up the adapter, without calling Ray.
 
         ``here``: the whole cluster runs on this machine, so orphans can be cleaned up without Ray
         tasks.
         """
         self._wake = wake
-        self._warm = warm
         # The names of all placement groups, and the monotonic time until which they are reused.
         self._cached_reservations: tuple[list[str], float] = [], 0.0
         self._orphans = OrphanFinder(namespace, here)
@@ -222,12 +216,8 @@ class RayGroups:
         """Reserve an attempt's nodes, and start its coordinator and first agents."""
         if spec.unix_user and not spec.unix_user.optional:
             check_certificates_for_unix_user()
-        # Ranks may fork from an interpreter that the node keeps ready, if it does so for this
-        # framework.
-        warm = base_framework(spec.framework) in self._warm.frameworks
         call_with_timeout(
-            lambda: self._create(replace(spec, warm=warm), secrets, fence),
-            10.0 + NODE_S * len(spec.nodes),
+            lambda: self._create(spec, secrets, fence), 10.0 + NODE_S * len(spec.nodes)
         )
 
     def _create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 from orchestrator.adapters.ray.session import call_with_timeout
 from orchestrator.core.nodes.names import HEAD, name_of_raylet
 from orchestrator.errors import Unavailable
-from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport, WarmPolicy
+from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
 from workers.health import machine_reports, storage_proof
 from workers.health.admission import min_clock_offset
 from workers.health.check_runner import checks_timeout_s, combine_rank_results, negotiate_rendezvous
@@ -73,7 +73,6 @@ class MonitoredNode:
     address: str
     gpus: float
     start_at: float  # when its next monitor may start
-    runs_jobs: bool = True
     actor: ActorHandle | None = None  # its monitor
     failures: int = 0  # monitors that ended since the last answer
     poll_sent_at: float | None = None  # of the open poll
@@ -147,18 +146,11 @@ class RayMonitors:
     ``here``: the whole cluster runs on this machine, so its head needs no monitor of its own.
 
     ``listing`` returns Ray's list of nodes and its time; each reconciler pass renews that list.
-    ``warm`` says which frameworks the nodes import in advance.
     """
 
-    def __init__(
-        self,
-        listing: Callable[[], RayNodeListing],
-        here: bool,
-        warm: WarmPolicy,
-    ) -> None:
+    def __init__(self, listing: Callable[[], RayNodeListing], here: bool) -> None:
         self._listing = listing
         self._here = here
-        self._warm = warm
         self._settings: MonitorSettings | None = None
         self._nodes: dict[str, MonitoredNode] = {}  # by id, oldest first; replaced, never changed
         self._machines: dict[str, list[MonitoredNode]] = {}  # the same by name
@@ -385,7 +377,6 @@ class RayMonitors:
                     address=raw["NodeManagerAddress"],
                     gpus=raw["Resources"].get("GPU", 0),
                     start_at=start_at,
-                    runs_jobs=runs_jobs,
                 )
         return monitored
 
@@ -415,10 +406,6 @@ class RayMonitors:
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
         on_node = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
-        # A monitor also manages its node's warm launchers (interpreters that have imported a
-        # framework). The head's monitor must not do that: it would end the launchers of the workers
-        # that run on the same machine.
-        warm = self._warm if node.runs_jobs else None
         memory = _get_monitor_memory(node, settings)
         # The saved memory is per machine, so its list of devices may be that of a worker with
         # another number of GPUs. This monitor would report those devices as missing.
@@ -429,7 +416,7 @@ class RayMonitors:
         node.actor = (
             _actor_class()
             .options(scheduling_strategy=on_node)
-            .remote(settings.config, settings.storage, memory, warm)
+            .remote(settings.config, settings.storage, memory)
         )
 
     def _poll(

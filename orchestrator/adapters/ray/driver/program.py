@@ -87,10 +87,10 @@ def _start_adapters(cluster: ClusterAddress, responses: _ResponseSender) -> RayA
 
     # ``here`` is empty unless the whole cluster runs on this machine.
     is_local = bool(cluster.here)
-    groups = RayGroups(responses.wake, cluster.namespace, here=is_local, warm=cluster.warm)
+    groups = RayGroups(responses.wake, cluster.namespace, here=is_local)
     nodes = RayNodes(SteadyClock())
-    monitors = RayMonitors(lambda: nodes.listing, here=is_local, warm=cluster.warm)
-    warm_ups = RayWarmUps(cluster.namespace, cluster.warm.frameworks)
+    monitors = RayMonitors(lambda: nodes.listing, here=is_local)
+    warm_ups = RayWarmUps(cluster.namespace)
     return RayAdapters(groups, warm_ups, nodes, monitors, partial(_list_nodes_or_exit, nodes))
 
 

@@ -3,8 +3,8 @@
 The actors belong to the driver, so Ray ends them with it. Import this module only after
 ``session.connect``, because Ray reads its settings when it is imported.
 
-A warm-up builds a running job's runtime and imports its libraries on a free node, so that the node
-can take over quickly after a failure.
+A warm-up builds a running job's runtime and imports its libraries once on a free node, so that the
+node can take over sooner after a failure.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from secrets import token_bytes
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from keepstep.frameworks.registry import base_framework
 from orchestrator.adapters.ray.tls import check_certificates_for_unix_user
 from workers.agent.warm_up import NodeWarmUp
 from workers.contract.group_spec import GroupSpec
@@ -35,12 +34,11 @@ CLEANING_S = 60.0  # after a warm-up, a search for orphans may still report its 
 class RayWarmUps:
     """Runs each warm-up in a Ray actor. Implements orchestrator.ports.WarmUpBackend.
 
-    ``owner``: the installation. ``warm``: the frameworks that nodes may keep imported.
+    ``owner``: the installation.
     """
 
-    def __init__(self, owner: str, warm: tuple[str, ...]) -> None:
+    def __init__(self, owner: str) -> None:
         self._owner = owner
-        self._warm_frameworks = warm
         self._end_events: dict[str, threading.Event] = {}  # by node id
         self._ended_at: dict[str, float] = {}  # by the name of the group; monotonic
 
@@ -53,9 +51,7 @@ class RayWarmUps:
         # The warm-up gets an id of its own. Under the job's id, its leftovers would hold up the
         # job's next attempt.
         own_id = f"job-warm{b32encode(token_bytes(5)).decode().lower()}"
-        spec = replace(
-            spec, job_id=own_id, warm=base_framework(spec.framework) in self._warm_frameworks
-        )
+        spec = replace(spec, job_id=own_id)
         node_id = spec.nodes[0].node_id
         end_event = threading.Event()
         self._end_events[node_id] = end_event
