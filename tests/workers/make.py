@@ -82,6 +82,7 @@ def group(stage: CoordinatorState, since: float = NOW - 10, **changes: Any) -> G
         "incarnations": {0: "i0", 1: "i1"},
         "reports_steps": True,
         "best_step": 40,
+        "has_stepped": True,
         **changes,
     }
     given = fields.pop("given", None) or spec()

@@ -129,6 +129,7 @@ def test_only_the_first_recovery_repeats_a_step_and_no_checkpoint_is_missed(play
         job.local.kill()
         job.local.lead()
         await job.until(lambda: job.group.ranks)
+        await job.train(4)
         await job.train(5)
         await job.until(lambda: job.group.inventory.checkpoints)
         assert await job.kill() == 5

@@ -246,7 +246,7 @@ class CheckpointSettings(SpecSection):
         ),
     )
     every_seconds: Annotated[AnyNumber, Field(gt=0, le=604800)] | Literal["auto"] | None = Field(
-        default=600,
+        default=600.0,
         description=(
             'Seconds between two checkpoints, above 0, up to 604800, or "auto": computed from the '
             "time of a write and the failure rate of the job (Young/Daly); null: not by time."

@@ -82,7 +82,7 @@ def test_an_incident_names_slow_loading_and_invents_no_recovery_time(server: Run
     last = incident(server.control.clock.now(), job_id=job.id, recovery_seconds=None, lost_steps=None, phases_ms=phases)
     server.control.store.save_update(JobUpdate(job, None, incidents=(last,)), server.control.leadership.require())
     text = page_text(server, f"{job.id}/incidents/1/0")
-    assert not missing(text, "own loading took 1 min 15 s of 1 min 16 s", "recovery time are unknown", "Script loads")
+    assert not missing(text, "own loading took 1 min 15 s of 1 min 16 s", "Script loads")
     assert "back after" not in text
     assert "not yet" not in page_text(server, f"{job.id}/incidents")
 

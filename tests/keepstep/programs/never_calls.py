@@ -44,7 +44,7 @@ for step in range(5):
         time.sleep(1.1)
     if (style, step) == ("switches", 2):
         update = other.step
-    if (style, step) == ("unusual", 1):
+    if (style, step) == ("unusual", 0):
         optimizer.param_groups[0]["step"] = "no number"
     for group in optimizer.param_groups if style == "warmup" else ():
         group["lr"] = 0.01 * step

@@ -13,7 +13,6 @@ import pytest
 from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol import VERSION, describe_version_mismatch
 from keepstep.protocol.messages import MESSAGE_BYTES, Kill, LauncherOrder, LauncherReport, Ready, StartRank, decode_message, encode_message
-from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.rank_config import RankConfig, RankPosition, RestoreConfig, TrialConfig, read_environment
 from tests.workers.local_ranks import Ranked
 from workers.preparation.runtime import NODE_RUNTIME
@@ -29,7 +28,7 @@ def test_a_message_survives_the_trip_and_hides_its_secrets() -> None:
 def test_every_field_of_a_rank_config_survives_the_trip() -> None:
     config = RankConfig(
         RankPosition(3, 4, 1, 2, 7), "tensorflow", "mirrored", 2, Path("/shm"), 100, 5, RestoreConfig(40, "storage", "staged-40", 8),
-        "secret", TrialConfig(9, 1, fp32=True), PeerAddress("10.0.0.1", 5, "token"), 6, role="ps", unprotected=True,
+        "secret", TrialConfig(9, 1, fp32=True), 6, role="ps", unprotected=True,
     )  # fmt: skip
     read = read_environment(config.variables())
     assert replace(read, trial=replace(read.trial, pauses=tuple(read.trial.pauses))) == config  # JSON has no tuples

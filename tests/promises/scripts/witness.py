@@ -41,6 +41,8 @@ def note_step(step, *details):
         held.touch()
         while hold.exists():
             time.sleep(0.05)
+    if any((notes / f"hold-{step + ahead}").exists() for ahead in (1, 2)):
+        time.sleep(1)  # for a busy machine to end its round, or this step would get no snapshot
     if consume_note(f"die-{step}"):
         os.kill(os.getpid(), signal.SIGKILL)
     if (notes / "raise").exists():

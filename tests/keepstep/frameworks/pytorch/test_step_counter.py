@@ -28,9 +28,8 @@ def watched(warm: Warm, shm: Path, style: str) -> WatchedRank:
     [
         *((style, 5, 0) for style in ("two", "groups", "subclass", "warmup", "switches", "loads-late")),
         ("sgd", 5, None),
-        *((style, None, None) for style in ("calls", "compiled")),
+        *((style, None, None) for style in ("calls", "compiled", "unusual")),
         ("loads", 105, 100),
-        ("unusual", 1, 0),
     ],
 )
 def test_each_step_counts_once(warm: Warm, shm: Path, style: str, step: int | None, loaded: int | None) -> None:
