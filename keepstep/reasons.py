@@ -69,6 +69,8 @@ class Reason(StrEnum):
     """
 
     # Stopped by KeepStep
+    NEEDS_ACTION = "NeedsAction"
+    """the job is suspended, because restarts don't help. The message says what to check"""
     AT_RUNG = "AtRung"
     """a member of a sweep with halving is suspended until all members have reached this step"""
     COST_LIMIT_REACHED = "CostLimitReached"
@@ -120,9 +122,7 @@ class Reason(StrEnum):
     PROTECTION_TOO_LOW = "ProtectionTooLow"
     """the job would train with less than `restart.min_protection`"""
     NO_PROGRESS = "NoProgress"
-    """the script keeps crashing or hanging without a new step. For a lost attempt: any failure
-    repeats
-    """
+    """the script keeps crashing without a new step. For a lost attempt: any failure repeats"""
     BUDGET_SPENT = "BudgetSpent"
     """too often out of memory without a new step, or `restart.enabled` is false. For a lost
     attempt: another budget is spent

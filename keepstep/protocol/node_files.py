@@ -73,10 +73,6 @@ class NodeFiles:
         """A pipe with which ranks wake their agent when a snapshot is complete."""
         return self.shm / "bell"
 
-    def separate_replicas(self) -> Path:
-        """Exists if each rank of this generation must save its whole replica."""
-        return self.shm / "separate-replicas"
-
     # Written by the launcher
 
     def launcher_output(self) -> Path:

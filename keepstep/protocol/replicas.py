@@ -14,24 +14,14 @@ from typing import Annotated, Any
 
 import xxhash
 
-from keepstep.compat import StrEnum
 from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_atomically
 from keepstep.protocol.sanitizing import ValueLimits
 
 # Replicas are compared at these steps of each stage. Local SGD cannot average at both, because they
 # have no common divisor.
 EARLY_STEPS = (3, 10)
-KEPT_DIGESTS = 5  # two of the first steps, a pinned step, the first separate one, and the last one
+KEPT_DIGESTS = 4  # two of the first steps, a pinned step, and the last one
 ArrayDigests = dict[Annotated[str, ValueLimits(300)], int]  # by path, in the order of the state
-
-
-class DigestOccasion(StrEnum):
-    """What the rank knows about the moment of a digest."""
-
-    FIRST_STEPS = "first_steps"
-    TRAINING = "training"
-    LOCAL_STEPS = "local_steps"  # the script has switched the exchange of gradients off
-    EDITED = "edited"  # the script has changed the weights after its last step
 
 
 @dataclass(frozen=True)
@@ -39,13 +29,8 @@ class ReplicaDigest:
     generation: int
     step: int
     value: int
-    occasion: DigestOccasion = DigestOccasion.TRAINING
-    # Arrays that were digested on a device, or a digest of the sampled paths. Values compare only
-    # if this is equal.
-    fingerprinted: int = 0
-    # From this step on, each snapshot holds the rank's whole replica.
-    separate_from: int | None = None
-    stage_start: int = 0  # the job's step before this stage
+    is_edited: bool = False  # the script has changed the weights after this step
+    fingerprinted: int = 0  # arrays digested on a device; values compare only if this is equal
 
 
 RankDigests = tuple[tuple[ReplicaDigest, tuple[int, ...]], ...]  # each digest with its ranks

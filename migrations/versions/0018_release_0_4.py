@@ -24,10 +24,15 @@ def upgrade() -> None:
 
 
 def _migrate_targets() -> None:
-    """Replace the event CurveJumped. Dropping it could leave no event, which stands for all."""
+    """Replace the event CurveJumped. Dropping it could leave no event, which stands for all.
+
+    Jobs that used to fail may now need action instead, so their targets get that event too.
+    """
     connection = op.get_bind()
     for target_id, stored in connection.execute(sa.select(TARGETS)).all():
         events = json.loads(stored.replace("CurveJumped", "ResumeDiffers"))
+        if "JobFailed" in events:
+            events.append("NeedsAction")
         unique = json.dumps(list(dict.fromkeys(events)))
         connection.execute(sa.update(TARGETS).filter_by(id=target_id).values(events=unique))
 

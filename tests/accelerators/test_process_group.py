@@ -31,7 +31,7 @@ def test_the_interface_in_a_file_of_nccl_wins(tmp_path: Path, line: str, interfa
         one = Ranked(tmp_path, "", 1, env={"NCCL_CONF_FILE": "nccl.conf"})
         (one.work / "nccl.conf").write_text(f"NCCL_DEBUG=WARN\n{line}\n")
         try:
-            one.launcher.start(one.work)
+            one.launcher.start(one.launcher.runtime, one.work)
             return one.launcher.variables
         finally:
             one.close()

@@ -126,8 +126,6 @@ class SimAgent:
     last_verification: Verification | None = None
     pinned: int | None = None  # a step that is kept until it is in storage
     flipped_at: int | None = None  # from this step on, its replica differs
-    drifts: bool = False  # so much that samples show it
-    separate_from: int | None = None
     digests: dict[int, ReplicaDigest] = field(default_factory=dict)  # by step
     damaged: bool = False  # the part of the snapshot that all nodes share
     large: bool = False  # its snapshots are not verified when ranks stop
@@ -197,8 +195,7 @@ class SimAgent:
         return self.index + 1 if self.flipped_at is not None and step >= self.flipped_at else 0
 
     def publish_digest(self, step: int) -> None:
-        since = self.separate_from if (self.separate_from or 0) <= step else None
-        digest = self.digests.get(step) or ReplicaDigest(self.generation, step, self.replica_at(step), separate_from=since)
+        digest = self.digests.get(step) or ReplicaDigest(self.generation, step, self.replica_at(step))
         self.digests = dict([*self.digests.items(), (step, digest)][-3:])
 
     def compare(self, result: Verification) -> None:
@@ -291,7 +288,7 @@ class SimAgent:
     def launch(self, generation: int, restore: RestoreOrder, await_step: int, neighbors: list[SimAgent], now: float) -> None:
         self.generation, self.neighbors = generation, {other.address: other for other in neighbors if other is not self}
         self.restore, self.fetching = restore, FetchStatus()
-        self.digests, self.separate_from = {}, restore.step + 1 if restore.separates_replicas else None
+        self.digests = {}
         self.flipped_at = self.flipped_at if self.replica_at(restore.step) else None
         self.wiped = self.wiped and not restore.pending
         self.stacks_of = self.gathered = self.severed = self.verdict = None
@@ -319,8 +316,6 @@ class SimAgent:
             sketches=(self.sketch,) if self.sketch and self.sketch.base_step in self.steps else (),
             verdict=self.verdict if self.ranks else None,
             replicas=tuple((digest, self.numbers) for digest in self.digests.values()),
-            replica_samples=tuple((self._sample(step), self.numbers) for step in self.steps & self.authors.keys() if stopped),
-            separates_replicas=self.separate_from is not None,
             staged={url: None for url, since in self.reads.items() if now >= since + self.storage.read_s},
             saving=self.saving,
             storage=StorageStatus(AWAY, AWAY) if now < self.storage.away_until else StorageStatus(),
@@ -341,9 +336,6 @@ class SimAgent:
             stacks_asked_at=self.stacks_of,
             stacks=tuple(_stacks(rank) for rank in self.ranks if rank.ended_at is None) if self.stacks_of is not None else (),
         )
-
-    def _sample(self, step: int) -> ReplicaDigest:
-        return ReplicaDigest(self.authors[step], step, self.replica_at(step) if self.drifts else 0)
 
     def _holding(self, rank: int, step: int) -> StoredSnapshot:
         generation = self.authors.get(step, self.generation)
@@ -404,7 +396,7 @@ def _rebuilds(fetch: FetchPlan, step: int, agents: Mapping[int, SimAgent]) -> bo
 
 def is_one_history(lineup: Sequence[SimAgent], restore: RestoreOrder) -> bool:
     """Whether one generation has computed all snapshots of the step to restore."""
-    step = restore.reached_step
+    step = restore.step
     holding = (agent for agent in lineup if step in agent.steps or any(copy.step == step for copy in agent.copies))
     return restore.source not in (Source.MEMORY, Source.PEER) or len({agent.authors.get(step) for agent in holding} - {None}) <= 1
 

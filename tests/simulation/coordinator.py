@@ -226,8 +226,6 @@ class SimCoordinator:
                 agent.reads.clear()
             case orders.AllowRestore(generation) if agent.generation == generation > agent.fenced and agent.fetching:
                 self._group.allow_restore(agent)
-            case tasks.SeparateReplicas(generation) if agent.generation == generation and agent.ranks:
-                agent.separate_from = agent.separate_from or agent.ranks[0].step + 1
             case tasks.UnpinSnapshots(steps) if agent.pinned in steps:
                 agent.pinned = None
 

@@ -231,7 +231,7 @@ class SimGroup:
     def commit(self, record: CheckpointRecord, writers: Collection[SimAgent]) -> CheckpointRecord:
         """Store a checkpoint. It already exists if a coordinator died before it could report the commit."""
         digests = [agent.digests[record.step] for agent in writers if record.step in agent.digests]
-        is_mixed = len({digest.value for digest in digests}) > 1 and any(digest.separate_from is None for digest in digests)
+        is_mixed = len({digest.value for digest in digests}) > 1
         has_right_size = self.elastic or len(self.agents) == self.spec.resources.nodes
         self._check("a checkpoint never mixes replicas", not is_mixed, record)
         self._check("a script that needs all nodes saves nothing on fewer", has_right_size, record)

@@ -26,7 +26,6 @@ from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostL
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.optim import PostLocalSGDOptimizer
 run, case, is_first = keepstep.start(), os.environ["CASE"], os.environ["KEEPSTEP_GENERATION"] == "0"
-BYPASS_FROM = {"inner": 1, "late": 15}
 
 def build():
     torch.manual_seed(run.rank)
@@ -42,7 +41,7 @@ def build():
 def train(ddp, optimizer, step):
     accumulates = case == "accumulation" and step % 2
     with ddp.no_sync() if accumulates or case == "no_sync" else contextlib.nullcontext():
-        (ddp.module if step >= BYPASS_FROM.get(case, 99) else ddp)(torch.randn(8, 4)).square().mean().backward()
+        (ddp.module if case == "inner" else ddp)(torch.randn(8, 4)).square().mean().backward()
     if not accumulates:
         optimizer.step()
         optimizer.zero_grad()
@@ -56,21 +55,17 @@ for step in range(1, 21):
     train(ddp, optimizer, step)
 torch.save(dict(ddp.module.named_parameters()), f"undisturbed-{run.rank}")
 ddp, optimizer = build()
-run.restore(model=ddp, optimizer=optimizer, elastic=True)
+run.restore(model=ddp.module if case == "no_sync" else ddp, optimizer=optimizer, elastic=True)
 while (step := run.steps + 1) <= 20:
-    if case in ("inner", "no_sync") and step == 5:
-        wait_for(os.environ["KEEPSTEP_SHM"] + "/separate-replicas")
     if step == 14:
         wait_for("../checkpoints/step-*/manifest.json")
     train(ddp, optimizer, step)
     if is_first and (step, run.rank) == (15, 1):
         if case == "flip":
             ddp.module[2].weight.data.view(torch.int32)[0, 0] ^= 1 << 20
-        if case in ("inner", "kill"):
+        if case == "no_sync":
             os.kill(os.getpid(), 9)
-    if is_first and (case, step, run.rank) == ("late", 18, 1):
-        os.kill(os.getpid(), 9)
-    if case in ("inner", "no_sync", "late", "kill"):
+    if case in ("inner", "no_sync"):
         torch.distributed.barrier()
     run.step()
 if case == "ema" and run.rank == 0:
@@ -95,12 +90,13 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
 
     async def main(case: str, nodes: int = 1, ranks: int = 2) -> Group:
         fields: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "every_steps": 12, "env": {"CASE": case}}
-        fields |= {"snapshot_every_steps": 1} if case in ("late", "kill") else {}
         async with coordinated(led_spec(tmp_path, nodes, processes_per_node=ranks // nodes, **fields), monkeypatch, SCRIPT) as local:
             await local.until(lambda: local.coordinator.group.stage is CoordinatorState.ENDED, 240)
             group = local.coordinator.group
+        if case == "inner":
+            return group
         assert (group.result.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 20), [event.message for event in group.event_log.events]
-        assert read_format(group) == (3 if case in ("inner", "no_sync", "late", "post_local") else 2)
+        assert read_format(group) == (3 if case == "post_local" else 2)
         for rank in range(ranks):
             saved = keepstep.load(group.inventory.checkpoints[-1].url, rank=rank).read()
             assert all(saved[name].equal(weight) for name, weight in torch.load(tmp_path / "work" / f"undisturbed-{rank}").items())
@@ -125,19 +121,25 @@ def test_a_flipped_bit_is_repaired(train: Train, nodes: int, ranks: int, blamed:
     assert [(i.cause, i.blamed_rank, i.resumed_step) for i in group.history.incidents] == [("replicas_differ", blamed, 12)]
 
 
-def test_a_script_that_bypasses_ddp_is_named_and_resumes_exactly(train: Train, tmp_path: Path) -> None:
+def test_a_script_that_bypasses_ddp_is_stopped_after_one_rollback(train: Train) -> None:
     group = train("inner")
-    (alarm,) = list_alarms(group)
-    assert all(words in alarm for words in ("at step 3", "model/0.weight", "python train.py"))
-    assert [(i.cause, i.restored_from) for i in group.history.incidents] == [("signal", "memory")]
-    url = group.inventory.checkpoints[-1].url
+    assert (group.result.reason, [incident.action for incident in group.history.incidents]) == ("NeedsAction", ["restart_in_place", "stop"])
+    assert "model/0.weight" in group.result.message
+
+
+def test_local_sgd_resumes_exactly_if_it_passes_its_module(train: Train) -> None:
+    assert [incident.cause for incident in train("no_sync").history.incidents] == ["signal"]
+
+
+def test_an_export_says_that_replicas_differ(train: Train, tmp_path: Path) -> None:
+    url = train("post_local").inventory.checkpoints[-1].url
     with pytest.warns(CheckpointWarning, match="differ between the ranks"):
         exported = keepstep.load(url).export(tmp_path / "any.safetensors").read_bytes()
     by_rank = [keepstep.load(url, rank=rank).export(tmp_path / f"{rank}.safetensors").read_bytes() for rank in (0, 1)]
     assert exported == by_rank[0] != by_rank[1]
 
 
-@pytest.mark.parametrize(("case", "ranks"), [("inner", 1), ("inner", 3), ("post_local", 1), ("post_local", 3)])
+@pytest.mark.parametrize(("case", "ranks"), [("post_local", 1), ("post_local", 3)])
 def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str, ranks: int) -> None:
     from tests.workers.local_group import coordinated
 
@@ -155,7 +157,7 @@ def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monk
     assert any("replicas of the ranks from 1 on" in event.message for event in group.event_log.events) == (ranks == 1)
 
 
-@pytest.mark.parametrize("case", ["ema", *(case for case in ("accumulation", "no_sync", "post_local", "subgroups"))])
+@pytest.mark.parametrize("case", ["ema", "accumulation", "post_local", "subgroups"])
 def test_state_that_differs_on_purpose_gives_no_alarm(train: Train, case: str) -> None:
     group = train(case)
     assert (list_alarms(group), group.history.incidents) == ([], ())

@@ -69,7 +69,6 @@ from workers.policy.model.actions import (
 )
 from workers.policy.model.checkpoint_actions import (
     RequestCheckpoint,
-    SeparateReplicas,
     UnpinSnapshots,
 )
 from workers.system.background import BackgroundTasks, run_in_thread
@@ -296,25 +295,16 @@ class Agent:
     async def request_checkpoint(self, order: RequestCheckpoint) -> None:
         self.ranks.request_checkpoint(order.step)
 
-    @_handles(SeparateReplicas)
-    async def separate_replicas(self, order: SeparateReplicas) -> None:
-        if order.generation == self.ranks.generation:
-            self.ranks.separate_replicas()
-
     @_handles(ReadArrayDigests)
     async def read_array_digests(self, order: ReadArrayDigests) -> dict[int, ArrayDigests]:
         """Return the digests of the arrays at ``order.step``, for those ranks that train here.
 
-        They show in which arrays the ranks' replicas differ. If a rank has written no digests, use
-        those that we sampled from its snapshot when we last listed the snapshots.
+        They show in which arrays the ranks' replicas differ.
         """
         ranks = set(order.ranks) & set(self.context.training_ranks)
-        sampled = self.snapshots.survey.samples.arrays
         digests_by_rank = {}
         for rank in ranks:
             arrays = read_array_digests(self.context.shm, rank, order.step)
-            if not arrays:
-                arrays = sampled.get((rank, order.step), {})
             # The script chooses the arrays' paths, so mask any secrets in them.
             digests_by_rank[rank] = {
                 self.context.mask.text(path): value for path, value in arrays.items()

@@ -114,8 +114,6 @@ def collect_status(
         sketches=survey.sketches,
         verdict=ranks.verdict(),
         replicas=survey.read_replicas(),
-        replica_samples=survey.samples.digests if stopped else (),
-        separates_replicas=ranks.separates_replicas,
         fetch=snapshots.fetch.status,
         saving=snapshots.shares.progress,
         fenced_generation=generations.fenced_generation,

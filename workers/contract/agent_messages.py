@@ -242,8 +242,6 @@ class AgentStatus:
     sketches: tuple[SketchHeader, ...] = ()  # the same
     verdict: MergedVerdict | None = None
     replicas: RankDigests = ()  # read after ``pinned``
-    replica_samples: RankDigests = ()  # of ordinary snapshots, once the ranks have stopped
-    separates_replicas: bool = False  # this generation has got ``SeparateReplicas``
     fetch: FetchStatus | None = None  # None unless the ranks wait for their state
     saving: SaveProgress | None = None  # this node's share of a checkpoint
     # Who is to blame for ``problem``, as far as one node can tell.
@@ -300,7 +298,6 @@ class RestoreOrder:
     url: str | None = None  # checkpoint folder, if the source is storage
     world_size: int | None = None  # if another number of ranks saved it
     pending: bool = False
-    separates_replicas: bool = False  # each rank saves its whole replica from its first snapshot on
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """Probe the network links to the two neighbors of a node.
 
-A probe is a TCP handshake with the neighbor's inbox. Kernels answer it, so a busy process never
+A probe is a TCP handshake with the neighbor's agent. Kernels answer it, so a busy process never
 looks like a broken link. It also needs both directions, so the two ends of a link notice a break at
 the same time. ``workers.policy.membership.lost_nodes`` relies on that.
 """

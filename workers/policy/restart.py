@@ -48,7 +48,7 @@ from workers.policy.diagnosis.verdict import (
 )
 from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
 from workers.policy.integrity.divergence import handle_divergence
-from workers.policy.integrity.replicas import compare_replicas, repair_replicas, separate_replicas
+from workers.policy.integrity.replicas import compare_replicas, repair_replicas
 from workers.policy.integrity.rollback import finish_rollback
 from workers.policy.integrity.verification import complete_incidents, judge_resume
 from workers.policy.membership.active_nodes import choose_active_nodes, update_membership
@@ -169,7 +169,6 @@ def decide_group(group: Group, observation: GroupObservation, now: float) -> Gro
         *transition.actions,
         *new_tasks,
         *checkpoint_actions,
-        *separate_replicas(group, observation),
         *map(ReleaseNode, group.membership.retired),
     )
     return replace(transition, group=update_time_account(group, now), actions=actions)

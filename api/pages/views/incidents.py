@@ -38,7 +38,6 @@ TITLES = {
     "cannot_start": "The script could not start",
     "launch_timeout": "Ranks did not start in time",
     "replicas_differ": "Replicas differed",
-    "replicas_unsaved": "The script ended before its replicas were saved",
     "stale_state": "The state to restore disappeared",
     "group_lost": "The whole attempt was lost",
     "start_timeout": "Nodes were not ready in time",

@@ -11,19 +11,15 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import time
 from collections.abc import Sequence
 from typing import Any
 
 from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.patches.patch import PatchMismatch
-from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.replicas import (
     EARLY_STEPS,
-    ArrayDigests,
-    DigestOccasion,
     ReplicaDigest,
     digest_bytes,
     publish_digest,
@@ -46,8 +42,7 @@ _UNREADABLE = (*CAPTURE_ERRORS, PatchMismatch, RuntimeError, OSError)
 class ReplicaDigester:
     """Publishes the digests of this rank's replica during one stage.
 
-    A replica is a rank's copy of the state that should be equal on all ranks. If the digests
-    differ, the agent orders a "separation": from then on, each rank saves its whole replica.
+    A replica is a rank's copy of the state that should be equal on all ranks.
     """
 
     def __init__(
@@ -57,18 +52,16 @@ class ReplicaDigester:
         self._place = config.position
         self._framework = framework
         self._stage = stage
-        self._separation_order_file = self._shm and NodeFiles(self._shm).separate_replicas()
+        self._is_separate = False
         self._has_replica = self._place.world_size > 1
-        self.separate_from: int | None = None  # see ``ReplicaDigest``
         self._last_digest: ReplicaDigest | None = None
         self._weights_after_step: list[Any] = []  # from ``WeightsWatch.copy_values``
 
     def resume(self, rank_local: RankLocalState) -> None:
         """Keep the replicas separate if the restored snapshot holds this rank's whole replica."""
-        if rank_local.has_own_replica and self._separation_order_file and self._has_replica:
-            self.separate_from = 0
-            with contextlib.suppress(OSError):
-                self._separation_order_file.touch()  # for later stages
+        if rank_local.has_own_replica:
+            self._is_separate = True
+            self._has_replica = False
 
     def step_finished(self) -> None:
         """Publish a digest at the early steps of a stage, and copy a few weights at every step.
@@ -82,48 +75,26 @@ class ReplicaDigester:
                 self._weights_after_step = self._stage.weights.copy_values()
 
     def mark_snapshot(self, shared: dict[str, Any], rank_local: RankLocalState) -> None:
-        """Mark a snapshot to hold this rank's whole replica, once the agent has ordered that.
+        """Mark a snapshot to hold this rank's whole replica, if the replicas are separate.
 
-        ``shared`` and ``rank_local`` are its replicated and its rank-local state. If the
-        framework's adapter has already set that mark, the replicas differ on purpose, and are not
-        compared.
+        ``shared`` and ``rank_local`` are its replicated and its rank-local state. The framework's
+        adapter sets that mark too, if it knows that the replicas differ on purpose.
         """
         has_peers = self._place.world_size > 1
-        self._has_replica = has_peers and any(shared.values()) and not rank_local.has_own_replica
-        if self._has_replica and self.separate_from is None and self._is_separation_ordered():
-            self.separate_from = self._stage.job_steps
-        if self.separate_from is not None:
+        if self._is_separate and has_peers:
             rank_local.has_own_replica = True
-        if self._has_replica or self._last_digest:
-            return
-        if self._stage.stepped and self._is_separation_ordered():
-            # This stage has no replica to compare, so the order was meant for an earlier stage. But
-            # all checkpoints wait until the rank confirms it, so publish an empty digest that does.
-            with contextlib.suppress(OSError):
-                step = self._stage.job_steps
-                self._publish_digests(
-                    {}, DigestOccasion.TRAINING, fingerprinted=0, separate_from=step
-                )
-
-    def _is_separation_ordered(self) -> bool:
-        return self._separation_order_file is not None and os.access(
-            self._separation_order_file, os.F_OK
-        )
+        self._has_replica = has_peers and any(shared.values()) and not rank_local.has_own_replica
 
     def check_snapshot(
         self, shared: dict[str, Any], may_be_stored: bool, is_regular: bool = True
     ) -> float:
         """Publish a digest if this snapshot needs one, and return the seconds that this took.
 
-        It needs one if it may become a checkpoint (``may_be_stored``), or is the first after a
-        separation. ``is_regular``: no other code has run since the step. Call it before the
-        snapshot is complete.
+        It needs one if it may become a checkpoint (``may_be_stored``). ``is_regular``: no other
+        code has run since the step. Call it before the snapshot is complete.
         """
         started_at = time.perf_counter()
-        # The agent learns from a digest since which step this rank saves its whole replica.
-        announced_from = self._last_digest.separate_from if self._last_digest else None
-        is_separation_announced = self.separate_from == announced_from
-        if self._has_replica and (may_be_stored or not is_separation_announced):
+        if self._has_replica and may_be_stored:
             with contextlib.suppress(*_UNREADABLE):
                 self._digest_and_publish(shared, is_edited=not is_regular and self._is_edited())
         return time.perf_counter() - started_at
@@ -155,36 +126,11 @@ class ReplicaDigester:
             [(path.removeprefix("/"), array) for path, array in leaves]
         )
         arrays[OTHER_VALUES] = digest_bytes(json.dumps(skeleton).encode())
-        occasion = DigestOccasion.EDITED if is_edited else self._find_occasion()
-        self._publish_digests(arrays, occasion, fingerprinted, self.separate_from)
-
-    def _publish_digests(
-        self,
-        arrays: ArrayDigests,
-        occasion: DigestOccasion,
-        fingerprinted: int,
-        separate_from: int | None,
-    ) -> None:
-        """Publish the digests of the single arrays, and one of them all, for the current step."""
-        assert self._shm is not None
-        step = self._stage.job_steps
-        stage_start = self._stage.steps_of_other_stages or 0
         value = digest_bytes(json.dumps(arrays).encode())
         self._last_digest = ReplicaDigest(
-            self._place.generation, step, value, occasion, fingerprinted, separate_from, stage_start
+            self._place.generation, self._stage.job_steps, value, is_edited, fingerprinted
         )
         publish_digest(self._shm, self._place.rank, self._last_digest, arrays)
-
-    def _find_occasion(self) -> DigestOccasion:
-        """Return in which situation a digest is taken now, which may explain a difference."""
-        steps = self._stage.steps
-        # If the ranks do not wait for each other now, as in local SGD, their replicas may differ on
-        # purpose.
-        is_early_or_separate = steps <= EARLY_STEPS[-1] or self.separate_from is not None
-        if is_early_or_separate and self._framework.ranks_may_drift(self._stage.parts):
-            return DigestOccasion.LOCAL_STEPS
-        # Replicas that differ from the first steps on point to the script, not to a faulty node.
-        return DigestOccasion.FIRST_STEPS if steps <= EARLY_STEPS[0] else DigestOccasion.TRAINING
 
     def _is_edited(self) -> bool:
         """Whether the script has changed the weights since the last step.

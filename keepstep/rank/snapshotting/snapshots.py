@@ -244,14 +244,11 @@ class StageSnapshotter:
         try:
             self._take_snapshot(pin, is_regular=True, is_last=is_last)
         except NoRoomForSnapshots as error:
-            # Training goes on without snapshots in three cases:
+            # Training goes on without snapshots in two cases:
             # - The job asks for no checkpoints.
-            # - Each rank saves its whole replica instead of a portion. That needs more memory, but
-            #   was KeepStep's choice, so it must not end the job.
             # - The script has not asked for snapshots, and has none so far.
-            saves_whole_replica = self._replica_digester.separate_from is not None
             is_dispensable = self.is_optional and not self.newest_step
-            if self._config.unprotected or saves_whole_replica or is_dispensable:
+            if self._config.unprotected or is_dispensable:
                 self._disable_snapshots(error)
                 publish_protection(self._config, NO_ROOM)
                 return

@@ -333,8 +333,8 @@ class SqlStore(JobQueries):
         column_names = JOBS.columns.keys()
         untouched = _FIXED_COLUMNS + _INTENT_COLUMNS + _COLUMNS_OF_OTHER_WRITERS
         status_columns = tuple(name for name in column_names if name not in untouched)
-        # The exception: the reconciler itself suspends a job whose resume gave other results.
-        if update.job.is_paused_by_verification:
+        # The exception: the reconciler itself suspends a job that needs its owner.
+        if update.job.is_suspended_by_keepstep:
             status_columns += ("desired",)
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)

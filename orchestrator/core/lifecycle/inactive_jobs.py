@@ -53,7 +53,7 @@ def decide_without_group(decision: JobDecision) -> None:
     elif job.desired is DesiredJobState.SUSPEND:
         if not is_suspended:
             suspend_job(decision, "suspended while it waited")
-        elif job.reason != Reason.SUSPENDED:
+        elif job.reason not in (Reason.SUSPENDED, Reason.NEEDS_ACTION):
             # It was held, and the end of that hold will not resume it now.
             decision.set_job_state(
                 JobState.SUSPENDED, Reason.SUSPENDED, "suspended until you resume it"
@@ -152,7 +152,7 @@ def wait_for_stray_group(job: Job, attempt: Attempt | None, problem: str, now: f
     return decision.build_update()
 
 
-def suspend_job(decision: JobDecision, text: str) -> None:
+def suspend_job(decision: JobDecision, text: str, reason: Reason = Reason.SUSPENDED) -> None:
     """Suspend the job.
 
     The message is ``text``, any problem of the attempt, and the step from which the job will
@@ -168,7 +168,7 @@ def suspend_job(decision: JobDecision, text: str) -> None:
     _close_suspension(decision)
     decision.set_job_state(
         JobState.SUSPENDED,
-        Reason.SUSPENDED,
+        reason,
         text,
         suspended_at=decision.now,
         turn=replace(decision.job.turn, claim=None),

@@ -69,6 +69,7 @@ OUTCOME_REASONS = frozenset(
         Reason.CANNOT_START,
         Reason.COMPLETED,
         Reason.INCOMPLETE,
+        Reason.NEEDS_ACTION,
         Reason.NODE_LOST,
         Reason.NON_FINITE,
         Reason.NO_PROGRESS,

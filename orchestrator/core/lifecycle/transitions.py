@@ -155,8 +155,7 @@ def decide_job(
         record_report_problem(decision, view.invalid)
     report = _find_new_report(view, attempt)
     if report is not None:
-        # Count the attempt as lost if a new coordinator has begun with an outdated state. Then add
-        # remedies to the incidents that a missing file has caused.
+        # Add remedies to the incidents that a missing file has caused.
         report = explain_missing_files(report, job)
     # A new coordinator sends only stale reports until it finds its agents, so it counts as silent.
     is_report_stale = view.presence is GroupPresence.PRESENT and report is None
@@ -299,7 +298,7 @@ def _handle_outcome(decision: JobDecision, group: ObservedGroup) -> bool:
     outcome = report.outcome
     reason = report.reason
     message = report.message
-    if reason in REQUEUED and not was_asked_to_end:
+    if reason in (*REQUEUED, Reason.NEEDS_ACTION) and not was_asked_to_end:
         # The coordinator has ended it on purpose, for example to make room.
         record_loss_while_leaving(decision, report)
         _begin_removal(decision, outcome=outcome, reason=reason, message=message, ended_at=ended_at)
@@ -422,7 +421,7 @@ def _explain_suspension(decision: JobDecision, reason: Reason) -> str:
         return OVERSTAYED
     if reason is Reason.TAKEN_DOWN:
         return "`keepstep down`, a shutdown or an upgrade stops its cluster"
-    if decision.job.is_paused_by_verification:
+    if decision.job.is_suspended_by_keepstep:
         return WHY_PAUSED
     if decision.hold and decision.job.desired is DesiredJobState.RUN:
         return decision.hold.why
@@ -837,7 +836,9 @@ def _set_next_state(decision: JobDecision) -> None:
             f"{cause}; {RESTARTS_FORBIDDEN}",
             ended_at=attempt.ended_at or decision.now,
         )
-    elif job.is_paused_by_verification:
+    elif attempt.reason == Reason.NEEDS_ACTION:
+        _ask_for_action(decision)
+    elif job.is_suspended_by_keepstep:
         suspend_job(
             decision,
             f"suspended, because {WHY_PAUSED}; "
@@ -847,6 +848,20 @@ def _set_next_state(decision: JobDecision) -> None:
         suspend_job(decision, "suspended; all its processes have ended")
     else:
         _hold_or_requeue(decision)
+
+
+def _ask_for_action(decision: JobDecision) -> None:
+    """Suspend a job that restarts don't help, until its owner resumes it. A trial fails instead."""
+    job = decision.job
+    attempt = decision.attempt
+    if job.spec.trial:
+        decision.set_job_state(
+            JobState.FAILED, Reason.NO_PROGRESS, attempt.message, ended_at=attempt.ended_at
+        )
+        return
+    decision.update_job(desired=DesiredJobState.SUSPEND, paused_attempt=attempt.number)
+    text = f"{attempt.message}. To train on, run `keepstep resume {job.id}`"
+    suspend_job(decision, text, Reason.NEEDS_ACTION)
 
 
 def _hold_or_requeue(decision: JobDecision) -> None:

@@ -110,7 +110,9 @@ def watch_nodes(decision: JobDecision, report: GroupReport, has_new_stage: bool)
             history = _judge_move(decision, history, history.move, places)
         elif history.move:
             history = _await_move(decision, history, history.move, places)
-        new_move = _move_for_crashes(decision, history, places)
+        new_move = _move_for_outlier(decision, history, report, places)
+        if new_move is None:
+            new_move = _move_for_crashes(decision, history, places)
         if new_move is None:
             new_move = _move_for_speed(decision, history, places)
         history = replace(history, move=new_move or history.move)
@@ -183,6 +185,22 @@ def _add_crashes(
 
 
 # before the move
+
+
+def _move_for_outlier(
+    decision: JobDecision, history: NodeHistory, report: GroupReport, places: NodesByRank
+) -> TrialMove | None:
+    """Announce and return a move off the node whose replica has just differed from the others."""
+    incident = report.incidents[-1] if report.incidents else None
+    if incident is None or incident.cause != FailureCause.REPLICAS_DIFFER:
+        return None
+    rank = _find_rank(places, incident.blamed_node)
+    is_known = incident.key <= decision.job.turn.node_history.incidents_seen
+    is_moving = history.move is not None and history.move.node.node_id == incident.blamed_node
+    if rank is None or is_known or is_moving:
+        return None
+    _announce_move(decision, f"the replica on node {places[rank].label} has differed")
+    return TrialMove(places[rank], rank, proof_s=MIN_PROOF_S)
 
 
 def _move_for_crashes(

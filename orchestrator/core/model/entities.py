@@ -208,15 +208,15 @@ class Job:
         )
 
     @property
-    def is_paused_by_verification(self) -> bool:
-        """Whether KeepStep, not the user, has suspended it, because a resume gave other results."""
+    def is_suspended_by_keepstep(self) -> bool:
+        """Whether KeepStep, not the user, has suspended it until its owner acts."""
         return self.desired is DesiredJobState.SUSPEND and self.paused_attempt == self.attempt
 
     @property
     def preemptible(self) -> bool:
         """Whether others may preempt it. With "auto", it must first show that it can resume."""
         if self.spec.preemptible == "auto":
-            return self.turn.can_resume is True
+            return self.turn.can_resume is True and self.spec.restart.enabled
         return self.spec.preemptible
 
     @property

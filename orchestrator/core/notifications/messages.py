@@ -28,6 +28,7 @@ class NoticeEvent(StrEnum):
 
     JOB_SUCCEEDED = "JobSucceeded"
     JOB_FAILED = "JobFailed"
+    NEEDS_ACTION = "NeedsAction"
     LONG_PAUSE = "LongPause"
     SAVING_OVERDUE = "SavingOverdue"
     DIVERGED = "Diverged"
@@ -127,7 +128,7 @@ def build_job_notifications(update: JobUpdate) -> list[Notification]:
     for its members, unless one now waits for its user or suffers an outage.
     """
     job = update.job
-    speaks_for_itself = not job.member_of or job.is_paused_by_verification
+    speaks_for_itself = not job.member_of or job.is_suspended_by_keepstep
     notifications = []
     for at, event, text in (
         *_list_warnings(update),
@@ -155,7 +156,7 @@ def _list_warnings(update: JobUpdate) -> Iterator[_JobNews]:
     """Yield the update's newest warning of each kind in ``ADVICE``, quoted and with that advice."""
     job = update.job
     # KeepStep itself suspends a job whose resume gave other results than the original run.
-    verb = "is being suspended. It reports" if job.is_paused_by_verification else "reports"
+    verb = "is being suspended. It reports" if job.is_suspended_by_keepstep else "reports"
     newest_by_reason = {event.reason: event for event in update.events}
     # Report overdue saving only if this job's own saving is overdue. A sweep that ends takes over
     # the warnings of its best member, and may get such an event that way.
@@ -182,7 +183,7 @@ def _list_long_pauses(update: JobUpdate) -> Iterator[_JobNews]:
 
 
 def _list_end(update: JobUpdate) -> Iterator[_JobNews]:
-    """Yield the job's failure or success, but only in the update that has the event for it."""
+    """Yield the job's end or its need for action, but only in the update with that event."""
     job = update.job
     state_events = [event for event in update.events if event.reason == job.reason]
     if not state_events:
@@ -192,6 +193,9 @@ def _list_end(update: JobUpdate) -> Iterator[_JobNews]:
     if job.state is JobState.FAILED:
         text = f"{subject} failed with the reason {job.reason}. See `keepstep get {job.id}`."
         yield _JobNews(at, NoticeEvent.JOB_FAILED, text)
+    elif job.reason == NoticeEvent.NEEDS_ACTION:
+        text = f"{subject} is suspended until you act. See `keepstep get {job.id}`."
+        yield _JobNews(at, NoticeEvent.NEEDS_ACTION, text)
     elif job.state is JobState.SUCCEEDED:
         # A study runs trials to answer a question. Studies and sweeps have a ``set_state``, and
         # their results are in a report.

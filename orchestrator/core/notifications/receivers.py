@@ -70,6 +70,7 @@ CLUSTER_EVENTS = (NoticeEvent.BREAKER_TRIPPED, NoticeEvent.BREAKER_RESET, Notice
 SETTING = "webhook_url"  # the name of the target that stands for this setting
 SETTING_EVENTS = (
     NoticeEvent.JOB_FAILED,
+    NoticeEvent.NEEDS_ACTION,
     NoticeEvent.NODE_CORDONED,
     NoticeEvent.NODE_DRAINING,
     NoticeEvent.NODE_UNCORDONED,

@@ -71,13 +71,13 @@ def test_a_rank_that_is_stuck_is_ended_on_proof_and_long_before_the_limit(server
 QUIET = "import os, time\nprint('up', flush=True)\ntime.sleep(1000 if os.environ['KEEPSTEP_GENERATION'] < '9' else 0)\n"
 
 
-def test_a_silent_script_without_steps_is_not_restarted_forever(server: Server) -> None:
+def test_a_silent_script_without_steps_frees_its_nodes_between_tries(server: Server) -> None:
     job = server.submit({"train.py": QUIET}, framework="plain", resources={"nodes": 1}, checkpoint={}, timeouts={"silence_s": 1})
-    ended = job.wait()
-    assert (ended["state"], ended["reason"]) == ("FAILED", "NoProgress")
+    wait_for("the job waits without nodes", lambda: job.get()["state"] == "PENDING" and job.get()["reason"] == "GroupLost", 120)
     incidents = job.items("incidents")
-    assert [i["cause"] for i in incidents] == ["hang"] * 4
-    assert [i["action"] for i in incidents[2:]] == ["relaunch", "stop"]
+    server.post(f"/jobs/{job.id}/cancel")
+    job.wait()
+    assert [(i["cause"], i["action"]) for i in incidents[:3]] == [("hang", "restart_in_place")] * 2 + [("hang", "relaunch")]
     assert "no log output and no CPU time for " in incidents[0]["message"]
     assert "; the limit is 1 s, set by timeouts.silence_s; " in incidents[0]["message"]
     assert "<module> (train.py:3)" in incidents[0]["excerpt"]

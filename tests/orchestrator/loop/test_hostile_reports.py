@@ -190,9 +190,9 @@ def test_a_notification_quotes_little_of_a_job_and_says_so(hostile: HostileJob) 
     assert len(notification.text) < 600
 
 
-@pytest.mark.parametrize(("step", "newest", "problems"), [(0, None, 0), (7, 8, 0), (-1, None, 1), (7, 0, 1)])
-def test_a_first_restore_has_possible_steps(hostile: HostileJob, step: int, newest: int | None, problems: int) -> None:
-    hostile.report(first_restore=FirstRestore(step, Source.MEMORY, newest))
+@pytest.mark.parametrize(("step", "problems"), [(0, 0), (7, 0), (-1, 1)])
+def test_a_first_restore_has_possible_steps(hostile: HostileJob, step: int, problems: int) -> None:
+    hostile.report(first_restore=FirstRestore(step, Source.MEMORY))
     assert len(hostile.events("impossible steps")) == problems
 
 

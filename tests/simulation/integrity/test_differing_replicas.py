@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import pytest
 
+from orchestrator.core.model.states import JobState
 from tests.simulation.driver import Run
 from tests.simulation.group import CHECKPOINT_EVERY
 from tests.simulation.scenarios import (
     best_step,
     incidents,
+    job,
+    lineup,
     starts,
     stored_step,
     training,
-    trains_again,
     until,
 )
 from tests.simulation.scenarios import run as run  # a fixture
@@ -31,13 +33,19 @@ def test_a_flipped_bit_is_repaired_despite_another_fault(run: Run, fault: str) -
     assert [each.blamed_node for each in incidents(run) if each.cause == "replicas_differ"] == ["node1"]
 
 
-@pytest.mark.parametrize("fault", ["rank", "agent"])
-def test_no_restart_restores_a_drift(run: Run, fault: str) -> None:
-    group, step = training(run, nodes=2), best_step(run)
-    group.agents[1].drifts, group.agents[1].flipped_at = True, step
-    group.process_dies(fault, run.clock.now())
-    trains_again(run)
-    assert starts(run)[1].step < step
+def test_the_job_leaves_the_node_of_an_outlier(run: Run) -> None:
+    training(run, nodes=3).bit_flips(1)
+    assert run.wait(300, lambda: "node1" not in lineup(run))
+
+
+def test_replicas_that_differ_again_suspend_the_job(run: Run) -> None:
+    group = training(run, nodes=3)
+    group.bit_flips(1)
+    until(run, lambda: len(starts(run)) == 2)
+    group.bit_flips(1)
+    until(run, lambda: job(run).state is JobState.SUSPENDED)
+    assert job(run).reason == "NeedsAction"
+    assert "Check node node1" in job(run).message
 
 
 def test_the_agreeing_checkpoint_stays_if_the_difference_returns(run: Run) -> None:

@@ -159,7 +159,6 @@ def test_a_sick_node_is_drained_only_when_it_is_safe_to_reboot(run: Run) -> None
     assert stored_step(run) == best_step(run)
 
 
-@missing("an outage of the GPU network fails the job")
 def test_a_job_outlasts_an_hour_without_the_gpu_network(run: Run) -> None:
     training_on_gpus(run)
     fabric_fails(run)
@@ -171,7 +170,6 @@ def test_a_job_outlasts_an_hour_without_the_gpu_network(run: Run) -> None:
     assert lost_steps(run) == 0
 
 
-@missing("a job that keeps hanging fails, instead of being suspended after two hours")
 def test_two_hours_without_a_step_suspend_the_job(run: Run) -> None:
     training_on_gpus(run)
     fabric_fails(run)

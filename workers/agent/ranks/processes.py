@@ -89,7 +89,6 @@ class RankProcesses:
         self.generation = context.spec.first_generation - 1
         self.order: LaunchOrder | None = None
         self.evidence = StackCollector()
-        self.separates_replicas = False
         self._ranks: dict[int, WatchedRank] = {}
         self._uses_own_store = False  # our launcher serves the generation's store
 
@@ -109,7 +108,6 @@ class RankProcesses:
         self.generation = order.generation
         self.order = order
         self.evidence = StackCollector()
-        self.separates_replicas = False
         exit_codes = {number: rank.training_exit_code for number, rank in self._ranks.items()}
         self._ranks = {}
         # Either rank 0 serves the rendezvous store, or the launcher on the job's first node does.
@@ -117,10 +115,6 @@ class RankProcesses:
 
         self._launcher.expect_ranks()
         context.notes.mark_launch()
-        # This file asks each rank to save its own replica. Only the new order decides about that.
-        context.shm_files.separate_replicas().unlink(missing_ok=True)
-        if order.restore.separates_replicas:
-            self.separate_replicas()
         for number in context.all_ranks:
             self._start_rank(number, order, staged, recent_times.get(number))
             self._ranks[number].training_exit_code = exit_codes.get(number, 0)
@@ -482,15 +476,6 @@ class RankProcesses:
         for rank in self._ranks.values():
             if rank.status_page is not None:
                 rank.status_page.checkpoint_request = step
-
-    def separate_replicas(self) -> None:
-        """Ask each rank to save its own replicated state, because the replicas may differ."""
-        # The request is an empty file in shared memory. Create it exclusively, because a plain
-        # ``touch`` would follow a symbolic link in its place.
-        with contextlib.suppress(FileExistsError):
-            self._context.shm_files.separate_replicas().touch(exist_ok=False)
-        self.separates_replicas = True
-        self._context.notify_change()
 
     def request_pause(self, step: int) -> None:
         """Ask the ranks to pause at ``step``, or at the job's ``stop_at`` if that is earlier."""

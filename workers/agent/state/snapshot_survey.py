@@ -26,7 +26,6 @@ from keepstep.snapshot.formats.slots import (
 from workers.contract.agent_messages import HeldParity, SnapshotCopy
 from workers.replication.copies import convert_slots_to_copies, list_copies
 from workers.replication.parity_file import list_held_parity
-from workers.replication.replica_samples import ReplicaSamples
 from workers.replication.sketches import list_sketches
 from workers.system.private_files import is_own_folder
 
@@ -50,10 +49,6 @@ class SnapshotSurvey:
     parity: tuple[HeldParity, ...] = ()
     sketches: tuple[SketchHeader, ...] = ()
     pinned: dict[int, int] = field(default_factory=dict)  # rank -> step
-
-    def __post_init__(self) -> None:
-        # ``clear`` keeps the samples, because we may be asked later where the replicas differ.
-        self.samples = ReplicaSamples(self.shm, ())
 
     def _list_ranks(self) -> list[int]:
         """Return the node's ranks, and those that it may have had before nodes changed."""
@@ -97,8 +92,6 @@ class SnapshotSurvey:
         self.copies = copies
         self.parity = parity
         self.sketches = list_sketches(self.shm, self._list_ranks())
-        # These samples show whether the replicated state is really equal on all ranks.
-        self.samples = ReplicaSamples(self.shm, self._list_ranks())
         self.generation = generation  # last, because the node counts as stopped from now on
 
     def _organize_snapshots(self) -> list[StoredSnapshot]:

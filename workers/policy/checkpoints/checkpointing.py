@@ -31,7 +31,6 @@ from workers.policy.checkpoints.schedule import (
     storage_backoff_s,
 )
 from workers.policy.integrity.divergence import is_nan_in_doubt
-from workers.policy.integrity.replicas import UNCOMPARED, is_uncompared
 from workers.policy.model.actions import CoordinatorAction
 from workers.policy.model.checkpoint_actions import (
     CheckpointSaved,
@@ -118,7 +117,7 @@ def decide_checkpointing(
     step, stale_pins = find_common_pin(statuses, group.spec.world_size)
     # Skip a step whose replicas may differ between ranks, or whose weights may be NaN. Setting
     # ``missed`` makes the group request a later step instead.
-    if step is not None and (group.replicas.forbids_step(step) or is_nan_in_doubt(group, step)):
+    if step is not None and (group.mixes_replicas(step) or is_nan_in_doubt(group, step)):
         return _with_checkpointing(group, missed=True), _plan_unpin({step})
     # After a failed save, or while storage hangs, release pinned steps instead of saving them.
     must_back_off = now < group.checkpointing.retry_at or observation.storage_hangs
@@ -225,7 +224,7 @@ def apply_task_results(group: Group, observation: GroupObservation, now: float) 
     for result in observation.task_results:
         match result:
             case CheckpointSaved():
-                group, tasks = _apply_saved(group, observation, result, now)
+                group, tasks = _apply_saved(group, result, now)
             case CheckpointVerified():
                 group, tasks = _apply_read_back(group, result, now)
             case CheckpointsPruned():
@@ -244,9 +243,7 @@ def apply_task_results(group: Group, observation: GroupObservation, now: float) 
     return group, next_tasks
 
 
-def _apply_saved(
-    group: Group, observation: GroupObservation, result: CheckpointSaved, now: float
-) -> GroupWithTasks:
+def _apply_saved(group: Group, result: CheckpointSaved, now: float) -> GroupWithTasks:
     """Record a committed checkpoint. Returns the group and the tasks that follow at once."""
     record = result.record
     may_commit = committing_generation(group) == record.generation
@@ -266,8 +263,7 @@ def _apply_saved(
     if record.frozen_bytes:
         frozen_mib = record.frozen_bytes / 2**20
         summary += f". Of these, {frozen_mib:.1f} MiB are frozen and stored once per job"
-    remark = UNCOMPARED if is_uncompared(group, observation, record.step) else ""
-    text = f"step {record.step}: {summary}{remark}"
+    text = f"step {record.step}: {summary}"
     return group.with_event(now, EventReason.CHECKPOINT_COMMITTED, text), ()
 
 

@@ -292,14 +292,6 @@ def _report_recovery(group: Group, incident: Incident, now: float) -> Group:
     message = (
         f"{incident.cause}: {_describe_recovery(group, incident)}{_describe_cost(group, incident)}"
     )
-    # This is set if ranks have restored each other's arrays without a full comparison. That makes
-    # their replicas of the model equal, and so hides any difference that they had.
-    step = group.replicas.uncompared_after
-    if step is not None:
-        message += (
-            f"; a flipped bit after step {step} may go unnoticed, "
-            "because the replicas were not compared in full"
-        )
     return group.with_event(now, EventReason.RECOVERED, message, incident.blamed_rank)
 
 

@@ -96,12 +96,19 @@ def stop_ruined(
     # Name a step only if the job has a good checkpoint after its start.
     command = f"{retry} --step {retry_step}" if retry_step > _first_step(group) else retry
     why = f"{why}. To continue, run `{command}`, and add your fix with --set or --working-dir"
+    return stop_without_saving(group, now, verdict, Outcome.FAILED, reason, why)
+
+
+def stop_without_saving(
+    group: Group, now: float, verdict: FailureVerdict, outcome: Outcome, reason: Reason, why: str
+) -> GroupDecision:
+    """Record an incident, and end the group. ``why`` says why no rollback follows."""
     incident = replace(
         _build_incident(group, verdict, now), action=FollowUp.STOP, action_reason=why
     )
     group = put_incident(group, incident)
     group = group.with_event(now, EventReason.FAILURE, incident.message, verdict.rank)
-    group = group.close(now, Outcome.FAILED, reason, f"{verdict.evidence}; {why}")
+    group = group.close(now, outcome, reason, f"{verdict.evidence}; {why}")
     return GroupDecision(group, (StopRanks(group.generation.number),), reason, now + REPEAT_S)
 
 

@@ -26,7 +26,6 @@ class FailureCause(StrEnum):
     FILES_UNSEEN = "files_unseen"
     OUTPUTS = "outputs"
     REPLICAS_DIFFER = "replicas_differ"
-    REPLICAS_UNSAVED = "replicas_unsaved"
     HANG = "hang"
     HARDWARE = "hardware"
     NETWORK = "network"

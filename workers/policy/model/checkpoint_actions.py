@@ -30,13 +30,6 @@ class UnpinSnapshots(AgentOrder[None]):
 
 
 @dataclass(frozen=True)
-class SeparateReplicas(AgentOrder[None]):
-    """Order: let each rank save its whole replica from its next snapshot on."""
-
-    generation: int
-
-
-@dataclass(frozen=True)
 class NameDifference:
     """Task: find the arrays in which the replicas of two ranks differ. It never fails."""
 
@@ -76,7 +69,7 @@ class PruneCheckpoints:
     urls: tuple[str, ...]
 
 
-CheckpointOrder = RequestCheckpoint | UnpinSnapshots | SeparateReplicas
+CheckpointOrder = RequestCheckpoint | UnpinSnapshots
 CheckpointTask = SaveCheckpoint | VerifyCheckpoint | PruneCheckpoints | NameDifference
 
 

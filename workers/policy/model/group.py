@@ -40,7 +40,7 @@ from workers.policy.model.group_state import (
     TimeAccount,
 )
 from workers.policy.model.membership import GroupMembership
-from workers.policy.model.replica_state import ReplicaState
+from workers.policy.model.replica_state import ReplicaDifference
 
 REPEAT_S = 1.0  # repeat an action this often until its effect is visible
 KEPT_RECORDS = 200  # of checkpoints
@@ -100,7 +100,7 @@ class Group:
     started_at: float | None = None  # when this attempt first trained
     fence: int = 0  # highest fencing token of any server; lower ones are refused
     preparing: str = ""  # what an active node does before it can get ready
-    replicas: ReplicaState = field(default_factory=ReplicaState)
+    replica_difference: ReplicaDifference | None = None  # until a later generation has restored
     protection: ProtectionState = field(default_factory=ProtectionState)
     resumes: tuple[ResumeResult, ...] = ()  # oldest first
 
@@ -160,8 +160,9 @@ class Group:
     def with_membership(self, **changes: Any) -> Group:
         return replace(self, membership=replace(self.membership, **changes))
 
-    def with_replicas(self, **changes: Any) -> Group:
-        return replace(self, replicas=replace(self.replicas, **changes))
+    def mixes_replicas(self, step: int) -> bool:
+        """Return whether the snapshots of ``step`` may mix replicas that differ."""
+        return self.replica_difference is not None and self.replica_difference.forbids_step(step)
 
     def with_protection(self, **changes: Any) -> Group:
         return replace(self, protection=replace(self.protection, **changes))

@@ -36,6 +36,7 @@ PAUSE_SHARE = 0.02  # of the time that the job has trained since its last error
 LONGEST_PAUSE_S = 180.0
 # At least this many crashes or hangs without a new step, if they differ in rank or place.
 CRASH_BUDGET = 20
+LONGEST_HANGING_S = 2 * 3600.0  # without a new step; then the job is suspended
 KEPT_FAILURES = 100  # of each budget, beyond those that it may still count
 BACK_OFF_S = 1.0  # delay after the first repeated failure; doubles with each further one
 BACK_OFF_LONGEST_S = 60.0
@@ -364,7 +365,7 @@ def _knows_progress(group: Group, verdict: FailureVerdict) -> bool:
 
 
 def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:
-    """Return a refusal that ends the job if a crash or hang has outlasted an attempt, else None.
+    """Return a refusal that stops the job if a crash or hang has outlasted an attempt, else None.
 
     The server gives the next attempt other nodes if it can. So a crash that continues there is
     probably the script's. ``group`` includes the new failure.
@@ -376,6 +377,9 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
         for failure in group.history.failures
         if not (failure.is_drill or failure.is_excused)
     )
+    recent = _list_failures_since_progress(failures, group.progress.reached_step)
+    if verdict.cause == FailureCause.HANG:
+        return _judge_hangs(group, recent)
     # An attempt ends at ``max_same_failures`` equal failures. So one more shows a new attempt.
     same_count = _count_same_failures(failures)
     if (
@@ -389,7 +393,6 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
         )
     # Crashes that differ in rank or place have their own, larger limit. The failure that exceeds
     # ``max_infrastructure`` ends only the attempt, so the + 1 leaves a try for the next attempt.
-    recent = _list_failures_since_progress(failures, group.progress.reached_step)
     kinds = [(failure.kind, failure.cause) for failure in recent]
     similar_count = kinds.count((verdict.kind, verdict.cause))
     if similar_count > max(CRASH_BUDGET, group.spec.restart.max_infrastructure) + 1:
@@ -397,6 +400,23 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
             Reason.NO_PROGRESS, f"such a failure occurred {similar_count} times without a new step"
         )
     return None
+
+
+def _judge_hangs(group: Group, failures: Sequence[Failure]) -> RestartRefusal | None:
+    """Return a refusal that suspends the job if it has kept hanging for too long, else None.
+
+    ``failures`` are those without a new step. A deadlock of the script looks like an outage of the
+    GPU network, so only time decides.
+    """
+    hangs = [failure for failure in failures if failure.cause == FailureCause.HANG]
+    has_outlasted_attempt = len(hangs) > BUDGET_BY_CLASS[FailureClass.UNKNOWN].max_same_failures
+    if not has_outlasted_attempt or hangs[-1].at - hangs[0].at < LONGEST_HANGING_S:
+        return None
+    text = (
+        f"the job has hung {len(hangs)} times in over 2 hours without a new step. "
+        f"Check the GPU network, and the stacks in `keepstep incidents {group.spec.job_id}`"
+    )
+    return RestartRefusal(Reason.NEEDS_ACTION, text, Outcome.STOPPED)
 
 
 def _may_be_outage(group: Group, verdict: FailureVerdict) -> bool:

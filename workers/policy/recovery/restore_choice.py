@@ -17,7 +17,6 @@ from workers.contract.agent_messages import CatalogEntry, RestoreOrder, RestoreR
 from workers.contract.messages import Outcome
 from workers.policy.diagnosis.incidents import count_lost_steps, describe_lost_steps, name_source
 from workers.policy.diagnosis.verdict import FailureVerdict
-from workers.policy.integrity.replicas import note_uncompared
 from workers.policy.integrity.rollback import drop_abandoned, record_rollback_target
 from workers.policy.integrity.step_replay import choose_state, warn_of_skipped_code
 from workers.policy.integrity.verification import begin_resume, complete_incidents, judge_resume
@@ -281,12 +280,11 @@ def _launch_from(
     if restore.source in (Source.MEMORY, Source.PEER):
         restore = choose_state(group, observation, restore)
     group = warn_of_skipped_code(group, restore, now)
-    # Record the consequences: why newer snapshots are not used, where a rollback ends, the lost
-    # steps, and whether the ranks' copies of the model get mixed without a comparison.
+    # Record the consequences: why newer snapshots are not used, where a rollback ends, and the
+    # lost steps.
     group = report_lost_state(group, observation, now, restore)
     group = record_rollback_target(group, restore, now)
     group = count_lost_steps(group, restore)
-    group = note_uncompared(group, observation, restore)
     text = _describe_resume(group, restore)
     if text is not None:
         group = group.with_event(now, EventReason.RESTORING, text)
@@ -295,8 +293,7 @@ def _launch_from(
         # The job has claimed its folder in storage by now, as part of listing the checkpoints.
         spec=group.spec if group.spec.owns_folder else replace(group.spec, owns_folder=True),
         generation=Generation(newest_generation(group, observation) + 1),
-        # If the ranks' copies of the model will keep differing, each rank must save its own.
-        restore=replace(restore, separates_replicas=group.replicas.will_keep_differing),
+        restore=restore,
     )
     group = begin_resume(group, restore)
     # ``pending`` means that the nodes must still fetch or verify the state while the ranks start.

@@ -353,7 +353,7 @@ def _locate_parts(
     usable = {
         (step, world_size): parts
         for (step, world_size), parts in locations.items()
-        if not group.replicas.forbids_step(step)  # it may mix replicas that differ
+        if not group.mixes_replicas(step)  # it may mix replicas that differ
     }
     return defaultdict(_PartLocations, usable)
 

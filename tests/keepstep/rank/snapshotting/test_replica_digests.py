@@ -11,14 +11,11 @@ import torch
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.replicas import KEPT_DIGESTS, ReplicaDigest, publish_digest, read_digests
-from keepstep.protocol.verification import SketchFile, SketchHeader, write_sketch
 from keepstep.rank.snapshotting.replica_digests import digest_arrays
 from keepstep.snapshot.transfer import fingerprint
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.verification.sketch import ReadingKind, SampleReading, pack_sample
 from workers.checkpoint.pinned_snapshots import UnusableSnapshot
 from workers.checkpoint.writer import commit_checkpoint, write_share
-from workers.replication.replica_samples import ReplicaSamples
 
 
 def test_one_bit_changes_the_digest_of_its_array() -> None:
@@ -51,16 +48,6 @@ def test_without_digests_the_commit_compares_the_blocks_of_the_nodes(tmp_path: P
         shares.append(write_share(tmp_path, storage, 5, 1, 0, rank, 2, [rank]))
     with pytest.raises(UnusableSnapshot, match="replicas differ"):
         commit_checkpoint(storage, "job", 1, 0, 5, 2, shares, 0.0, 0.0)
-
-
-@pytest.mark.parametrize("forged", [b"", b"[1]", b'[["weight", 0, 0, 0, "x"]]', b"[" * 9999], ids=range(4))
-def test_only_samples_of_shared_arrays_count(tmp_path: Path, forged: bytes) -> None:
-    for rank, weight in enumerate([1, 1, 2, 3]):
-        shared, own = {"weight": np.full(4, weight)}, {"buffer": np.full(4, rank)}
-        SnapshotWriter(tmp_path, RankPosition(rank, 4, rank, 4, 0), 0).write(5, shared, own, pin=False)
-        sample = pack_sample({path: SampleReading(ReadingKind.WEIGHT, values) for path, values in (shared | own).items()})
-        write_sketch(tmp_path, rank, 0, SketchFile(SketchHeader(5, 6, 0, 4, 1.0, None), forged if rank == 3 else sample * 2))
-    assert [(digest.step, ranks) for digest, ranks in ReplicaSamples(tmp_path, range(4)).digests] == [(5, (0, 1)), (5, (2,))]
 
 
 @pytest.mark.parametrize("part", [slice(None), slice(10, None), slice(10, None, 2)])

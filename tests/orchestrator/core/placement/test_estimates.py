@@ -97,13 +97,6 @@ def test_an_older_timesheet_changes_nothing() -> None:
     assert ONE_PER_SECOND.after(1, 2, sheet(10, productive=10)) == ONE_PER_SECOND
 
 
-def test_a_timesheet_that_starts_over_counts_at_once() -> None:
-    pace = ONE_PER_SECOND
-    for steps in (25, 50):
-        pace = pace.after(1, 2, replace(sheet(steps, productive=4 * steps), opened_at=NOW))
-    assert (pace.total.steps, pace.seconds_for(1)) == (150, pytest.approx(2, rel=0.02))
-
-
 def waiting(name: str, nodes: int, hours: float | None = None, **changes: Any) -> Job:
     return job(id=name, spec=spec(resources={"nodes": nodes}, success={"steps": 150}, timeouts={"run_hours": hours}), **changes)
 

@@ -163,19 +163,6 @@ def test_an_outcome_from_storage_corrects_the_attempt_that_seemed_lost(job: Plac
         assert (job.totals().seconds, job.totals().steps) == (pytest.approx({"productive": 2 * HOUR, "recovery": 3}), pytest.approx(720))
 
 
-def test_a_timesheet_that_starts_over_is_added(job: Placed) -> None:
-    job.report(sheet(productive=8, steps=8))
-    assert not job.report(sheet(productive=10, steps=10)).periods, "these steps are only in the meter"
-    job.report(sheet(opened=15, productive=20, steps=20))
-    assert (job.totals().seconds, job.totals().steps) == ({"productive": 30, "recovery": 5}, 30)
-
-
-def test_the_delay_of_such_a_timesheet_is_not_booked_twice(job: Placed) -> None:
-    job.report(sheet(productive=10))
-    job.look(18, replace(make.seen(version=2, timesheet=sheet(opened=15, productive=1)), watched_s=18))
-    assert job.totals().seconds == {"productive": 11, "recovery": 5}
-
-
 @pytest.mark.parametrize(("watched_s", "billed_s"), [(50, 50), (12, 25)])
 def test_a_wrong_clock_does_not_inflate_the_start(job: Placed, watched_s: float, billed_s: float) -> None:
     """The job pays the timesheet's 10 s, plus the time that the server watched before it or ``UNWATCHED_START_S``, whichever is more."""
