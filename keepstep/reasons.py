@@ -118,7 +118,7 @@ class Reason(StrEnum):
     NON_FINITE = "NonFinite"
     """NaN has returned after a rollback. As an event: a metric or a weight was not finite"""
     INTERNAL_ERROR = "InternalError"
-    """KeepStep's own code crashed. The incident has the traceback"""
+    """KeepStep's own code crashed. The incident or an event has the error"""
     PROTECTION_TOO_LOW = "ProtectionTooLow"
     """the job would train with less than `restart.min_protection`"""
     NO_PROGRESS = "NoProgress"
@@ -218,8 +218,8 @@ class EventReason(StrEnum):
     STATE_CHANGED = "StateChanged"
     """parts changed, replicas were dropped, an epoch was empty, or a state may be another's"""
     SETTINGS_CHANGED = "SettingsChanged"
-    """the script has other settings than when the restored state was saved, or a retry
-    other inputs
+    """the script has other settings than when the restored state was saved, an input has new
+    files, or a retry has other inputs
     """
     LOOP_STARTS_OVER = "LoopStartsOver"
     """the loop ignores the restored step, so the job trains too long"""

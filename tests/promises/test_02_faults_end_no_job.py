@@ -89,9 +89,6 @@ def test_a_job_waits_for_storage_that_is_away(cluster: Cluster, tmp_path: Path) 
     assert job.finish() == train_bare(WALK)
 
 
-@pytest.mark.xfail(
-    raises=pytest.RaisesExc(AssertionError, match="inputs.corpus"), reason="a new node refuses an input to which a file was added"
-)
 def test_a_job_moves_although_a_file_was_added_to_its_input(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "first.txt").touch()
     job = cluster.submit(WALK, inputs={"corpus": str(tmp_path)}, checkpoint={"every_steps": 5})

@@ -1,5 +1,5 @@
-"""Makes a job's inputs appear under inputs/NAME, and refuses data that differs from that of the
-job's first start.
+"""Makes a job's inputs appear under inputs/NAME, and refuses data whose files of the job's first
+start are gone or changed.
 
     <job's folder>/inputs/NAME.json.gz    the record: names, sizes and versions at the first start
     <work>/inputs/NAME                    a link to the data or its mount in a container if it has a
@@ -121,7 +121,7 @@ def _prepare_input(
 def _list_and_check(
     preparation: PreparationContext, job_input: InputSpec, source: InputSource
 ) -> InputListing:
-    """Return the files of an input. Raises ChangedInput if they differ from the job's record.
+    """Return an input's files of the job's first start. Raises ChangedInput if any has changed.
 
     The first node to get here records them for all nodes and attempts.
     """
@@ -157,12 +157,21 @@ def _list_and_check(
             raise UnusableJob(f"{bad_name}; rename it in {job_input.url}") from bad_name
         open_folder(url).child(FOLDER).create(_record_name(job_input), encode_listing(listing))
         recorded = _read_record(url, job_input)  # another node may have been faster
-    _require_same(job_input, recorded or {}, listing)
-    return listing
+    recorded = recorded or listing
+    _require_same(job_input, recorded, listing)
+    if additions := describe_difference(recorded, listing):
+        effect = "The script may see them" if source.in_place else "The job does not get them"
+        preparation.changed_inputs[job_input.name] = (
+            f"inputs.{job_input.name} has files that it lacked at the job's first start: "
+            f"{additions}. {effect}"
+        )
+    return recorded
 
 
 def _require_same(job_input: InputSpec, recorded: InputListing, listing: InputListing) -> None:
-    changed = describe_difference(recorded, listing)
+    """Raise ChangedInput if a ``recorded`` file is gone or has changed. New files don't count."""
+    still_there = {path: listing[path] for path in recorded.keys() & listing.keys()}
+    changed = describe_difference(recorded, still_there)
     if changed is not None:
         raise ChangedInput(
             f"{job_input.url} has changed since the job first started: {changed}. "

@@ -128,6 +128,15 @@ def test_a_single_file_appears_in_a_folder(place: str, new_node: Callable[[], No
 
 
 @pytest.mark.slow
+def test_an_added_file_only_warns_and_no_copy_has_it(place: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
+    new_node().prepare(given := reading(tmp_path, place))
+    fill(place, {"0": b"new"})
+    (node := new_node()).prepare(replace(given, attempt=2, first_generation=3))
+    assert "'0' is new" in node.preparations[-1].changed_inputs["data"]
+    assert ("0" in seen(node)) == ("://" not in place)
+
+
+@pytest.mark.slow
 def test_a_job_does_not_resume_on_other_data_but_its_retry_does(place: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     (node := new_node()).prepare(given := reading(tmp_path, place))
     later = replace(given, attempt=2, first_generation=3)
