@@ -35,6 +35,9 @@ from workers.system.memory_budget import MemoryBudget
 from workers.system.private_files import make_storage_folder
 
 CHUNK = 8 << 20  # bytes per read
+# S3 takes 10,000 parts of a file. Large parts need memory, so they come last, and reach 1 TB.
+SMALL_PARTS = 8000
+LARGE_PART = 512 << 20
 # A flush shows no progress, and the page cache can hold a whole checkpoint. With pieces of this
 # size, 128 nodes with 8 files each wait about a minute for storage that takes 1 GB/s.
 FLUSH_BYTES = 64 << 20
@@ -429,6 +432,8 @@ class RemoteFolder:
                     file.write(chunk)
                     digest.update(chunk)
                     size += len(chunk)
+                    if size >= SMALL_PARTS * CHUNK:
+                        file.blocksize = LARGE_PART
             except BaseException:
                 with contextlib.suppress(Exception):
                     file.closed = True  # closing would publish the part that was written

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import fsspec
 import numpy as np
 import pytest
 
@@ -26,6 +27,7 @@ from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.sketches import deliver_sketches, store_sketches
 from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.coordinator.checkpoint_listing import read_catalog
+from workers.storage import folders
 from workers.storage.folders import open_folder
 from workers.storage.owner import Fenced, FolderOwner, claim_ownership
 
@@ -75,3 +77,11 @@ def test_a_checkpoint_carries_sketches_until_it_is_removed(shm: Path, s3_url: st
     with pytest.raises(FileNotFoundError):
         store_sketches(shm, url, 19, [0], 0)
     assert not open_folder(url).exists()
+
+
+def test_a_huge_file_goes_on_in_large_parts(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(folders, "SMALL_PARTS", 1)
+    open_folder(s3_url).write("huge", [bytes(folders.CHUNK)] * 4)
+    file_system, key = fsspec.core.url_to_fs(f"{s3_url}/huge")
+    stored = file_system.info(key, refresh=True)
+    assert (stored["size"], stored["ETag"].strip('"').rpartition("-")[2]) == (4 * folders.CHUNK, "2")
