@@ -127,7 +127,6 @@ def test_a_rank_that_survives_sigkill_does_not_delay_a_replacement(run: Run) -> 
     assert recovers(run)
 
 
-@missing("a dead InfiniBand port only cordons its node, so the job keeps restarting there")
 def test_a_spare_replaces_a_node_with_a_dead_port(run: Run) -> None:
     training_on_gpus(run, spare_nodes=1)
     run.cluster.flaws["node1"] = "dead port"

@@ -124,7 +124,7 @@ READINGS = [  # a healthy reading, a later one, and the conditions when that las
     ({}, disk(0, 0, "storage"), {"DiskLow": "warn"}),
     ({}, {"host": {"": {"cpu_percent": 100, "memory_percent": 95}}}, {}),
     ({}, {"link": {"ib": {"kind": "infiniband", "up": 0}}}, {}),  # never had a cable
-    ({"link": {"ib": {"up": 1}}}, {"link": {"ib": {"kind": "infiniband", "up": 0}}}, {"InfinibandDown": "cordon"}),
+    ({"link": {"ib": {"up": 1}}}, {"link": {"ib": {"kind": "infiniband", "up": 0}}}, {"InfinibandDown": "drain"}),
     ({}, {"probe": {"log": {"name": "kernel", "error": "denied", "gpus_known": 0}}}, {}),
     ({}, {"probe": {"log": {"name": "kernel", "error": "denied", "gpus_known": 8}}}, {"KernelLogUnreadable": "warn"}),
 ]
