@@ -198,7 +198,8 @@ class Agent:
 
     @_handles(TerminateRanks)
     async def terminate(self, order: TerminateRanks) -> AgentStatus:
-        self.ranks.terminate()
+        if order.generation == self.ranks.generation:
+            self.ranks.terminate()
         return self.status()
 
     @_handles(PauseRanks)

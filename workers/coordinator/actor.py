@@ -210,10 +210,13 @@ class Coordinator:
             agent_events=tuple(self._notes),
             lapse_s=self._lapse_s,
         )
-        # Clear these first. If one of them makes the policy raise, it must not do so forever.
         self._notes = []
         self._lapse_s = 0.0
-        decision, unsaved = self.core.decide(observation, self.clock.now())
+        try:
+            decision, unsaved = self.core.decide(observation, self.clock.now())
+        except Exception as error:
+            _log.exception("the rules failed, so the attempt ends")
+            decision, unsaved = self.core.fall_back(error, self.clock.now())
         # A generation that has just ended must commit no more checkpoints, even while we save.
         self.checkpoints.committer.spec = self.group.spec
         self.checkpoints.committer.committing_generation = committing_generation(self.group)

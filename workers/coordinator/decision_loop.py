@@ -10,20 +10,22 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from keepstep.protocol.report import Source
-from keepstep.reasons import EventReason
+from keepstep.reasons import EventReason, Reason
 from workers.contract.group_spec import GroupSpec, RestartPolicy
 from workers.contract.messages import (
     TERM_NUMBERS,
     Grant,
     GroupPhase,
     GroupReport,
+    Outcome,
     RankReport,
     StaleServer,
 )
 from workers.policy.accounting import build_timesheet
 from workers.policy.checkpoints.schedule import sum_save_progress
+from workers.policy.diagnosis.verdict import OUR_BUG
 from workers.policy.membership.active_nodes import build_node_report
-from workers.policy.model.group import Group, GroupDecision, new_group
+from workers.policy.model.group import CoordinatorState, Group, GroupDecision, new_group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.group_state import EndRequest
 from workers.policy.model.observation import AgentObservation, GroupObservation, list_rank_reports
@@ -103,12 +105,32 @@ class CoordinatorCore:
 
         Returns the decision, and the state that the caller must save before it acts, if any.
         """
-        before = self.group
         decision = decide_group(
-            before,
+            self.group,
             replace(observation, end_request=self.end_request, grant=self.grant, fence=self._fence),
             now,
         )
+        return self._adopt(decision, now)
+
+    def fall_back(self, error: Exception, now: float) -> tuple[GroupDecision, SavedGroup | None]:
+        """End the attempt at once, because ``decide`` has raised ``error``. Returns as that does.
+
+        The rules cannot be trusted to stop or save. So the server removes the ranks, and starts
+        another attempt from the newest checkpoint.
+        """
+        group = self.group
+        if group.result.outcome is None:
+            text = f"KeepStep's recovery rules raised {error!r}; {OUR_BUG}"
+            group = group.with_event(now, EventReason.FAILURE, text)
+            group = group.close(now, Outcome.LOST, Reason.INTERNAL_ERROR, text)
+        if group.stage is not CoordinatorState.ENDED:
+            group = group.enter_stage(CoordinatorState.ENDED, now).with_result(ended_at=now)
+        return self._adopt(GroupDecision(group, (), group.result.reason), now)
+
+    def _adopt(
+        self, decision: GroupDecision, now: float
+    ) -> tuple[GroupDecision, SavedGroup | None]:
+        before = self.group
         self.group = decision.group
         if self.group != before:
             self.version += 1

@@ -10,12 +10,13 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
 
 import pytest
 
 from tests.workers.local_agents import led_spec
 from workers.contract.group_spec import GroupSpec, ResumePolicy
-from workers.contract.messages import GroupPhase, StaleServer
+from workers.contract.messages import GroupPhase, GroupReport, StaleServer
 from workers.contract.orders import PrepareFiles
 from workers.contract.secrets import Secrets
 from workers.coordinator.arguments import join_arguments, split_arguments
@@ -143,6 +144,19 @@ def test_a_late_write_of_a_dead_coordinator_changes_nothing(tmp_path: Path, monk
             assert (await group.saved_state()).term == late.term + 1
 
     asyncio.run(run())
+
+
+def test_a_rule_that_raises_loses_the_attempt_and_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run() -> GroupReport:
+        async with coordinated(led_spec(tmp_path), monkeypatch) as group:
+            await trains(group)
+            monkeypatch.setattr("workers.coordinator.decision_loop.decide_group", Mock(side_effect=KeyError("rank")))
+            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED)
+            return await group.coordinator.report()
+
+    report = asyncio.run(run())
+    assert (report.outcome, report.reason, report.all_ranks_ended) == ("LOST", "InternalError", False)
+    assert "KeyError('rank')" in report.events[-1].message
 
 
 def test_a_coordinator_that_was_paused_blames_no_agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
