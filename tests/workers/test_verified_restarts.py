@@ -164,13 +164,13 @@ def test_a_replacement_goes_back_and_the_other_nodes_compare(play: Play, env: di
     play(story, 2, env=env)
 
 
-def test_a_sketch_moves_with_the_only_node(play: Play) -> None:
+def test_a_planned_move_loses_no_step_and_is_unverified(play: Play) -> None:
     async def story(job: Job) -> None:
         job.allow(10**6)
         await job.local.coordinator.grant(Grant((NodePlace(1, "n1"),), draining=frozenset({0})), 1)
-        await job.until(lambda: job.group.generation.number == 1 and job.group.generation.has_progressed)
-        assert [each.verification for each in job.group.resumes] == ["exact"]
-        assert "1 step lost" in job.events(EventReason.RESTORING)
+        await job.until(lambda: job.events(EventReason.RESUME_UNVERIFIED))
+        assert [each.verification for each in job.group.resumes] == ["unverified"]
+        assert "0 steps lost" in job.events(EventReason.RESTORING)
 
     play(story, script=SCRIPT + "    time.sleep(0.02)")
 

@@ -179,9 +179,9 @@ class StageSnapshotter:
     def take_if_due(self) -> None:
         """Take a snapshot if one is due. Call it after each step. Raises NoRoomForSnapshots.
 
-        A step gets a snapshot for a checkpoint (then it is pinned), because the ranks stop after it
-        or after the next step, or because the interval says so. A snapshot that has to wait stays
-        due, in ``overdue`` or ``_pin_overdue``.
+        A step gets a snapshot for a checkpoint (then it is pinned), because the ranks stop after
+        it, or because the interval says so. A snapshot that has to wait stays due, in
+        ``overdue`` or ``_pin_overdue``.
         """
         if self.writer is None:
             return
@@ -221,7 +221,6 @@ class StageSnapshotter:
         # In rounds, ranks may skip snapshots. So one stays due until the safe step has caught up.
         if not due and verdict is not None:
             due = is_behind(verdict, step, self.interval.every)
-        due = due or self._precedes_stop_step(step, status_page.pause_request)
         # In two cases, only pinned snapshots and the last one are taken. Ranks that do not wait for
         # each other may be steps apart, so no step would be complete on all. And the position in
         # the data may still be a guess that the next steps settle.
@@ -256,19 +255,6 @@ class StageSnapshotter:
             # If the restored checkpoint still takes memory, try again at the next step instead.
             if not has_staged_checkpoint:
                 raise
-
-    def _precedes_stop_step(self, step: int, pause_step: int) -> bool:
-        """Return whether to snapshot this step because the ranks stop after the next one.
-
-        A resume can then repeat that next step to verify itself.
-
-        We do so even if an earlier resume has passed its verification. Such results may differ
-        between ranks, which would then overwrite their only common snapshot.
-        """
-        assert self.writer is not None
-        has_capacity = self.writer.newest_step > 0  # an earlier snapshot has fit
-        stops_next = step + 1 in (self._agreement.stop_at, pause_step)
-        return self._config.verifies and has_capacity and stops_next
 
     def check_saveable(self) -> None:
         """Raise what a snapshot would raise for a state that cannot be saved."""

@@ -58,11 +58,11 @@ def fabric_fails(run: Run) -> None:
     run.cluster.flaws |= dict.fromkeys(run.cluster.node_ids, "no fabric")
 
 
-def test_a_job_leaves_a_dead_gpu_and_loses_no_step(run: Run) -> None:
+def test_a_job_leaves_a_dead_gpu_and_loses_at_most_a_step(run: Run) -> None:
     training_on_gpus(run)
     gpu_dies(run, "node1")
     assert recovers(run, within_s=SOON_S)
-    assert lost_steps(run) == 0
+    assert lost_steps(run) <= 1
 
 
 @missing("after a CUDA error, the ranks restart before the node's health is read")
@@ -99,10 +99,10 @@ def test_a_fatal_xid_does_not_wait_for_a_slow_write(run: Run) -> None:
     assert recovers(run, within_s=SOON_S)
 
 
-def test_a_rank_that_survives_sigkill_costs_no_step(run: Run) -> None:
+def test_a_rank_that_survives_sigkill_costs_at_most_a_step(run: Run) -> None:
     gpu_wedges(run, training_on_gpus(run, nodes=3), 1)
     trains_again(run)
-    assert lost_steps(run) == 0
+    assert lost_steps(run) <= 1
 
 
 @missing("a rank that survives SIGKILL sends the job through storage, although a spare is ready")
@@ -117,7 +117,7 @@ def test_a_spare_replaces_a_node_whose_rank_survives_sigkill(run: Run) -> None:
 def test_a_job_on_one_node_keeps_the_steps_of_a_rank_that_survives_sigkill(run: Run) -> None:
     gpu_wedges(run, training_on_gpus(run, nodes=1, spare_nodes=1), 0)
     trains_again(run, within_s=HOUR)
-    assert lost_steps(run) == 0
+    assert lost_steps(run) <= 1
 
 
 @missing("a rank that survives SIGKILL holds up the replacement of another node for 15 minutes")
@@ -166,7 +166,7 @@ def test_a_job_outlasts_an_hour_without_the_gpu_network(run: Run) -> None:
     run.cluster.flaws.clear()
     step = best_step(run)
     until(run, lambda: best_step(run) > step, HOUR)
-    assert lost_steps(run) == 0
+    assert lost_steps(run) <= 1
 
 
 def test_two_hours_without_a_step_suspend_the_job(run: Run) -> None:

@@ -27,7 +27,7 @@ from tests.simulation.scenarios import run as run  # a fixture
 
 @pytest.mark.parametrize("script", ["replicated", "sharded"])
 @pytest.mark.parametrize("fault", ["kill", "hang", "agent", "memory", "power", "network"])
-def test_one_fault_is_one_incident_and_costs_no_step(run: Run, script: str, fault: str) -> None:
+def test_one_fault_is_one_incident_and_costs_at_most_a_step(run: Run, script: str, fault: str) -> None:
     group, now = training(run, script, nodes=3), run.clock.now()
     match fault:
         case "agent":
@@ -43,7 +43,7 @@ def test_one_fault_is_one_incident_and_costs_no_step(run: Run, script: str, faul
             group.rank_fails(fault, now)
     assert recovers(run, within_s=60)
     assert [each.restored_from for each in incidents(run)] == ["memory" if fault in ("kill", "hang", "agent") else "peer"]
-    assert lost_steps(run) == 0
+    assert lost_steps(run) <= 1
 
 
 @pytest.mark.parametrize("spare_nodes", [0, 1])
@@ -67,7 +67,7 @@ def test_a_job_on_one_node_takes_its_state_along_from_a_dead_gpu(run: Run, spare
     run.monitors.xid("node0")
     trains_again(run)
     assert starts(run)[-1].source == "peer"
-    assert lost_steps(run) == 0
+    assert lost_steps(run) <= 1
 
 
 def test_a_lost_coordinator_restarts_no_rank(run: Run) -> None:

@@ -58,7 +58,7 @@ def test_a_node_that_comes_back_in_time_keeps_its_place(run: Run) -> None:
     run.wait(12)
     run.cluster.unplugged.clear()
     trains_again(run)
-    assert [(i.action, i.restored_from, i.lost_steps) for i in incidents(run)] == [("restart_in_place", "memory", 0)]
+    assert [(i.action, i.restored_from, i.lost_steps) for i in incidents(run)] == [("restart_in_place", "memory", 1)]
 
 
 @pytest.mark.slow

@@ -29,8 +29,11 @@ def choose_state(group: Group, observation: GroupObservation, newest: RestoreOrd
 
     The ranks go back if the resume cannot be verified otherwise, and none has passed yet. They also
     do if the script has failed after the newest step, so that the failed code runs again.
+    A planned move never goes back, so that it loses no step.
     """
-    if newest.world_size is not None or group.unfetchable_steps or find_exemption(group, newest):
+    if group.recovery is None or group.unfetchable_steps:
+        return newest
+    if newest.world_size is not None or find_exemption(group, newest):
         return newest
     sketches = _list_sketches(group, observation)
     needs_no_proof = is_resume_proven(group, sketches) or any(

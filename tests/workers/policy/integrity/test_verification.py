@@ -47,13 +47,14 @@ CHOICES = {
     "a rank lacks the snapshot": ([sketch(38)], {}, 40),
     "the update comes later": ([replace(sketch(39), step=41)], {}, 40),
     "another size": ([replace(sketch(39), world_size=3)], {}, 40),
+    "a planned move": ([sketch(39)], {"recovery": None}, 40),
     "skip": ([sketch(39)], {"given": spec(verification="skip")}, 40),
 }
 
 
 @pytest.mark.parametrize(("sketches", "changes", "expected"), CHOICES.values(), ids=CHOICES)
 def test_the_restored_step(sketches: list[SketchHeader], changes: dict[str, Any], expected: int) -> None:
-    (launch,) = locate(group(CoordinatorState.LOCATING, **changes), *sketches).actions
+    (launch,) = locate(group(CoordinatorState.LOCATING, **{"recovery": recovery()} | changes), *sketches).actions
     assert launch.restore.step == expected
 
 

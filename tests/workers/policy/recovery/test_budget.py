@@ -244,7 +244,7 @@ def follow(before: Group, failure: FailureVerdict, steps: list[int]) -> str:
         pytest.param(INFRASTRUCTURE, {"signal": 11}, [5] * 7, "rrrrrLF", id="a segfault in two attempts"),
         pytest.param(INFRASTRUCTURE, {"signal": 9}, [5] * 30, "r" * 5 + "L" * 25, id="kills from outside"),
         pytest.param(USER, {"cause": FailureCause.EXCEPTION}, [1, 2, 3], "rrF", id="a typo after run.step"),
-        pytest.param(UNKNOWN, {"cause": FailureCause.HANG}, [5] * 4, "rrLF", id="a hang in two attempts"),
+        pytest.param(UNKNOWN, {"cause": FailureCause.HANG}, [5] * 6, "rrLLLL", id="a hang in several attempts"),
         pytest.param(USER, {"cause": FailureCause.EXCEPTION}, [5, 6, 9, 9], "rrrF", id="an error that returns"),
         pytest.param(USER, {"cause": FailureCause.EXIT_CODE}, [5, 5], "rF", id="an exit code"),
         pytest.param(USER, {"cause": FailureCause.EXCEPTION}, [0], "F", id="a typo at the start"),
