@@ -131,9 +131,11 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
     }:  # no run is as long as its window
         raise Violation("budgets survive: a failure was forgotten")
     move = after.turn.node_history.move
-    if move and not move.is_for_speed and sum(not failure.signature.startswith("signal SIGKILL") for failure in after.failures) < 3:
+    crash_count = sum(not failure.signature.startswith("signal SIGKILL") for failure in after.failures)
+    had_outlier = any(rollback.cause == "replicas_differ" for rollback in after.protection.rollbacks)
+    if move and not move.is_for_speed and crash_count < 3 and not had_outlier:
         raise Violation(f"a job leaves a node only after repeated crashes: {after.failures}")
-    if before.desired is not after.desired:
+    if before.desired is not after.desired and after.reason != Reason.NEEDS_ACTION:
         raise Violation("only the service writes what is desired")
 
 

@@ -83,7 +83,6 @@ def test_ranks_that_fail_on_a_broken_gpu_before_its_monitor_knows_move_to_anothe
     (job.home / "work" / "broken-1").touch()
     shutil.copy(Path(workers.health.__file__).parent / "recordings" / "xid-79.yaml", devices / f"{sick['name']}.yaml")
     wait_event(job, "NodesChanged", "in: ")
-    assert {(i["cause"], i["blamed_node"], i["restored_from"]) for i in job.items("incidents")} <= {
-        ("hardware", sick["id"], source) for source in ("memory", "peer")
-    }
+    assert {(i["cause"], i["blamed_node"]) for i in job.items("incidents")} == {("hardware", sick["id"])}
+    assert job.items("incidents")[-1]["restored_from"] == "peer"
     finish(job)

@@ -29,7 +29,7 @@ def test_a_flipped_bit_is_repaired_despite_another_fault(run: Run, fault: str) -
     until(run, lambda: best_step(run) >= 2 * CHECKPOINT_EVERY)
     group.process_dies(fault, run.clock.now())
     until(run, lambda: stored_step(run) >= flipped_at)
-    assert starts(run)[-1].step < flipped_at
+    assert min(start.step for start in starts(run)[1:]) < flipped_at
     assert [each.blamed_node for each in incidents(run) if each.cause == "replicas_differ"] == ["node1"]
 
 
