@@ -18,7 +18,7 @@ from keepstep.schemas import Incident
 MIB = 1 << 20
 GIB = 1 << 30
 HANG_LIMIT_S = 60  # the jobs' limit for a hang without proof
-MAX_LOST_STEPS = 1
+MAX_LOST_STEPS = 2  # one without a snapshot yet, and one that is repeated to verify the resume
 EXCERPT_LINES = 40
 # Each job, named after its fault -> the class and the cause of its incident.
 EXPECTED_INCIDENTS = {

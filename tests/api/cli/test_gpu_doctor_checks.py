@@ -100,7 +100,7 @@ def test_one_gpu_says_what_it_cannot_show() -> None:
         ("kill", after("kill", blamed_rank=0), "fail pass pass", "rank 0 instead of"),
         ("kill", after("kill", cause="hardware"), "fail pass pass", "hardware, rank 1 instead of"),
         ("kill", after("kill", drill=None), "fail pass pass", "did not cause"),
-        ("kill", after("kill", lost_steps=2), "pass fail pass", "2 steps lost"),
+        ("kill", after("kill", lost_steps=3), "pass fail pass", "3 steps lost"),
         ("kill", after("kill", restored_from="storage"), "pass fail pass", "from storage"),
         ("kill", after("kill", recovery_seconds=None), "pass fail pass", "did not continue"),
         ("kill", replace(GOOD, incidents=[KILL, KILL]), "pass fail pass", "after one restart"),

@@ -52,7 +52,7 @@ def test_the_example_survives_a_kill(tmp_path: Path, framework: str, gpus: int) 
         job = example(server, framework, gpus)
         job.wait_step(10, 300)
         kill(job.pid(0))
-        assert job.recovered(1, 120)["lost_steps"] <= 1
+        assert job.recovered(1, 120)["lost_steps"] <= 2
         assert job.wait(300)["state"] == "SUCCEEDED"
         assert f"gpu {bool(gpus)}" in job.log(0)
         assert framework != "pytorch" or job.log(0).count(f"device={'cuda:0' if gpus else 'cpu'}") == 2
