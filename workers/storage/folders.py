@@ -37,7 +37,7 @@ from workers.system.private_files import make_storage_folder
 CHUNK = 8 << 20  # bytes per read
 # S3 takes 10,000 parts of a file. Large parts need memory, so they come last, and reach 1 TB.
 SMALL_PARTS = 8000
-LARGE_PART = 512 << 20
+LARGE_PART = 512 << 20  # less than the small ones together, or s3fs would drop the file's end
 # A flush shows no progress, and the page cache can hold a whole checkpoint. With pieces of this
 # size, 128 nodes with 8 files each wait about a minute for storage that takes 1 GB/s.
 FLUSH_BYTES = 64 << 20

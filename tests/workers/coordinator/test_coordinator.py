@@ -40,7 +40,7 @@ def coordinated(spec: GroupSpec, patch: pytest.MonkeyPatch) -> AbstractAsyncCont
 
 
 async def trains(group: Group) -> None:
-    await group.until(lambda: group.coordinator.group.generation.has_progressed)
+    await group.until(lambda: group.coordinator.group.generation.has_progressed and group.coordinator.group.ranks)
 
 
 def test_ray_sends_all_that_a_coordinator_is_made_with(tmp_path: Path) -> None:

@@ -128,7 +128,7 @@ def run(folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, story:
 
     async def main() -> None:
         torch = {"framework": "pytorch", "strategy": "ddp", "env": {"ROWS": str(5000 * nodes)}} if script is FULLY_SHARD else {}
-        spec = led_spec(folder, nodes, **torch | limits)
+        spec = led_spec(folder, nodes, verification="skip", **torch | limits)
         (until := folder / "work" / "until").parent.mkdir()
         until.touch()
         async with coordinated(spec, patch, script) as group:

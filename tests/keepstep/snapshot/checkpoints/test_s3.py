@@ -80,8 +80,9 @@ def test_a_checkpoint_carries_sketches_until_it_is_removed(shm: Path, s3_url: st
 
 
 def test_a_huge_file_goes_on_in_large_parts(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(folders, "SMALL_PARTS", 1)
-    open_folder(s3_url).write("huge", [bytes(folders.CHUNK)] * 4)
+    monkeypatch.setattr(folders, "SMALL_PARTS", 3)
+    monkeypatch.setattr(folders, "LARGE_PART", 2 * folders.CHUNK)
+    open_folder(s3_url).write("huge", [bytes(folders.CHUNK)] * 6)
     file_system, key = fsspec.core.url_to_fs(f"{s3_url}/huge")
     stored = file_system.info(key, refresh=True)
-    assert (stored["size"], stored["ETag"].strip('"').rpartition("-")[2]) == (4 * folders.CHUNK, "2")
+    assert (stored["size"], stored["ETag"].strip('"').rpartition("-")[2]) == (6 * folders.CHUNK, "5")

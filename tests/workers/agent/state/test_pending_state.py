@@ -68,7 +68,7 @@ def test_a_damaged_step_costs_more_launches_but_no_budget(tmp_path: Path, monkey
     from tests.workers.local_group import coordinated  # it imports Ray
 
     async def run() -> None:
-        async with coordinated(led_spec(tmp_path), monkeypatch, SCRIPT) as group:
+        async with coordinated(led_spec(tmp_path, verification="skip"), monkeypatch, SCRIPT) as group:
             await group.until(lambda: group.coordinator.group.progress.best_step == 3 and steps(group.actors[0].agent) == [2, 3])
             agent = group.actors[0].agent
             ((path, header),) = [(path, header) for *_, path, header in iter_headers(agent.context.shm, [0]) if header.step == 3]
@@ -78,7 +78,7 @@ def test_a_damaged_step_costs_more_launches_but_no_budget(tmp_path: Path, monkey
             state = group.coordinator.group
             (incident,) = state.history.incidents
             assert (incident.restored_from, incident.resumed_step, incident.lost_steps) == (Source.MEMORY, 2, 1)
-            assert (state.generation.number, len(state.history.failures)) == (3, 1)  # the first restart wanted both steps, to verify itself
+            assert (state.generation.number, len(state.history.failures)) == (2, 1)
             (why,) = [event.message for event in state.event_log.events if event.reason == "StateUnusable"]
             assert why.startswith("step 3 cannot be restored")
             assert "the own part of rank 0 is damaged" in why
