@@ -62,8 +62,8 @@ class Job:
     def allow(self, step: int) -> None:
         self._until.write_text(str(step))
 
-    async def train(self, step: int) -> None:
-        """Return once ``step`` is safe and reported, and the recovery is over."""
+    async def protect(self, step: int) -> None:
+        """Return once ``step`` is safe and reported. A step that ends during the round of another gets no round."""
 
         def is_safe() -> bool:
             nodes, found = len(self.group.spec.nodes), [a.snapshots.redundancy.safe_steps() for a in self.agents if a.ranks.living]
@@ -71,6 +71,10 @@ class Job:
 
         self.allow(step)
         await self.until(lambda: is_safe() and all(rank.step == step for rank in self.group.ranks))
+
+    async def train(self, step: int) -> None:
+        """Return once ``step`` is safe and reported, and the recovery is over."""
+        await self.protect(step)
         # A late report looks like a clock that is behind, so the coordinator may date the step a little into the future.
         await self.until(lambda: self.group.generation.has_progressed)
 
@@ -129,6 +133,7 @@ def test_only_the_first_recovery_repeats_a_step_and_no_checkpoint_is_missed(play
         job.local.kill()
         job.local.lead()
         await job.until(lambda: job.group.ranks)
+        await job.protect(3)
         await job.train(4)
         await job.train(5)
         await job.until(lambda: job.group.inventory.checkpoints)
@@ -156,6 +161,7 @@ def test_a_resume_that_forgets_state_differs(play: Play) -> None:
 def test_a_replacement_goes_back_and_the_other_nodes_compare(play: Play, env: dict[str, str]) -> None:
     async def story(job: Job) -> None:
         assert await job.replace(1) == 2
+        await job.protect(3)
         await job.train(4)
         await job.train(5)
         assert job.outcomes() == [(2, 1, "exact")]
