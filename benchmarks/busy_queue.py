@@ -127,7 +127,7 @@ class StillCluster:
     def nodes(self) -> tuple[Node, ...] | None:
         return self._world.nodes
 
-    def grant(self, *request: object) -> None:
+    def assign(self, *request: object) -> None:
         """No victim leaves."""
 
     def ask_for(self, demand: object) -> None:

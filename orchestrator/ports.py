@@ -19,10 +19,11 @@ from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import ClusterAlarms, JobSubmitter, NodeEventRecord, NodeRecord
 from orchestrator.core.nodes.shared_storage import StorageProof
 from orchestrator.core.scheduling.demand import ClusterDemand
+from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.health import CheckLevel, CheckResult, HealthReport, Usage
-from workers.contract.messages import CheckpointRecord, Grant, Incident
+from workers.contract.messages import CheckpointRecord, Incident
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 
@@ -65,27 +66,10 @@ class GroupBackend(Protocol):
         """
         ...
 
-    def revise(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        """Pass changed budgets and secrets to the coordinator, if there is one."""
-        ...
+    def assign(self, spec: GroupSpec, assignment: Assignment, secrets: Secrets, fence: int) -> None:
+        """Reserve a running group's new nodes, and pass ``assignment`` to its coordinator, if any.
 
-    def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
-        """Reserve a running group's new nodes, and pass ``grant`` to its coordinator, if any."""
-        ...
-
-    def end(
-        self,
-        job_id: str,
-        attempt: int,
-        grace_s: float,
-        save: bool,
-        fence: int,
-        will_resume: bool = False,
-    ) -> None:
-        """Ask the coordinator, if there is one, to end its ranks.
-
-        They get SIGTERM, and SIGKILL after ``grace_s``. ``save``: afterwards, write the newest
-        training state to storage. ``will_resume``: wait for that storage if it is away.
+        ``secrets`` count only if the assignment has a revision.
         """
         ...
 

@@ -37,6 +37,7 @@ from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, 
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.services.jobs.results.costs import CostService
+from workers.contract.assignment import Assignment
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import GroupEvent, GroupPhase, GroupReport, NodePlace, Outcome, RankReport, RankState
 from workers.contract.secrets import Secrets
@@ -70,8 +71,9 @@ class Cluster:
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         self._groups[spec.job_id, spec.attempt] = spec.nodes
 
-    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
-        self.remove(job_id, attempt, fence)
+    def assign(self, spec: GroupSpec, assignment: Assignment, secrets: Secrets, fence: int) -> None:
+        if assignment.end:
+            self.remove(spec.job_id, spec.attempt, fence)
 
     def remove(self, job_id: str, attempt: int, fence: int) -> bool:
         self._groups.pop((job_id, attempt), None)

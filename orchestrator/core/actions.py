@@ -11,8 +11,9 @@ from orchestrator.core.model.entities import Attempt, Job, JobEvent
 from orchestrator.core.model.periods import LedgerPeriod
 from orchestrator.core.model.states import JobState
 from orchestrator.core.scheduling.demand import ClusterDemand
+from workers.contract.assignment import Assignment
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, Incident, RunEnded
+from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident, RunEnded
 
 
 @dataclass(frozen=True)
@@ -24,30 +25,15 @@ class CreateGroup:
 
 
 @dataclass(frozen=True)
-class ReviseGroup:
-    """Give a running group the budgets of ``spec``, and the newest values of these secrets."""
+class AssignGroup:
+    """Reserve the assignment's new nodes, and pass it to the coordinator.
+
+    ``secrets``: names of the secrets whose newest values go with it.
+    """
 
     spec: GroupSpec
+    assignment: Assignment
     secrets: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True)
-class GrantNodes:
-    """Reserve the new nodes of ``grant``, and pass it to the coordinator."""
-
-    spec: GroupSpec
-    grant: Grant
-
-
-@dataclass(frozen=True)
-class EndGroup:
-    """Ask the coordinator to end its ranks. ``save``: store their newest state first."""
-
-    job_id: str
-    attempt: int
-    grace_s: float
-    save: bool = False
-    will_resume: bool = False  # so the group may wait for its storage
 
 
 @dataclass(frozen=True)
@@ -58,7 +44,7 @@ class RemoveGroup:
     attempt: int
 
 
-ReconcilerAction = CreateGroup | ReviseGroup | GrantNodes | EndGroup | RemoveGroup
+ReconcilerAction = CreateGroup | AssignGroup | RemoveGroup
 
 
 @dataclass(frozen=True, slots=True)

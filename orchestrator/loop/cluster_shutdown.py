@@ -11,8 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 
-from orchestrator.core.actions import EndGroup, JobUpdate
+from orchestrator.core.actions import AssignGroup, JobUpdate
 from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.lifecycle.report_validation import validate_views
 from orchestrator.core.lifecycle.transitions import (
@@ -26,6 +27,8 @@ from orchestrator.core.model.states import AttemptState
 from orchestrator.core.plan import plan_jobs
 from orchestrator.errors import Unavailable, VersionConflictError
 from orchestrator.ports import GroupBackend, JobStore, WallClock
+from workers.contract.assignment import Assignment
+from workers.contract.secrets import Secrets
 from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
 
 RESPONSE_S = 15.0  # for a group to report; its coordinator may be restarting
@@ -103,13 +106,19 @@ def _decide_once(
     awaited_presences = set()
     for update in updates:
         for action in update.actions:
-            if save and isinstance(action, EndGroup):
+            if save and isinstance(action, AssignGroup):
                 with suppress(Unavailable):  # the next pass asks again
-                    groups.end(action.job_id, action.attempt, action.grace_s, action.save, fence)
+                    groups.assign(action.spec, _without_wait(action.assignment), Secrets(), fence)
         view = views[update.job.id, update.job.attempt]
         if _is_awaited(update, view, save):
             awaited_presences.add(view.presence)
     return awaited_presences
+
+
+def _without_wait(assignment: Assignment) -> Assignment:
+    """Return an assignment that ends a group without a wait for storage, as its cluster stops."""
+    assert assignment.end is not None  # a plan without nodes makes no other assignment
+    return Assignment(end=replace(assignment.end, will_resume=False))
 
 
 def _is_awaited(update: JobUpdate, view: GroupView, save: bool) -> bool:

@@ -17,12 +17,10 @@ from concurrent.futures import Future
 from functools import partial
 
 from orchestrator.core.actions import (
+    AssignGroup,
     CreateGroup,
-    EndGroup,
-    GrantNodes,
     ReconcilerAction,
     RemoveGroup,
-    ReviseGroup,
 )
 from orchestrator.errors import LeaseLost, Locked, Unavailable
 from orchestrator.ports import GroupBackend
@@ -127,14 +125,9 @@ class ActionExecutor:
                     self._secrets.decrypt_for_job(spec.job_id, secret_names),
                     fence,
                 )
-            case ReviseGroup(spec, secret_names):
-                self._groups.revise(
-                    spec, self._secrets.decrypt_for_job(spec.job_id, secret_names), fence
-                )
-            case GrantNodes(spec, grant):
-                self._groups.grant(spec, grant, fence)
-            case EndGroup(job_id, attempt, grace_s, save, will_resume):
-                self._groups.end(job_id, attempt, grace_s, save, fence, will_resume)
+            case AssignGroup(spec, assignment, secret_names):
+                secrets = self._secrets.decrypt_for_job(spec.job_id, secret_names)
+                self._groups.assign(spec, assignment, secrets, fence)
             case RemoveGroup(job_id, attempt):
                 if not self._groups.remove(job_id, attempt, fence):
                     return False
@@ -147,5 +140,5 @@ class ActionExecutor:
 
 
 def _get_attempt_key(action: ReconcilerAction) -> AttemptKey:
-    target = action.spec if isinstance(action, CreateGroup | ReviseGroup | GrantNodes) else action
+    target = action if isinstance(action, RemoveGroup) else action.spec
     return target.job_id, target.attempt

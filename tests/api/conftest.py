@@ -33,6 +33,7 @@ from orchestrator.core.model.entities import GroupView, Node
 from orchestrator.errors import Unavailable
 from orchestrator.services.accounts.job_users import JobUsers
 from orchestrator.settings import load_server_settings, secrets_keys
+from workers.contract.assignment import Assignment
 from workers.contract.group_spec import GroupSpec
 from workers.contract.secrets import Secrets
 from workers.storage.confinement import acting_as_job_users
@@ -52,7 +53,7 @@ class NoCluster:
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         raise Unavailable("ray: no response")
 
-    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
+    def assign(self, spec: GroupSpec, assignment: Assignment, secrets: Secrets, fence: int) -> None:
         raise Unavailable("ray: no response")
 
     def remove(self, job_id: str, attempt: int, fence: int) -> bool:

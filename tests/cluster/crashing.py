@@ -18,7 +18,7 @@ from typing import Any
 
 from sqlalchemy.engine.default import DefaultDialect
 
-CALLS = ("commit", "placement_group", "actor", "report", "end", "close", "kill", "remove_placement_group")
+CALLS = ("commit", "placement_group", "actor", "report", "assign", "close", "kill", "remove_placement_group")
 BY_THE_SERVER = ("commit",)
 POINTS = [(moment, call) for call in CALLS for moment in ("before", "after")]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from orchestrator.core.actions import CreateGroup, EndGroup, JobUpdate, ReconcilerAction, RemoveGroup
+from orchestrator.core.actions import AssignGroup, CreateGroup, JobUpdate, ReconcilerAction, RemoveGroup
 from orchestrator.core.lifecycle.transitions import decide_job
 from orchestrator.core.model.entities import Attempt, ClusterView, GroupView, Job, Node
 from orchestrator.core.model.resources import CPUS, GPUS, MEMORY
@@ -15,12 +15,13 @@ from orchestrator.core.model.states import JobState as S
 from orchestrator.core.placement.queue import decide_queue
 from orchestrator.core.scheduling.pool import NodeCapacity
 from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, node, seen
+from workers.contract.assignment import EndOrder
 from workers.contract.messages import GroupPhase, NodePlace, Outcome
 
 CANCEL = {"desired": DesiredJobState.CANCEL, "attempt": 1}
 GONE = absent(for_s=3.0)
-REMOVE, END = RemoveGroup("job-aaaaaaaaaaaa", 1), EndGroup("job-aaaaaaaaaaaa", 1, 30, save=True)
-END_TO_RESUME = EndGroup("job-aaaaaaaaaaaa", 1, 30, save=True, will_resume=True)
+REMOVE, END = RemoveGroup("job-aaaaaaaaaaaa", 1), EndOrder(30, save=True)
+END_TO_RESUME = EndOrder(30, save=True, will_resume=True)
 SUSPEND = {"desired": DesiredJobState.SUSPEND, "attempt": 1}
 HALFWAY = attempt(A.ENDING, reason="SuspendRequested")
 
@@ -29,8 +30,14 @@ def look(job: Job, attempt: Attempt | None, view: GroupView | None, removed: boo
     return decide_job(job, attempt, view, removed, now, ROOTS)
 
 
+def _short_action(action: ReconcilerAction) -> object:
+    if isinstance(action, AssignGroup):
+        return action.assignment.end
+    return "create" if isinstance(action, CreateGroup) else action
+
+
 def short(step: JobUpdate) -> tuple[Any, ...]:
-    actions: tuple[ReconcilerAction | str, ...] = tuple("create" if isinstance(a, CreateGroup) else a for a in step.actions)
+    actions = map(_short_action, step.actions)
     return (step.job.state, step.job.reason, step.attempt.state if step.attempt else None, *actions)
 
 

@@ -12,8 +12,9 @@ from tests.simulation.clock import Crash, Dice, SimClock
 from tests.simulation.group import SimGroup
 from tests.simulation.leftovers import LeftoverMemory
 from tests.simulation.storage import Storage
+from workers.contract.assignment import Assignment
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import Grant, GroupPhase, NodePlace, StaleServer
+from workers.contract.messages import GroupPhase, NodePlace, StaleServer
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 
@@ -174,32 +175,19 @@ class SimCluster:
         saved = self.saved_attempt(*key)
         return saved is not None and place in saved.nodes
 
-    def revise(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        def effect(late: bool) -> None:
-            group = self.groups.get((spec.job_id, spec.attempt))
-            answers = group is not None and group.answers(self.clock.now())
-            if answers and not _stale(group, fence, late) and group.coordinator.revise(spec, self.clock.now()):
-                self.secrets[spec.key] = dict(secrets.values)
-
-        self._call(effect)
-
-    def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
+    def assign(self, spec: GroupSpec, assignment: Assignment, secrets: Secrets, fence: int) -> None:
         def effect(late: bool) -> None:
             group, now = self.groups.get((spec.job_id, spec.attempt)), self.clock.now()
-            if group is not None and group.placed and group.answers(now) and not _stale(group, fence, late):
-                group.place(grant.nodes, now)
-                group.coordinator.grant(grant)
-
-        self._call(effect)
-
-    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
-        def effect(late: bool) -> None:
-            group = self.groups.get((job_id, attempt))
-            answers = group is not None and group.answers(self.clock.now())
-            if answers and not _stale(group, fence, late):
-                group.grace_s = grace_s
-                group.may_drop_state |= not will_resume
-                group.coordinator.end(grace_s, save, self.clock.now(), will_resume)
+            if group is None or not (group.answers(now) and (group.placed or assignment.end)) or _stale(group, fence, late):
+                return
+            if assignment.end:
+                group.grace_s = assignment.end.grace_s
+                group.may_drop_state |= not assignment.end.will_resume
+            else:
+                group.place(assignment.nodes, now)
+            group.coordinator.assign(assignment, now)
+            if assignment.revision and assignment.revision.number == group.coordinator.revision:
+                self.secrets[spec.key] = dict(secrets.values)
 
         self._call(effect)
 

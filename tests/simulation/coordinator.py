@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 from tests.simulation.agents import SimAgent
 from tests.simulation.storage import AWAY
 from workers.contract.agent_messages import AgentStatus, CatalogEntry, OutputsResult
+from workers.contract.assignment import Assignment
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import Grant, GroupReport, SaveProgress
+from workers.contract.messages import GroupReport, SaveProgress
 from workers.coordinator.agents import TAKE_OVER_S
 from workers.coordinator.decision_loop import CoordinatorCore, begin_term
 from workers.policy.checkpoints.checkpointing import committing_generation
@@ -58,14 +59,12 @@ class SimCoordinator:
     def follow_server(self, fence: int) -> None:
         self._core.follow_server(fence)
 
-    def revise(self, spec: GroupSpec, now: float) -> bool:
-        return self._core.revise(spec.revision, spec.restart, now)
+    def assign(self, assignment: Assignment, now: float) -> None:
+        self._core.assign(assignment, now)
 
-    def grant(self, grant: Grant) -> None:
-        self._core.grant = grant
-
-    def end(self, grace_s: float, save: bool, now: float, will_resume: bool) -> None:
-        self._core.end(grace_s, save, now, will_resume)
+    @property
+    def revision(self) -> int:
+        return self._core.revision
 
     def report(self, now: float) -> GroupReport:
         return self._core.report(self._observe(now), now, stored=True)

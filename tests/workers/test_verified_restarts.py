@@ -18,7 +18,9 @@ from keepstep.snapshot.formats.slots import iter_headers
 from tests.workers.local_agents import led_spec
 from tests.workers.replication.ports import flip
 from workers.agent.actor import Agent
-from workers.contract.messages import Grant, NodePlace
+from workers.contract.assignment import Assignment
+from workers.contract.messages import NodePlace
+from workers.contract.secrets import Secrets
 from workers.policy.model.group import Group
 
 if TYPE_CHECKING:
@@ -93,7 +95,7 @@ class Job:
         generation, index = self.group.generation.number, self.group.membership.next_index
         await self.local.lose_nodes(self.group.spec.nodes[position])
         await self.until(lambda: self.group.membership.lost)
-        await self.local.coordinator.grant(Grant((NodePlace(index, f"n{index}"),)), 1)
+        await self.local.coordinator.assign(Assignment((NodePlace(index, f"n{index}"),)), Secrets(), 1)
         return await self.restored(generation)
 
     def outcomes(self) -> list[tuple[Any, ...]]:
@@ -173,7 +175,7 @@ def test_a_replacement_goes_back_and_the_other_nodes_compare(play: Play, env: di
 def test_a_planned_move_loses_no_step_and_is_unverified(play: Play) -> None:
     async def story(job: Job) -> None:
         job.allow(10**6)
-        await job.local.coordinator.grant(Grant((NodePlace(1, "n1"),), draining=frozenset({0})), 1)
+        await job.local.coordinator.assign(Assignment((NodePlace(1, "n1"),), draining=frozenset({0})), Secrets(), 1)
         await job.until(lambda: job.events(EventReason.RESUME_UNVERIFIED))
         assert [each.verification for each in job.group.resumes] == ["unverified"]
         assert "0 steps lost" in job.events(EventReason.RESTORING)

@@ -57,6 +57,19 @@ class Condition:
 
 
 @dataclass(frozen=True)
+class NodeFault:
+    """Why jobs must leave a node.
+
+    ``is_fatal``: its ranks stop at once, and none starts there. Otherwise they train on until
+    another node is ready. ``drill``: the drill that only plays this fault.
+    """
+
+    text: str
+    is_fatal: bool = False
+    drill: str | None = None
+
+
+@dataclass(frozen=True)
 class GpuUsage:
     """A sample of one GPU's usage. None: the GPU does not report this value."""
 

@@ -17,11 +17,12 @@ from keepstep.protocol.roles import is_serving_role
 from keepstep.protocol.sanitizing import MetricValue, ValueLimits
 from keepstep.protocol.verification import Verification
 from keepstep.reasons import Reason
+from workers.contract.health import NodeFault
 from workers.contract.names import short_id
 from workers.contract.protection import ProtectionState
 from workers.contract.timesheet import Timesheet
 
-SCHEMA = 6
+SCHEMA = 7
 
 # The server holds each field of a report to its type. ``sanitizing`` has the limits of those that
 # declare none.
@@ -129,35 +130,23 @@ class Vacate:
 
 
 @dataclass(frozen=True)
-class Grant:
-    """From the server: new ``nodes`` for a group, and by index the nodes that it should give up."""
-
-    nodes: tuple[NodePlace, ...] = ()
-    draining: frozenset[int] = frozenset()
-    sick: dict[int, str] = field(default_factory=dict)  # draining because of this fault
-    recalled: frozenset[int] = frozenset()  # only if they are still idle spares
-    vacate: Vacate | None = None
-    unwanted: int | None = None  # only if a spare takes its place, and that loses no work
-
-
-@dataclass(frozen=True)
 class NodeReport:
     """For the server: which nodes a group holds, and how many more it wants."""
 
     held: frozenset[int]  # indexes; the group has released all others below ``next_index``
     next_index: int  # it has not heard of nodes from this index on
-    draining: frozenset[int] = frozenset()  # as in the last grant
-    sick: dict[int, str] = field(default_factory=dict)  # likewise
+    draining: frozenset[int] = frozenset()  # as in its assignment
+    sick: dict[int, NodeFault] = field(default_factory=dict)  # likewise
     idle: frozenset[int] = frozenset()  # spares that it does not need now
     missing: int = 0  # nodes that it lacks to train at full size
     wanted: int = 0  # the same, plus spares
     shunned: frozenset[str] = frozenset()  # ids of nodes that it cannot use
     # Held ones that are lost or have left the job; they cost nothing.
     gone: frozenset[int] = frozenset()
-    vacate: Vacate | None = None  # as in the last grant
+    vacate: Vacate | None = None  # as in its assignment
     refusal: str = ""  # why it keeps running instead
     lineup: frozenset[int] = frozenset()  # the nodes that train
-    unwanted: int | None = None  # as in the last grant
+    unwanted: int | None = None  # as in its assignment
 
 
 @dataclass(frozen=True)

@@ -29,9 +29,10 @@ from keepstep.protocol.report import Source
 from keepstep.reasons import Reason
 from workers.agent.isolation import isolate_process
 from workers.contract.agent_messages import LaunchOrder, OutputsResult
+from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
-from workers.contract.group_spec import GroupSpec, RestartPolicy, check_schema
-from workers.contract.messages import Grant, GroupReport, Outcome, SaveProgress
+from workers.contract.group_spec import GroupSpec, check_schema
+from workers.contract.messages import GroupReport, Outcome, SaveProgress
 from workers.contract.orders import (
     AdoptActiveNodes,
     AgentOrder,
@@ -455,32 +456,15 @@ class Coordinator:
         """Wait for changes since ``seen``. Return the value to pass next time."""
         return await self._notifier.wait_for_change(seen)
 
-    async def end(self, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
-        """End the group.
+    async def assign(self, assignment: Assignment, secrets: Secrets, fence: int) -> None:
+        """Follow the server's newest assignment. Raises StaleServer.
 
-        A later call can only shorten the grace period. ``save``: write the newest state to storage
-        first.
+        ``secrets`` count only with a new revision. Agents get them with their next launch.
         """
         self._follow_server(fence)
-        self.core.end(grace_s, save, self.clock.now(), will_resume)
-        self._pace.wake()
-
-    async def revise(
-        self, revision: int, restart: RestartPolicy, secrets: Secrets, fence: int
-    ) -> None:
-        """Take changed budgets and secrets.
-
-        Agents get the secrets with their next launch. Raises StaleServer.
-        """
-        self._follow_server(fence)
-        if self.core.revise(revision, restart, self.clock.now()):
+        self.core.assign(assignment, self.clock.now())
+        if assignment.revision and assignment.revision.number == self.core.revision:
             self.agents.secrets = secrets
-            self._pace.wake()
-
-    async def grant(self, grant: Grant, fence: int) -> None:
-        """Accept new nodes, and learn which ones to leave. Raises StaleServer."""
-        self._follow_server(fence)
-        self.core.grant = grant
         self._pace.wake()
 
     async def drill(self, fault: str, rank: int) -> str:

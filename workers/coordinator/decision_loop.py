@@ -7,14 +7,14 @@ The members of a group are all its nodes, and the active ones are those that tra
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason, Reason
-from workers.contract.group_spec import GroupSpec, RestartPolicy
+from workers.contract.assignment import Assignment, Revision
+from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import (
     TERM_NUMBERS,
-    Grant,
     GroupPhase,
     GroupReport,
     Outcome,
@@ -82,7 +82,7 @@ class CoordinatorCore:
         self.term = 0
         self.version = 1
         self.end_request: EndRequest | None = None
-        self.grant: Grant | None = None
+        self.assignment: Assignment | None = None
         # The newest change of the job's spec that this process has received. It is not saved, so a
         # successor reports an old revision, and the server sends it the changed secrets again.
         self.revision = spec.revision
@@ -107,7 +107,12 @@ class CoordinatorCore:
         """
         decision = decide_group(
             self.group,
-            replace(observation, end_request=self.end_request, grant=self.grant, fence=self._fence),
+            replace(
+                observation,
+                end_request=self.end_request,
+                assignment=self.assignment,
+                fence=self._fence,
+            ),
             now,
         )
         return self._adopt(decision, now)
@@ -170,34 +175,37 @@ class CoordinatorCore:
         self._fence = fence
         return True
 
-    def revise(self, revision: int, restart: RestartPolicy, now: float) -> bool:
-        """Apply the job's changed restart policy, and return whether it was accepted.
+    def assign(self, assignment: Assignment, now: float) -> None:
+        """Keep the server's assignment for the next decisions."""
+        if assignment.revision is not None:
+            self._revise(assignment.revision, now)
+        if assignment.end is None:
+            self.assignment = assignment
+            return
+        earlier = self.end_request or self.group.end_request
+        if earlier:
+            self.end_request = earlier.merge(assignment.end)
+        else:
+            self.end_request = EndRequest(now, **asdict(assignment.end))
 
-        It is refused if it is outdated, or before the takeover, which would overwrite it.
+    def _revise(self, revision: Revision, now: float) -> None:
+        """Apply the job's changed restart policy.
+
+        It is ignored if it is outdated, or before the takeover, which would overwrite it.
         """
         has_taken_over = self.term > 0
-        if not has_taken_over or revision < self.group.spec.revision:
-            return False
+        if not has_taken_over or revision.number < self.group.spec.revision:
+            return
         # The server sends the same revision again to a new coordinator, because the saved state
         # lacks the secrets that came with it. Such a repeat needs no event.
-        if revision > self.group.spec.revision:
+        if revision.number > self.group.spec.revision:
             self.group = self.group.with_event(
                 now, EventReason.SPEC_CHANGED, "the running attempt has received the change"
             )
             self.version += 1
-        self.revision = revision
-        self.group = replace(
-            self.group, spec=replace(self.group.spec, restart=restart, revision=revision)
-        )
-        return True
-
-    def end(self, grace_s: float, save: bool, now: float, will_resume: bool = False) -> None:
-        """Record a request to end the group, or merge it with an earlier one."""
-        earlier = self.end_request or self.group.end_request
-        if earlier:
-            self.end_request = earlier.merge(grace_s, save, will_resume)
-        else:
-            self.end_request = EndRequest(now, grace_s, save, will_resume)
+        self.revision = revision.number
+        spec = replace(self.group.spec, restart=revision.restart, revision=revision.number)
+        self.group = replace(self.group, spec=spec)
 
     def _claim_rank_report(self, phase: GroupPhase, now: float) -> bool:
         """Return whether the next report should include the ranks, and if so, note that it does.

@@ -25,32 +25,30 @@ from typing import Any, Protocol
 from orchestrator.adapters.ray.cluster.session_folder import empty_if_large
 from orchestrator.adapters.ray.driver.client import ClusterAddress, DriverClient
 from orchestrator.adapters.ray.driver.requests import (
+    AssignGroupRequest,
     AutoscaleRequest,
     CallExecRequest,
     CreateGroupRequest,
     DriverRequest,
-    EndGroupRequest,
     EndWarmUpRequest,
     InjectFaultRequest,
     ListGroupsRequest,
     ListNodesRequest,
     ObserveGroupsRequest,
     OpenExecRequest,
-    PassGrantRequest,
     ProveStorageRequest,
     ReadStacksRequest,
     RemoveGroupRequest,
     Response,
-    ReviseGroupRequest,
     StartProfileRequest,
     WarmUpRequest,
 )
 from orchestrator.core.model.entities import GroupView, Node
 from orchestrator.core.scheduling.demand import ClusterDemand
 from orchestrator.errors import ClusterGone, Unavailable
+from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import Grant
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.system.background import background_loop
@@ -156,22 +154,8 @@ class RayCluster:
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         self.call(CreateGroupRequest(spec, secrets, fence))
 
-    def revise(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        self.call(ReviseGroupRequest(spec, secrets, fence))
-
-    def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
-        self.call(PassGrantRequest(spec, grant, fence))
-
-    def end(
-        self,
-        job_id: str,
-        attempt: int,
-        grace_s: float,
-        save: bool,
-        fence: int,
-        will_resume: bool = False,
-    ) -> None:
-        self.call(EndGroupRequest(job_id, attempt, grace_s, save, fence, will_resume))
+    def assign(self, spec: GroupSpec, assignment: Assignment, secrets: Secrets, fence: int) -> None:
+        self.call(AssignGroupRequest(spec, assignment, secrets, fence))
 
     def remove(self, job_id: str, attempt: int, fence: int) -> bool:
         return self.call(RemoveGroupRequest(job_id, attempt, fence))

@@ -31,7 +31,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from keepstep.reasons import EventReason, Reason
-from orchestrator.core.actions import EndGroup, JobUpdate, RemoveGroup, ReviseGroup
+from orchestrator.core.actions import AssignGroup, JobUpdate, RemoveGroup
 from orchestrator.core.insights.missing_files import explain_missing_files
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.group_spec import (
@@ -66,6 +66,7 @@ from orchestrator.core.model.absence import AbsenceKind
 from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Job
 from orchestrator.core.model.holds import PAUSE_WITHIN_S, JobHold, make_rung_hold
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from workers.contract.assignment import Assignment, EndOrder
 from workers.contract.group_spec import grace_period
 from workers.contract.messages import GroupPhase, GroupReport, Outcome
 from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
@@ -609,21 +610,13 @@ def _show_unreachable(decision: JobDecision, group: ObservedGroup) -> None:
 
 
 def _follow_report(decision: JobDecision, group: ObservedGroup) -> bool:
-    """Make the job's state follow the phase of its group. Return whether there is a report.
-
-    Also send the group a changed spec.
-    """
+    """Make the job's state follow the phase of its group. Return whether there is a report."""
     if group.unreachable_text is not None:
         _show_unreachable(decision, group)
     report = group.report
     if report is None:
         return False
     phase_state = STATE_OF_PHASE[report.phase]  # None while the group ends
-    # ``revision`` counts the changes of the job's spec and secrets.
-    has_old_spec = report.revision < decision.job.turn.revision
-    if phase_state is not None and has_old_spec:
-        spec = build_group_spec(decision.job, decision.attempt, group.layout)
-        decision.add_action(ReviseGroup(spec, tuple(decision.job.spec.secrets)))
     if report.waits_for_storage:
         state = JobState.RECOVERING if report.phase is GroupPhase.RECOVERING else decision.job.state
         decision.set_job_state(state, Reason.STORAGE_UNAVAILABLE, report.message)
@@ -684,9 +677,8 @@ def _end_group(
         decision.add_event(EventReason.ENDING, f"{text}; KeepStep removes it")
         _begin_removal(decision, message=text)
     else:
-        decision.add_action(
-            EndGroup(decision.job.id, decision.attempt.number, grace_s, save, will_resume)
-        )
+        spec = build_group_spec(decision.job, decision.attempt, group.layout)
+        decision.add_action(AssignGroup(spec, Assignment(end=EndOrder(grace_s, save, will_resume))))
         decision.decide_again_at(decision.now + left_s)
 
 

@@ -21,6 +21,7 @@ from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.spec.job_spec import JobSpec
+from workers.contract.health import NodeFault
 from workers.contract.messages import (
     CheckpointRecord,
     Failure,
@@ -426,7 +427,7 @@ class ClusterView:
     # Ids of nodes that do not share the server's storage.
     nodes_without_storage: frozenset[str] = frozenset()
     # Id of a node that KeepStep drains -> its fault.
-    fault_by_node: dict[str, str] = field(default_factory=dict)
+    fault_by_node: dict[str, NodeFault] = field(default_factory=dict)
     # Project -> ids of suspect nodes on which its jobs could not start.
     barred_nodes_by_project: dict[str, set[str]] = field(default_factory=dict)
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id

@@ -30,6 +30,7 @@ from orchestrator.core.nodes.records import NodeRecord
 from orchestrator.core.nodes.shared_storage import StorageProof, awaits_proof
 from orchestrator.core.nodes.suspects import FLAPS, barred_projects
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
+from workers.contract.health import NodeFault
 
 NOT_SHARED = "left out, because the storage is not shared there, see `keepstep node list`"
 
@@ -74,7 +75,7 @@ def apply_cordons(
         ):
             in_check.add(node.id)
         if record.automatic and record.automatic.wish is Wish.DRAINING:
-            sick[node.id] = record.automatic.reason
+            sick[node.id] = NodeFault(record.automatic.reason)
         if record.cordon:
             node = replace(node, wish=record.wish, deadline=record.deadline)
         if record.lacks_storage:

@@ -1,8 +1,7 @@
 """Gives running jobs the nodes that the scheduler chose for them, and tells their coordinators
 which nodes to leave.
 
-PURE. A ``Grant`` is the server's message to a coordinator about its nodes. The coordinator
-acknowledges it by repeating it in its ``NodeReport``.
+PURE. A coordinator acknowledges its ``Assignment`` by repeating it in its ``NodeReport``.
 
 Invariants
 - A node is saved with the attempt before its coordinator hears of it. It stays there until the
@@ -13,8 +12,8 @@ Invariants
 A claim is capacity that belongs to a waiting job, the
 claimant, and its victims are the jobs that must leave it. A claim binds once no victim is in its
 minimum run. ``Vacate`` asks a group to give up healthy nodes, and with ``whole`` to save and end. A
-hold, such as a cost limit, suspends a job although its user wants it to run. Grants and reports
-name nodes by their index in the attempt.
+hold, such as a cost limit, suspends a job although its user wants it to run. Assignments and
+reports name nodes by their index in the attempt.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from keepstep.reasons import EventReason
-from orchestrator.core.actions import GrantNodes, JobUpdate
+from orchestrator.core.actions import AssignGroup, JobUpdate
 from orchestrator.core.lifecycle.group_spec import StorageLayout, build_group_spec
 from orchestrator.core.lifecycle.preemptibility import asks_again_at
 from orchestrator.core.lifecycle.trial_moves import find_unwanted_node
@@ -35,7 +34,9 @@ from orchestrator.core.model.rule_errors import guard_rule
 from orchestrator.core.placement.queue import QueueDecision
 from orchestrator.core.placement.requests import node_report, unacknowledged_nodes
 from orchestrator.core.scheduling.explanations import describe_victims
-from workers.contract.messages import Grant, NodeReport, Vacate
+from workers.contract.assignment import Assignment, Revision
+from workers.contract.health import NodeFault
+from workers.contract.messages import NodeReport, Vacate
 
 MOVE_S = 300.0  # a victim that has neither moved nor shrunk by then saves and waits instead
 DEADLINE_MARGIN_S = 10.0  # a job leaves this early, plus the time of two saves and three steps
@@ -53,7 +54,7 @@ def grant_nodes(
 ) -> dict[str, JobUpdate]:
     """Apply the schedule to the running jobs, and return by job id the updates that change.
 
-    Such an update saves new nodes or a claim, or sends a new grant to the job's coordinator.
+    Such an update saves new nodes or a claim, or sends a new assignment to the job's coordinator.
     Errors go into ``broken``.
     """
     if cluster.nodes is None:
@@ -71,7 +72,7 @@ def grant_nodes(
         scheduled_job_ids.update(queue_decision.schedule.placed)
     for job_id, update in updates.items():
         with guard_rule(broken, job_id, "change this job's nodes"):
-            # Only a job whose coordinator has a current report can take a grant.
+            # Only a job whose coordinator has a current report can take an assignment.
             report = node_report(update.job, update.attempt, cluster)
             if report is None:
                 continue
@@ -84,28 +85,45 @@ def grant_nodes(
             attempt = update.attempt
             assert attempt is not None
             hold = find_hold(job, cluster.experiments, cluster.scheduler_config.projects, now)
-            must_leave = hold or job_id in evictions
-            if not must_leave and _is_undisturbed(job, attempt, report, closing_node_ids):
+            is_revised = _has_old_revision(job, cluster)
+            has_news = hold or job_id in evictions or is_revised
+            if not has_news and _is_undisturbed(job, attempt, report, closing_node_ids):
                 continue
-            grant = replace(
-                _build_base_grant(attempt, report, nodes, cluster.fault_by_node),
+            assignment = replace(
+                _assign_nodes(attempt, report, nodes, cluster.fault_by_node),
                 # The job may want another node in place of one that is slow or keeps failing.
                 unwanted=find_unwanted_node(job, attempt, now),
             )
             if job_id in evictions:
                 eviction, claimant = evictions[job_id]
-                grant = _apply_eviction(grant, attempt, eviction, claimant, now)
-            # A grant has room for one ``Vacate``, so a hold replaces that of an eviction, and a
+                assignment = _apply_eviction(assignment, attempt, eviction, claimant, now)
+            # An assignment has one ``Vacate``, so a hold replaces that of an eviction, and a
             # node's deadline replaces both.
             if hold:
-                grant = replace(grant, vacate=_vacate_for_hold(job, hold, now))
+                assignment = replace(assignment, vacate=_vacate_for_hold(job, hold, now))
             for_deadline = _vacate_before_deadline(job, attempt, report, nodes, now)
             if for_deadline is not None:
-                grant = replace(grant, vacate=for_deadline)
-            if grant != _acknowledged_grant(report):
-                action = GrantNodes(build_group_spec(job, attempt, layout), grant)
+                assignment = replace(assignment, vacate=for_deadline)
+            if is_revised or assignment != _acknowledged_assignment(report):
+                action = _plan_assignment(job, attempt, assignment, is_revised, layout)
                 changed_updates[job_id] = replace(update, actions=(*update.actions, action))
     return changed_updates
+
+
+def _has_old_revision(job: Job, cluster: ClusterView) -> bool:
+    """Return whether the job's group lacks a change of its restart policy or its secrets."""
+    report = cluster.groups[job.id, job.attempt].report
+    return report is not None and report.revision < job.turn.revision
+
+
+def _plan_assignment(
+    job: Job, attempt: Attempt, assignment: Assignment, is_revised: bool, layout: StorageLayout
+) -> AssignGroup:
+    spec = build_group_spec(job, attempt, layout)
+    if not is_revised:
+        return AssignGroup(spec, assignment)
+    revised = replace(assignment, revision=Revision(spec.revision, spec.restart))
+    return AssignGroup(spec, revised, tuple(job.spec.secrets))
 
 
 def with_claim_event(
@@ -177,7 +195,7 @@ def _find_due_evictions(
 def _is_undisturbed(
     job: Job, attempt: Attempt, report: NodeReport, closing: Collection[str]
 ) -> bool:
-    """Return whether a job's nodes certainly call for no new grant, as in most passes.
+    """Return whether a job's nodes certainly call for no new assignment, as in most passes.
 
     ``closing``: the ids of the nodes that are cordoned, draining, faulty or about to go away.
     """
@@ -194,17 +212,17 @@ def _is_undisturbed(
     )
 
 
-def _build_base_grant(
-    attempt: Attempt, report: NodeReport, nodes: Mapping[str, Node], sick: Mapping[str, str]
-) -> Grant:
-    """Return the grant that follows from the attempt's nodes alone.
+def _assign_nodes(
+    attempt: Attempt, report: NodeReport, nodes: Mapping[str, Node], sick: Mapping[str, NodeFault]
+) -> Assignment:
+    """Return the assignment that follows from the attempt's nodes alone.
 
     It has the new nodes, the draining and the faulty ones, and takes back spares on cordoned nodes.
     """
     wishes = {
         place.index: nodes[place.node_id].wish for place in attempt.nodes if place.node_id in nodes
     }
-    return Grant(
+    return Assignment(
         nodes=unacknowledged_nodes(attempt, report),
         draining=frozenset(index for index, wish in wishes.items() if wish is Wish.DRAINING),
         sick={place.index: sick[place.node_id] for place in attempt.nodes if place.node_id in sick},
@@ -212,9 +230,9 @@ def _build_base_grant(
     )
 
 
-def _acknowledged_grant(report: NodeReport) -> Grant:
-    """Return the grant that the coordinator follows already, and so need not be sent."""
-    return Grant(
+def _acknowledged_assignment(report: NodeReport) -> Assignment:
+    """Return the assignment that the coordinator follows already, and so need not be sent."""
+    return Assignment(
         draining=report.draining,
         sick=report.sick,
         vacate=report.vacate,
@@ -223,26 +241,25 @@ def _acknowledged_grant(report: NodeReport) -> Grant:
 
 
 def _apply_eviction(
-    grant: Grant, attempt: Attempt, eviction: PlannedEviction, claimant: Job, now: float
-) -> Grant:
-    """Add to a victim's grant that it must leave nodes for the job ``claimant``.
+    assignment: Assignment, attempt: Attempt, eviction: PlannedEviction, claimant: Job, now: float
+) -> Assignment:
+    """Add to a victim's assignment that it must leave nodes for the job ``claimant``.
 
     It gives back spares, drains the nodes to move or shrink, or saves and ends as a whole.
     """
     indexes = frozenset(place.index for place in attempt.nodes if place.node_id in eviction.nodes)
     if eviction.attempt != attempt.number or not indexes:
-        return grant
+        return assignment
     if eviction.remedy is EvictionKind.SPARE:
-        return replace(grant, recalled=grant.recalled | indexes)
+        return replace(assignment, recalled=assignment.recalled | indexes)
     # A victim that has neither moved nor shrunk after ``MOVE_S`` must save and end instead.
     takes_too_long = claimant.turn.claim is not None and now - claimant.turn.claim.due_at > MOVE_S
     vacate = Vacate(
         f"{claimant.id} of project {claimant.project} needs the room",
         whole=eviction.remedy is EvictionKind.SUSPEND or takes_too_long,
     )
-    return replace(
-        grant, vacate=vacate, draining=grant.draining if vacate.whole else grant.draining | indexes
-    )
+    draining = assignment.draining if vacate.whole else assignment.draining | indexes
+    return replace(assignment, vacate=vacate, draining=draining)
 
 
 def _vacate_for_hold(job: Job, hold: JobHold, now: float) -> Vacate | None:
@@ -284,7 +301,7 @@ def _vacate_before_deadline(
     can_shrink = job.turn.elastic and resources.nodes - ungranted_nodes >= min_nodes
     if ungranted_nodes > 0 and not can_shrink and job.turn.claim is None:
         lead_time_s += HOPELESS_S  # no replacement is in sight, so leave earlier
-    # Keep a request that was sent, because a grant without it would withdraw it.
+    # Keep a request that was sent, because an assignment without it would withdraw it.
     is_already_asked = report.vacate == vacate
     if is_already_asked or deadline - now <= lead_time_s:
         return vacate

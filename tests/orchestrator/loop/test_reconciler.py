@@ -14,7 +14,7 @@ from orchestrator.adapters.db import engine
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, JOBS
 from orchestrator.adapters.vault import FernetVault
-from orchestrator.core.actions import EndGroup
+from orchestrator.core.actions import AssignGroup
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
 from orchestrator.core.scheduling.outcomes import JobPlacement
@@ -121,7 +121,7 @@ def test_a_slow_action_blocks_nothing_and_is_not_duplicated(place: Place) -> Non
     slow.end()
     slow.end()
     place.look(3)
-    while isinstance(slow.calls[0][0].args[0], EndGroup):  # asked again, where the group had not ended at that look
+    while isinstance(slow.calls[0][0].args[0], AssignGroup):  # asked again, where the group had not ended at that look
         slow.end()
         place.look()
     assert (len(slow.calls), place.service.job(first.id).state) == (1, JobState.CANCELLING)

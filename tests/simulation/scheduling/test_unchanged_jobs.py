@@ -18,7 +18,9 @@ from orchestrator.core.plan import plan_jobs
 from tests.orchestrator.make import ROOTS, SILENT, job, spec
 from tests.simulation.checks import Violation
 from tests.simulation.shortcuts import checked_plan
-from workers.contract.messages import Grant, GroupPhase
+from workers.contract.assignment import Assignment
+from workers.contract.health import NodeFault
+from workers.contract.messages import GroupPhase
 
 SET, PARENT = "job-ssssssssssss", "job-pppppppppppp"
 
@@ -67,7 +69,7 @@ def disturb(world: ClusterView, dice: Random, now: float) -> dict[str, Any]:
         {"nodes": dice.choice([None, tuple(others)])},
         {"nodes": (replace(first, wish=Wish.DRAINING), *others)},
         {"nodes": (first, *others, replace(first, id=f"new{now}", free_gpus=2))},
-        {"fault_by_node": {first.id: "hot"}, "barred_nodes_by_project": {one.project: {first.id}}},
+        {"fault_by_node": {first.id: NodeFault("hot")}, "barred_nodes_by_project": {one.project: {first.id}}},
         {"groups": world.groups | {key: dice.choice([SILENT, replace(view, invalid="odd")])}},
         {"groups": world.groups | {key: replace(view, report=replace(view.report, **dice.choice(reports)))}},
     ]
@@ -119,6 +121,6 @@ def test_queued_suspended_and_awaiting_jobs_are_not_decided_again() -> None:
 
 
 def test_the_shortcut_for_grants_knows_all_their_fields() -> None:
-    known = {"nodes", "draining", "sick", "recalled", "vacate", "unwanted"}
+    known = {"nodes", "draining", "sick", "recalled", "vacate", "unwanted", "revision", "end"}
     advice = "teach the new field to grants._is_undisturbed and to disturb(), or most jobs will never get it"
-    assert {field.name for field in fields(Grant)} == known, advice
+    assert {field.name for field in fields(Assignment)} == known, advice

@@ -15,6 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from tests.workers.local_agents import led_spec
+from workers.contract.assignment import Assignment, EndOrder
 from workers.contract.group_spec import GroupSpec, ResumePolicy
 from workers.contract.messages import GroupPhase, GroupReport, StaleServer
 from workers.contract.orders import PrepareFiles
@@ -77,7 +78,7 @@ def test_a_group_asked_to_end_during_agent_discovery_saves_its_state(tmp_path: P
             (agent,) = group.actors.values()
             agent.answers.clear()
             group.lead()
-            await group.coordinator.end(0.1, save=True, fence=1)
+            await group.coordinator.assign(Assignment(end=EndOrder(0.1, save=True)), Secrets(), 1)
             asyncio.get_running_loop().call_later(1.0, agent.answers.set)
             await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED)
             report = await group.coordinator.report()
@@ -222,7 +223,7 @@ def test_a_server_that_does_not_lead_any_more_is_refused(tmp_path: Path, monkeyp
             await coordinator.report(5)
             orders: list[Callable[[int], Any]] = [
                 coordinator.report,
-                lambda fence: coordinator.end(0, save=False, fence=fence),
+                lambda fence: coordinator.assign(Assignment(end=EndOrder(0)), Secrets(), fence),
                 coordinator.close,
             ]
             for order in orders:
@@ -233,7 +234,7 @@ def test_a_server_that_does_not_lead_any_more_is_refused(tmp_path: Path, monkeyp
             group.lead(fence=1)
             await trains(group)
             with pytest.raises(StaleServer):
-                await group.coordinator.end(0, save=False, fence=4)
+                await group.coordinator.assign(Assignment(end=EndOrder(0)), Secrets(), 4)
             assert (await group.coordinator.report(None)).phase is GroupPhase.RUNNING
 
     asyncio.run(run())

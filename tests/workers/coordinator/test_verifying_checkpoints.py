@@ -12,8 +12,10 @@ from keepstep.protocol.verification import StepVerdict, Verification, read_verdi
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group, coordinated
 from workers.checkpoint.catalog import list_checkpoints
+from workers.contract.assignment import Assignment, EndOrder
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import Grant, Vacate
+from workers.contract.messages import Vacate
+from workers.contract.secrets import Secrets
 from workers.policy.model.group import CoordinatorState
 
 pytestmark = pytest.mark.exhaustive
@@ -47,9 +49,9 @@ async def stop(group: Group, *, preempts: bool = False) -> int:
     """Return the last step."""
     await group.until(lambda: (group.coordinator.group.progress.best_step or 0) > (group.spec.prior_best_step or 0) + 10)
     if preempts:
-        await group.coordinator.grant(Grant(vacate=Vacate("another job needs the nodes", whole=True)), fence=1)
+        await group.coordinator.assign(Assignment(vacate=Vacate("another job needs the nodes", whole=True)), Secrets(), 1)
     else:
-        await group.coordinator.end(30, save=True, fence=1, will_resume=True)
+        await group.coordinator.assign(Assignment(end=EndOrder(30, save=True, will_resume=True)), Secrets(), 1)
     await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED)
     report = await group.coordinator.report()
     assert report.best_step == report.checkpoint_step == list_checkpoints(group.spec.storage_url)[0].step

@@ -21,7 +21,9 @@ from tests.workers.local_agents import led_spec
 from tests.workers.replication.ports import flip
 from workers.agent.actor import Agent
 from workers.checkpoint.catalog import verify_checkpoint
-from workers.contract.messages import Grant, NodePlace
+from workers.contract.assignment import Assignment, EndOrder
+from workers.contract.messages import NodePlace
+from workers.contract.secrets import Secrets
 from workers.policy.model.group import CoordinatorState
 from workers.replication.copies import list_copies
 from workers.replication.parity_file import list_held_parity
@@ -109,7 +111,9 @@ class Job:
         if replaced:
             await self.group.until(lambda: len(coordinator.group.membership.lost) == len(positions))  # or it would give the new nodes back
             first = coordinator.group.membership.next_index
-            await coordinator.grant(Grant(tuple(NodePlace(index, f"n{index}") for index in range(first, first + len(positions)))), 1)
+            await coordinator.assign(
+                Assignment(tuple(NodePlace(index, f"n{index}") for index in range(first, first + len(positions)))), Secrets(), 1
+            )
         return await self.restored(generation)
 
     async def restored(self, after: int) -> tuple[Source, int | None]:
@@ -165,7 +169,7 @@ def test_survivors_save_the_share_of_a_lost_node(tmp_path: Path, monkeypatch: py
         await job.group.lose_nodes(coordinator.group.spec.nodes[1])
         await job.group.until(lambda: coordinator.group.membership.lost)
         if suspended:
-            await coordinator.end(0.0, True, 1)
+            await coordinator.assign(Assignment(end=EndOrder(0.0, save=True)), Secrets(), 1)
         await job.group.until(lambda: coordinator.group.stage is CoordinatorState.ENDED, WAIT_S)
         assert coordinator.group.result.unsaved is None
         (saved,) = coordinator.group.inventory.checkpoints

@@ -5,7 +5,7 @@
 A node only moves to the right. If the same machine is granted again, it gets a new index and starts
 with empty memory.
 
-``group.spec.nodes`` are the active nodes. A grant is the server's message with new nodes and with
+``group.spec.nodes`` are the active nodes. An assignment is the server's message with new nodes and with
 those to give up. A draining node still works, but the job should leave it. An ``unwanted`` one
 seems slow or keeps failing. To shun a node is to ask the server not to grant it again for a while.
 """
@@ -17,7 +17,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from keepstep.reasons import EventReason
-from workers.contract.messages import Grant, NodePlace, NodeReport
+from workers.contract.assignment import Assignment
+from workers.contract.messages import NodePlace, NodeReport
 from workers.policy.membership.lost_nodes import find_lost_nodes
 from workers.policy.model.group import Group
 from workers.policy.model.membership import GroupMembership, SpareNode
@@ -32,9 +33,9 @@ ActiveNodes = tuple[NodePlace, ...]
 def update_membership(group: Group, observation: GroupObservation, now: float) -> Group:
     """Accept granted nodes as spares, record which must go, and retire unfit or surplus spares."""
     membership = group.membership
-    if observation.grant is not None:
-        group = _report_new_drains(group, observation.grant, now)
-        membership = _apply_grant(membership, observation.grant, now)
+    if observation.assignment is not None:
+        group = _report_new_drains(group, observation.assignment, now)
+        membership = _apply_assignment(membership, observation.assignment, now)
     lost = frozenset(find_lost_nodes(group, observation, now))
     # ``short_of_nodes_since`` measures for how long an active node has been lost or draining.
     is_short = any(
@@ -55,45 +56,49 @@ def update_membership(group: Group, observation: GroupObservation, now: float) -
     other_agents = {agent.index: agent for agent in observation.inactive_agents}
     # The server may take back only spares that the job does not need.
     recalled = (
-        observation.grant.recalled & _find_idle_spares(group) if observation.grant else frozenset()
+        observation.assignment.recalled & _find_idle_spares(group)
+        if observation.assignment
+        else frozenset()
     )
     if not membership.spares and not membership.leaving:
         return group
     return _retire_spares(_retire_gone_nodes(group, other_agents, now), other_agents, recalled, now)
 
 
-def _report_new_drains(group: Group, grant: Grant, now: float) -> Group:
-    """Add an event for each active node that the grant newly asks the job to leave."""
+def _report_new_drains(group: Group, assignment: Assignment, now: float) -> Group:
+    """Add an event for each active node that the assignment newly asks the job to leave."""
     for place in group.spec.nodes:
-        if place.index not in grant.draining or place.index in group.membership.draining:
+        if place.index not in assignment.draining or place.index in group.membership.draining:
             continue
-        if grant.vacate is None:
+        if assignment.vacate is None:
             text = (
                 f"node {place.label} is being drained, so the job will leave it. "
                 f"`keepstep node get {place.label}` says why"
             )
         else:
-            text = f"the job will leave node {place.label}, because {grant.vacate.why}"
+            text = f"the job will leave node {place.label}, because {assignment.vacate.why}"
         group = group.with_event(now, EventReason.NODES_CHANGING, text)
     return group
 
 
-def _apply_grant(membership: GroupMembership, grant: Grant, now: float) -> GroupMembership:
-    """Take the grant's new nodes as spares, and its lists of the nodes to give up."""
+def _apply_assignment(
+    membership: GroupMembership, assignment: Assignment, now: float
+) -> GroupMembership:
+    """Take the assignment's new nodes as spares, and its lists of the nodes to give up."""
     # This is a new request to give up nodes, so the refusal of the last one no longer holds.
-    if grant.vacate != membership.vacate:
-        membership = replace(membership, vacate=grant.vacate, vacate_refusal="")
+    if assignment.vacate != membership.vacate:
+        membership = replace(membership, vacate=assignment.vacate, vacate_refusal="")
     # Grants are repeated. Only a node with an index that we have not seen is new.
-    new_nodes = [place for place in grant.nodes if place.index >= membership.next_index]
+    new_nodes = [place for place in assignment.nodes if place.index >= membership.next_index]
     return replace(
         membership,
         spares=membership.spares
         + tuple(SpareNode(place, warming_since=now) for place in new_nodes),
         next_index=max([membership.next_index, *(place.index + 1 for place in new_nodes)]),
-        draining=grant.draining,
+        draining=assignment.draining,
         # ``sick`` names the fault of each node that is draining because of one.
-        fault_by_index=grant.sick,
-        suspect_index=grant.unwanted,
+        fault_by_index=assignment.sick,
+        suspect_index=assignment.unwanted,
     )
 
 
@@ -206,7 +211,7 @@ def shun_node(group: Group, place: NodePlace, now: float) -> Group:
 def build_node_report(group: Group) -> NodeReport:
     """Return which nodes the group holds and how many more it wants.
 
-    The report also repeats parts of the last grant, such as ``draining`` and ``vacate``. A group
+    The report also repeats parts of the last assignment, such as ``draining`` and ``vacate``. A group
     that is ending asks for no nodes.
     """
     membership = group.membership

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 
 from keepstep.protocol.report import StepTimes
 from workers.contract.agent_messages import CatalogEntry
+from workers.contract.assignment import EndOrder
 from workers.contract.messages import (
     CheckpointCheck,
     CheckpointRecord,
@@ -28,7 +29,7 @@ class EndRequest:
     save: bool = False
     will_resume: bool = False  # the job is being suspended
 
-    def merge(self, grace_s: float, save: bool, will_resume: bool = False) -> EndRequest:
+    def merge(self, order: EndOrder) -> EndRequest:
         """Return this request combined with another one.
 
         Requests may arrive out of order, so the stricter value of each field wins: the shorter
@@ -36,9 +37,9 @@ class EndRequest:
         """
         return replace(
             self,
-            grace_s=min(self.grace_s, grace_s),
-            save=self.save and save,
-            will_resume=self.will_resume and will_resume,
+            grace_s=min(self.grace_s, order.grace_s),
+            save=self.save and order.save,
+            will_resume=self.will_resume and order.will_resume,
         )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from workers.contract.health import NodeFault
 from workers.contract.messages import (
     NodePlace,
     Vacate,
@@ -33,7 +34,7 @@ class GroupMembership:
     lost: frozenset[int] = frozenset()
     draining: frozenset[int] = frozenset()  # indexes
     # Index of a draining node -> its fault.
-    fault_by_index: dict[int, str] = field(default_factory=dict)
+    fault_by_index: dict[int, NodeFault] = field(default_factory=dict)
     short_of_nodes_since: float | None = None  # since when an active node is lost or draining
     # Node id -> until when the job does not want it.
     avoided_until: dict[str, float] = field(default_factory=dict)

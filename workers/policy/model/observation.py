@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import AgentStatus, CatalogEntry, OutputsResult
+from workers.contract.assignment import Assignment
 from workers.contract.messages import (
-    Grant,
     RankReport,
     RunEnded,
 )
@@ -80,7 +80,7 @@ class GroupObservation:
     storage_hangs: bool = False  # an abandoned call to storage has not returned
     fence: int = 0  # fencing token of the newest server
     inactive_agents: tuple[AgentObservation, ...] = ()  # of spares and leaving nodes
-    grant: Grant | None = None  # the newest one
+    assignment: Assignment | None = None  # the newest one
     released: frozenset[int] = frozenset()  # retired nodes of which nothing is left
     outputs: OutputsResult | None = None
     shutdowns: dict[str, NodeShutdown] = field(default_factory=dict)  # by node id

@@ -257,7 +257,7 @@ def _activate_nodes(group: Group, chosen: ActiveNodes, now: float) -> Group:
 def _describe_faults(group: Group, places: list[NodePlace]) -> list[str]:
     sick = group.membership.fault_by_index
     return [
-        f"node {place.label} has a fault: {sick[place.index].rstrip('.')}"
+        f"node {place.label} has a fault: {sick[place.index].text.rstrip('.')}"
         for place in places
         if place.index in sick
     ]
@@ -268,7 +268,8 @@ def _find_drill(group: Group, places: list[NodePlace]) -> str | None:
     # A drill tests recovery with a fake fault. This drill plays back the recording of a faulty
     # device, and the messages of its faults end with RECORDED_MARK.
     is_recorded = all(
-        group.membership.fault_by_index.get(place.index, "").endswith(RECORDED_MARK)
+        place.index in group.membership.fault_by_index
+        and group.membership.fault_by_index[place.index].text.endswith(RECORDED_MARK)
         for place in places
     )
     return "recorded_device" if is_recorded else None

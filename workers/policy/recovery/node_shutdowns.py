@@ -1,10 +1,10 @@
 """PURE: gets a group off nodes that shut down.
 
-The server may be down too, so the group amends the last grant itself. The group moves if other
+The server may be down too, so the group amends the last assignment itself. The group moves if other
 nodes are ready soon, or shrinks if it may. Otherwise it saves and ends, as for a preemption: see
 ``preemption``.
 
-A grant is the server's message that says which nodes a group gets and which it should leave
+An assignment is the server's message that says which nodes a group gets and which it should leave
 (``draining``). Its ``vacate`` asks the group to give up nodes: all of them if it is ``whole``. The
 head is Ray's head node, where the coordinator runs. A rank has snapshots if it has called
 ``run.restore`` (``restored_at``) and has not stepped down to training without them.
@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from workers.contract.messages import Grant, Vacate
+from workers.contract.assignment import Assignment
+from workers.contract.messages import Vacate
 from workers.policy.membership.active_nodes import list_allowed_sizes
 from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.observation import GroupObservation, NodeShutdown, list_rank_reports
@@ -30,29 +31,29 @@ HEAD = "the cluster's head is shutting down"
 def follow_shutdowns(
     group: Group, observation: GroupObservation, now: float
 ) -> tuple[Group, GroupObservation]:
-    """Amend the server's grant so that the group leaves the nodes that shut down.
+    """Amend the server's assignment so that the group leaves the nodes that shut down.
 
-    Returns the group, and the observation with that grant.
+    Returns the group, and the observation with that assignment.
     """
     if not observation.shutdowns:
         return group, observation
     membership = group.membership
-    # A new coordinator may have no grant yet, so rebuild the last one from the saved state.
-    grant = observation.grant or Grant(
+    # A new coordinator may have no assignment yet, so rebuild the last one from the saved state.
+    assignment = observation.assignment or Assignment(
         draining=membership.draining,
         sick=membership.fault_by_index,
         vacate=membership.vacate,
         unwanted=membership.suspect_index,
     )
     stopping = {place.index for place in group.members if place.node_id in observation.shutdowns}
-    grant = replace(grant, draining=grant.draining | stopping)
+    assignment = replace(assignment, draining=assignment.draining | stopping)
     if _list_pressing_shutdowns(group, observation):
-        grant = replace(grant, vacate=_choose_vacate(group, observation, grant, now))
+        assignment = replace(assignment, vacate=_choose_vacate(group, observation, assignment, now))
         # A group that could not save, and so trains on, tries again after a while.
         is_training = group.stage is CoordinatorState.TRAINING and not membership.lost
         if membership.vacate_refusal and is_training and now - group.stage_since > RETRY_S:
             group = group.with_membership(vacate_refusal="")
-    return group, replace(observation, grant=grant)
+    return group, replace(observation, assignment=assignment)
 
 
 def _list_pressing_shutdowns(group: Group, observation: GroupObservation) -> list[NodeShutdown]:
@@ -68,11 +69,11 @@ def _list_pressing_shutdowns(group: Group, observation: GroupObservation) -> lis
 
 
 def _choose_vacate(
-    group: Group, observation: GroupObservation, grant: Grant, now: float
+    group: Group, observation: GroupObservation, assignment: Assignment, now: float
 ) -> Vacate | None:
     """Decide whether the group saves and ends (``whole``), or only leaves the nodes that stop.
 
-    While it is too early to decide, this returns the request in the ``grant``, which may be None.
+    While it is too early to decide, this returns the request in the ``assignment``, which may be None.
     """
     shutdowns = _list_pressing_shutdowns(group, observation)
     previous = group.membership.vacate
@@ -83,14 +84,16 @@ def _choose_vacate(
     name = next(place.label for place in group.spec.nodes if place.node_id in observation.shutdowns)
     why = f"node {name} is shutting down"
     is_too_late_to_move = any(now >= _compute_move_deadline(group, each) for each in shutdowns)
-    server_wants_end = grant.vacate is not None and grant.vacate.whole
+    server_wants_end = assignment.vacate is not None and assignment.vacate.whole
     if group.has_never_trained or is_too_late_to_move or server_wants_end:
         return Vacate(why, whole=True, urgent=True)
     if all(now - shutdown.since < GRANT_S for shutdown in shutdowns):
-        return grant.vacate  # the server may still grant other nodes
+        return assignment.vacate  # the server may still grant other nodes
     # End only if the nodes that remain are too few for any size of the job.
     spares = {spare.place.index for spare in group.membership.spares}
-    usable_nodes = {*group.spec.active_indexes, *spares} - grant.draining - group.membership.lost
+    usable_nodes = (
+        {*group.spec.active_indexes, *spares} - assignment.draining - group.membership.lost
+    )
     smallest_size = list_allowed_sizes(group)[-1]
     return Vacate(why, whole=len(usable_nodes) < smallest_size, urgent=True)
 

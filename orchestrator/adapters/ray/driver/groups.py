@@ -36,9 +36,10 @@ from orchestrator.adapters.ray.tls import check_certificates_for_unix_user
 from orchestrator.core.model.entities import GroupPresence, GroupView
 from orchestrator.errors import LeaseLost, Unavailable
 from workers.agent.address import NodeGone
+from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import Grant, NodePlace, StaleServer
+from workers.contract.messages import NodePlace, StaleServer
 from workers.contract.names import JOB, agent_name, coordinator_name, group_key
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
@@ -246,58 +247,22 @@ class RayGroups:
             with contextlib.suppress(NodeGone):
                 make_agent(pickled, node, secrets)
 
-    def revise(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        """Pass changed budgets and secrets to a coordinator. Does nothing if it does not answer."""
+    def assign(self, spec: GroupSpec, assignment: Assignment, secrets: Secrets, fence: int) -> None:
+        """Reserve a group's new nodes, and tell its coordinator. It may fail to answer."""
 
         def ask() -> None:
             coordinator = _find_coordinator(spec.key)
-            if coordinator is not None:
-                with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
-                    call = coordinator.revise.remote(
-                        revision=spec.revision, restart=spec.restart, secrets=secrets, fence=fence
-                    )
-                    ray.get(call, timeout=REPORT_S)
-
-        call_with_timeout(ask, REPORT_S + 2.0)
-
-    def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
-        """Reserve new nodes for a running group, and tell its coordinator about them."""
-
-        def ask() -> None:
-            coordinator = _find_coordinator(spec.key)
-            if coordinator is not None:
-                for place in grant.nodes:
-                    reserve_node(spec, place)
-                with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
-                    ray.get(coordinator.grant.remote(grant=grant, fence=fence), timeout=REPORT_S)
+            if coordinator is None:
+                return
+            for place in assignment.nodes:
+                reserve_node(spec, place)
+            with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
+                call = coordinator.assign.remote(
+                    assignment=assignment, secrets=secrets, fence=fence
+                )
+                ray.get(call, timeout=REPORT_S)
 
         call_with_timeout(ask, 10.0)
-
-    def end(
-        self,
-        job_id: str,
-        attempt: int,
-        grace_s: float,
-        save: bool,
-        fence: int,
-        will_resume: bool = False,
-    ) -> None:
-        """Ask a coordinator to end its ranks. Does nothing if it does not answer.
-
-        ``grace_s``: seconds from SIGTERM to SIGKILL. ``save``: then write the newest state to
-        storage. ``will_resume``: wait for that storage if it is away.
-        """
-
-        def ask() -> None:
-            coordinator = _find_coordinator(group_key(job_id, attempt))
-            if coordinator is not None:
-                with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
-                    call = coordinator.end.remote(
-                        grace_s=grace_s, save=save, fence=fence, will_resume=will_resume
-                    )
-                    ray.get(call, timeout=REPORT_S)
-
-        call_with_timeout(ask, REPORT_S + 2.0)
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         return str(self._ask_coordinator(job_id, attempt, "drill", fault=fault, rank=rank))

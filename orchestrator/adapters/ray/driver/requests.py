@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
 from orchestrator.core.model.entities import GroupView, Node
 from orchestrator.core.scheduling.demand import ClusterDemand
+from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.health import CheckLevel, CheckResult, HealthReport
-from workers.contract.messages import Grant
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.health.checks.pairing import NodePair
@@ -94,50 +94,18 @@ class CreateGroupRequest(DriverRequest[None]):
 
 
 @dataclass(frozen=True)
-class ReviseGroupRequest(DriverRequest[None]):
-    """Passes changed budgets and secrets to a coordinator."""
+class AssignGroupRequest(DriverRequest[None]):
+    """Passes an assignment to a running group."""
 
     spec: GroupSpec
+    assignment: Assignment
     secrets: Secrets
-    fence: int
-
-    limit_s = 7.0
-
-    def run(self, adapters: RayAdapters) -> None:
-        adapters.groups.revise(self.spec, self.secrets, self.fence)
-
-
-@dataclass(frozen=True)
-class PassGrantRequest(DriverRequest[None]):
-    """Gives a running group new nodes."""
-
-    spec: GroupSpec
-    grant: Grant
     fence: int
 
     limit_s = 13.0
 
     def run(self, adapters: RayAdapters) -> None:
-        adapters.groups.grant(self.spec, self.grant, self.fence)
-
-
-@dataclass(frozen=True)
-class EndGroupRequest(DriverRequest[None]):
-    """Asks a coordinator to end its ranks."""
-
-    job_id: str
-    attempt: int
-    grace_s: float
-    save: bool
-    fence: int
-    will_resume: bool
-
-    limit_s = 7.0
-
-    def run(self, adapters: RayAdapters) -> None:
-        adapters.groups.end(
-            self.job_id, self.attempt, self.grace_s, self.save, self.fence, self.will_resume
-        )
+        adapters.groups.assign(self.spec, self.assignment, self.secrets, self.fence)
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.actions import EndGroup
 from orchestrator.core.lifecycle.inactive_jobs import waiting_since
 from orchestrator.core.lifecycle.preemptibility import BREAK_S, EXCUSED_S, has_overstayed
 from orchestrator.core.lifecycle.transitions import END_MARGIN_S, NEVER_ANSWERED_S
@@ -19,6 +18,7 @@ from orchestrator.core.model.states import JobState as S
 from orchestrator.core.placement.requests import build_running_job
 from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
 from tests.orchestrator.make import ABSENT, NOW, SILENT, attempt, job, seen, spec
+from workers.contract.assignment import EndOrder
 from workers.contract.messages import Origin, Outcome, RankReport, RankState
 from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
 
@@ -29,7 +29,7 @@ from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
 def test_a_group_that_does_not_end_is_removed_after_grace_and_margin(answered: int, limit_s: float) -> None:
     before = job(S.CANCELLING, grace_s=5.0, unreachable_since=NOW - END_MARGIN_S, **CANCEL)
     ending, view = attempt(A.ENDING, report_version=answered), replace(SILENT, in_state_s=limit_s - 1)
-    assert short(look(before, ending, view))[2:] == (A.ENDING, EndGroup("job-aaaaaaaaaaaa", 1, 5, save=True))
+    assert short(look(before, ending, view))[2:] == (A.ENDING, EndOrder(5, save=True))
     assert short(look(before, ending, replace(view, in_state_s=limit_s)))[2:] == (A.REMOVING, REMOVE)
 
 
@@ -38,7 +38,7 @@ def test_a_group_that_does_not_end_is_removed_after_grace_and_margin(answered: i
 def test_the_grace_period_follows_the_step_time_unless_it_is_given(desired: Any, given: Any, step_s: float, grace_s: float) -> None:
     slow = attempt(ranks=(RankReport(0, 0, "n1", 0, 0, 71, RankState.RUNNING, step_seconds=step_s),))
     step = look(running(spec=spec(timeouts={"grace_s": given}), **desired), slow, seen())
-    assert short(step)[-1] == EndGroup("job-aaaaaaaaaaaa", 1, grace_s, save=True, will_resume=desired is SUSPEND)
+    assert short(step)[-1] == EndOrder(grace_s, save=True, will_resume=desired is SUSPEND)
 
 
 def test_the_deadline_starts_when_the_group_is_asked_to_end() -> None:

@@ -8,13 +8,12 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import Source
-from orchestrator.core.actions import CreateGroup, ReviseGroup
+from orchestrator.core.actions import CreateGroup
 from orchestrator.core.lifecycle.group_spec import build_group_spec
 from orchestrator.core.lifecycle.inactive_jobs import place_job
 from orchestrator.core.lifecycle.lost_attempts import count_budget_use
 from orchestrator.core.lifecycle.transitions import START_MARGIN_S, decide_job, record_takedown
 from orchestrator.core.model.absence import AbsenceKind, GroupAbsence
-from orchestrator.core.model.claims import SchedulingStatus
 from orchestrator.core.model.entities import Attempt, GroupView, Job
 from orchestrator.core.model.states import AttemptState as A
 from orchestrator.core.model.states import DesiredJobState
@@ -399,8 +398,3 @@ def test_a_run_that_has_finished_is_not_over_its_time() -> None:
     limited = running(spec=spec(timeouts={"run_hours": 1.0}), started_at=NOW - 3601)
     step = look(limited, attempt(report_version=4), seen(ranks=(finished,)))
     assert (step.job.state, step.attempt and step.attempt.state, step.actions) == (S.RUNNING, A.ACTIVE, ())
-
-
-def test_a_change_reaches_a_group_that_waits_for_storage() -> None:
-    step = look(running(turn=SchedulingStatus(revision=1)), attempt(), seen(GroupPhase.RECOVERING, waits_for_storage=True, revision=0))
-    assert [type(action) for action in step.actions] == [ReviseGroup]

@@ -30,7 +30,8 @@ from tests.workers.make import (
     status,
 )
 from workers.contract.agent_messages import BrokenLink, SnapshotCopy
-from workers.contract.messages import Grant, NodePlace, RankReport
+from workers.contract.assignment import Assignment
+from workers.contract.messages import NodePlace, RankReport
 from workers.policy.membership.active_nodes import SHORT_SHUN_S, SHUN_S, build_node_report, choose_active_nodes, update_membership
 from workers.policy.membership.lost_nodes import find_lost_nodes
 from workers.policy.model.actions import PauseRanks, ReleaseNode
@@ -167,7 +168,7 @@ def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None
     report = build_node_report(decision.group)
     assert (decision.actions, said(decision)) == ((ReleaseNode(PLACES[2]),), ["NodesChanging"])
     assert (report.missing, report.shunned, report.held) == (1, {"n2"}, {0, 1, 2})
-    late = look(status(0), GONE, released=frozenset({2}), grant=Grant((PLACES[2],)))
+    late = look(status(0), GONE, released=frozenset({2}), assignment=Assignment((PLACES[2],)))
     assert build_node_report(decide_group(decision.group, late, NOW).group).held == {0, 1}
 
 
@@ -326,7 +327,9 @@ def test_an_error_on_a_sick_node_does_not_fail_the_job(membership: dict[str, Any
 )
 def test_an_unwanted_node(spares: tuple[int, ...], changes: dict[str, Any], doubts: tuple[str, ...], moves: bool, wanted: int) -> None:
     before = trained(CoordinatorState.TRAINING, spares, {"elastic": True}, doubts=doubts, given=spec(min_nodes=1, shrink_s=0))
-    seen = look(*(status(n, rank(n, **changes)) for n in range(2)), inactive_agents=(SPARE,) * len(spares), grant=Grant(unwanted=0))
+    seen = look(
+        *(status(n, rank(n, **changes)) for n in range(2)), inactive_agents=(SPARE,) * len(spares), assignment=Assignment(unwanted=0)
+    )
     after = decide_group(before, seen, NOW).group
     assert (after.generation.move is not None, build_node_report(after).missing, build_node_report(after).wanted) == (moves, 0, wanted)
     assert choose_active_nodes(after, NOW) == (PLACES[2 if spares else 0], PLACES[1])  # a restart takes the spare in any case
