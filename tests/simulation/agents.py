@@ -106,11 +106,13 @@ class SimAgent:
     elastic: bool = False  # its script allows another number of ranks
     incarnation: int = 0
     back_at: float | None = None  # its process is dead until then
+    died_at: float = 0.0
     unreachable_since: float | None = None  # its node is down
     unplugged_since: float | None = None  # its node runs, but has no network
     lost_at: float | None = None  # when Ray has lost its node
     ghosts_until: float = 0.0  # ranks still run on a node that is down
     stuck_until: float = 0.0  # a process is in the GPU driver, where it survives SIGKILL but runs no code
+    killed_at: float | None = None  # when it last had to kill ranks
     is_prepared: bool = False  # it has fetched the job from storage
     released: bool = False
     neighbors: dict[PeerAddress, SimAgent] = field(default_factory=dict)
@@ -166,7 +168,7 @@ class SimAgent:
         return PeerAddress(self.node_id, self.incarnation, str(self.index))
 
     def dies(self, now: float, back_in: float) -> None:
-        self.back_at = now + back_in
+        self.died_at, self.back_at = self.died_at if self.back_at else now, now + back_in
         self.ranks, self.reads, self.fetching, self.generation = [], {}, None, -1
         self.neighbors, self.silent_since, self.severed = {}, {}, None
 
@@ -212,7 +214,7 @@ class SimAgent:
         self.parity = HeldParity(step, self.spec.world_size, covers) if covers else None
 
     def regroup(self, spec: GroupSpec) -> None:
-        if self.has_processes or spec.nodes == self.spec.nodes:
+        if self.living or spec.nodes == self.spec.nodes:
             return
         if self.snapshot is not None and (spec.ranks_on(self.index), spec.world_size) != (self.numbers, self.spec.world_size):
             self.copies |= {SnapshotCopy(rank, self.snapshot, not self.damaged, self.spec.world_size) for rank in self.numbers}
@@ -291,18 +293,19 @@ class SimAgent:
         self.digests = {}
         self.flipped_at = self.flipped_at if self.replica_at(restore.step) else None
         self.wiped = self.wiped and not restore.pending
-        self.stacks_of = self.gathered = self.severed = self.verdict = None
+        self.killed_at = self.stacks_of = self.gathered = self.severed = self.verdict = None
         self.ranks = [SimRank(number, n, now, restore.step, await_step) for n, number in enumerate(self.numbers)]
 
     def stop(self, generation: int, now: float) -> None:
         self.fenced = max(self.fenced, generation)
         self.pinned = None if self.generation <= generation else self.pinned
+        self.killed_at = now if self.generation <= generation and (self.living or self.killed_at is None) else self.killed_at
         for rank in self.ranks if self.generation <= generation else ():
             rank.end(now, signal=9, signaled_by_us=True)
 
     def status(self, now: float) -> AgentStatus:
-        stopped = not self.has_processes
-        lists_memory = not self.stuck_until  # a real agent lists it once all processes have ended
+        stopped = not self.living
+        is_stuck = bool(self.stuck_until) and stopped and self.killed_at is not None
         return AgentStatus(
             index=self.index,
             incarnation=str(self.incarnation),
@@ -312,19 +315,20 @@ class SimAgent:
             generation=self.generation,
             stopped=stopped,
             ranks=tuple(self._report(rank) for rank in self.ranks),
-            own_snapshots=tuple(self._holding(rank, step) for rank in self.numbers for step in self.steps if lists_memory),
+            own_snapshots=tuple(self._holding(rank, step) for rank in self.numbers for step in self.steps),
             sketches=(self.sketch,) if self.sketch and self.sketch.base_step in self.steps else (),
             verdict=self.verdict if self.ranks else None,
             replicas=tuple((digest, self.numbers) for digest in self.digests.values()),
             staged={url: None for url, since in self.reads.items() if now >= since + self.storage.read_s},
             saving=self.saving,
             storage=StorageStatus(AWAY, AWAY) if now < self.storage.away_until else StorageStatus(),
-            stuck_pids=(100 + self.index,) if self.stuck_until and self.fenced >= self.generation else (),
+            stuck_pids=(100 + self.index,) if is_stuck else (),
+            stuck_s=now - (self.killed_at or now) if is_stuck else 0.0,
             pinned={} if self.pinned is None else dict.fromkeys(self.numbers, self.pinned),
             metrics={},
             fenced_generation=self.fenced,
-            copies=tuple(self.copies) if lists_memory else (),
-            parity=(self.parity,) if self.parity and lists_memory else (),
+            copies=tuple(self.copies),
+            parity=(self.parity,) if self.parity else (),
             active_nodes_hash=self.spec.active_nodes_hash if stopped else None,
             peer_address=self.address,
             broken_links=self._broken(now),

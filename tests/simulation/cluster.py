@@ -14,6 +14,7 @@ from tests.simulation.leftovers import LeftoverMemory
 from tests.simulation.storage import Storage
 from workers.contract.assignment import Assignment
 from workers.contract.group_spec import GroupSpec
+from workers.contract.health import NodeFault
 from workers.contract.messages import GroupPhase, NodePlace, StaleServer
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
@@ -47,6 +48,7 @@ class SimCluster:
         self.calls = "done"  # or the next call is: lost, late, twice
         self.watch: Callable[[SimGroup, bool], None] = lambda group, acted: None  # see SimGroup
         self.in_between: Callable[[], None] = lambda: None  # what others do while a pass waits for Ray
+        self.read_fault: Callable[[str], NodeFault | None] = lambda node: None  # see SimGroup
         self.violations: list[str] = []
         self.secrets: dict[str, dict[str, str]] = {}  # by group: what its ranks were given
         self.on_call: set[Key] = set()  # groups made by calls that were in time
@@ -164,7 +166,7 @@ class SimCluster:
         if older and not late:
             self.violations.append(f"one live group: {key} was made while {older} existed")
         group = self.groups[key] = SimGroup(spec, fence, self.clock.now(), self.dice, self.storage)
-        group.flaws, group.shutdowns = self.flaws, self.shutdowns
+        group.flaws, group.shutdowns, group.read_fault = self.flaws, self.shutdowns, lambda node: self.read_fault(node)
         self.made.setdefault(key, []).append(group)
         group.watch, group.violations, group.ranks_outlive_node = self.watch, self.violations, self.cuts_off
         if not late:

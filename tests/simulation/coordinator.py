@@ -23,7 +23,7 @@ from workers.policy.membership.parity_groups import covered_members
 from workers.policy.model import actions as orders
 from workers.policy.model import checkpoint_actions as tasks
 from workers.policy.model.group_phase import describe_phase
-from workers.policy.model.observation import AgentObservation, GroupObservation, NodeShutdown
+from workers.policy.model.observation import AgentObservation, GroupObservation, HealthReading, NodeShutdown
 from workers.policy.model.saved_group import SavedGroup
 from workers.policy.snapshots.restore_plan import plan_fetches
 
@@ -49,6 +49,7 @@ class SimCoordinator:
         self._back_at: float | None = None
         self._heard: dict[int, tuple[AgentStatus, float]] = {}
         self._catalog: tuple[CatalogEntry, ...] | None = None
+        self._health: HealthReading | None = None
         self._past_generation = -1  # as of the last listing
         self._late: list[tuple[float, Callable[[float], None]]] = []  # agents refuse those of an old term
         self._tasks: dict[tasks.CheckpointTask, float] = {}  # when each begins to use the storage
@@ -140,6 +141,7 @@ class SimCoordinator:
             task_results=results,
             released=frozenset(index for index, agent in group.everyone.items() if agent.released),
             outputs=OutputsResult(state.generation.number),
+            health=self._health,
             shutdowns={node: NodeShutdown(since, deadline, node == "head") for node, (since, deadline) in group.shutdowns.items()},
         )
 
@@ -147,7 +149,9 @@ class SimCoordinator:
         if agent.answers:
             self._heard[agent.index] = agent.status(now), now
         status, heard_at = self._heard.get(agent.index, (None, None))
-        missing_since = (agent.unreachable_since or agent.unplugged_since) if agent.made_at is None else now
+        missing_since = (
+            (agent.unreachable_since or agent.unplugged_since or (agent.back_at and agent.died_at)) if agent.made_at is None else now
+        )
         ended_by = now if agent.released else None
         if agent.lost_at is not None:
             ended_by = agent.lost_at + RANKS_END_S * self._group.ranks_outlive_node
@@ -196,6 +200,9 @@ class SimCoordinator:
                     agent.regroup(state.spec)
             case orders.ReleaseNode(place):
                 group.everyone[place.index].release()
+            case orders.ReadHealth(generation):
+                faults = {agent.index: group.read_fault(agent.node_id) for agent in reachable}
+                self._health = HealthReading(generation, {index: fault for index, fault in faults.items() if fault})
             case orders.ReadCatalog():
                 self._catalog = self._list_checkpoints() if now >= self._storage.away_until else None
                 if self._catalog is not None:

@@ -13,6 +13,7 @@ from tests.simulation.coordinator import SimCoordinator
 from tests.simulation.storage import AWAY, Storage
 from workers.contract.agent_messages import FetchStatus, RestoreOrder
 from workers.contract.group_spec import GroupSpec
+from workers.contract.health import NodeFault
 from workers.contract.messages import CheckpointRecord, GroupPhase, GroupReport, NodePlace
 
 CHECKPOINT_EVERY = 20
@@ -36,6 +37,7 @@ class SimGroup:
         self.reports_nan = True  # False: only its checkpoints show it
         self.pause = (-1, 0)  # generation, step
         self.holds: Callable[[NodePlace], bool] = lambda place: True  # whether the database has this node for the attempt
+        self.read_fault: Callable[[str], NodeFault | None] = lambda node: None  # asks its monitor now
         self.violations: list[str] = []
         self.silent_until = 0.0
         self.made_at = self.trained_at = now

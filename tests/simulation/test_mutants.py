@@ -85,7 +85,7 @@ def replicas_are_not_compared(patch: pytest.MonkeyPatch) -> None:
 
 
 def retention_ignores_nan(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("workers.policy.restart.handle_divergence", lambda *_: None)
+    patch.setattr("workers.policy.machine.handle_divergence", lambda *_: None)
     patch.setattr("workers.policy.checkpoints.retention._find_ways_back", lambda *_: ())
 
 

@@ -14,6 +14,7 @@ restore from those lists. A generation is *fenced* once it has a stop order.
 from __future__ import annotations
 
 import asyncio
+import time
 
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.protocol.report import Source
@@ -54,6 +55,7 @@ class GenerationController:
         # The newest generation with a stop order. It must never start again.
         self.fenced_generation = parts.context.spec.first_generation - 1
         self.stuck_pids: list[int] = []  # processes that the last stop could not end
+        self._killed_at = 0.0  # monotonic time of this generation's first stop
         # The broken link to a neighbor that made us end this generation.
         self.severed_link: BrokenLink | None = None
         # The files of ``success.files`` that the ranks did not write. None until we have checked.
@@ -69,8 +71,9 @@ class GenerationController:
         return self._snapshots.survey.generation >= self._ranks.generation
 
     @property
-    def _has_processes(self) -> bool:
-        return self._ranks.living or bool(self.stuck_pids)
+    def stuck_s(self) -> float:
+        """For how many seconds ``stuck_pids`` have survived SIGKILL."""
+        return time.monotonic() - self._killed_at if self.stuck_pids else 0.0
 
     def is_current(self, generation: int) -> bool:
         """Return whether this agent has launched ``generation``, and no order has stopped it."""
@@ -91,19 +94,22 @@ class GenerationController:
             # If there is nothing to stop, an earlier agent may still have left files to upload.
             if self.is_stopped:
                 self._parts.files.on_ranks_stopped(generation)
+                if self.stuck_pids:  # they may have ended since
+                    self.stuck_pids = await self._ranks.stop(generation)
+                    self._context.notify_change()
             else:
                 await self._stop_ranks(generation)
 
     async def _stop_ranks(self, generation: int) -> None:
         """Kill the ranks, begin to copy their last files, and list their snapshots."""
         self._snapshots.stop_transfers()
+        self._killed_at = time.monotonic()
         self.stuck_pids = await self._ranks.stop(generation)
         # Start copying the files before the survey, which makes this node report "stopped". The
         # first such report then also tells the coordinator that it must wait for the files.
         self._parts.files.on_ranks_stopped(generation)
-        # A process that has survived the kill could still write to the snapshots.
-        if not self.stuck_pids:
-            await self._snapshots.take_survey(self._ranks.generation)
+        # A process that has survived the kill runs no more code, and checksums guard the rest.
+        await self._snapshots.take_survey(self._ranks.generation)
         self._context.notify_change()
 
     def stop_for_broken_link(self, link: BrokenLink) -> None:
@@ -124,7 +130,7 @@ class GenerationController:
         """Take this node's place among the active nodes of the newest order.
 
         The node may get other ranks, so we drop what we have prepared for the old ones, and list
-        the snapshots again. Nothing changes while processes of ranks are left.
+        the snapshots again. Nothing changes while ranks run.
         """
         context = self._context
         # Orders may arrive out of order. The ``stamp`` is the version of the coordinator's state.
@@ -139,7 +145,7 @@ class GenerationController:
             places = (*context.spec.nodes, *self._adoption.newcomers)
             by_index = {place.index: place for place in places}
             nodes = tuple(by_index[index] for index in self._adoption.lineup)
-            if nodes == context.spec.nodes or self._has_processes:
+            if nodes == context.spec.nodes or self._ranks.living:
                 return
             self._snapshots.fetch.cancel()
             # The job has claimed its folder in storage. If the owner file is missing from now on,
@@ -208,6 +214,7 @@ class GenerationController:
         return (
             order.generation > max(self._ranks.generation, self.fenced_generation)
             and self._launcher.ready
+            and not self.stuck_pids
         )
 
     async def _wait_for_resources(self, order: LaunchOrder) -> bool:

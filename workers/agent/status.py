@@ -95,6 +95,7 @@ def collect_status(
         pinned=dict(survey.pinned),
         metrics=ranks.metrics(),
         stuck_pids=tuple(generations.stuck_pids),
+        stuck_s=generations.stuck_s,
         at=time.time(),
         seconds_since_report=ranks.seconds_since_report(),
         seconds_since_progress=ranks.seconds_since_progress(),

@@ -222,7 +222,8 @@ class AgentStatus:
     staged: dict[Identifier, CheckpointProblem | None]
     pinned: dict[int, int]  # rank -> step of its pinned snapshot
     metrics: dict[str, float]
-    stuck_pids: tuple[int, ...] = ()  # pids that survive SIGKILL
+    stuck_pids: tuple[int, ...] = ()  # they survive SIGKILL in the kernel, and run no more code
+    stuck_s: float = 0.0  # for how long
     at: float | None = None  # Unix time on this node's clock
     # Rank -> seconds since its last step or phase.
     seconds_since_report: dict[int, float] = field(default_factory=dict)

@@ -26,7 +26,6 @@ from ray.exceptions import RayActorError, RayTaskError
 
 from keepstep.frameworks.registry import find_strategy
 from keepstep.protocol.report import Source
-from keepstep.reasons import Reason
 from workers.agent.isolation import isolate_process
 from workers.contract.agent_messages import LaunchOrder, OutputsResult
 from workers.contract.assignment import Assignment
@@ -58,11 +57,13 @@ from workers.coordinator.checkpoint_listing import CatalogReader
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
 from workers.coordinator.decision_loop import CoordinatorCore, begin_term
 from workers.coordinator.decision_pacing import DecisionPacer
+from workers.coordinator.health_reader import read_faults
 from workers.coordinator.peer_addresses import build_launch_orders
 from workers.coordinator.shutdown_watch import POLL_S, ShutdownWatch
 from workers.coordinator.state_store import StateStore
 from workers.policy.checkpoints.checkpointing import committing_generation
 from workers.policy.checkpoints.schedule import sum_save_progress
+from workers.policy.machine import refuse_start
 from workers.policy.membership.active_nodes import build_node_report
 from workers.policy.model.actions import (
     ChangeActiveNodes,
@@ -70,13 +71,20 @@ from workers.policy.model.actions import (
     FetchState,
     LaunchGeneration,
     ReadCatalog,
+    ReadHealth,
     ReleaseNode,
     StoreOutputs,
 )
 from workers.policy.model.checkpoint_actions import CheckpointTask
-from workers.policy.model.group import REPEAT_S, CoordinatorState, Group
-from workers.policy.model.observation import AgentEvent, AgentObservation, GroupObservation
+from workers.policy.model.group import REPEAT_S, Group
+from workers.policy.model.observation import (
+    AgentEvent,
+    AgentObservation,
+    GroupObservation,
+    HealthReading,
+)
 from workers.policy.model.saved_group import SavedGroup
+from workers.policy.model.states import Ended
 from workers.policy.recovery.script_checkpoints import list_rejected
 from workers.policy.snapshots.restore_plan import plan_fetches
 from workers.system.clock import StallDetector, SteadyClock
@@ -119,6 +127,7 @@ class Coordinator:
         )
         self.listing = CatalogReader(spec, lambda: self.group)
         self._outputs: OutputsResult | None = None
+        self._health: HealthReading | None = None
         self._hosts: tuple[str, ...] = ()  # the active nodes' addresses at the last launch
         # The agent processes that have launched with these hosts, and so need not get them again.
         self._incarnations_with_hosts: set[str] = set()
@@ -178,7 +187,7 @@ class Coordinator:
                 continue
             # A node shuts down, so let the policy decide. It may end the group.
             self._pace.wake()
-            if self.group.stage is not CoordinatorState.ENDED:
+            if not isinstance(self.group.state, Ended):
                 continue
             if await self._shutdowns.confirm_end(self.group, await self.report()):
                 return
@@ -203,7 +212,7 @@ class Coordinator:
         Returns the Unix time at which to decide again even if nothing changes, or None.
         """
         self._excuse()
-        had_ended = self.group.stage is CoordinatorState.ENDED
+        had_ended = isinstance(self.group.state, Ended)
         version_before = self.core.version
         observation = replace(
             self._observation(),
@@ -232,7 +241,7 @@ class Coordinator:
             # Wakes the server if the change is important.
             self._notifier.notify_if_changed(self.group)
         # Write the outcome to storage once, in case the server never gets it.
-        if self.group.stage is CoordinatorState.ENDED and not had_ended:
+        if isinstance(self.group.state, Ended) and not had_ended:
             self._tasks.append(asyncio.create_task(self.listing.store_outcome()))
         for action in decision.actions:
             if isinstance(action, CheckpointTask):
@@ -268,6 +277,7 @@ class Coordinator:
             storage_hangs=self.checkpoints.storage_hangs,
             inactive_agents=members[active_count:],
             outputs=self._outputs,
+            health=self._health,
             released=frozenset(self.agents.released),
             shutdowns=self._shutdowns.shutdowns,
         )
@@ -285,10 +295,10 @@ class Coordinator:
         self.core.take_over(state)
         self.clock.reach(state.at)
         # The attempt cannot run if this process could not be isolated as the job demands.
-        if self._isolation.problem and self.group.result.outcome is None:
+        if self._isolation.problem:
             outcome = Outcome.LOST if self._isolation.is_transient else Outcome.FAILED
-            self.core.group = self.group.close(
-                self.clock.now(), outcome, Reason.CANNOT_START, self._isolation.problem
+            self.core.group = refuse_start(
+                self.group, outcome, self._isolation.problem, self.clock.now()
             )
         await self.agents.lead(state.term, self.group)
 
@@ -312,6 +322,9 @@ class Coordinator:
                     await self._fetch(action)
                 case ReadCatalog(asked_at):
                     await self.listing.read(asked_at)
+                case ReadHealth(generation):
+                    faults = await read_faults(self.group.spec.nodes)
+                    self._health = HealthReading(generation, faults)
                 case StoreOutputs():
                     await self._store_outputs(action)
                 case AgentOrder():

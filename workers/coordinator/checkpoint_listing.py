@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 
-from keepstep.reasons import Reason
 from keepstep.snapshot.formats.checkpoint_format import age_key, parse_folder_name
 from keepstep.state.tree import StateError
 from workers.checkpoint.catalog import (
@@ -30,7 +29,8 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Origin, RunEnded
 from workers.contract.protection import ProtectionState, Rollback
 from workers.policy.accounting import build_timesheet
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group import Group
+from workers.policy.model.states import Restoring
 from workers.storage.folders import local_path
 from workers.storage.outcome import FINAL_OUTCOMES, read_outcome, write_outcome
 from workers.storage.owner import Fenced, FolderOwner, claim_ownership, require_mounted
@@ -40,7 +40,6 @@ from workers.system.private_files import explain_planted
 
 _log = logging.getLogger(__name__)
 READ_S = 30.0  # list again after this long without an answer
-STAGES_THAT_USE_LISTING = frozenset({CoordinatorState.LOCATING, CoordinatorState.STAGING})
 
 
 @dataclass
@@ -69,7 +68,7 @@ class CatalogReader:
         the marks for rollbacks.
         """
         group = self.group()
-        if group.stage not in STAGES_THAT_USE_LISTING:
+        if not isinstance(group.state, Restoring):
             self.entries = None
             self.problem = None
         for rollback in group.protection.rollbacks:
@@ -125,7 +124,7 @@ class CatalogReader:
             if self.group().storage_is_untried and self.spec.origin is None:
                 refused = explain_refusal(self.spec.storage_url, error)
         group = self.group()
-        if group.stage is CoordinatorState.LOCATING and group.stage_since == asked_at:
+        if isinstance(group.state, Restoring) and group.state.since == asked_at:
             self.entries = entries
             self.refused = refused
             self.problem = problem
@@ -138,7 +137,8 @@ class CatalogReader:
         Only logs errors.
         """
         group = self.group()
-        if group.result.outcome not in FINAL_OUTCOMES:
+        ending = group.ending
+        if ending is None or ending.outcome not in FINAL_OUTCOMES:
             return
         spec = self.spec
         timesheet = build_timesheet(group, group.time_account.until)
@@ -146,10 +146,10 @@ class CatalogReader:
             spec.job_id,
             spec.attempt,
             group.generation.number,
-            group.result.outcome,
-            Reason(group.result.reason),
-            group.result.message,
-            group.result.ended_at,
+            ending.outcome,
+            ending.reason,
+            ending.message,
+            ending.ended_at,
             timesheet,
         )
         try:

@@ -10,28 +10,27 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 
 from keepstep.protocol.report import Source
-from keepstep.reasons import EventReason, Reason
+from keepstep.reasons import EventReason
 from workers.contract.assignment import Assignment, Revision
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import (
     TERM_NUMBERS,
     GroupPhase,
     GroupReport,
-    Outcome,
     RankReport,
     StaleServer,
 )
 from workers.policy.accounting import build_timesheet
 from workers.policy.checkpoints.schedule import sum_save_progress
-from workers.policy.diagnosis.verdict import OUR_BUG
+from workers.policy.machine import abort_group, decide_group
 from workers.policy.membership.active_nodes import build_node_report
-from workers.policy.model.group import CoordinatorState, Group, GroupDecision, new_group
+from workers.policy.model.group import Group, GroupDecision, new_group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.group_state import EndRequest
 from workers.policy.model.observation import AgentObservation, GroupObservation, list_rank_reports
 from workers.policy.model.saved_group import SavedGroup
+from workers.policy.model.states import Ended
 from workers.policy.recovery.node_shutdowns import have_all_ranks_ended
-from workers.policy.restart import decide_group
 
 RANKS_PER_SECOND = 256  # in reports to the server, on average
 TIME_ACCOUNT_S = 60.0  # between saves, if only steps and account change
@@ -118,19 +117,8 @@ class CoordinatorCore:
         return self._adopt(decision, now)
 
     def fall_back(self, error: Exception, now: float) -> tuple[GroupDecision, SavedGroup | None]:
-        """End the attempt at once, because ``decide`` has raised ``error``. Returns as that does.
-
-        The rules cannot be trusted to stop or save. So the server removes the ranks, and starts
-        another attempt from the newest checkpoint.
-        """
-        group = self.group
-        if group.result.outcome is None:
-            text = f"KeepStep's recovery rules raised {error!r}; {OUR_BUG}"
-            group = group.with_event(now, EventReason.FAILURE, text)
-            group = group.close(now, Outcome.LOST, Reason.INTERNAL_ERROR, text)
-        if group.stage is not CoordinatorState.ENDED:
-            group = group.enter_stage(CoordinatorState.ENDED, now).with_result(ended_at=now)
-        return self._adopt(GroupDecision(group, (), group.result.reason), now)
+        """End the attempt at once, because ``decide`` has raised ``error``. Returns as that does."""
+        return self._adopt(GroupDecision(abort_group(self.group, error, now), (), "Aborted"), now)
 
     def _adopt(
         self, decision: GroupDecision, now: float
@@ -238,9 +226,7 @@ class CoordinatorCore:
         reported_ranks: tuple[RankReport, ...] = ()
         if not stored or self._claim_rank_report(phase, now):
             reported_ranks = _list_reported_ranks(group, ranks)
-        # The outcome's message comes first, unless the group waits for storage.
-        if not group.storage_wait:
-            message = group.result.message or message
+        ending = group.state.ending if isinstance(group.state, Ended) else None
         return GroupReport(
             job_id=group.spec.job_id,
             attempt=group.spec.attempt,
@@ -248,9 +234,9 @@ class CoordinatorCore:
             version=self.term * TERM_NUMBERS + self.version,
             generation=group.generation.number,
             phase=phase,
-            reason=group.result.reason,
+            reason=ending.reason.value if ending else "",
             message=message,
-            waits_for_storage=group.storage_wait is not None,
+            waits_for_storage=group.state.storage_wait is not None,
             ranks=reported_ranks,
             step=_find_slowest_step(ranks),
             best_step=group.progress.best_step,
@@ -267,10 +253,10 @@ class CoordinatorCore:
             started_at=group.started_at,
             resumed_step=_find_resumed_step(group),
             restored_from=group.restore.source if group.restore else Source.NONE,
-            outcome=group.result.outcome if phase == GroupPhase.ENDED else None,
+            outcome=ending.outcome if ending else None,
             checkpoint_step=group.checkpoint_step,
-            unsaved=group.result.unsaved,
-            ended_at=group.result.ended_at,
+            unsaved=ending.unsaved if ending else None,
+            ended_at=ending.ended_at if ending else None,
             # Before the takeover (term 0), ``group`` lacks the saved state, so its nodes, timesheet
             # and protection are unknown.
             nodes=build_node_report(group) if self.term else None,

@@ -19,21 +19,10 @@ from dataclasses import replace
 from keepstep.protocol.report import RankPhase, StepTimes
 from workers.contract.messages import Outcome, RankReport
 from workers.contract.timesheet import Bucket, Timesheet
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group import Group
 from workers.policy.model.group_state import TimeAccount
+from workers.policy.model.states import Ended, Launching, Pausing, Saving, Training
 
-RANKS_RUN = frozenset(
-    {CoordinatorState.LAUNCHING, CoordinatorState.TRAINING, CoordinatorState.ENDING}
-)
-LAST_STAGES = frozenset(
-    {
-        CoordinatorState.FINISHING,
-        CoordinatorState.ENDING,
-        CoordinatorState.SAVING,
-        CoordinatorState.CLOSING,
-        CoordinatorState.ENDED,
-    }
-)
 BUCKET_BY_PHASE = {
     RankPhase.COMPILE: Bucket.FIRST_STEP,
     RankPhase.EVAL: Bucket.BETWEEN_STEPS,
@@ -61,9 +50,9 @@ def update_time_account(group: Group, now: float) -> Group:
             account = _book_start(group, account, now)
         if first_rank.generation == account.generation:  # its start is settled, maybe just now
             account = _book_training(group, account, now)
-        if group.stage is CoordinatorState.TRAINING and group.runs_later_stage:
+        if group.is_training and group.runs_later_stage:
             account = _book_later_stage(group, account, now)
-    if group.stage is CoordinatorState.ENDED:
+    if isinstance(group.state, Ended):
         account = replace(_settle_pending(group, account, now), closed=True)
     if account is group.time_account:
         return group
@@ -73,10 +62,10 @@ def update_time_account(group: Group, now: float) -> Group:
 def _book_training(group: Group, account: TimeAccount, now: float) -> TimeAccount:
     """Settle a generation's finished steps, and the pauses that no step will report."""
     account = _book_steps(group, account, now)
-    is_ending = group.stage is CoordinatorState.ENDING
+    is_ending = isinstance(group.state, Pausing) and group.end_request is not None
     # After SIGTERM, no step may follow that would report the time of an evaluation.
     if is_ending and any(rank.phase is RankPhase.EVAL for rank in group.ranks):
-        account = _settle(account, group.stage_since, now, {Bucket.BETWEEN_STEPS: 1.0})
+        account = _settle(account, group.state.since, now, {Bucket.BETWEEN_STEPS: 1.0})
     return account
 
 
@@ -206,8 +195,8 @@ def _book_unmeasured(group: Group, account: TimeAccount, now: float) -> TimeAcco
     """
     ranks = group.ranks
     generation = group.ranks[0].generation
-    is_running = generation == group.generation.number and group.stage in RANKS_RUN
-    if is_running:
+    has_ranks = isinstance(group.state, Launching | Training | Pausing)
+    if has_ranks and generation == group.generation.number:
         return account
     # If the script is known to report steps, a generation without any may be a failed start. We
     # assume so if the job has made steps before, or if a rank has restored its state and then not
@@ -236,7 +225,7 @@ def _find_finished_step(group: Group, now: float) -> tuple[int, float]:
             steps_of_all.append((rank.step, rank.step_at))
             if rank.ended_at is None:
                 steps_of_running.append((rank.step, rank.step_at))
-    if steps_of_running and group.stage is CoordinatorState.TRAINING:
+    if steps_of_running and group.is_training:
         return min(steps_of_running)
     return max(steps_of_all, default=(0, now))
 
@@ -342,7 +331,7 @@ def _guess_pending_bucket(group: Group, account: TimeAccount) -> Bucket:
     if group.preparing and not has_launched and not group.spec.follows_failure:
         return Bucket.PREPARING
     is_interrupted = any(incident.generation >= generation for incident in group.history.incidents)
-    if group.result.outcome is Outcome.LOST or is_interrupted:
+    if is_interrupted or (group.ending and group.ending.outcome is Outcome.LOST):
         return Bucket.RECOVERY
     ranks = [rank for rank in group.ranks if rank.generation == generation]
     if not ranks or account.generation < generation:  # this generation has made no step yet
@@ -354,8 +343,9 @@ def _guess_pending_bucket(group: Group, account: TimeAccount) -> Bucket:
         if gap_bucket is Bucket.STARTUP and any(rank.restored_at for rank in ranks):
             return Bucket.FIRST_STEP
         return gap_bucket
-    if group.stage is not CoordinatorState.TRAINING:
-        return Bucket.ENDING if group.stage in LAST_STAGES else Bucket.MOVING
+    if not group.is_training:
+        is_ending = group.ending or isinstance(group.state, Pausing | Saving)
+        return Bucket.ENDING if is_ending else Bucket.MOVING
     if group.runs_later_stage:
         return Bucket.UNMEASURED
     for rank in ranks:

@@ -1,24 +1,25 @@
 """PURE: ends an attempt so that its job returns to the queue, or waits at a rung of its sweep.
 
-    ranks pause inside run.step (``node_replacement``) -> SAVING -> CLOSING
+Its ranks pause inside ``run.step``, so the code after the script's loop never runs. If the save
+then fails, they restart in place, so a preemption never costs a step.
 
-If the state is not in storage after SAVING, STOPPING follows, and the ranks restart in place.
-So the code after the script's loop never runs, and a preemption never costs a step.
-
-``membership.vacate`` is the request to give up nodes, and ``vacate_refusal`` why the group does not
-follow it. A rung is the step at which a sweep stops its jobs to compare them.
+To vacate is to give up nodes. A rung is the step at which a sweep stops its jobs to compare them.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from keepstep.reasons import COPIES_BLOCK, EventReason, Reason
 from workers.contract.messages import Outcome
-from workers.policy.checkpoints.final_checkpoint import save_final_checkpoint
-from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision, Transition
+from workers.policy.model.group import Group, Stop
 from workers.policy.model.observation import GroupObservation
-from workers.policy.shutdown import close_group
+from workers.policy.model.states import Ending
+
+AT_RUNG = Ending(Outcome.STOPPED, Reason.AT_RUNG, "")
+
+
+def must_vacate(group: Group) -> bool:
+    """Return whether the group should save and end now. New nodes must first get the state."""
+    return group.membership.should_vacate and not group.membership.has_just_changed
 
 
 def lacks_snapshot_memory(observation: GroupObservation) -> bool:
@@ -67,36 +68,20 @@ def _refuse(group: Group, now: float, why: str) -> Group:
     )
 
 
-def save_and_vacate(group: Group, observation: GroupObservation, now: float) -> Transition:
-    """End the group once its newest state is in storage.
+def settle_vacate(group: Group, problem: str | None, now: float) -> tuple[Group, Ending | None]:
+    """Return the ending of a group that has saved to give up its nodes; None if it keeps them.
 
-    Otherwise, or if the request was withdrawn, train on.
+    ``problem``: why the save has failed.
     """
-    save_result = save_final_checkpoint(group, observation, now) if group.may_hold_state else None
-    # A tuple has the actions of a save in progress. Otherwise the result is why the save has
-    # failed, or None if the state is stored.
-    if isinstance(save_result, tuple):
-        return GroupDecision(group, save_result, "WritingFinalCheckpoint", now + REPEAT_S)
-    problem = save_result
+    vacate = group.membership.vacate
+    if vacate is None or not group.membership.should_vacate:  # none was asked for, or no longer
+        return group, None
     checkpoints = group.inventory.checkpoints
     if problem is None and checkpoints and checkpoints[-1].url in group.inventory.damaged_urls:
         problem = "its checkpoint was damaged when it was read back"
-    # At a rung, end even without a checkpoint. The ranks would only pause again after each step.
-    if is_at_rung(group):
-        unsaved = f"its newest state could not be saved: {problem}" if problem else ""
-        return close_group(group, now, Outcome.STOPPED, Reason.AT_RUNG, unsaved)
-    # Unless the request was withdrawn, end if the state is stored, and refuse if it is not.
-    if group.membership.vacate is not None and group.membership.should_vacate:
-        if problem is None:
-            return close_group(
-                group, now, Outcome.STOPPED, Reason.PREEMPTED, group.membership.vacate.why
-            )
-        group = _refuse(group, now, problem)
-    # The group trains on: STOPPING leads to a restart on the same nodes.
-    return replace(
-        group.enter_stage(CoordinatorState.STOPPING, now),
-        checkpointing=group.checkpointing.without_failed_final_save(),
-    )
+    if problem is not None:
+        return _refuse(group, now, problem), None
+    return group, Ending(Outcome.STOPPED, Reason.PREEMPTED, vacate.why, save=False)
 
 
 def has_started_small(group: Group) -> bool:
@@ -104,7 +89,7 @@ def has_started_small(group: Group) -> bool:
     return group.has_never_trained and len(group.spec.nodes) < group.spec.resources.nodes
 
 
-def end_undersized_group(group: Group, now: float, why: str) -> GroupDecision:
+def end_undersized_group(group: Group, why: str) -> Stop:
     """End an attempt that has started on too few nodes for its script.
 
     It saves nothing, because the job could not restore that state at its full size.
@@ -113,4 +98,4 @@ def end_undersized_group(group: Group, now: float, why: str) -> GroupDecision:
         f"the job started on {len(group.spec.nodes)} of {group.spec.resources.nodes} nodes, "
         f"but {why}"
     )
-    return close_group(group, now, Outcome.STOPPED, Reason.TOO_FEW_NODES, text)
+    return Stop(group, Ending(Outcome.STOPPED, Reason.TOO_FEW_NODES, text, save=False))

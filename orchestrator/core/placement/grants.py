@@ -222,10 +222,12 @@ def _assign_nodes(
     wishes = {
         place.index: nodes[place.node_id].wish for place in attempt.nodes if place.node_id in nodes
     }
+    draining = frozenset(index for index, wish in wishes.items() if wish is Wish.DRAINING)
+    faults = {place.index: sick[place.node_id] for place in attempt.nodes if place.node_id in sick}
     return Assignment(
         nodes=unacknowledged_nodes(attempt, report),
-        draining=frozenset(index for index, wish in wishes.items() if wish is Wish.DRAINING),
-        sick={place.index: sick[place.node_id] for place in attempt.nodes if place.node_id in sick},
+        draining=draining.union(faults),
+        sick=faults,
         recalled=frozenset(index for index in report.idle if wishes.get(index) is Wish.CORDONED),
     )
 

@@ -194,12 +194,11 @@ class RankProcesses:
             return await self._launcher.kill()
         except asyncio.CancelledError:  # the launcher exited, and its ranks with it
             return []
-        # The launcher has reported all exits by now. If a launch failed halfway, some ranks never
-        # got a process, so we record their end ourselves.
-        if not stuck:
-            for rank in self._ranks.values():
-                if rank.report.ended_at is None:
-                    self._record_kill(rank.report)
+        # The launcher has reported all exits by now. Other ranks are stuck, or never got a process
+        # because their launch failed halfway.
+        for rank in self._ranks.values():
+            if rank.report.ended_at is None:
+                self._record_kill(rank.report)
         for number in self._ranks:
             self._log_pump.close(number)
         # Forget the generation's rendezvous store, and free its ports.

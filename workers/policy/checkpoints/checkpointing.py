@@ -45,17 +45,10 @@ from workers.policy.model.checkpoint_actions import (
     UnpinSnapshots,
     VerifyCheckpoint,
 )
-from workers.policy.model.group import KEPT_RECORDS, CoordinatorState, Group
+from workers.policy.model.group import KEPT_RECORDS, Group
 from workers.policy.model.observation import GroupObservation
+from workers.policy.model.states import Pausing, Saving, Stopping, Training
 
-COMMITS_IN = frozenset(
-    {
-        CoordinatorState.TRAINING,
-        CoordinatorState.FINISHING,
-        CoordinatorState.ENDING,
-        CoordinatorState.SAVING,
-    }
-)
 RECENT_RECORDS = 20  # stay even if their checkpoints are removed
 LAST_TRIES = 3  # for the final checkpoint, because the write itself may be what kills an agent
 
@@ -65,7 +58,14 @@ def committing_generation(group: Group) -> int | None:
 
     After a failure none may, because the next generation may restore an older step.
     """
-    return group.generation.number if group.stage in COMMITS_IN else None
+    match group.state:
+        case Stopping(ending=None):
+            may_commit = group.membership.should_vacate
+        case Stopping(ending=ending) | Saving(ending=ending):
+            may_commit = ending is None or ending.save
+        case state:
+            may_commit = isinstance(state, Training | Pausing)
+    return group.generation.number if may_commit else None
 
 
 def has_running_task(observation: GroupObservation) -> bool:
@@ -101,13 +101,10 @@ def decide_checkpointing(
     checkpoint if one is due.
     """
     statuses = [agent.status for agent in observation.agents if agent.status is not None]
-    # During a planned move to other nodes, checkpoints go on only if the move asks for one.
-    moves_without_saving = group.generation.move is not None and not group.generation.move.save
-    if (
-        group.stage is not CoordinatorState.TRAINING
-        or moves_without_saving
-        or not group.is_stepping
-    ):
+    # While ranks pause, checkpoints go on only if the pause asks for one.
+    state = group.state
+    takes_checkpoints = isinstance(state, Training) or (isinstance(state, Pausing) and state.save)
+    if not takes_checkpoints or not group.is_stepping:
         return group, ()
     all_nodes_reported = len(statuses) >= len(group.spec.nodes)
     if has_running_task(observation) or not all_nodes_reported:
@@ -249,12 +246,12 @@ def _apply_saved(group: Group, result: CheckpointSaved, now: float) -> GroupWith
     may_commit = committing_generation(group) == record.generation
     # ``late``: storage committed the checkpoint after we had timed out. If its generation has
     # since failed and the job goes on, remove it: the next generation may restore an older step.
-    if result.late and group.result.outcome is None and not may_commit:
+    if result.late and group.ending is None and not may_commit:
         return group, (PruneCheckpoints((record.url,)),)
     # A success ends the backoff after failed saves.
     group = _with_checkpointing(group, failures=0, retry_at=0.0, missed=False)
-    if group.storage_wait is not None and group.stage in COMMITS_IN:  # storage works again
-        group = replace(group, storage_wait=None, stage_since=now)
+    if group.state.storage_wait is not None and may_commit:  # storage works again
+        group = group.with_state(storage_wait=None, since=now)
     if any(known.url == record.url for known in group.inventory.checkpoints):
         return group, ()
     group = group.with_stored(checkpoints=(*group.inventory.checkpoints, record)[-KEPT_RECORDS:])
@@ -342,9 +339,12 @@ def _apply_task_failure(group: Group, failed: TaskFailed, now: float) -> Group:
     match failed.task:
         # The final checkpoint cannot be made up for later, so wait for storage and retry.
         case SaveCheckpoint(step=step, last=True) if (
-            failed.storage_away and group.may_wait_to_save and group.stage in COMMITS_IN
+            failed.storage_away
+            and group.may_wait_to_save
+            and committing_generation(group) is not None
         ):
-            waited_s = now - group.storage_wait.since if group.storage_wait else 0.0
+            wait = group.state.storage_wait
+            waited_s = now - wait.since if wait else 0.0
             return group.with_storage_wait(
                 now,
                 f"step {step} is not saved yet: {failed.problem}",
@@ -390,19 +390,17 @@ def _apply_failed_save(group: Group, task: SaveCheckpoint, failed: TaskFailed, n
         group = _with_checkpointing(
             group, failures=failures, retry_at=now + checkpoint_backoff_s(failures)
         )
-    # ``last`` marks the final save, after the ranks have ended.
-    if task.last and failed.unusable:
-        group = _with_checkpointing(
-            group, last_unusable=(*group.checkpointing.last_unusable, task.step)
-        )
-        text += ". KeepStep saves an older step instead, if all ranks have one"
-    elif task.last:
-        tries = group.checkpointing.last_tries + 1
-        may_retry = failed.agent_died and tries < LAST_TRIES
-        # Setting ``last_problem`` ends the tries.
-        group = _with_checkpointing(
-            group, last_tries=tries, last_problem=None if may_retry else text
-        )
+    state = group.state
+    if task.last and isinstance(state, Saving):
+        if failed.unusable:
+            group = group.with_state(unusable_steps=(*state.unusable_steps, task.step))
+            text += ". KeepStep saves an older step instead, if all ranks have one"
+        else:
+            failed_writes = state.failed_writes + 1
+            may_retry = failed.agent_died and failed_writes < LAST_TRIES
+            group = group.with_state(
+                failed_writes=failed_writes, problem=None if may_retry else text
+            )
     return group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
 
 

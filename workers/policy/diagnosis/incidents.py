@@ -21,7 +21,7 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FirstRestore, FollowUp, Incident, RankReport
 from workers.policy.diagnosis.gpu_faults import EXCERPT_CHARS
 from workers.policy.diagnosis.verdict import FailureVerdict
-from workers.policy.model.causes import FailureCause
+from workers.policy.model.causes import OUTAGE_CAUSES, FailureCause
 from workers.policy.model.group import KEPT_INCIDENTS, Group
 from workers.policy.model.group_state import RecoveryProgress
 from workers.policy.model.observation import GroupObservation
@@ -82,6 +82,12 @@ def new_incident(group: Group, verdict: FailureVerdict, node: str | None, now: f
     blamed = group.report_of(verdict.rank)
     role = f", in role {blamed.role}" if blamed and blamed.role else ""
     where = f"{role}, on node {blamed.place.label}" if blamed else ""
+    sick = (
+        place.node_id
+        for place in group.spec.nodes
+        if place.index in group.membership.fault_by_index
+    )
+    is_replaced = verdict.cause == FailureCause.NODE_LOST or node in sick
     return Incident(
         job_id=group.spec.job_id,
         attempt=group.spec.attempt,
@@ -92,7 +98,7 @@ def new_incident(group: Group, verdict: FailureVerdict, node: str | None, now: f
         kind=verdict.kind,
         evidence=f"{verdict.evidence}{where}",
         hint=verdict.advice,
-        action=FollowUp.REPLACE if verdict.cause == FailureCause.NODE_LOST else FollowUp.RESTART,
+        action=FollowUp.REPLACE if is_replaced else FollowUp.RESTART,
         blamed_rank=verdict.rank,
         blamed_node=node,
         blamed_node_name=_node_name(group, node),
@@ -106,6 +112,34 @@ def new_incident(group: Group, verdict: FailureVerdict, node: str | None, now: f
         at_least=verdict.is_unwitnessed or group.runs_later_stage,
         phases_ms={"detect": round(max(0.0, now - at) * 1000, 3)},
     )
+
+
+def open_recovery(group: Group, incident: Incident, now: float) -> Group:
+    """Record an incident as the one that the group recovers from.
+
+    If it only shows that the open one's outage goes on, it takes that one's place and start.
+    """
+    recovery = RecoveryProgress(incident, now)
+    if group.recovery is not None and _continues_outage(group, group.recovery.incident, incident):
+        first = group.recovery.incident
+        incident = replace(
+            incident,
+            generation=first.generation,
+            at=first.at,
+            last_step=first.last_step,
+            phases_ms=first.phases_ms,
+        )
+        recovery = RecoveryProgress(incident, group.recovery.decided_at)
+    return replace(put_incident(group, incident), recovery=recovery)
+
+
+def _continues_outage(group: Group, first: Incident, later: Incident) -> bool:
+    """Return whether a GPU or its network has stopped the same nodes again before any step."""
+    has_stepped = any(
+        rank.first_step_at and rank.generation > first.generation for rank in group.ranks
+    )
+    is_alike = first.cause in OUTAGE_CAUSES and later.cause in OUTAGE_CAUSES
+    return is_alike and not has_stepped and not group.membership.has_just_changed
 
 
 def _find_last_step(group: Group) -> int | None:

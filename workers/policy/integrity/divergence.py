@@ -25,21 +25,14 @@ from workers.policy.integrity.rollback import (
 )
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
-from workers.policy.model.group import CoordinatorState, Group, Transition
+from workers.policy.model.group import Group, Transition
 from workers.policy.model.observation import GroupObservation
+from workers.policy.model.states import Launching, Restoring, Saving
 
 # For a script to restore its weights; learning-rate finders usually make 100 steps in all.
 PATIENCE_STEPS = 100
 PATIENCE_S = 600.0
 _WEIGHTS_KEY = "keepstep:weights"  # in ``Generation.nonfinite_metrics``
-_MAY_RESTART = (CoordinatorState.TRAINING, CoordinatorState.FINISHING)
-# The group has chosen its next state, or its outcome.
-_HAS_CHOSEN = (
-    CoordinatorState.STAGING,
-    CoordinatorState.LAUNCHING,
-    CoordinatorState.CLOSING,
-    CoordinatorState.ENDED,
-)
 
 
 @dataclass(frozen=True)
@@ -63,7 +56,7 @@ def handle_divergence(group: Group, observation: GroupObservation, now: float) -
     is_abandoned = group.generation.number <= rolled_back_generation
     # Do nothing if a rollback has given up this generation already, or if the group has chosen its
     # next state or its outcome. A trial of a study reports NaN as its result.
-    if is_abandoned or group.spec.trial or group.stage in _HAS_CHOSEN:
+    if is_abandoned or group.spec.trial or _has_chosen(group):
         return None
     ranks = [rank for rank in group.ranks if rank.generation == group.generation.number]
     nan = (
@@ -78,6 +71,15 @@ def handle_divergence(group: Group, observation: GroupObservation, now: float) -
             return None
         return _handle_nan(group, nan, now)
     return _mention_nan(group, ranks, now)
+
+
+def _has_chosen(group: Group) -> bool:
+    match group.state:
+        case Restoring(checkpoint=checkpoint):
+            return checkpoint is not None
+        case Launching():
+            return True
+    return group.ending is not None and not group.ending.save
 
 
 def is_nan_in_doubt(group: Group, step: int) -> bool:
@@ -101,7 +103,7 @@ def _may_recover(group: Group, ranks: list[RankReport]) -> bool:
     # Waiting only serves to avoid a rollback. With these settings, we act at once.
     if not affected or restart.stop_on_nan or restart.divergence == "warn":
         return False
-    if group.stage is not CoordinatorState.TRAINING:
+    if not group.is_training:
         return False
     if any(rank.failed_at or has_failed(rank) for rank in ranks):
         return False
@@ -147,7 +149,7 @@ def _mention_nan(group: Group, ranks: list[RankReport], now: float) -> Group | N
 
 def _is_saving_good_state(group: Group, observation: GroupObservation, bad_step: int) -> bool:
     """Return whether stopping the ranks now would cut short a save that the rollback needs."""
-    if group.stage is not CoordinatorState.TRAINING:
+    if not group.is_training:
         return False
     if any(rank.ended_at or rank.failed_at for rank in group.ranks):
         return False
@@ -179,7 +181,7 @@ def _find_nan_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFindin
     """
     if not group.inventory.checkpoints:
         return None
-    if not ranks and group.stage is not CoordinatorState.SAVING:
+    if not ranks and (group.is_finishing or not isinstance(group.state, Saving)):
         return None  # a new coordinator waits for reports, if any can come
     newest = group.inventory.checkpoints[-1]
     if not newest.ruined or newest.generation != group.generation.number:
@@ -254,7 +256,7 @@ def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Transition:
         return group.with_event(now, EventReason.DIVERGED, text, nan.rank)
     # If a checkpoint was skipped because of the NaN, the repeated steps will make up for it.
     group = replace(group, checkpointing=replace(group.checkpointing, missed=False))
-    if group.stage not in _MAY_RESTART:  # the ranks are being stopped anyway
+    if not (group.is_training or group.is_finishing):  # the ranks are being stopped anyway
         text = f"{nan.evidence}. The next start goes back to an earlier checkpoint"
         group = group.with_event(now, EventReason.DIVERGED, text, nan.rank)
         return abandon_states(group, verdict.cause, good_step, nan.step)

@@ -29,9 +29,10 @@ from workers.policy.integrity.rollback import (
 )
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import DifferenceNamed, NameDifference
-from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision
+from workers.policy.model.group import Group, GroupDecision, Stop, wait
 from workers.policy.model.observation import GroupObservation, list_state_holders
 from workers.policy.model.replica_state import ReplicaDifference
+from workers.policy.model.states import Gathering, Stopping
 
 RanksByDigest = Mapping[ReplicaDigest, list[int]]  # of one step, with their ranks
 EDITED = (
@@ -112,7 +113,8 @@ def _compare_step(group: Group, digests: RanksByDigest) -> Group:
         return group
     group = replace(group, replica_difference=difference)
     # If the ranks restart anyway, it is enough to keep them from restoring the bad state.
-    if not difference.is_edit and group.stage is CoordinatorState.STOPPING:
+    will_restart = isinstance(group.state, Stopping | Gathering) and group.ending is None
+    if will_restart and not difference.is_edit:
         step = difference.step
         return abandon_states(group, FailureCause.REPLICAS_DIFFER, step - 1, bad_step=step)
     return group
@@ -136,7 +138,7 @@ def _list_comparable(
             if digest.generation == generation:
                 by_step[digest.step].setdefault(digest, []).extend(ranks)
     have_ranks_stopped = all(
-        agent.status.stopped or agent.status.stuck_pids
+        agent.status.stopped
         for agent in observation.agents
         if agent.status and agent.missing_since is None and not agent.node_lost
     )
@@ -178,7 +180,7 @@ def _report_difference(group: Group, arrays: str, now: float) -> Group:
     return group.with_event(now, EventReason.REPLICAS_DIFFER, text, difference.outlier)
 
 
-def repair_replicas(group: Group, now: float) -> GroupDecision | None:
+def repair_replicas(group: Group, now: float) -> GroupDecision | Stop | None:
     """Roll back or suspend the job if its replicas differ. Otherwise return None.
 
     The outlier's gradients have reached all ranks, so all must go back.
@@ -187,7 +189,7 @@ def repair_replicas(group: Group, now: float) -> GroupDecision | None:
     if difference is None or difference.is_edit or difference.generation != group.generation.number:
         return None
     if not difference.evidence:  # wait for the names of the differing arrays
-        return GroupDecision(group, (), "NamingDifference", now + REPEAT_S)
+        return wait(group, now, "NamingDifference")
     verdict = FailureVerdict(
         FailureClass.INFRASTRUCTURE,
         FailureCause.REPLICAS_DIFFER,

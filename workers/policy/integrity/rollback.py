@@ -20,10 +20,10 @@ from workers.contract.messages import FailureClass, FollowUp, Incident, Outcome
 from workers.contract.protection import KEPT_ROLLBACKS, Rollback
 from workers.policy.diagnosis.incidents import new_incident, put_incident
 from workers.policy.diagnosis.verdict import FailureVerdict
-from workers.policy.model.actions import StopRanks
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision
+from workers.policy.model.group import Group, Stop
 from workers.policy.model.group_state import RecoveryProgress
+from workers.policy.model.states import Ending
 
 # GPUs round differently each time, so a fault of the script may return a little later.
 NEAR_STEPS = 100
@@ -56,7 +56,7 @@ def is_past_rollback(rollback: Rollback, step: int) -> bool:
 
 def roll_back(
     group: Group, now: float, verdict: FailureVerdict, good_step: int, bad_step: int
-) -> GroupDecision:
+) -> Stop:
     """Record an incident, and restart from the newest checkpoint up to ``good_step``.
 
     ``bad_step``: where the fault showed.
@@ -69,17 +69,12 @@ def roll_back(
     group = abandon_states(group, verdict.cause, good_step, bad_step)
     group = put_incident(group, incident)
     group = group.with_event(now, EventReason.FAILURE, incident.message, verdict.rank)
-    group = group.stop_training(CoordinatorState.STOPPING, now)
-    # The incident stays open until a later generation trains.
-    group = replace(group, recovery=RecoveryProgress(incident, now))
-    return GroupDecision(
-        group, (StopRanks(group.generation.number),), "RollingBack", now + REPEAT_S
-    )
+    return Stop(replace(group, recovery=RecoveryProgress(incident, now)))
 
 
 def stop_ruined(
     group: Group, now: float, verdict: FailureVerdict, good_step: int, reason: Reason, why: str
-) -> GroupDecision:
+) -> Stop:
     """Fail the job without saving its state, and say how to continue from a good one.
 
     All states after ``good_step`` are abandoned. ``why`` says why no rollback follows.
@@ -101,15 +96,14 @@ def stop_ruined(
 
 def stop_without_saving(
     group: Group, now: float, verdict: FailureVerdict, outcome: Outcome, reason: Reason, why: str
-) -> GroupDecision:
+) -> Stop:
     """Record an incident, and end the group. ``why`` says why no rollback follows."""
     incident = replace(
         _build_incident(group, verdict, now), action=FollowUp.STOP, action_reason=why
     )
     group = put_incident(group, incident)
     group = group.with_event(now, EventReason.FAILURE, incident.message, verdict.rank)
-    group = group.close(now, outcome, reason, f"{verdict.evidence}; {why}")
-    return GroupDecision(group, (StopRanks(group.generation.number),), reason, now + REPEAT_S)
+    return Stop(group, Ending(outcome, reason, f"{verdict.evidence}; {why}", save=False))
 
 
 def _build_incident(group: Group, verdict: FailureVerdict, now: float) -> Incident:

@@ -18,8 +18,9 @@ from keepstep.reasons import EventReason
 from workers.contract.agent_messages import MergedVerdict, RestoreOrder
 from workers.contract.messages import Incident, RankReport, ResumeResult
 from workers.policy.integrity.rollback import keep_good_checkpoint
-from workers.policy.model.group import KEPT_INCIDENTS, CoordinatorState, Group
+from workers.policy.model.group import KEPT_INCIDENTS, Group
 from workers.policy.model.observation import GroupObservation
+from workers.policy.model.states import Ended
 
 VERDICT_S = 30.0  # of new steps; a rank that has no verdict by then could not write it
 REMEDY = (
@@ -128,9 +129,7 @@ def judge_resume(
     )
     # An ended generation needs a verdict only for a closed incident or an ended group. Otherwise
     # the next resume replaces this one.
-    is_awaited = (
-        any(map(_lacks_verdict, group.history.incidents)) or group.stage is CoordinatorState.ENDED
-    )
+    is_awaited = any(map(_lacks_verdict, group.history.incidents)) or isinstance(group.state, Ended)
     if not (is_known or (is_over and is_awaited) or _is_verdict_overdue(group)):
         return group
     if merged is None:

@@ -5,9 +5,9 @@
 A node only moves to the right. If the same machine is granted again, it gets a new index and starts
 with empty memory.
 
-``group.spec.nodes`` are the active nodes. An assignment is the server's message with new nodes and with
-those to give up. A draining node still works, but the job should leave it. An ``unwanted`` one
-seems slow or keeps failing. To shun a node is to ask the server not to grant it again for a while.
+``group.spec.nodes`` are the active nodes. A draining node still works, but the job should leave it.
+An ``unwanted`` one seems slow or keeps failing. To shun a node is to ask the server not to grant it
+again for a while.
 """
 
 from __future__ import annotations
@@ -70,6 +70,8 @@ def _report_new_drains(group: Group, assignment: Assignment, now: float) -> Grou
     for place in group.spec.nodes:
         if place.index not in assignment.draining or place.index in group.membership.draining:
             continue
+        if place.index in assignment.sick and assignment.sick[place.index].is_fatal:
+            continue  # its incident says more
         if assignment.vacate is None:
             text = (
                 f"node {place.label} is being drained, so the job will leave it. "
@@ -128,7 +130,7 @@ def _retire_gone_nodes(group: Group, agents: Mapping[int, AgentObservation], now
 
 
 def _is_ending(group: Group) -> bool:
-    has_outcome = group.result.outcome is not None
+    has_outcome = group.ending is not None and not group.is_finishing
     return group.end_request is not None or has_outcome or group.membership.should_vacate
 
 
@@ -177,7 +179,7 @@ def _find_spare_problem(
     if agent.status is not None and agent.status.problem:
         # The spare has found that the job's input data has changed.
         if agent.status.input_changed and group.membership.lost:
-            return None  # no node would do better, so ``replace_nodes`` ends the job instead
+            return None  # no node would do better, so the job ends instead
         return agent.status.problem
     if spare.warming_since is not None and now - spare.warming_since > group.spec.ready_s:
         text = f"it was not ready within timeouts.start_s = {start_s:g} s"
@@ -211,7 +213,7 @@ def shun_node(group: Group, place: NodePlace, now: float) -> Group:
 def build_node_report(group: Group) -> NodeReport:
     """Return which nodes the group holds and how many more it wants.
 
-    The report also repeats parts of the last assignment, such as ``draining`` and ``vacate``. A group
+    The report also repeats parts of the assignment, such as ``draining`` and ``vacate``. A group
     that is ending asks for no nodes.
     """
     membership = group.membership
@@ -310,7 +312,7 @@ def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
         # More nodes may come, so don't change the size yet.
         allowed_sizes = [size for size in allowed_sizes if size == len(current)]
         # Until then, go on with the current nodes, even if some are draining.
-        if allowed_sizes and not membership.lost:
+        if allowed_sizes and not membership.lost and not group.broken_nodes:
             return current
     candidates = healthy + draining
     # Take the largest size that needs no draining node, or else the smallest that is possible.
@@ -342,11 +344,8 @@ def _list_healthy_nodes(group: Group) -> list[NodePlace]:
 def _list_draining_nodes(group: Group) -> list[NodePlace]:
     """Return the active nodes that should go but still work. Sick and blamed ones come last."""
     membership = group.membership
-    draining = [
-        place
-        for place in group.spec.nodes
-        if place.index not in membership.lost and place.index in membership.draining
-    ]
+    working = membership.draining - membership.lost - {place.index for place in group.broken_nodes}
+    draining = [place for place in group.spec.nodes if place.index in working]
     blamed = group.recovery.incident.blamed_node if group.recovery else None
     return sorted(
         draining,

@@ -61,6 +61,13 @@ class TakeStacks(AgentOrder[AgentStatus]):
 
 
 @dataclass(frozen=True)
+class ReadHealth:
+    """Let the active nodes' monitors look for faults now, because ``generation`` has failed."""
+
+    generation: int
+
+
+@dataclass(frozen=True)
 class LaunchGeneration:
     """Fork the ranks of ``generation``.
 
@@ -121,6 +128,7 @@ CoordinatorAction = (
     | StateAction
     | ChangeActiveNodes
     | ReleaseNode
+    | ReadHealth
     | StoreOutputs
     | CheckpointOrder
     | CheckpointTask

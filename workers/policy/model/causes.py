@@ -38,3 +38,7 @@ class FailureCause(StrEnum):
     CANNOT_RESIZE = "cannot_resize"
     START_TIMEOUT = "start_timeout"
     LAUNCH_TIMEOUT = "launch_timeout"
+
+
+# One fault of a GPU or its network may show as any of these.
+OUTAGE_CAUSES = (FailureCause.HARDWARE, FailureCause.NETWORK, FailureCause.HANG)

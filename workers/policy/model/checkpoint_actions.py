@@ -8,7 +8,7 @@ lost, a later step is requested. Tasks take longer: each runs once and ends with
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from workers.contract.agent_messages import CatalogEntry, ShareRepair
 from workers.contract.messages import CheckpointRecord
@@ -141,12 +141,4 @@ class CheckpointState:
     retry_at: float = 0.0  # earliest next save
     # URL of the last checkpoint that was read back, whatever its result.
     read_back: str | None = None
-    last_problem: str | None = None  # why the final state is not in storage
-    # Steps that could not become the final checkpoint, newest first.
-    last_unusable: tuple[int, ...] = ()
-    last_tries: int = 0  # failed writes of the final checkpoint
     full_at: tuple[float, ...] = ()  # the last two times at which storage was full
-
-    def without_failed_final_save(self) -> CheckpointState:
-        """Forget a final checkpoint that has failed, because the job trains on."""
-        return replace(self, last_problem=None, last_unusable=(), last_tries=0)

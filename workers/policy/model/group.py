@@ -7,7 +7,6 @@ last one stopped.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from enum import StrEnum
 from typing import Any
 
 from keepstep.protocol.protection import LATER_LOOP
@@ -26,6 +25,7 @@ from workers.contract.messages import (
 )
 from workers.contract.protection import ProtectionState
 from workers.policy.model.actions import CoordinatorAction
+from workers.policy.model.causes import OUTAGE_CAUSES
 from workers.policy.model.checkpoint_actions import CheckpointState
 from workers.policy.model.group_state import (
     CheckpointInventory,
@@ -33,39 +33,27 @@ from workers.policy.model.group_state import (
     EventLog,
     FailureHistory,
     Generation,
-    GroupResult,
     RecoveryProgress,
     StepProgress,
-    StorageWait,
     TimeAccount,
 )
 from workers.policy.model.membership import GroupMembership
 from workers.policy.model.replica_state import ReplicaDifference
+from workers.policy.model.states import (
+    Ended,
+    Ending,
+    Gathering,
+    Pausing,
+    Saving,
+    State,
+    Stopping,
+    StorageWait,
+    Training,
+)
 
 REPEAT_S = 1.0  # repeat an action this often until its effect is visible
 KEPT_RECORDS = 200  # of checkpoints
 KEPT_INCIDENTS = 50
-
-
-class CoordinatorState(StrEnum):
-    """What the coordinator is doing; finer than GroupPhase."""
-
-    PLACING = "PLACING"  # waiting for agents to respond
-    WARMING = "WARMING"  # launchers import the framework, agents unpack the working directory
-    LOCATING = "LOCATING"  # looking for the state to start from
-    STAGING = "STAGING"  # agents read and verify a checkpoint
-    LAUNCHING = "LAUNCHING"
-    TRAINING = "TRAINING"
-    # After a failure or for a move: ranks are being stopped, a new generation follows.
-    STOPPING = "STOPPING"
-    REPLACING = "REPLACING"  # waiting for other nodes, and for the ranks on lost ones to end
-    FINISHING = "FINISHING"  # all ranks exited with code 0; the final checkpoint is being written
-    ENDING = "ENDING"  # on request: SIGTERM was sent, the grace period is running
-    # On request, for a preemption, or after the last failure: ranks are stopped, then the newest
-    # snapshot is written.
-    SAVING = "SAVING"
-    CLOSING = "CLOSING"  # the outcome is known, remaining processes are being stopped
-    ENDED = "ENDED"
 
 
 @dataclass(frozen=True)
@@ -73,8 +61,7 @@ class Group:
     """All that the coordinator of an attempt remembers between two decisions."""
 
     spec: GroupSpec
-    stage: CoordinatorState
-    stage_since: float  # Unix time from which the time limits of the stage count
+    state: State
     generation: Generation  # the newest one launched
     membership: GroupMembership
     time_account: TimeAccount
@@ -82,14 +69,11 @@ class Group:
     history: FailureHistory = field(default_factory=FailureHistory)
     inventory: CheckpointInventory = field(default_factory=CheckpointInventory)
     event_log: EventLog = field(default_factory=EventLog)
-    result: GroupResult = field(default_factory=GroupResult)
     # By node: the agent process that launched this generation.
     incarnations: dict[int, str] = field(default_factory=dict)
     recovery: RecoveryProgress | None = None  # from a failure until a later generation trains
     first_restore: FirstRestore | None = None
     restore: RestoreOrder | None = None  # the state that the newest start has chosen
-    unreadable_since: float | None = None  # since when a listed checkpoint cannot be read
-    storage_wait: StorageWait | None = None
     # Steps that could not be completed from the nodes' memory in this recovery.
     unfetchable_steps: tuple[int, ...] = ()
     checkpointing: CheckpointState = field(default_factory=CheckpointState)
@@ -104,40 +88,67 @@ class Group:
     protection: ProtectionState = field(default_factory=ProtectionState)
     resumes: tuple[ResumeResult, ...] = ()  # oldest first
 
-    def enter_stage(self, stage: CoordinatorState, now: float) -> Group:
-        """Return the group in a new stage, whose time limits count from ``now``."""
-        return replace(self, stage=stage, stage_since=now, unreadable_since=None)
+    def enter(self, state: State) -> Group:
+        """Return the group in another state. Only ``workers.policy.machine`` may call this."""
+        return replace(self, state=state)
 
-    def stop_training(self, stage: CoordinatorState, now: float) -> Group:
-        """Go to a stage that stops the ranks of this generation."""
-        return self.enter_stage(stage, now).with_generation(
-            has_progressed=False, stacks_asked_at=None
-        )
+    def with_state(self, **changes: Any) -> Group:
+        """Change fields of the current state."""
+        return replace(self, state=replace(self.state, **changes))
 
     def with_storage_wait(self, now: float, problem: str, **changes: Any) -> Group:
         """Begin or continue a wait for storage. ``changes`` are fields of ``StorageWait``.
 
         The wait keeps its first problem, so that the job's message does not change with each try.
         """
-        return replace(
-            self, storage_wait=replace(self.storage_wait or StorageWait(now, problem), **changes)
-        )
+        wait = self.state.storage_wait or StorageWait(now, problem)
+        return self.with_state(storage_wait=replace(wait, **changes))
+
+    @property
+    def ending(self) -> Ending | None:
+        """How the attempt ends; None while it may go on."""
+        return self.state.ending if isinstance(self.state, Stopping | Saving | Ended) else None
+
+    @property
+    def is_training(self) -> bool:
+        """Whether ranks run, and were not told to end for good."""
+        is_moving = isinstance(self.state, Pausing) and self.end_request is None
+        return is_moving or isinstance(self.state, Training)
+
+    @property
+    def is_finishing(self) -> bool:
+        """Whether all ranks have succeeded, and their final state is not checked and stored yet."""
+        ending = self.ending
+        return ending is not None and ending.outcome is Outcome.SUCCEEDED and ending.save
 
     @property
     def may_wait_to_save(self) -> bool:
         """Whether the group should retry its final checkpoint until storage accepts it.
 
-        A canceled job does not wait. Neither does one that was asked to free its nodes: it trains
-        on instead.
+        A canceled job does not wait. Neither does one that can train on instead.
         """
-        # On a request to end, only a job that is being suspended waits.
         if self.end_request is not None:
             return self.end_request.will_resume
-        # The ranks have succeeded, or the attempt has its outcome, so the group cannot train on.
-        if self.stage is CoordinatorState.FINISHING or self.result.outcome is not None:
-            return True
-        # ``vacate`` is the request to free nodes.
-        return self.membership.vacate is None
+        return self.ending is not None
+
+    @property
+    def broken_nodes(self) -> list[NodePlace]:
+        """The active nodes that still respond, but on which no rank may start.
+
+        Their fault is fatal, or may be what has just stopped the ranks.
+        """
+        faults = self.membership.fault_by_index
+        if not faults:
+            return []
+        incident = self.recovery.incident if self.recovery else None
+
+        def is_broken(place: NodePlace) -> bool:
+            if faults[place.index].is_fatal or incident is None:
+                return faults[place.index].is_fatal
+            return incident.blamed_node == place.node_id or incident.cause in OUTAGE_CAUSES
+
+        responding = faults.keys() - self.membership.lost
+        return [each for each in self.spec.nodes if each.index in responding and is_broken(each)]
 
     def with_generation(self, **changes: Any) -> Group:
         return replace(self, generation=replace(self.generation, **changes))
@@ -153,9 +164,6 @@ class Group:
 
     def with_log(self, **changes: Any) -> Group:
         return replace(self, event_log=replace(self.event_log, **changes))
-
-    def with_result(self, **changes: Any) -> Group:
-        return replace(self, result=replace(self.result, **changes))
 
     def with_membership(self, **changes: Any) -> Group:
         return replace(self, membership=replace(self.membership, **changes))
@@ -228,11 +236,6 @@ class Group:
             log = replace(log, doubts=(*log.doubts, event.reason))
         return replace(self, event_log=log)
 
-    def close(self, now: float, outcome: Outcome, reason: Reason, message: str) -> Group:
-        """Set the outcome. Remaining processes must still be stopped."""
-        group = replace(self.enter_stage(CoordinatorState.CLOSING, now), storage_wait=None)
-        return group.with_result(outcome=outcome, reason=reason, message=message)
-
     def with_check_result(self, now: float, url: str, problem: str | None) -> Group:
         """Record the result of reading a checkpoint back; ``problem``: its damage."""
         return self.with_stored(
@@ -248,6 +251,11 @@ class Group:
         unusable_urls = self.inventory.damaged_urls | self.inventory.excluded_urls
         valid = (entry for entry in self.inventory.checkpoints if entry.url not in unusable_urls)
         return max((entry.step for entry in valid if not self.has_abandoned(entry)), default=None)
+
+    @property
+    def stored_step(self) -> int:
+        """The step of this attempt's newest checkpoint, or else of the one from before it."""
+        return self.checkpoint_step or self.spec.committed_step
 
     @property
     def is_rolling_back(self) -> bool:
@@ -284,14 +292,6 @@ class Group:
         return self.progress.reports_steps and has_launched and not self.is_rolling_back
 
     @property
-    def is_backing_off(self) -> bool:
-        """Whether all ranks have ended and the next start is delayed."""
-        stopped_at = self.recovery.stopped_at if self.recovery is not None else None
-        if self.stage != CoordinatorState.STOPPING or stopped_at is None:
-            return False
-        return stopped_at < (self.history.not_before or 0.0)
-
-    @property
     def has_never_trained(self) -> bool:
         """Whether no generation of this attempt has trained yet."""
         return self.started_at is None
@@ -305,12 +305,6 @@ class Group:
         return (
             self.spec.names_storage and self.has_never_trained and self.spec.first_generation == 0
         )
-
-    @property
-    def is_fetching(self) -> bool:
-        """Whether ranks start while their nodes still verify or fetch the state."""
-        is_pending = self.restore is not None and self.restore.pending
-        return is_pending and self.stage in (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING)
 
     @property
     def is_stepping(self) -> bool:
@@ -333,8 +327,7 @@ def new_group(spec: GroupSpec, now: float) -> Group:
     """
     return Group(
         spec,
-        CoordinatorState.PLACING,
-        now,
+        Gathering(now),
         Generation(spec.first_generation - 1),
         GroupMembership(next_index=len(spec.nodes)),
         TimeAccount(
@@ -364,4 +357,18 @@ class GroupDecision:
     look_again_at: float | None = None  # when to decide again even if nothing changes
 
 
-Transition = GroupDecision | Group  # a decision, or the next state, which is handled at once
+def wait(group: Group, now: float, reason: str, *actions: CoordinatorAction) -> GroupDecision:
+    """Return the decision to stay in the current state, and to repeat ``actions``."""
+    return GroupDecision(group, actions, reason, now + REPEAT_S)
+
+
+@dataclass(frozen=True)
+class Stop:
+    """A rule's demand to kill all ranks. Without an ``ending``, they restart."""
+
+    group: Group
+    ending: Ending | None = None
+
+
+# What a rule returns. A ``Group`` has changed, and needs another decision at once.
+Transition = GroupDecision | Stop | Group

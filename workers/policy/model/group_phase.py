@@ -2,102 +2,94 @@
 
 from __future__ import annotations
 
-from workers.contract.messages import (
-    FailureClass,
-    GroupPhase,
+from workers.contract.messages import FailureClass, GroupPhase
+from workers.policy.model.group import Group
+from workers.policy.model.states import (
+    Ended,
+    Gathering,
+    Launching,
+    Need,
+    Restoring,
+    Saving,
+    Stopping,
 )
-from workers.policy.model.group import CoordinatorState, Group
-
-# (phase during the first start, phase during a restart, message). Messages also follow "while
-# KeepStep was".
-DISPLAY_BY_STAGE: dict[CoordinatorState, tuple[GroupPhase, GroupPhase, str]] = {
-    CoordinatorState.PLACING: (
-        GroupPhase.PLACING,
-        GroupPhase.RECOVERING,
-        "starting an agent on each node",
-    ),
-    CoordinatorState.WARMING: (
-        GroupPhase.WARMING,
-        GroupPhase.RECOVERING,
-        "importing the framework",
-    ),
-    CoordinatorState.LOCATING: (
-        GroupPhase.STARTING,
-        GroupPhase.RECOVERING,
-        "looking for the newest valid state",
-    ),
-    CoordinatorState.STAGING: (
-        GroupPhase.STARTING,
-        GroupPhase.RECOVERING,
-        "reading and verifying a checkpoint",
-    ),
-    CoordinatorState.LAUNCHING: (GroupPhase.STARTING, GroupPhase.RECOVERING, "starting the ranks"),
-    CoordinatorState.STOPPING: (GroupPhase.RECOVERING, GroupPhase.RECOVERING, "stopping the ranks"),
-    CoordinatorState.REPLACING: (GroupPhase.RECOVERING, GroupPhase.RECOVERING, "replacing a node"),
-    CoordinatorState.FINISHING: (
-        GroupPhase.RUNNING,
-        GroupPhase.RUNNING,
-        "saving the final state; all ranks exited with code 0",
-    ),
-    CoordinatorState.ENDING: (
-        GroupPhase.ENDING,
-        GroupPhase.ENDING,
-        "waiting for ranks to save and exit after SIGTERM",
-    ),
-    CoordinatorState.SAVING: (GroupPhase.ENDING, GroupPhase.ENDING, "saving the newest state"),
-    CoordinatorState.CLOSING: (
-        GroupPhase.ENDING,
-        GroupPhase.ENDING,
-        "stopping the remaining processes",
-    ),
-    CoordinatorState.ENDED: (GroupPhase.ENDED, GroupPhase.ENDED, "all processes have ended"),
-}
 
 
 def describe_phase(group: Group) -> tuple[GroupPhase, str]:
-    """Return the phase and the message that users see.
+    """Return the phase and the message that users see."""
+    phase = _find_phase(group)
+    wait = group.state.storage_wait
+    if wait is None:
+        return phase, _describe_state(group)
+    text = (
+        f"waiting for storage: {wait.problem}. "
+        "The job keeps its state, and continues when the storage works"
+    )
+    return (GroupPhase.RECOVERING if isinstance(group.state, Gathering) else phase), text
 
-    Most stages take both from DISPLAY_BY_STAGE. The cases before that are the waits and activities
-    that the stage alone does not show.
-    """
-    is_first_start = group.has_never_trained and group.recovery is None
-    if group.stage is CoordinatorState.FINISHING and group.membership.lost:
-        return (
-            GroupPhase.RECOVERING,
-            "saving the final state after the loss of a node; all ranks exited with code 0",
-        )
-    if group.storage_wait is not None:
-        text = (
-            f"waiting for storage: {group.storage_wait.problem}. "
-            "The job keeps its state, and continues when the storage works"
-        )
-        if group.stage is CoordinatorState.TRAINING:
-            return GroupPhase.RUNNING, text
-        _, restart_phase, _ = DISPLAY_BY_STAGE[group.stage]
-        return restart_phase, text
-    if group.is_backing_off:
-        return GroupPhase.RECOVERING, _describe_delay(group)
-    if group.stage == CoordinatorState.REPLACING and not group.membership.spares:
-        limit_s = group.spec.timeouts.replace_s
-        text = f"waiting for a free node, at most timeouts.replace_s = {limit_s:g} s"
-        return GroupPhase.RECOVERING, text
-    if group.stage == CoordinatorState.TRAINING:
-        # The stage TRAINING begins at the launch, but this flag is set only at the first new step.
-        if group.generation.has_progressed:
-            return GroupPhase.RUNNING, _describe_training(group)
-        phase = GroupPhase.STARTING if is_first_start else GroupPhase.RECOVERING
-        return phase, _describe_start(group)
-    # ``preparing`` is a text that says what the nodes are busy with, such as pulling an image.
-    if group.stage == CoordinatorState.WARMING and group.preparing:
-        return (GroupPhase.PREPARING if is_first_start else GroupPhase.RECOVERING), group.preparing
-    first_phase, restart_phase, message = DISPLAY_BY_STAGE[group.stage]
-    return (first_phase if is_first_start else restart_phase), message
+
+def _find_phase(group: Group) -> GroupPhase:
+    state = group.state
+    if isinstance(state, Ended):
+        return GroupPhase.ENDED
+    if group.is_finishing:
+        return GroupPhase.RECOVERING if group.membership.lost else GroupPhase.RUNNING
+    is_vacating = isinstance(state, Stopping | Saving) and group.membership.should_vacate
+    if group.ending or is_vacating or (group.end_request and not group.is_training):
+        return GroupPhase.ENDING
+    if group.is_training and group.generation.has_progressed:
+        return GroupPhase.RUNNING
+    if group.recovery is not None or not group.has_never_trained:
+        return GroupPhase.RECOVERING
+    if not isinstance(state, Gathering):
+        return GroupPhase.STARTING
+    if state.need is Need.AGENTS:
+        return GroupPhase.PLACING
+    return GroupPhase.PREPARING if group.preparing else GroupPhase.WARMING
+
+
+def describe_activity(group: Group) -> str:
+    """Return words that can follow "while KeepStep was"; empty while ranks run."""
+    match group.state:
+        case Gathering(need=need):
+            return need.value
+        case Restoring(checkpoint=None):
+            return "looking for the newest valid state"
+        case Restoring():
+            return "reading and verifying a checkpoint"
+        case Launching() if group.restore is not None and group.restore.pending:
+            return "verifying the state, and copying missing parts from other nodes' memory"
+        case Launching():
+            return "starting the ranks"
+        case Stopping():
+            return "stopping the ranks"
+        case Saving():
+            return "saving the newest state"
+    return ""
+
+
+def _describe_state(group: Group) -> str:
+    if group.is_finishing:
+        loss = " after the loss of a node" if group.membership.lost else ""
+        return f"saving the final state{loss}; all ranks exited with code 0"
+    if group.is_training:
+        has_progressed = group.generation.has_progressed
+        return _describe_training(group) if has_progressed else _describe_start(group)
+    match group.state:
+        case Ended(ending=ending):
+            return ending.message or "all processes have ended"
+        case Gathering(need=Need.BACKOFF):
+            return _describe_delay(group)
+        case Gathering(need=Need.NODES) if not group.membership.spares:
+            limit_s = group.spec.timeouts.replace_s
+            return f"waiting for a free node, at most timeouts.replace_s = {limit_s:g} s"
+        case Gathering(need=Need.LAUNCHERS) if group.preparing:
+            return group.preparing
+    return describe_activity(group) or "waiting for ranks to save and exit after SIGTERM"
 
 
 def _describe_start(group: Group) -> str:
     """Return the message for ranks that run, but have made no new step yet."""
-    if group.is_fetching:
-        return "verifying the state, and copying missing parts from other nodes' memory"
     if group.is_stepping and group.restore is not None and group.progress.best_step is not None:
         return f"repeating steps {group.restore.step + 1} to {group.progress.best_step}"
     return "waiting for the first new step"

@@ -13,7 +13,6 @@ from workers.contract.messages import (
     Failure,
     GroupEvent,
     Incident,
-    Outcome,
 )
 from workers.contract.timesheet import Bucket
 
@@ -53,29 +52,6 @@ class RecoveryProgress:
 
 
 @dataclass(frozen=True)
-class StorageWait:
-    """A wait for storage; see ``workers.policy.recovery.storage_wait``. Times are Unix seconds."""
-
-    since: float
-    problem: str
-    needs_writes: bool = False  # before the ranks restart
-    retry_at: float = 0.0  # of the final checkpoint
-
-
-@dataclass(frozen=True)
-class PlannedMove:
-    """A planned change of nodes. ``step``: ranks pause after it; None: they get SIGTERM.
-
-    ``save``: write a checkpoint first. A job that shrinks gives its nodes away before it knows that
-    it can train without them.
-    """
-
-    at: float
-    step: int | None
-    save: bool = False
-
-
-@dataclass(frozen=True)
 class TimeAccount:
     """Where the time from ``opened_at`` to ``until`` went. See ``workers.policy.accounting``."""
 
@@ -98,7 +74,6 @@ class Generation:
     number: int  # ``spec.first_generation - 1`` before the first launch
     has_stepped: bool = False  # a rank has finished a step, even a repeated one
     has_progressed: bool = False  # it has made progress
-    move: PlannedMove | None = None
     nonfinite_metrics: tuple[str, ...] = ()  # metrics that an event reported as NaN or infinite
     stacks_asked_at: float | None = None  # when the stacks of silent ranks were requested
 
@@ -163,14 +138,3 @@ class EventLog:
     def with_event(self, event: GroupEvent) -> EventLog:
         events = (*self.events, event)[-KEPT_EVENTS:]
         return replace(self, events=events, next_seq=self.next_seq + 1)
-
-
-@dataclass(frozen=True)
-class GroupResult:
-    """How the attempt ends. ``outcome`` is None until that is decided."""
-
-    outcome: Outcome | None = None
-    reason: str = ""
-    message: str = ""
-    unsaved: str | None = None  # why the final state is not in storage
-    ended_at: float | None = None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from workers.contract.assignment import Assignment
 from workers.contract.health import NodeFault
 from workers.contract.messages import (
     NodePlace,
@@ -45,6 +46,16 @@ class GroupMembership:
     vacate: Vacate | None = None
     vacate_refusal: str = ""  # why the group does not follow ``vacate``
     suspect_index: int | None = None  # index of a node that seems slow or keeps failing
+
+    @property
+    def assignment(self) -> Assignment:
+        """The assignment that the group follows. A new coordinator has no other."""
+        return Assignment(
+            draining=self.draining,
+            sick=self.fault_by_index,
+            vacate=self.vacate,
+            unwanted=self.suspect_index,
+        )
 
     @property
     def should_vacate(self) -> bool:

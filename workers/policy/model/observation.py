@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import AgentStatus, CatalogEntry, OutputsResult
 from workers.contract.assignment import Assignment
+from workers.contract.health import NodeFault
 from workers.contract.messages import (
     RankReport,
     RunEnded,
@@ -63,6 +64,14 @@ class NodeShutdown:
 
 
 @dataclass(frozen=True)
+class HealthReading:
+    """The faults that the nodes' monitors found after ``generation`` had failed, by node index."""
+
+    generation: int
+    faults: dict[int, NodeFault] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
 class GroupObservation:
     """All that a decision is based on.
 
@@ -83,6 +92,7 @@ class GroupObservation:
     assignment: Assignment | None = None  # the newest one
     released: frozenset[int] = frozenset()  # retired nodes of which nothing is left
     outputs: OutputsResult | None = None
+    health: HealthReading | None = None
     shutdowns: dict[str, NodeShutdown] = field(default_factory=dict)  # by node id
     # since the last decision
     task_results: tuple[TaskResult, ...] = ()  # of checkpoint tasks
@@ -97,6 +107,23 @@ def list_lost_agents(observation: GroupObservation, now: float) -> list[AgentObs
         for agent in observation.agents
         if agent.died or agent.node_lost or _is_silent(agent, now)
     ]
+
+
+def list_gone_agents(
+    group: Group, observation: GroupObservation, now: float
+) -> list[AgentObservation]:
+    """Return the lost agents that have had AGENT_RETURN_S of this state to come back."""
+    return [
+        agent
+        for agent in list_lost_agents(observation, now)
+        if now - max(agent.missing_since or 0.0, group.state.since) > AGENT_RETURN_S
+    ]
+
+
+def is_fenced(group: Group, agent: AgentObservation) -> bool:
+    """Return whether an agent confirms that this generation neither runs nor can start there."""
+    status = agent.status
+    return bool(status and status.stopped and status.fenced_generation >= group.generation.number)
 
 
 def list_state_holders(group: Group, observation: GroupObservation) -> tuple[AgentObservation, ...]:

@@ -17,9 +17,14 @@ from dataclasses import replace
 from workers.contract.assignment import Assignment
 from workers.contract.messages import Vacate
 from workers.policy.membership.active_nodes import list_allowed_sizes
-from workers.policy.model.group import CoordinatorState, Group
-from workers.policy.model.observation import GroupObservation, NodeShutdown, list_rank_reports
-from workers.policy.recovery.state_wait import is_awaiting_state
+from workers.policy.model.group import Group
+from workers.policy.model.observation import (
+    GroupObservation,
+    NodeShutdown,
+    is_fenced,
+    list_rank_reports,
+)
+from workers.policy.model.states import Ended
 
 GRANT_S = 4.0  # for the server to grant other nodes
 MOVE_S = 60.0  # for those to get ready
@@ -38,20 +43,14 @@ def follow_shutdowns(
     if not observation.shutdowns:
         return group, observation
     membership = group.membership
-    # A new coordinator may have no assignment yet, so rebuild the last one from the saved state.
-    assignment = observation.assignment or Assignment(
-        draining=membership.draining,
-        sick=membership.fault_by_index,
-        vacate=membership.vacate,
-        unwanted=membership.suspect_index,
-    )
+    assignment = observation.assignment or membership.assignment
     stopping = {place.index for place in group.members if place.node_id in observation.shutdowns}
     assignment = replace(assignment, draining=assignment.draining | stopping)
     if _list_pressing_shutdowns(group, observation):
         assignment = replace(assignment, vacate=_choose_vacate(group, observation, assignment, now))
         # A group that could not save, and so trains on, tries again after a while.
-        is_training = group.stage is CoordinatorState.TRAINING and not membership.lost
-        if membership.vacate_refusal and is_training and now - group.stage_since > RETRY_S:
+        is_training = group.is_training and not membership.lost
+        if membership.vacate_refusal and is_training and now - group.state.since > RETRY_S:
             group = group.with_membership(vacate_refusal="")
     return group, replace(observation, assignment=assignment)
 
@@ -73,7 +72,7 @@ def _choose_vacate(
 ) -> Vacate | None:
     """Decide whether the group saves and ends (``whole``), or only leaves the nodes that stop.
 
-    While it is too early to decide, this returns the request in the ``assignment``, which may be None.
+    While it is too early to decide, this returns the server's own request, which may be None.
     """
     shutdowns = _list_pressing_shutdowns(group, observation)
     previous = group.membership.vacate
@@ -125,8 +124,6 @@ def must_save_now(group: Group, observation: GroupObservation, now: float) -> bo
     shutdowns = _list_pressing_shutdowns(group, observation)
     if not shutdowns or not group.membership.should_vacate:
         return False
-    if group.stage is not CoordinatorState.TRAINING or is_awaiting_state(group, observation):
-        return False
     ranks = list_rank_reports(group, observation)
     if any(rank.ended_at is not None for rank in ranks):
         return False
@@ -172,15 +169,9 @@ def would_strand_files(group: Group, observation: GroupObservation) -> bool:
 
 def have_all_ranks_ended(group: Group, observation: GroupObservation) -> bool:
     """Return whether the group has ended, and all nodes confirm that no rank runs or will start."""
-    if group.stage is not CoordinatorState.ENDED or group.result.outcome is None:
+    if not isinstance(group.state, Ended):
         return False
     # An attempt that has never launched has no ranks. That counts only if it gave up its nodes.
     if group.generation.number < group.spec.first_generation:
         return group.membership.should_vacate
-    # An agent never starts a generation up to its ``fenced_generation`` again.
-    return all(
-        agent.status
-        and agent.status.stopped
-        and agent.status.fenced_generation >= group.generation.number
-        for agent in observation.agents
-    )
+    return all(is_fenced(group, agent) for agent in observation.agents)

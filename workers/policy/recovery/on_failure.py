@@ -15,17 +15,21 @@ from dataclasses import replace
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, FollowUp, Outcome
 from workers.policy.diagnosis.gpu_faults import EXCERPT_CHARS
-from workers.policy.diagnosis.incidents import amend_incident, new_incident, put_incident
+from workers.policy.diagnosis.incidents import (
+    amend_incident,
+    new_incident,
+    open_recovery,
+    put_incident,
+)
 from workers.policy.diagnosis.verdict import OUR_BUG, FailureVerdict
+from workers.policy.endings import lose_attempt
 from workers.policy.membership.lost_nodes import describe_broken_link, find_lost_nodes
-from workers.policy.model.actions import StopRanks
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision
-from workers.policy.model.group_phase import DISPLAY_BY_STAGE
-from workers.policy.model.group_state import RecoveryProgress
+from workers.policy.model.group import Group, Stop
+from workers.policy.model.group_phase import describe_activity
 from workers.policy.model.observation import AgentObservation, GroupObservation, list_lost_agents
+from workers.policy.model.states import Ending, Restoring
 from workers.policy.recovery.budget import FINAL_REASONS, charge_failure
-from workers.policy.shutdown import STOP_LIMIT_S, end_after_failure, lose_group
 
 LAUNCH_S = 180.0  # generous, because a busy machine forks slowly
 
@@ -157,9 +161,9 @@ def find_node_failure(
     lost_agents = list_lost_agents(observation, now) or restarted
     if lost_agents:
         return _judge_lost_agent(group, lost_agents[0], now)
-    if group.stage in (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING):
-        return _judge_broken_link(group, observation, now)
-    return None
+    if isinstance(group.state, Restoring):
+        return None
+    return _judge_broken_link(group, observation, now)
 
 
 def format_node_names(group: Group, agents: Iterable[AgentObservation]) -> str:
@@ -252,13 +256,11 @@ def _judge_broken_link(
 
 def _describe_activity(group: Group) -> str:
     """Return a clause that says what KeepStep was doing, or "" while the ranks train."""
-    if group.stage not in DISPLAY_BY_STAGE:
-        return ""
-    _, _, activity = DISPLAY_BY_STAGE[group.stage]
-    return f" while KeepStep was {activity}"
+    activity = describe_activity(group)
+    return f" while KeepStep was {activity}" if activity else ""
 
 
-def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> GroupDecision:
+def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> Stop:
     """Record an incident, then restart the ranks, or end the attempt if a budget is spent."""
     blamed = group.report_of(verdict.rank)
     # Charge the restart budget. A refusal says why the ranks must not restart in this attempt. If
@@ -275,22 +277,18 @@ def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> GroupDe
             kind=FailureClass.UNKNOWN,
             action_reason="another try shows whether the script is at fault",
         )
-    group = put_incident(group, incident)
+    group = open_recovery(group, incident, now)
     group = group.with_event(now, EventReason.FAILURE, incident.message, verdict.rank)
-    if refusal:
-        reason, explanation, outcome = refusal
-        message = f"{verdict.evidence}; {explanation}" if explanation else verdict.evidence
-        return end_after_failure(group, now, outcome, reason, message)
-    group = replace(
-        group.stop_training(CoordinatorState.STOPPING, now),
-        recovery=RecoveryProgress(incident, now),
-    )
-    return GroupDecision(group, (StopRanks(group.generation.number),), "Failure", now + REPEAT_S)
+    if refusal is None:
+        return Stop(group)
+    reason, explanation, outcome = refusal
+    message = f"{verdict.evidence}; {explanation}" if explanation else verdict.evidence
+    return Stop(group, Ending(outcome, reason, message))
 
 
 def handle_unready_nodes(
     group: Group, observation: GroupObservation, now: float, verdict: FailureVerdict
-) -> GroupDecision:
+) -> Stop:
     """End the attempt because nodes cannot get ready, or the job if its code or ours is to blame.
 
     During a recovery, this belongs to the incident that is open.
@@ -323,7 +321,7 @@ def handle_unready_nodes(
         incident = replace(new_incident(group, verdict, node=None, now=now), action=FollowUp.STOP)
     group = put_incident(group, incident).with_event(now, EventReason.FAILURE, incident.message)
     reason = FINAL_REASONS.get(verdict.cause, Reason.USER_ERROR)
-    return end_after_failure(group, now, Outcome.FAILED, reason, verdict.evidence)
+    return Stop(group, Ending(Outcome.FAILED, reason, verdict.evidence))
 
 
 _REASON_BY_START_FAILURE = {
@@ -340,7 +338,7 @@ def lose_with_incident(
     node: str | None,
     reason: Reason,
     message: str,
-) -> GroupDecision:
+) -> Stop:
     """End the attempt so that another one follows. ``node`` is the id of the blamed node.
 
     It charges the failure and records an incident, unless one is open.
@@ -350,18 +348,4 @@ def lose_with_incident(
         group = put_incident(
             group, replace(new_incident(group, verdict, node, now), action=FollowUp.RELAUNCH)
         )
-    return lose_group(group, now, reason, message)
-
-
-def stop_ranks(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
-    """Repeat the order until all ranks have ended. Give up after STOP_LIMIT_S."""
-    if now - group.stage_since > STOP_LIMIT_S:
-        running = [
-            agent for agent in observation.agents if not (agent.status and agent.status.stopped)
-        ]
-        names = format_node_names(group, running)
-        text = f"these nodes did not stop their ranks within {STOP_LIMIT_S:.0f} s: {names}"
-        return lose_group(group, now, Reason.PROCESSES_STUCK, text)
-    return GroupDecision(
-        group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S
-    )
+    return lose_attempt(group, reason, message)

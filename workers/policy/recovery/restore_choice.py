@@ -9,14 +9,14 @@ To stage a checkpoint is to copy it into shared memory.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import CatalogEntry, RestoreOrder, RestoreRejection
 from workers.contract.messages import Outcome
 from workers.policy.diagnosis.incidents import count_lost_steps, describe_lost_steps, name_source
-from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.endings import lose_attempt
 from workers.policy.integrity.rollback import drop_abandoned, record_rollback_target
 from workers.policy.integrity.step_replay import choose_state, warn_of_skipped_code
 from workers.policy.integrity.verification import begin_resume, complete_incidents, judge_resume
@@ -25,9 +25,10 @@ from workers.policy.model.actions import (
     CoordinatorAction,
     ReadCatalog,
     StageCheckpoint,
+    StopRanks,
 )
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision, Transition
+from workers.policy.model.group import Group, Stop, Transition, wait
 from workers.policy.model.group_state import Generation
 from workers.policy.model.observation import (
     AgentObservation,
@@ -35,9 +36,10 @@ from workers.policy.model.observation import (
     are_all_ranks_stopped,
     list_state_holders,
 )
-from workers.policy.recovery.on_failure import find_node_failure, handle_failure, stop_ranks
+from workers.policy.model.states import Ending, Restoring
+from workers.policy.recovery.on_failure import find_node_failure, handle_failure
+from workers.policy.recovery.readiness import STOP_LIMIT_S, give_up_stopping
 from workers.policy.recovery.state_wait import mark_state_ready
-from workers.policy.shutdown import STOP_LIMIT_S, close_group, lose_group
 from workers.policy.snapshots.restore_plan import (
     find_state_in_memory,
     newest_generation,
@@ -48,57 +50,67 @@ from workers.policy.snapshots.restore_plan import (
 STORAGE_S = 60.0  # wait this long for storage that does not respond or cannot read a checkpoint
 
 
-def decide_locating(group: Group, observation: GroupObservation, now: float) -> Transition:
-    """Find the state to restore: from the nodes' memory if that is the newest, else from storage.
+@dataclass(frozen=True)
+class Launch:
+    """The state is chosen, and ``group`` has the next generation."""
 
-    First the nodes' reports must be reliable: all ranks have stopped, and each node knows which
-    ranks it has now.
-    """
-    node_failure = find_node_failure(group, observation, now)
-    if node_failure is not None:
-        return _handle_failed_start(group, observation, now, node_failure)
+    group: Group
+
+
+RestoreChoice = Launch | Transition
+
+
+def choose_restore(
+    group: Group, state: Restoring, observation: GroupObservation, now: float
+) -> RestoreChoice:
+    """Take the next step toward the state that the ranks restore."""
+    failure = find_node_failure(group, observation, now)
+    if failure is not None:
+        # This counts as a generation, so that budgets apply if reading the state kills agents.
+        group = group.with_generation(number=newest_generation(group, observation) + 1)
+        return handle_failure(replace(group, restore=None), now, failure)
     if not are_all_ranks_stopped(observation):
-        return stop_ranks(group, observation, now)
+        stop = StopRanks(group.generation.number)
+        return give_up_stopping(group, observation, now) or wait(group, now, "StoppingRanks", stop)
+    if state.checkpoint is None:
+        return _locate_state(group, observation, now)
+    return _stage_checkpoint(group, state.checkpoint, observation, now)
+
+
+def _locate_state(group: Group, observation: GroupObservation, now: float) -> RestoreChoice:
+    """Find the state to restore: in the nodes' memory if that is the newest, else in storage."""
     # Nodes that leave the job offer their snapshots too, but we don't wait forever for them.
     awaited_agents = (
         list_state_holders(group, observation)
-        if now - group.stage_since < STOP_LIMIT_S
+        if now - group.state.since < STOP_LIMIT_S
         else observation.agents
     )
     if not all(_has_adopted_active_nodes(group, agent) for agent in awaited_agents):
-        return GroupDecision(
-            group, (ChangeActiveNodes(group.spec.active_indexes),), "Regrouping", now + REPEAT_S
-        )
+        return wait(group, now, "Regrouping", ChangeActiveNodes(group.spec.active_indexes))
     newest_in_memory = find_state_in_memory(group, observation)
     # Skip storage if memory has the newest state.
     if newest_in_memory and newest_in_memory.step >= (group.checkpoint_step or 0):
         return _launch_from(group, observation, now, newest_in_memory)
     # Reading the catalog may also show that we must not use the folder, or that the job has ended.
     if observation.folder_refusal is not None:
-        return close_group(
-            group, now, Outcome.FAILED, Reason.STORAGE_REFUSED, observation.folder_refusal
-        )
+        return _fail(group, Reason.STORAGE_REFUSED, observation.folder_refusal)
     ended = observation.run_ended
     if ended is not None:
         text = (
             f"attempt {ended.attempt} had already ended when its cluster was lost: {ended.message}"
         )
-        return close_group(
-            group.with_result(ended_at=ended.at),
-            now,
-            ended.outcome,
-            ended.reason,
-            text,
-        )
+        return Stop(group, Ending(ended.outcome, ended.reason, text, save=False, ended_at=ended.at))
     if observation.catalog is None:
-        if now - group.stage_since > STORAGE_S:
+        if now - group.state.since > STORAGE_S:
             problem = observation.catalog_problem or "storage does not respond"
             why = f"checkpoints cannot be listed: {problem}"
             return _handle_storage_outage(group, observation, now, why)
-        return GroupDecision(
-            group, (ReadCatalog(group.stage_since),), "ReadingCatalog", now + REPEAT_S
-        )
+        return wait(group, now, "ReadingCatalog", ReadCatalog(group.state.since))
     return _restore_from_storage(group, observation, now, observation.catalog, newest_in_memory)
+
+
+def _fail(group: Group, reason: Reason, message: str) -> Stop:
+    return Stop(group, Ending(Outcome.FAILED, reason, message, save=False))
 
 
 def _has_adopted_active_nodes(group: Group, agent: AgentObservation) -> bool:
@@ -114,7 +126,7 @@ def _restore_from_storage(
     now: float,
     catalog: tuple[CatalogEntry, ...],
     newest: RestoreOrder | None,
-) -> Transition:
+) -> RestoreChoice:
     """Restore the newest undamaged checkpoint, unless ``newest``, the state in memory, is as new.
 
     If there are only damaged ones, the job fails. If there are none, it starts from zero.
@@ -134,17 +146,17 @@ def _restore_from_storage(
         # It is not damaged, but it may be unreadable now, or unsuited to this job.
         if chosen.problem is not None:
             return _handle_rejection(
-                group, observation, now, chosen, ReadCatalog(group.stage_since)
+                group, observation, now, chosen, ReadCatalog(group.state.since)
             )
-        group = replace(group, restore=_build_restore_order(group, chosen))
-        return group.enter_stage(CoordinatorState.STAGING, now)
+        checkpoint = _build_restore_order(group, chosen)
+        return group.with_state(since=now, checkpoint=checkpoint, unreadable_since=None)
     damaged_entries = [*group.inventory.excluded, *candidates]
     if damaged_entries:
         listed = "; ".join(f"step {entry.step}: {entry.problem}" for entry in damaged_entries[:10])
         message = (
             f"no checkpoint can be restored, and starting from zero would lose all steps. {listed}"
         )
-        return close_group(group, now, Outcome.FAILED, Reason.NO_VALID_CHECKPOINT, message)
+        return _fail(group, Reason.NO_VALID_CHECKPOINT, message)
     return _start_from_zero(group, observation, now, catalog)
 
 
@@ -154,7 +166,7 @@ def _is_damaged(entry: CatalogEntry) -> bool:
 
 def _start_from_zero(
     group: Group, observation: GroupObservation, now: float, catalog: tuple[CatalogEntry, ...]
-) -> Transition:
+) -> RestoreChoice:
     """Start without a state, unless a committed checkpoint is missing."""
     # The checkpoints are not missing if a rollback has abandoned them. But a job with an
     # ``origin`` starts from another job's checkpoint, and so never from zero.
@@ -171,7 +183,7 @@ def _start_from_zero(
             f"the checkpoint of step {committed_step} is missing from {where}. "
             "Put it back and retry the job, or submit a new one"
         )
-        return close_group(group, now, Outcome.FAILED, Reason.NO_VALID_CHECKPOINT, message)
+        return _fail(group, Reason.NO_VALID_CHECKPOINT, message)
     if group.progress.best_step and not group.is_rolling_back:
         text = (
             f"there is no snapshot or checkpoint yet, so {group.progress.best_step} steps are "
@@ -192,7 +204,7 @@ def _handle_rejection(
     now: float,
     entry: CatalogEntry,
     retry: CoordinatorAction,
-) -> Transition:
+) -> RestoreChoice:
     """Handle an undamaged checkpoint that cannot be restored now.
 
     We don't fall back to an older one, because that would lose steps. If storage cannot read it,
@@ -201,30 +213,32 @@ def _handle_rejection(
     assert entry.problem is not None
     why = f"step {entry.step} at {entry.url}: {entry.problem}"
     if entry.problem.why is RestoreRejection.UNSUITED:
-        return close_group(group, now, Outcome.FAILED, Reason.UNSUITED_CHECKPOINT, why)
+        return _fail(group, Reason.UNSUITED_CHECKPOINT, why)
     if entry.problem.why is RestoreRejection.NO_ROOM:
-        return lose_group(group, now, Reason.NO_ROOM_FOR_CHECKPOINT, why)
+        return lose_attempt(group, Reason.NO_ROOM_FOR_CHECKPOINT, why)
     # Storage cannot read it. Tell the user once, and count STORAGE_S from now.
-    if group.unreadable_since is None:
+    assert isinstance(group.state, Restoring)
+    unreadable_since = group.state.unreadable_since
+    if unreadable_since is None:
         remedy = (
             "If it cannot be repaired, delete its folder, and KeepStep uses an older checkpoint"
         )
         text = f"{why}. KeepStep keeps trying for {STORAGE_S:.0f} s. {remedy}"
-        group = replace(group, unreadable_since=now).with_event(
+        group = group.with_state(unreadable_since=now).with_event(
             now, EventReason.STATE_UNUSABLE, text
         )
-    if now - (group.unreadable_since or now) > STORAGE_S:
+    elif now - unreadable_since > STORAGE_S:
         return _handle_storage_outage(group, observation, now, why)
-    return GroupDecision(group, (retry,), "CheckpointUnreadable", now + REPEAT_S)
+    return wait(group, now, "CheckpointUnreadable", retry)
 
 
 def _handle_storage_outage(
     group: Group, observation: GroupObservation, now: float, why: str
-) -> Transition:
+) -> RestoreChoice:
     """Use an older state from memory if there is one. Otherwise the attempt is lost."""
     newest = find_state_in_memory(group, observation)
     if newest is None:
-        return lose_group(group, now, Reason.STORAGE_UNAVAILABLE, why)
+        return lose_attempt(group, Reason.STORAGE_UNAVAILABLE, why)
     group = group.with_event(
         now,
         Reason.STORAGE_UNAVAILABLE,
@@ -233,18 +247,15 @@ def _handle_storage_outage(
     return _launch_from(group, observation, now, newest)
 
 
-def decide_staging(group: Group, observation: GroupObservation, now: float) -> Transition:
+def _stage_checkpoint(
+    group: Group, restore: RestoreOrder, observation: GroupObservation, now: float
+) -> RestoreChoice:
     """Let all nodes copy the chosen checkpoint into shared memory and verify it, then launch.
 
     If it is damaged, go back and choose another.
     """
-    restore = group.restore
-    assert restore is not None
     assert restore.url is not None
     url = restore.url
-    disturbance = _handle_disturbance(group, observation, now)
-    if disturbance is not None:
-        return disturbance
     problem_by_node = {  # None: the node has the checkpoint
         agent.index: agent.status.staged[url]
         for agent in observation.agents
@@ -253,24 +264,25 @@ def decide_staging(group: Group, observation: GroupObservation, now: float) -> T
     problems = [answer for answer in problem_by_node.values() if answer is not None]
     most_certain_first = list(RestoreRejection)
     problem = min(problems, key=lambda answer: most_certain_first.index(answer.why), default=None)
-    is_late = now - group.stage_since > group.spec.timeouts.start_s
+    is_late = now - group.state.since > group.spec.timeouts.start_s
     all_answered = len(problem_by_node) == len(observation.agents)
     if problem is not None:
         entry = CatalogEntry(url, restore.step, problem)
         if problem.why is not RestoreRejection.DAMAGED:
             return _handle_rejection(group, observation, now, entry, StageCheckpoint(url))
-        return skip_damaged(group, now, entry).enter_stage(CoordinatorState.LOCATING, now)
+        group = skip_damaged(group, now, entry)
+        return group.with_state(since=now, checkpoint=None, unreadable_since=None)
     if all_answered:
         return _launch_from(group, observation, now, restore)
     if is_late:
         why = f"{url} was not read within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
         return _handle_storage_outage(group, observation, now, why)
-    return GroupDecision(group, (StageCheckpoint(url),), "ReadingCheckpoint", now + REPEAT_S)
+    return wait(group, now, "ReadingCheckpoint", StageCheckpoint(url))
 
 
 def _launch_from(
     group: Group, observation: GroupObservation, now: float, restore: RestoreOrder
-) -> Group:
+) -> Launch:
     """Begin the next generation from the chosen state, and record what that means for the job.
 
     ``choose_state`` may exchange the state for an older one, to verify the resume.
@@ -289,7 +301,7 @@ def _launch_from(
     if text is not None:
         group = group.with_event(now, EventReason.RESTORING, text)
     group = replace(
-        group.enter_stage(CoordinatorState.LAUNCHING, now),
+        group,
         # The job has claimed its folder in storage by now, as part of listing the checkpoints.
         spec=group.spec if group.spec.owns_folder else replace(group.spec, owns_folder=True),
         generation=Generation(newest_generation(group, observation) + 1),
@@ -297,7 +309,7 @@ def _launch_from(
     )
     group = begin_resume(group, restore)
     # ``pending`` means that the nodes must still fetch or verify the state while the ranks start.
-    return group if restore.pending else mark_state_ready(group)
+    return Launch(group if restore.pending else mark_state_ready(group))
 
 
 def _describe_resume(group: Group, restore: RestoreOrder) -> str | None:
@@ -306,9 +318,7 @@ def _describe_resume(group: Group, restore: RestoreOrder) -> str | None:
     # Most recoveries need no event here, because their incident says where they resumed. But
     # leaving a sick node counts as a planned move to other nodes, which does get an event.
     is_planned = recovery is None or recovery.incident.cause == FailureCause.SICK_NODE
-    # If the new nodes fail to fetch the state, the move gets a second launch. ``generation.move``
-    # is None by then, but ``unfetchable_steps`` is set.
-    if is_planned and (group.generation.move is not None or group.unfetchable_steps):
+    if is_planned and not group.has_never_trained:
         return _describe_move(group, restore)
     if recovery is None and restore.source == Source.STORAGE:
         return f"resuming from the checkpoint of step {restore.step}"
@@ -324,32 +334,3 @@ def _describe_move(group: Group, restore: RestoreOrder) -> str:
         f"training continues after step {restore.step}, "
         f"from {name_source(restore.source)}; {describe_lost_steps(group, lost_steps)}"
     )
-
-
-def _handle_disturbance(
-    group: Group, observation: GroupObservation, now: float
-) -> Transition | None:
-    """Handle lost agents and leftover ranks while nodes get their state.
-
-    If a rank still runs, go back to LOCATING, which stops it. Return None if all is well.
-    """
-    node_failure = find_node_failure(group, observation, now)
-    if node_failure is not None:
-        return _handle_failed_start(group, observation, now, node_failure)
-    return (
-        None
-        if are_all_ranks_stopped(observation)
-        else group.enter_stage(CoordinatorState.LOCATING, now)
-    )
-
-
-def _handle_failed_start(
-    group: Group, observation: GroupObservation, now: float, verdict: FailureVerdict
-) -> GroupDecision:
-    """Handle an agent that ended before the launch.
-
-    This counts as a generation, so that budgets apply.
-    """
-    group = group.with_generation(number=newest_generation(group, observation) + 1)
-    group = replace(group, restore=None)
-    return handle_failure(group, now, verdict)

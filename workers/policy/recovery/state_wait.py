@@ -1,4 +1,4 @@
-"""PURE: follows a generation whose ranks have started, but wait for their state.
+"""PURE: starts the ranks of a generation, and completes the state for which they wait.
 
     LaunchGeneration -> FetchState
         -> every node has verified the step -> AllowRestore
@@ -20,14 +20,42 @@ from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RestoreOrder
 from workers.policy.diagnosis.incidents import amend_incident
-from workers.policy.model.actions import AllowRestore, FetchState, StopRanks
-from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision, Transition
-from workers.policy.model.observation import GroupObservation
+from workers.policy.model.actions import AllowRestore, FetchState, LaunchGeneration
+from workers.policy.model.group import Group, GroupDecision, Stop, Transition, wait
+from workers.policy.model.observation import (
+    GroupObservation,
+    find_storage_problem,
+    is_awaiting_launch,
+    is_copying_files,
+)
 from workers.policy.recovery.on_failure import (
     LAUNCH_S,
     handle_failure,
+    judge_start_problem,
     launch_timeout_verdict,
 )
+
+
+def await_ranks(group: Group, observation: GroupObservation, now: float) -> Transition | None:
+    """Repeat the launch order until all nodes have started their ranks. Then return None."""
+    assert group.restore is not None
+    generation = group.generation.number
+    if all(agent.status and agent.status.generation == generation for agent in observation.agents):
+        return None
+    if find_storage_problem(group, observation, needs_writes=False) is not None:
+        return Stop(group)  # the next start waits for the storage
+    verdict = judge_start_problem(group, observation, now)
+    if verdict is not None:
+        return handle_failure(group, now, verdict)
+    # Nodes that copy the script's files get more time, and keep it until they have launched.
+    needs_time = is_copying_files(observation) or is_awaiting_launch(observation)
+    copying_s = group.spec.timeouts.prepare_s if needs_time else 0.0
+    if now - group.state.since > LAUNCH_S + copying_s:
+        return handle_failure(group, now, launch_timeout_verdict(now))
+    first_new_step = max(group.progress.best_step or 0, group.restore.step) + 1
+    return wait(
+        group, now, "Launching", LaunchGeneration(generation, group.restore, first_new_step)
+    )
 
 
 def await_state(group: Group, observation: GroupObservation, now: float) -> Transition | None:
@@ -55,53 +83,33 @@ def await_state(group: Group, observation: GroupObservation, now: float) -> Tran
         from_peers = any(fetch.from_peers for fetch in fetch_by_node.values())
         return mark_state_ready(_report_source(group, restore, from_peers, now))
     # Otherwise repeat the order to fetch, until the time limit.
-    if now - group.stage_since <= group.spec.timeouts.start_s:
-        return GroupDecision(
-            group, (FetchState(group.generation.number),), "FetchingState", now + REPEAT_S
-        )
+    if _measure_wait_s(group, now) <= group.spec.timeouts.start_s:
+        return wait(group, now, "FetchingState", FetchState(group.generation.number))
     problem = f"not done within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
     return _handle_failed_fetch(group, restore, problem, now)
 
 
-def _handle_failed_fetch(
-    group: Group, restore: RestoreOrder, problem: str, now: float
-) -> Transition:
+def _measure_wait_s(group: Group, now: float) -> float:
+    """Return the seconds since the last rank started."""
+    return now - max([group.state.since, *(rank.started_at or 0.0 for rank in group.ranks)])
+
+
+def _handle_failed_fetch(group: Group, restore: RestoreOrder, problem: str, now: float) -> Stop:
     """Give up on a step that the nodes cannot complete from memory, and try the next best way."""
     text = (
         f"step {restore.step} cannot be restored from the nodes' memory, "
         f"so the ranks restart from the next best state: {problem}"
     )
-    # Stop the ranks. ``unfetchable_steps`` keeps the next generation from choosing this step again.
-    group = replace(
-        group.with_event(now, EventReason.STATE_UNUSABLE, text).enter_stage(
-            CoordinatorState.STOPPING, now
-        ),
-        unfetchable_steps=(*group.unfetchable_steps, restore.step),
-    )
-    return GroupDecision(
-        group, (StopRanks(group.generation.number),), "StateUnusable", now + REPEAT_S
-    )
+    group = replace(group, unfetchable_steps=(*group.unfetchable_steps, restore.step))
+    return Stop(group.with_event(now, EventReason.STATE_UNUSABLE, text))
 
 
-def is_awaiting_state(group: Group, observation: GroupObservation) -> bool:
-    """Return whether some ranks may not read their state yet.
-
-    They would not follow SIGTERM either.
-    """
-    if group.is_fetching:
-        return True
-    is_training = group.stage is CoordinatorState.TRAINING
-    return is_training and any(agent.status and agent.status.fetch for agent in observation.agents)
-
-
-def _allow_restore(group: Group, now: float) -> GroupDecision:
+def _allow_restore(group: Group, now: float) -> GroupDecision | Stop:
     """Order the nodes to let their waiting ranks restore, until a time limit."""
     # Hang detection ignores waiting ranks, so this wait needs its own limit.
-    if now - group.stage_since > group.spec.timeouts.start_s + LAUNCH_S:
+    if _measure_wait_s(group, now) > group.spec.timeouts.start_s + LAUNCH_S:
         return handle_failure(group, now, launch_timeout_verdict(now))
-    return GroupDecision(
-        group, (AllowRestore(group.generation.number),), "AllowingRestore", now + REPEAT_S
-    )
+    return wait(group, now, "AllowingRestore", AllowRestore(group.generation.number))
 
 
 def mark_state_ready(group: Group) -> Group:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import RankPhase
@@ -40,7 +41,6 @@ from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.group_state import EndRequest, PlannedMove
 from workers.policy.model.membership import SpareNode
 from workers.policy.model.observation import AgentObservation, GroupObservation
-from workers.policy.restart import decide_group
 
 PLACES = [NodePlace(index, f"n{index}") for index in range(6)]
 INBOXES = [PeerAddress(f"10.0.0.{index}", 7000, "token") for index in range(2)]

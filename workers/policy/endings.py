@@ -1,0 +1,268 @@
+"""PURE: says how an attempt ends, and what the result of its last save changes about that."""
+
+from __future__ import annotations
+
+import signal
+from dataclasses import replace
+
+from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.protocol.report import RankPhase
+from keepstep.reasons import EventReason, Reason
+from workers.contract.messages import FollowUp, Outcome, RankReport
+from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
+from workers.policy.diagnosis.incidents import put_incident
+from workers.policy.membership.active_nodes import choose_active_nodes
+from workers.policy.model.group import Group, GroupDecision, Stop, wait
+from workers.policy.model.observation import (
+    GroupObservation,
+    find_storage_problem,
+    is_copying_files,
+)
+from workers.policy.model.states import Ending, Launching
+
+ON_REQUEST = Ending(Outcome.STOPPED, Reason.STOPPED, "ended on request")
+SUCCESS = Ending(Outcome.SUCCEEDED, Reason.COMPLETED, "all ranks exited with code 0")
+NO_TRAINER = (
+    "The job has `framework: {0}`, but KeepStep saw no Trainer of {0} train, "
+    "so it saved no state. If the script has its own loop, use `framework: "
+    "pytorch` and run.restore. If a shell script sets PYTHONPATH, keep the old value in it"
+)
+# A request to save and end waits this long for the first snapshots of new active nodes.
+SETTLE_S = 300.0
+SHORT_OUTAGE_S = 60.0  # a cancel stops waiting for them once the storage has been away for longer
+
+
+def needs_save(group: Group, observation: GroupObservation) -> bool:
+    """Return whether the group should write its newest state. A forced cancel forbids that."""
+    request = observation.end_request or group.end_request
+    is_forbidden = request is not None and not request.save and not group.is_finishing
+    return group.may_hold_state and not is_forbidden
+
+
+def settle_ending(group: Group, problem: str | None, now: float) -> tuple[Group, Ending]:
+    """Return the attempt's final ending after its last save. ``problem``: why that has failed."""
+    assert group.ending is not None
+    ending = replace(group.ending, save=False)
+    if ending.reason is Reason.AT_RUNG:  # it ends even unsaved, or its ranks would pause again
+        unsaved = f"its newest state could not be saved: {problem}" if problem else ""
+        return group, replace(ending, message=unsaved)
+    if problem is None:
+        return _report_success(group, ending, now) if group.is_finishing else (group, ending)
+    ending = replace(ending, unsaved=problem)
+    if group.is_finishing:
+        ending = _explain_unsaved_success(group, ending)
+    text = f"the final checkpoint was not written: {problem}"
+    return group.with_event(now, EventReason.CHECKPOINT_FAILED, text), ending
+
+
+def _report_success(group: Group, ending: Ending, now: float) -> tuple[Group, Ending]:
+    group = _warn_of_missing_steps(group, now)
+    group = _warn_of_final_nan(group, now)
+    if group.spec.world_size == 1:
+        message = f"the {group.spec.role_of(0) or 'rank'} exited with code 0"
+    else:
+        message = f"all {group.spec.world_size} ranks exited with code 0"
+    return group, replace(ending, message=message + _describe_lack_of_new_steps(group))
+
+
+def _explain_unsaved_success(group: Group, ending: Ending) -> Ending:
+    text = f"{ending.message}, but the final checkpoint could not be written: {ending.unsaved}"
+    ending = replace(ending, message=text)
+    if group.state.storage_wait is None:
+        return ending
+    # The group has given up a wait for its storage, so the last steps must run again.
+    if group.end_request:
+        return replace(ending, outcome=Outcome.STOPPED, reason=Reason.STOPPED)
+    return replace(ending, outcome=Outcome.LOST, reason=Reason.STORAGE_UNAVAILABLE)
+
+
+def _warn_of_missing_steps(group: Group, now: float) -> Group:
+    """Warn if a successful job has shown no training, which may mean a wrong setup.
+
+    There are two cases. The spec names a trainer library, but no trainer ever ran. Or the job has
+    no step, no checkpoint and no check of its results.
+    """
+    spec = group.spec
+    progress = group.progress
+    # A trainer that has stepped down did run, but without KeepStep's snapshots.
+    saw_trainer = progress.reports_steps or group.protection.has_stepped_down
+    expects_trainer = FRAMEWORKS[spec.framework].base  # it is a trainer on top of a framework
+    if expects_trainer and not saw_trainer:
+        return group.with_event(now, EventReason.STATE_NOT_SAVED, NO_TRAINER.format(spec.framework))
+    has_steps = progress.best_step is not None or progress.counted_step is not None
+    checks_results = spec.success.steps or spec.success.files or spec.outputs
+    if not (has_steps or group.inventory.checkpoints or checks_results):
+        text = (
+            "all ranks exited with code 0, but the job reported no step and wrote no checkpoint. "
+            "Set `outputs` in the spec to check results"
+        )
+        group = group.with_event(now, EventReason.FINISHED_WITHOUT_PROGRESS, text)
+    return group
+
+
+def _warn_of_final_nan(group: Group, now: float) -> Group:
+    """Warn if the last metrics are NaN, and no sample has shown valid weights since.
+
+    A study's trial gets no warning, because it reports NaN as its result.
+
+    ``nonfinite_since`` is the step since which a rank's metrics are NaN or infinite, and
+    ``finite_step`` the last step at which a sample of its weights was valid.
+    """
+    ranks = [rank for rank in group.ranks if (rank.nonfinite_since or 0) > (rank.finite_step or 0)]
+    if not ranks or group.spec.trial:
+        return group
+    rank = ranks[0]
+    names = ", ".join(name for name, _ in rank.nonfinite)
+    text = (
+        f"rank {rank.rank} reported NaN or infinite values of {names} from step "
+        f"{rank.nonfinite_since} to the end. The weights may be ruined, so check the result. "
+        "Set restart.stop_on_nan to make such a job fail"
+    )
+    return group.with_event(now, EventReason.DIVERGED, text, rank.rank)
+
+
+def _describe_lack_of_new_steps(group: Group) -> str:
+    """Return a remark if a job that started from another job's checkpoint made no step."""
+    origin = group.spec.origin
+    if origin is None or group.restore is None or group.restore.step != origin.step:
+        return ""
+    if any((rank.step or 0) > origin.step for rank in group.ranks):
+        return ""
+    return f"; it started from step {origin.step} and made no new step"
+
+
+def accept_end_request(group: Group, observation: GroupObservation, now: float) -> Group:
+    """Take the server's request to end, unless new nodes must first get the state to save."""
+    request = observation.end_request
+    if request is None or request == group.end_request:
+        return group
+    must_wait = request.save and now - request.at < SETTLE_S and _is_changing_nodes(group)
+    if must_wait and (request.will_resume or not _is_change_stalled(group, now)):
+        return group
+    return replace(group, end_request=request)
+
+
+def _is_changing_nodes(group: Group) -> bool:
+    membership = group.membership
+    is_fetching = isinstance(group.state, Launching) and group.restore and group.restore.pending
+    has_replacement = membership.lost and membership.spares
+    return group.ending is None and bool(
+        is_fetching or membership.has_just_changed or has_replacement
+    )
+
+
+def _is_change_stalled(group: Group, now: float) -> bool:
+    """Return whether the group waits out a long outage of storage, or lacks nodes."""
+    outage = group.state.storage_wait
+    if outage is not None and now - outage.since > SHORT_OUTAGE_S:
+        return True
+    membership = group.membership
+    return bool(membership.lost) and not membership.spares and not choose_active_nodes(group, now)
+
+
+def end_idle_group(group: Group, now: float) -> Stop:
+    """End a group that is not training, at the server's request."""
+    assert group.end_request is not None
+    save = group.end_request.save and group.may_hold_state
+    result = "; its newest state is being saved" if save else ", so it ends at once"
+    group = group.with_event(now, EventReason.ENDING, f"the job was not training{result}")
+    return Stop(group, replace(ON_REQUEST, save=save))
+
+
+def end_after_grace(group: Group, ranks: tuple[RankReport, ...], now: float) -> Stop:
+    """End a group at the server's request, once its ranks have had their grace period."""
+    request = group.end_request
+    assert request is not None
+    if all(rank.ended_at is not None for rank in ranks):
+        text = f"all ranks exited within the grace period of {request.grace_s:g} s"
+    else:
+        text = f"ranks still ran after the grace period of {request.grace_s:g} s; sent SIGKILL"
+        text += _describe_crashed_rank(ranks)
+    group = group.with_event(now, EventReason.ENDING, text)
+    if request.save and group.may_hold_state:
+        return Stop(group, ON_REQUEST)
+    return Stop(_report_unsaved(group, ranks, now), replace(ON_REQUEST, save=False))
+
+
+def _describe_crashed_rank(ranks: tuple[RankReport, ...]) -> str:
+    """Name a rank that crashed in the grace period, because others may have waited for it."""
+    for rank in ranks:
+        if rank.ended_at is None or rank.exit_code == 0 or rank.signal == signal.SIGTERM:
+            continue
+        if rank.signal is None:
+            how = f"exited with code {rank.exit_code}"
+        else:
+            how = f"died of signal {rank.signal}"
+        return f". They may have waited for rank {rank.rank}, which had {how}"
+    return ""
+
+
+def _has_saved(rank: RankReport) -> bool:
+    """Return whether a rank has saved after SIGTERM. Without steps, only its exit code tells."""
+    return rank.phase is RankPhase.DONE if rank.reports_steps else rank.exit_code == 0
+
+
+def _report_unsaved(group: Group, ranks: tuple[RankReport, ...], now: float) -> Group:
+    """Record an event for ranks that did not save their newest step after SIGTERM."""
+    unsaved = [rank for rank in ranks if not _has_saved(rank)]
+    if not unsaved:
+        return group
+    first = unsaved[0]
+    if first.reports_steps:
+        how = "ended without saving"
+        where = f"rank {first.rank} was at step {first.step or 0}, phase {first.phase}"
+    else:
+        how = "ended by a signal or with an error"
+        where = "the script reports no steps"
+    step = group.stored_step
+    kept = f"the newest checkpoint has step {step}" if step else "there is no checkpoint"
+    names = ", ".join(str(rank.rank) for rank in unsaved[:8])
+    text = f"rank{'' if len(unsaved) == 1 else 's'} {names} {how}: {where}; {kept}"
+    return group.with_event(now, EventReason.ENDING, text, first.rank)
+
+
+def lose_attempt(group: Group, reason: Reason, message: str) -> Stop:
+    """End the attempt as lost, so that the server starts another one from storage."""
+    if group.recovery is not None:
+        incident = group.recovery.incident
+        group = put_incident(
+            group, replace(incident, action=FollowUp.RELAUNCH, action_reason=message)
+        )
+    has_no_new_state = group.has_never_trained and reason is Reason.NODE_LOST
+    return Stop(group, Ending(Outcome.LOST, reason, message, save=not has_no_new_state))
+
+
+def _must_await_upload(group: Group, observation: GroupObservation, now: float) -> bool:
+    """Return whether the group must stay until an object store accepts the script's files.
+
+    The group stays while a responding node retries an upload. A canceled job does not wait.
+    Neither does a job that must urgently leave nodes that are going away, unless a node that got
+    SIGTERM still has time until its deadline.
+    """
+    request = observation.end_request or group.end_request
+    is_canceled = request is not None and not request.will_resume
+    must_free_nodes = group.membership.vacate is not None and group.membership.vacate.urgent
+    has_time = any(now < shutdown.deadline for shutdown in observation.shutdowns.values())
+    if is_canceled or (must_free_nodes and not has_time):
+        return False
+    retrying = (
+        agent for agent in observation.agents if agent.status and agent.status.retries_files
+    )
+    return any(agent.missing_since is None and not agent.node_lost for agent in retrying)
+
+
+def await_files(group: Group, observation: GroupObservation, now: float) -> GroupDecision | None:
+    """Keep an ending group until the script's files are in storage. Return None once they are."""
+    if _must_await_upload(group, observation, now):
+        problem = find_storage_problem(group, observation, needs_writes=True)
+        waiting = group if problem is None else group.with_storage_wait(now, problem)
+        return wait(waiting, now, "WaitingForStorage")
+    if is_copying_files(observation) and now - group.state.since <= FINAL_SAVE_S:
+        return wait(group.with_state(storage_wait=None), now, "CopyingFiles")
+    return None
+
+
+def find_end_time(group: Group, now: float) -> float:
+    """Return when the last rank ended, or ``now`` if not all have reported their end."""
+    ends = [rank.ended_at for rank in group.ranks if rank.ended_at is not None]
+    return max(ends) if ends and len(ends) == len(group.ranks) else now

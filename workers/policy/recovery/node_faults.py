@@ -1,0 +1,95 @@
+"""PURE: adds the faults that a coordinator finds itself to the server's, and blames broken nodes.
+
+The server learns of a fault only at a monitor's next poll. By then, ranks would have restarted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from workers.contract.health import NodeFault
+from workers.contract.messages import FailureClass, NodePlace
+from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.model.actions import ReadHealth
+from workers.policy.model.causes import FailureCause
+from workers.policy.model.group import Group, GroupDecision, wait
+from workers.policy.model.observation import GroupObservation
+
+STUCK_S = 15.0  # a healthy process may need this long to free its memory after SIGKILL
+
+
+def await_health(
+    group: Group, observation: GroupObservation, verdict: FailureVerdict, now: float
+) -> GroupDecision | None:
+    """Put off the verdict on a failure that a GPU may have caused, until the monitors have looked.
+
+    A broken GPU causes all kinds of errors, also in the ranks of other nodes.
+    """
+    uses_gpus = group.spec.resources.gpus_per_node > 0
+    may_be_gpu = verdict.cause == FailureCause.HARDWARE or (uses_gpus and not verdict.from_outside)
+    generation = group.generation.number
+    if not may_be_gpu or (observation.health and observation.health.generation == generation):
+        return None
+    return wait(group, now, "ReadingHealth", ReadHealth(generation))
+
+
+def add_own_faults(group: Group, observation: GroupObservation) -> GroupObservation:
+    """Amend the server's assignment by the newest health reading, and by stuck processes."""
+    assignment = observation.assignment or group.membership.assignment
+    faults = dict(assignment.sick)
+    if observation.health and observation.health.generation == group.generation.number:
+        faults |= observation.health.faults
+    for agent in observation.agents:
+        status = agent.status
+        known = faults.get(agent.index)
+        # A process also hangs in the kernel while its storage does, and no other node would help.
+        is_stuck = status and status.stuck_s > STUCK_S and not status.storage.read_problem
+        if is_stuck and not (known and known.is_fatal):
+            faults[agent.index] = NodeFault("a process survives SIGKILL; reboot it", is_fatal=True)
+    if faults == assignment.sick:
+        return observation
+    amended = replace(assignment, sick=faults, draining=assignment.draining.union(faults))
+    return replace(observation, assignment=amended)
+
+
+def judge_fatal_fault(
+    group: Group, now: float, symptom: FailureVerdict | None = None
+) -> FailureVerdict | None:
+    """Return a verdict if an active node has a fatal fault. ``symptom``: how a rank has failed."""
+    faults = group.membership.fault_by_index
+    fatal = (place for place in group.broken_nodes if faults[place.index].is_fatal)
+    place = next(fatal, None)
+    return None if place is None else blame_fault(group, place, now, symptom)
+
+
+def blame_fault(
+    group: Group, place: NodePlace, now: float, symptom: FailureVerdict | None = None
+) -> FailureVerdict:
+    """Return the verdict that blames a node's fault. It keeps the ``symptom`` of a rank there."""
+    (text,) = describe_faults(group, [place])
+    verdict = FailureVerdict(
+        FailureClass.INFRASTRUCTURE,
+        FailureCause.HARDWARE,
+        rank=None,
+        evidence=text,
+        signature=f"hardware {place.index}",
+        at=symptom.at if symptom else now,
+        node=place.node_id,
+        drill=group.membership.fault_by_index[place.index].drill,
+    )
+    blamed = group.report_of(symptom.rank) if symptom else None
+    if symptom is None or blamed is None or blamed.node_index != place.index:
+        return verdict
+    drill = symptom.drill or verdict.drill
+    return replace(symptom, kind=verdict.kind, cause=verdict.cause, advice=text, drill=drill)
+
+
+def describe_faults(group: Group, places: Iterable[NodePlace]) -> list[str]:
+    """Return a sentence for each of these nodes that has a fault."""
+    faults = group.membership.fault_by_index
+    return [
+        f"node {place.label} has a fault: {faults[place.index].text.rstrip('.')}"
+        for place in places
+        if place.index in faults
+    ]
