@@ -22,7 +22,7 @@ from orchestrator.core.scheduling.demand import ClusterDemand
 from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
-from workers.contract.health import CheckLevel, CheckResult, HealthReport, Usage
+from workers.contract.health import CheckLevel, CheckResult, HealthReport, MonitorOrders, Usage
 from workers.contract.messages import CheckpointRecord, Incident
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
@@ -147,11 +147,13 @@ class MonitorBackend(Protocol):
     Only the leading server uses them. Every call raises Unavailable if Ray does not respond.
     """
 
-    def reports(self, memories: Mapping[str, str]) -> dict[str, HealthReport]:
+    def reports(
+        self, memories: Mapping[str, str], orders: Mapping[str, MonitorOrders]
+    ) -> dict[str, HealthReport]:
         """Return the newest report of each living node that has one. Waits for no node.
 
         Call it about once a second: monitors run only while the calls go on. ``memories``: the
-        stored ``HealthReport.memory`` by node.
+        stored ``HealthReport.memory`` by node. ``orders``: only for the nodes that have any.
         """
         ...
 

@@ -38,7 +38,13 @@ from orchestrator.errors import Unavailable
 from orchestrator.loop.usage_meter import UsageMeter
 from orchestrator.ports import MonitorBackend, NodeStore, StorageProofs, WallClock
 from orchestrator.services.event_log import log_node_events
-from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
+from workers.contract.health import (
+    CheckLevel,
+    CheckResult,
+    CheckStatus,
+    HealthReport,
+    MonitorOrders,
+)
 from workers.contract.messages import Incident
 from workers.system.background import start_thread
 
@@ -82,6 +88,7 @@ class NodePass:
         self._reports: dict[str, HealthReport] = {}
         self._reports_at = 0.0
         self._last_settled_incident_id = 0
+        self._newest_incident_id = 0
         self._capacity = CapacityMeter(store)
         self._usage = UsageMeter(store)
 
@@ -131,13 +138,18 @@ class NodePass:
         }
         # A renamed node has no record yet, so the one under its former name stands in.
         renamed = {name: former[0] for name, former in find_former_records(records, nodes).items()}
-        self._read_reports({**records, **renamed}, now)
-        check_results, reports_after_clear = self._collect_results(records)
-        # The regular reports may be older than a clear, and still show its condition.
-        self._reports |= reports_after_clear
         # The last day's incidents that blame a node. Skip those that an earlier pass has read and
         # that are too old to change.
         incidents = self._store.blaming(self._last_settled_incident_id, now - DAY)
+        # A job that has just failed may have found a fault that our last reports lack.
+        has_new_incident = bool(incidents) and incidents[-1][0] != self._newest_incident_id
+        if has_new_incident:
+            self._newest_incident_id = incidents[-1][0]
+        if has_new_incident or abs(now - self._reports_at) >= REPORTS_REUSE_S:
+            self._read_reports({**records, **renamed}, now)
+        check_results, reports_after_clear = self._collect_results(records)
+        # The regular reports may be older than a clear, and still show its condition.
+        self._reports |= reports_after_clear
         alarms = self._store.alarms()
         # The rules weigh an incident by who submitted the job. They also get the hash of its code
         # (``bundles``), to notice a program that fails on other nodes too.
@@ -175,11 +187,11 @@ class NodePass:
             self._last_settled_incident_id = incident_id
 
     def _read_reports(self, records: Mapping[str, NodeRecord], now: float) -> None:
-        """Refresh the monitors' health reports, unless they are recent. A failure leaves none.
+        """Refresh the monitors' health reports. A failure leaves none.
 
         We pass each monitor's saved state along, so that a new monitor continues from it.
         """
-        if self._monitors is None or abs(now - self._reports_at) < REPORTS_REUSE_S:
+        if self._monitors is None:
             return
         self._reports = {}
         self._reports_at = now
@@ -189,7 +201,12 @@ class NodePass:
                     name: record.monitor_memory
                     for name, record in records.items()
                     if record.monitor_memory
-                }
+                },
+                {
+                    name: MonitorOrders(record.ignored)
+                    for name, record in records.items()
+                    if record.ignored
+                },
             )
         except Unavailable as error:
             _log.warning("cannot read the nodes' monitors: %s", error)

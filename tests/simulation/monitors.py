@@ -30,10 +30,21 @@ class SimMonitors:
         rule, polled_at = _shipped().rules[name], self._cluster.clock.now() + _shipped().poll_seconds
         is_latched = rule.latch != "no"
         self.faults[node] = Condition(
-            name, subject, ConditionStatus.TRUE, name, message, polled_at, Severity.CRITICAL, rule.action, rule.remedy, "", is_latched
+            name,
+            subject,
+            ConditionStatus.TRUE,
+            name,
+            message,
+            polled_at,
+            Severity.CRITICAL,
+            rule.action,
+            rule.remedy,
+            "",
+            is_latched,
+            rule.fatal,
         )
 
-    def reports(self, memories: Mapping[str, str]) -> dict[str, HealthReport]:
+    def reports(self, memories: Mapping[str, str], orders: object) -> dict[str, HealthReport]:
         now = self._cluster.clock.now()
         polled = {node: (fault,) for node, fault in self.faults.items() if fault.since <= now}
         return {node: HealthReport(polled.get(node, ()), "", now) for node in self._cluster.node_ids if node not in self._cluster.down}

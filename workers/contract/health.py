@@ -7,10 +7,12 @@ conditions survive a restart of the monitor, the node or the server.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
 RECORDED_MARK = "(recorded device)"  # ends the message of a fault that is only played back
+RECORDED_DRILL = "recorded_device"
 
 
 class HealthAction(StrEnum):
@@ -54,6 +56,8 @@ class Condition:
     evidence: str = ""  # the kernel's line, or the values that were read
     # It stays after its signal is gone, until a reboot or until a person clears it.
     latched: bool = False
+    is_fatal: bool = False  # see ``NodeFault``; only with the action DRAIN
+    drill: str | None = None  # the drill that only plays it
 
 
 @dataclass(frozen=True)
@@ -67,6 +71,26 @@ class NodeFault:
     text: str
     is_fatal: bool = False
     drill: str | None = None
+
+
+def find_node_fault(conditions: Iterable[Condition]) -> NodeFault | None:
+    """Return why jobs must leave a node with these conditions; None if they may stay."""
+
+    def rank(condition: Condition) -> tuple[bool, bool, bool, float]:
+        # One fault often raises several conditions. Its XID tells an operator the most.
+        names_xid = condition.reason.startswith("Xid")
+        return condition.is_fatal, condition.drill is None, names_xid, -condition.since
+
+    draining = (one for one in conditions if one.action is HealthAction.DRAIN)
+    worst = max(draining, key=rank, default=None)
+    return None if worst is None else NodeFault(worst.message, worst.is_fatal, worst.drill)
+
+
+@dataclass(frozen=True)
+class MonitorOrders:
+    """What people have asked of a node, as far as its monitor must know."""
+
+    ignored: tuple[tuple[str, str], ...] = ()  # type and subject of the conditions they overruled
 
 
 @dataclass(frozen=True)

@@ -28,6 +28,20 @@ def coordinator_name(key: str) -> str:
     return f"{key}.coordinator"
 
 
+def monitor_namespace(namespace: str) -> str:
+    """Return the Ray namespace of an installation's monitors. Its own is for the jobs' actors."""
+    return f"{namespace}.monitors"
+
+
+def monitor_name(node_id: str, nonce: str) -> str:
+    """Return the name of a monitor. With ``nonce``, it need not wait for its predecessor's end."""
+    return f"{node_id}.{nonce}"
+
+
+def monitor_node_id(name: str) -> str:
+    return name.partition(".")[0]
+
+
 def short_id(node_id: str) -> str:
     """Return the start of a Ray node id, for messages."""
     return node_id[:12]

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import queue
 import threading
 import time
 from dataclasses import dataclass, fields, replace
@@ -19,6 +20,7 @@ from importlib.util import find_spec
 
 from keepstep.accelerators.vendors import NVIDIA, detect_vendor
 from workers.contract.health import (
+    RECORDED_DRILL,
     RECORDED_MARK,
     CheckLevel,
     CheckResult,
@@ -26,7 +28,10 @@ from workers.contract.health import (
     GpuUsage,
     HealthAction,
     HealthReport,
+    MonitorOrders,
+    NodeFault,
     Usage,
+    find_node_fault,
 )
 from workers.health import tracking
 from workers.health.check_runner import CheckRunner, Rendezvous
@@ -40,6 +45,8 @@ from workers.health.rules import HealthConfig
 from workers.health.signals import ProbeReading
 from workers.network.tcp_ports import PortBlock
 
+NO_ORDERS = MonitorOrders()
+
 
 @dataclass(frozen=True)
 class Answer:
@@ -52,6 +59,17 @@ class Answer:
     number: int
     node_time: float
     report: HealthReport
+
+
+@dataclass(frozen=True)
+class _ServerPoll:
+    """The arguments of the server's last poll. ``received_at``: monotonic."""
+
+    now: float
+    clock_offset_s: float | None
+    recording: Recording | None
+    orders: MonitorOrders
+    received_at: float
 
 
 class NodeMonitor:
@@ -75,14 +93,21 @@ class NodeMonitor:
         # For each check, the last process that we killed because it took too long.
         self._killed: dict[str, ProbeProcess] = {}
         self._numbers = itertools.count()  # of our answers, so that the server can order them
-        self._lock = threading.Lock()  # guards the state and the devices
+        self._last_poll: _ServerPoll | None = None
+        self._alerts = queue.SimpleQueue[Answer]()  # with a fault that a job has asked about
+        self._lock = threading.RLock()  # guards the state and the devices
         self._checking = threading.Lock()  # held while active checks run
 
     def poll(
-        self, now: float, clock_offset_s: float | None = None, recording: Recording | None = None
+        self,
+        now: float,
+        clock_offset_s: float | None = None,
+        recording: Recording | None = None,
+        orders: MonitorOrders = NO_ORDERS,
     ) -> Answer:
         """Read the node, and its recorded device if it has one. Takes a few seconds at most."""
         with self._lock:
+            self._last_poll = _ServerPoll(now, clock_offset_s, recording, orders, time.monotonic())
             state = self._memory.real
             rules = self._config.rules
             # If a condition keeps jobs off the node, an operator may reset its GPUs. That fails
@@ -95,6 +120,33 @@ class NodeMonitor:
             self._memory = replace(self._memory, real=tracking.apply_poll(state, poll, rules))
             self._play(recording, now)
             return self._answer(now)
+
+    def read_fault(self) -> NodeFault | None:
+        """Poll now, for a job that has just failed. Return why it must leave the node, if it must.
+
+        The server gets that fault at once too, so that it places no job here before its next poll.
+        """
+        with self._lock:
+            last = self._last_poll
+            if last is None:  # only the server knows its time and its orders
+                return None
+            now = last.now + time.monotonic() - last.received_at
+            answer = self.poll(now, last.clock_offset_s, last.recording, last.orders)
+        fault = find_node_fault(
+            condition
+            for condition in answer.report.conditions
+            if (condition.type, condition.subject) not in last.orders.ignored
+        )
+        if fault is not None:
+            self._alerts.put(answer)
+        return fault
+
+    def await_alert(self, wait_s: float) -> Answer | None:
+        """Return the next answer in which ``read_fault`` finds a fault; None after ``wait_s``."""
+        try:
+            return self._alerts.get(timeout=wait_s)
+        except queue.Empty:
+            return None
 
     def _play(self, recording: Recording | None, now: float) -> None:
         """Poll the recorded device. A new recording starts over, and None ends the playback."""
@@ -213,7 +265,7 @@ def list_all_conditions(memory: MonitorState, rules: tracking.HealthRules) -> tu
         return -list(HealthAction).index(condition.action), condition.since
 
     recorded = [
-        replace(condition, message=f"{condition.message} {RECORDED_MARK}")
+        replace(condition, message=f"{condition.message} {RECORDED_MARK}", drill=RECORDED_DRILL)
         for condition in tracking.list_conditions(memory.recorded, rules)
     ]
     real = tracking.list_conditions(memory.real, rules)

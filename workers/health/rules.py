@@ -49,6 +49,7 @@ class Rule:
     remedy: str
     reason: str = ""
     enforce: bool = False
+    fatal: bool = False
     latch: Literal["no", "until_reboot", "until_cleared"] = "no"
     overrules: bool = False
     # for signals that are polled

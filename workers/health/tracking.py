@@ -452,6 +452,7 @@ def list_conditions(state: HealthState, rules: HealthRules) -> list[Condition]:
                 deciding_rule.remedy,
                 onset.evidence,
                 latched=rule.latch != "no",
+                is_fatal=deciding_rule.fatal and action is HealthAction.DRAIN,
             )
         )
     return conditions

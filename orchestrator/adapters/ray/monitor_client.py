@@ -24,7 +24,7 @@ from orchestrator.adapters.ray.driver.requests import (
     ReadHealthRequest,
 )
 from orchestrator.settings import ServerSettings
-from workers.contract.health import CheckLevel, CheckResult, Condition, HealthReport
+from workers.contract.health import CheckLevel, CheckResult, Condition, HealthReport, MonitorOrders
 from workers.health.checks.pairing import NodePair, check_in_pairs
 from workers.health.config_files import HealthFileError, load_config, load_recording
 from workers.health.recording import Recording
@@ -65,7 +65,9 @@ class MonitorClient:
         self._cached_files: dict[tuple[str, int, int], Recording | Condition] = {}
         self._pair_pool = ThreadPoolExecutor(PAIRS_AT_ONCE, "pair")
 
-    def reports(self, memories: Mapping[str, str]) -> dict[str, HealthReport]:
+    def reports(
+        self, memories: Mapping[str, str], orders: Mapping[str, MonitorOrders]
+    ) -> dict[str, HealthReport]:
         """Return each node's newest report, with a warning if its recorded devices are invalid.
 
         ``memories``: by node name, the saved state from which a new monitor starts.
@@ -75,7 +77,7 @@ class MonitorClient:
             node: content for node, content in devices.items() if isinstance(content, Recording)
         }
         reports = self._cluster.call(
-            ReadHealthRequest(self._config, self._storage, dict(memories), recordings)
+            ReadHealthRequest(self._config, self._storage, dict(memories), recordings, dict(orders))
         )
         for node, problem in devices.items():
             if isinstance(problem, Condition) and node in reports:

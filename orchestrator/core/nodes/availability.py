@@ -30,7 +30,7 @@ from orchestrator.core.nodes.records import NodeRecord
 from orchestrator.core.nodes.shared_storage import StorageProof, awaits_proof
 from orchestrator.core.nodes.suspects import FLAPS, barred_projects
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
-from workers.contract.health import NodeFault
+from workers.contract.health import find_node_fault
 
 NOT_SHARED = "left out, because the storage is not shared there, see `keepstep node list`"
 
@@ -74,8 +74,9 @@ def apply_cordons(
             or (proofs and awaits_proof(record, node.id, proofs))
         ):
             in_check.add(node.id)
-        if record.automatic and record.automatic.wish is Wish.DRAINING:
-            sick[node.id] = NodeFault(record.automatic.reason)
+        is_drained_by_us = record.automatic and record.automatic.wish is Wish.DRAINING
+        if is_drained_by_us and (fault := find_node_fault(record.faults)):
+            sick[node.id] = fault
         if record.cordon:
             node = replace(node, wish=record.wish, deadline=record.deadline)
         if record.lacks_storage:

@@ -5,7 +5,8 @@ Invariants
   cordon.
 - A circuit breaker stops automatic cordons once they have hit half of the nodes within
   ``BREAKER_WINDOW_S``. So many faults at once usually have one cause, or come from a wrong rule. It
-  resets itself once all nodes have been well for ``BREAKER_CALM_S``.
+  resets itself once all nodes have been well for ``BREAKER_CALM_S``. It never holds back a
+  fatal fault, because no job could run on that node.
 
 A ``change`` collects the updates to one node's record. ``record.automatic`` is KeepStep's own
 cordon. A fault is a condition that calls for a cordon or a drain. A strike is a failure of a job
@@ -181,6 +182,7 @@ def _cordon_all(
         other_open_count = open_count - 1 if change.record.takes_jobs else open_count
         is_needed = change.record.name in needed
         cordon = change.record.automatic
+        is_stopped = is_tripped and not any(fault.is_fatal for fault in change.record.faults)
         # Judge the node's strikes and losses. That may add the faults Suspect and Flapping, but
         # only if enough other nodes take jobs.
         suspects.judge_node(change, excused, other_open_count, is_needed)
@@ -189,13 +191,13 @@ def _cordon_all(
         elif change.record.automatic is not None:
             # A tripped breaker lets a drain go on, but starts no new one.
             is_draining = change.record.automatic.wish is Wish.DRAINING
-            _update_automatic_cordon(change, may_drain=not is_tripped or is_draining)
-        elif change.record.reachable and change.record.faults and not is_tripped:
+            _update_automatic_cordon(change, may_drain=not is_stopped or is_draining)
+        elif change.record.reachable and change.record.faults and not is_stopped:
             # This is a new cordon. It may trip the breaker for the nodes that follow in this loop.
             _update_automatic_cordon(change, may_drain=True)
             open_count = other_open_count
             recent_cordons += 1
-            is_tripped = cluster_size >= BREAKER_MIN_NODES and 2 * recent_cordons >= cluster_size
+            is_tripped |= cluster_size >= BREAKER_MIN_NODES and 2 * recent_cordons >= cluster_size
     return is_tripped
 
 

@@ -47,7 +47,7 @@ class Installation:
 
     def reports(self) -> dict[str, HealthReport]:
         self.cluster.nodes()  # the driver starts monitors only for the nodes of the server's last listing
-        reports = self.monitors.reports(self.memories)
+        reports = self.monitors.reports(self.memories, {})
         self.memories |= {node: report.memory for node, report in reports.items()}
         return reports
 

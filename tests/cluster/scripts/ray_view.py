@@ -26,7 +26,9 @@ else:
     wanted = json.loads(_internal_kv_get(b"autoscaler_resource_request") or "[]")
 view = {
     "wanted": wanted,
-    "actors": sorted(actor["name"] for actor in ray.util.list_named_actors(all_namespaces=True)),
+    "actors": sorted(
+        actor["name"] for actor in ray.util.list_named_actors(all_namespaces=True) if not actor["namespace"].endswith(".monitors")
+    ),
     "placement_groups": sorted(group["name"] for group in placement_group_table().values() if group["state"] != "REMOVED"),
     "total": nodes,
     "free": {node: {name: free[node].get(name, 0.0) for name in resources} for node, resources in nodes.items()},

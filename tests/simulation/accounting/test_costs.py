@@ -137,7 +137,7 @@ def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failure
     ("busy", "age_s", "wasted"), [(0, 0, True), (3, 0, False), (None, 0, False), (0, 600, False)], ids=["idle", "slow", "unread", "stale"]
 )
 def test_an_idle_gpu_is_waste(run: Run, busy: float | None, age_s: float, wasted: bool) -> None:
-    def reports(_: object) -> dict[str, HealthReport]:
+    def reports(*_: object) -> dict[str, HealthReport]:
         usage = Usage(gpus=tuple(GpuUsage(index, busy_percent=percent) for index, percent in enumerate(percents)))
         return {"node0": HealthReport((), "", run.clock.now() - age_s, usage)}
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from keepstep.system.process_tree import list_descendants, read_process_state
-from workers.contract.health import HealthReport
+from workers.contract.health import HealthReport, MonitorOrders
 from workers.health.config_files import EXAMPLES, load_config, load_recording
 from workers.health.monitor import NodeMonitor, idle_gpus
 from workers.health.monitor_state import MonitorState, dump_monitor_state, load_monitor_state
@@ -122,3 +122,15 @@ def test_checks_get_only_idle_gpus(visible: str, expected: list[str]) -> None:
     gpus = [{"uuid": "a"}, {"uuid": "b", "processes": 1}, {"uuid": "c", "memory_percent": 60}, {"uuid": "d"}, {"error": "GpuIsLost"}]
     gpus = [{"processes": 0} | gpu for gpu in (*gpus, {"uuid": "e", "mig": True}, {"uuid": "f", "exclusive": True})] + [{"uuid": "g"}]
     assert idle_gpus({"gpu": {str(index): gpu for index, gpu in enumerate(gpus)}}, visible, reserved=False) == expected
+
+
+def test_a_failed_job_finds_a_new_xid_before_the_next_poll(monitor: NodeMonitor) -> None:
+    recording = load_recording(EXAMPLES / "xid-79.yaml")  # its XID comes after one second
+    eventually(lambda: monitor.poll(0.0, 0.0, recording).report.settled)
+    fault = eventually(monitor.read_fault)
+    assert (fault.is_fatal, fault.drill, "XID 79" in fault.text) == (True, "recorded_device", True)
+    assert recorded(monitor.await_alert(0).report) == {"XidNeedsReboot": "drain"}
+
+    monitor.poll(5.0, 0.0, recording, MonitorOrders(ignored=(("XidNeedsReboot", "GPU 1"),)))
+    assert monitor.read_fault() is None
+    assert monitor.await_alert(0) is None

@@ -3,6 +3,8 @@
 - The actors belong to the driver, so Ray ends them with it. They also end when the server no longer
   leads, and so stops asking.
 - One thread talks to all of them and waits for none. ``reports`` only reads what has arrived.
+- The actors have names, so that a failed job can ask them for faults. A fault that is found this
+  way comes back at once as an alert, through a call that we keep open.
 
 A "worker" is one Ray node. A "machine" is all workers with the same name, such as containers on one
 host. A monitor reports conditions (faults), and a latched one stays after its signal is gone. A
@@ -13,6 +15,7 @@ report's ``memory`` is the monitor's state as text, from which its successor sta
 from __future__ import annotations
 
 import logging
+import secrets
 import statistics
 import threading
 import time
@@ -25,12 +28,19 @@ from typing import TYPE_CHECKING, Any
 from orchestrator.adapters.ray.session import call_with_timeout
 from orchestrator.core.nodes.names import HEAD, name_of_raylet
 from orchestrator.errors import Unavailable
-from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
+from workers.contract.health import (
+    CheckLevel,
+    CheckResult,
+    CheckStatus,
+    HealthReport,
+    MonitorOrders,
+)
+from workers.contract.names import monitor_name, monitor_namespace
 from workers.health import machine_reports, storage_proof
 from workers.health.admission import min_clock_offset
 from workers.health.check_runner import checks_timeout_s, combine_rank_results, negotiate_rendezvous
 from workers.health.checks import pairing
-from workers.health.monitor import Answer, NodeMonitor, list_all_conditions
+from workers.health.monitor import NO_ORDERS, Answer, NodeMonitor, list_all_conditions
 from workers.health.monitor_state import load_monitor_state
 from workers.health.recording import Recording
 from workers.health.rules import HealthConfig
@@ -48,6 +58,7 @@ UNWANTED_S = 60.0  # without a call to ``reports``
 SILENT_S = 120.0  # then a monitor is replaced
 RESTART_DELAYS_S = (0.0, 2.0, 10.0, 60.0)  # by failures in a row
 RESPONSE_S = 30.0
+ALERT_WAIT_S = 30.0  # then the call that waits for an alert is renewed
 SILENT = "MonitorSilent"
 NAME_SHARED = "NameShared"
 RayNodeListing = tuple[float, Sequence[Mapping[str, Any]]]
@@ -61,6 +72,7 @@ class MonitorSettings:
     storage: str
     memories: Mapping[str, str]
     recordings: Mapping[str, Recording]
+    orders: Mapping[str, MonitorOrders]
     at: float
 
 
@@ -78,6 +90,7 @@ class MonitoredNode:
     poll_sent_at: float | None = None  # of the open poll
     error: str | None = None  # with which it failed
     next_poll_at: float = 0.0
+    alert: Future[Answer | None] | None = None  # the call that waits for its monitor's next alert
     silent_since: float | None = None  # the first poll that got no answer, across restarts
     answer_number: int = -1  # of the newest answer; -1 until this monitor has answered
     report: HealthReport | None = None
@@ -164,12 +177,15 @@ class RayMonitors:
         storage: str,
         memories: Mapping[str, str],
         recordings: Mapping[str, Recording],
+        orders: Mapping[str, MonitorOrders],
     ) -> dict[str, HealthReport]:
         """Return the newest report of each machine by name, without waiting for any monitor.
 
         The arguments are kept for the polling thread, which runs only while this is called.
         """
-        self._settings = MonitorSettings(config, storage, memories, recordings, time.monotonic())
+        self._settings = MonitorSettings(
+            config, storage, memories, recordings, orders, time.monotonic()
+        )
         return {
             name: report
             for name, workers in self._machines.items()
@@ -339,6 +355,8 @@ class RayMonitors:
                 self._end_monitor(node)
             elif actor is not None and asked_at is None and now >= node.next_poll_at:
                 self._poll(node, actor, settings, common_offset_s)
+            if node.answer_number >= 0 and (node.alert is None or node.alert.done()):
+                self._await_alert(node)
 
     def _start_due_monitors(self, settings: MonitorSettings, now: float) -> None:
         """Start a few of the missing monitors, so that Ray can still start jobs meanwhile.
@@ -403,6 +421,7 @@ class RayMonitors:
 
     def _start_monitor(self, node: MonitoredNode, settings: MonitorSettings) -> None:
         """Start a monitor actor on a node, from the state that its predecessor has left."""
+        import ray
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
         on_node = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
@@ -415,7 +434,11 @@ class RayMonitors:
             memory = machine_reports.forget_inventory(memory)
         node.actor = (
             _actor_class()
-            .options(scheduling_strategy=on_node)
+            .options(
+                name=monitor_name(node.node_id, secrets.token_hex(4)),
+                namespace=monitor_namespace(ray.get_runtime_context().namespace),
+                scheduling_strategy=on_node,
+            )
             .remote(settings.config, settings.storage, memory)
         )
 
@@ -437,7 +460,8 @@ class RayMonitors:
         if offset_s is not None:
             # A clock is right if it agrees with the server's, or with those of most machines.
             offset_s = min(offset_s, offset_s - common_offset_s, key=abs)
-        call = actor.poll.remote(sent_at, offset_s, settings.recordings.get(node.name))
+        orders = settings.orders.get(node.name, NO_ORDERS)
+        call = actor.poll.remote(sent_at, offset_s, settings.recordings.get(node.name), orders)
         call.future().add_done_callback(partial(self._handle_poll_result, node, actor, sent_at))
 
     def _handle_poll_result(
@@ -458,6 +482,18 @@ class RayMonitors:
         node.failures = 0
         node.silent_since = None
         node.poll_sent_at = None
+
+    def _await_alert(self, node: MonitoredNode) -> None:
+        """Open the call through which a monitor reports a fault between two polls."""
+        actor = node.actor
+        assert actor is not None
+
+        def accept(call: Future[Answer | None]) -> None:
+            if call.exception() is None and (answer := call.result()) is not None:
+                self._accept_answer(node, actor, answer)
+
+        node.alert = actor.await_alert.remote(ALERT_WAIT_S).future()
+        node.alert.add_done_callback(accept)
 
     def _accept_answer(self, node: MonitoredNode, actor: ActorHandle, answer: Answer) -> None:
         """Store an answer's report, unless its monitor was replaced or we have a newer answer."""
@@ -481,6 +517,7 @@ class RayMonitors:
             node.failures += 1
             node.poll_sent_at = None
             node.next_poll_at = 0.0
+            node.alert = None
             node.error = None
         if actor is not None:
             ray.kill(actor)

@@ -12,7 +12,7 @@ from orchestrator.core.scheduling.demand import ClusterDemand
 from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
-from workers.contract.health import CheckLevel, CheckResult, HealthReport
+from workers.contract.health import CheckLevel, CheckResult, HealthReport, MonitorOrders
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.health.checks.pairing import NodePair
@@ -252,12 +252,15 @@ class ReadHealthRequest(DriverRequest[dict[str, HealthReport]]):
     storage: str
     memories: Mapping[str, str]
     recordings: Mapping[str, Recording]
+    orders: Mapping[str, MonitorOrders]
 
     limit_s = 8.0
     is_frequent = True
 
     def run(self, adapters: RayAdapters) -> dict[str, HealthReport]:
-        return adapters.monitors.reports(self.config, self.storage, self.memories, self.recordings)
+        return adapters.monitors.reports(
+            self.config, self.storage, self.memories, self.recordings, self.orders
+        )
 
 
 @dataclass(frozen=True)

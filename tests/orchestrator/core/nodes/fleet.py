@@ -22,6 +22,10 @@ def fault(action: str = "drain", kind: str = "XidFatal") -> Condition:
     return Condition(kind, "GPU 0", ConditionStatus.TRUE, "Xid79", message, NOW, Severity.CRITICAL, HealthAction(action), remedy, "", True)
 
 
+def fatal_fault(**changes: Any) -> Condition:
+    return replace(fault(), is_fatal=True, **changes)
+
+
 def failure(job: str = "job-a", **changes: Any) -> Incident:
     crash = Incident(job, 1, 0, NOW, "signal", FailureClass.INFRASTRUCTURE, "it crashed", FollowUp.RESTART, blamed_node="n0")
     return replace(crash, **changes)

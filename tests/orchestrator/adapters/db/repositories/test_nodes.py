@@ -50,7 +50,7 @@ class Site:
     def nodes(self) -> tuple[Node, ...]:
         return self.listed
 
-    def reports(self, memories: Mapping[str, str]) -> dict[str, HealthReport]:
+    def reports(self, memories: Mapping[str, str], orders: object) -> dict[str, HealthReport]:
         self.meanwhile()
         sick, healthy = HealthReport((fault(),), "latched", 0), HealthReport((), "", 0, Usage(cpu_percent=50))
         return {n.name: sick if n.name in self.sick or n.name in memories else healthy for n in self.listed}
