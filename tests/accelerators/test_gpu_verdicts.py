@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.accelerators import error_texts as texts
 from keepstep.accelerators.error_texts import ErrorText, GpuFault
@@ -21,7 +22,6 @@ from workers.logs.fatal_lines import FatalLineBuffer
 from workers.policy.diagnosis.gpu_faults import MEANINGS
 from workers.policy.diagnosis.verdict import is_secondary_failure, judge_failure
 from workers.policy.model.group import CoordinatorState
-from workers.policy.restart import decide_group
 
 RECORDED = Path(__file__).parent / "recorded"
 HARDWARE, NETWORK = ("infrastructure", "hardware"), ("infrastructure", "network")

@@ -137,6 +137,7 @@ class Run:
     def watch_health(self, is_watched: bool = True) -> None:
         """Start servers that cordon and drain by the nodes' monitors, or else by the sets of the cluster."""
         self._is_watched = is_watched
+        self.cluster.read_fault = self.monitors.poll_now if is_watched else lambda node: None
         self.servers = [self.new_server(0), self.new_server(1)]
 
     def new_server(self, which: int) -> tuple[LeaderElector, Reconciler]:

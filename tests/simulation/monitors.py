@@ -3,10 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import cache
 
 from tests.simulation.cluster import SimCluster
-from workers.contract.health import CheckLevel, CheckResult, CheckStatus, Condition, ConditionStatus, HealthReport, Severity
+from workers.contract.health import (
+    CheckLevel,
+    CheckResult,
+    CheckStatus,
+    Condition,
+    ConditionStatus,
+    HealthReport,
+    NodeFault,
+    Severity,
+    find_node_fault,
+)
 from workers.health.config_files import load_config
 
 _shipped = cache(load_config)
@@ -19,6 +30,13 @@ class SimMonitors:
         self._cluster = cluster
         self.faults: dict[str, Condition] = {}  # by node
         self.checked: list[str] = []  # nodes, in order
+
+    def poll_now(self, node: str) -> NodeFault | None:
+        """What a coordinator finds reaches the server too."""
+        if node not in self.faults:
+            return None
+        self.faults[node] = replace(self.faults[node], since=min(self.faults[node].since, self._cluster.clock.now()))
+        return find_node_fault([self.faults[node]])
 
     def xid(self, node: str, message: str = "GPU 0 had a fatal hardware error (XID 48).") -> None:
         self._raise(node, "XidFatal", "GPU 0", message)

@@ -117,7 +117,7 @@ class CoordinatorCore:
         return self._adopt(decision, now)
 
     def fall_back(self, error: Exception, now: float) -> tuple[GroupDecision, SavedGroup | None]:
-        """End the attempt at once, because ``decide`` has raised ``error``. Returns as that does."""
+        """End the attempt, because ``decide`` has raised ``error``. Returns as that does."""
         return self._adopt(GroupDecision(abort_group(self.group, error, now), (), "Aborted"), now)
 
     def _adopt(

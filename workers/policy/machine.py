@@ -256,7 +256,7 @@ def _await_pause(
 def _interrupt_ranks(
     group: Group, observation: GroupObservation, ranks: Ranks, now: float
 ) -> Transition | None:
-    """Handle what cannot wait for the ranks' next step, or for a checkpoint that is being written."""
+    """Handle what cannot wait for the next step, or for a checkpoint that is being written."""
     if group.end_request and any(rank.ended_at is None for rank in ranks):
         text = f"sent SIGTERM to all ranks; SIGKILL follows after {group.end_request.grace_s:.0f} s"
         return group.with_event(now, EventReason.ENDING, text).enter(Pausing(now))

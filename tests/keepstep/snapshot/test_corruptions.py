@@ -20,6 +20,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.report import Source
@@ -39,7 +40,6 @@ from workers.contract.messages import Outcome
 from workers.coordinator.checkpoint_listing import read_catalog
 from workers.policy.model.actions import LaunchGeneration, ReadCatalog, StageCheckpoint
 from workers.policy.model.group import CoordinatorState, Group, GroupDecision
-from workers.policy.restart import decide_group
 
 NODES, PER_NODE = 2, 2
 WORLD = NODES * PER_NODE

@@ -65,7 +65,6 @@ def test_a_job_leaves_a_dead_gpu_and_loses_at_most_a_step(run: Run) -> None:
     assert lost_steps(run) <= 1
 
 
-@missing("after a CUDA error, the ranks restart before the node's health is read")
 def test_no_rank_starts_on_a_dead_gpu(run: Run) -> None:
     training_on_gpus(run, spare_nodes=1)
     gpu_dies(run, "node1")
@@ -73,7 +72,6 @@ def test_no_rank_starts_on_a_dead_gpu(run: Run) -> None:
     assert [start.nodes for start in starts(run)[1:]] == [["node0", "node2"]]
 
 
-@missing("one GPU fault gives several incidents")
 def test_a_dead_gpu_is_one_incident_that_names_node_and_xid(run: Run) -> None:
     training_on_gpus(run, spare_nodes=1)
     gpu_dies(run, "node1")
@@ -82,7 +80,6 @@ def test_a_dead_gpu_is_one_incident_that_names_node_and_xid(run: Run) -> None:
     assert "XID 48" in incidents(run)[0].message
 
 
-@missing("a fatal XID does not stop ranks that hang")
 def test_a_fatal_xid_ends_a_hang_at_once(run: Run) -> None:
     for rank in training_on_gpus(run, spare_nodes=1).ranks:
         rank.hung = rank.spins = True
@@ -90,7 +87,6 @@ def test_a_fatal_xid_ends_a_hang_at_once(run: Run) -> None:
     assert recovers(run, within_s=SOON_S)
 
 
-@missing("a move off a fatal XID waits for the checkpoint that is being written")
 def test_a_fatal_xid_does_not_wait_for_a_slow_write(run: Run) -> None:
     training_on_gpus(run, spare_nodes=1)
     run.cluster.storage.write_s = SLOWEST_S
@@ -105,7 +101,6 @@ def test_a_rank_that_survives_sigkill_costs_at_most_a_step(run: Run) -> None:
     assert lost_steps(run) <= 1
 
 
-@missing("a rank that survives SIGKILL sends the job through storage, although a spare is ready")
 def test_a_spare_replaces_a_node_whose_rank_survives_sigkill(run: Run) -> None:
     gpu_wedges(run, training_on_gpus(run, nodes=3, spare_nodes=1), 1)
     trains_again(run)
@@ -113,14 +108,12 @@ def test_a_spare_replaces_a_node_whose_rank_survives_sigkill(run: Run) -> None:
     assert lineup(run) == ["node0", "node2", "node3"]
 
 
-@missing("the snapshots of a node whose rank survives SIGKILL are not used")
 def test_a_job_on_one_node_keeps_the_steps_of_a_rank_that_survives_sigkill(run: Run) -> None:
     gpu_wedges(run, training_on_gpus(run, nodes=1, spare_nodes=1), 0)
     trains_again(run, within_s=HOUR)
     assert lost_steps(run) <= 1
 
 
-@missing("a rank that survives SIGKILL holds up the replacement of another node for 15 minutes")
 def test_a_rank_that_survives_sigkill_does_not_delay_a_replacement(run: Run) -> None:
     training_on_gpus(run, spare_nodes=2).rank_gets_stuck(0)
     run.cluster.down.add("node1")
@@ -138,7 +131,6 @@ def test_a_spare_replaces_a_node_with_a_dead_port(run: Run) -> None:
     assert starts(run)[-1].source == "peer"
 
 
-@missing("after a GPU fault with no free node, the job waits without saving")
 @pytest.mark.parametrize("nodes", [1, 4])
 def test_without_a_free_node_the_job_saves_at_once(nodes: int) -> None:
     run = calm_run(nodes)

@@ -8,6 +8,8 @@ import signal
 from pathlib import Path
 
 import pytest
+from workers.policy.restart import FILES_S, decide_group
+from workers.policy.shutdown import STOP_LIMIT_S
 
 from keepstep.protocol.report import Source
 from keepstep.system.process_tree import read_process_state
@@ -19,8 +21,6 @@ from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import FailureClass, Outcome
 from workers.contract.secrets import Secrets
 from workers.policy.model.group import CoordinatorState
-from workers.policy.restart import FILES_S, decide_group
-from workers.policy.shutdown import STOP_LIMIT_S
 from workers.preparation.working_dir import find_missing_files
 
 SLEEPS = "import time\ntime.sleep(600)\n"

@@ -10,6 +10,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.peer_address import PeerAddress
@@ -27,7 +28,6 @@ from workers.policy.membership.lost_nodes import find_lost_nodes
 from workers.policy.model.actions import StopRanks, UnstageCheckpoints
 from workers.policy.model.group import CoordinatorState
 from workers.policy.model.observation import AgentObservation, GroupObservation
-from workers.policy.restart import decide_group
 
 
 @pytest.fixture

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import fsspec
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.state.tree import StateError
 from orchestrator.adapters.storage import logs
@@ -31,7 +32,6 @@ from workers.files.index import files_folder
 from workers.files.mirror import FileMirror
 from workers.logs import object_store
 from workers.policy.model.group import CoordinatorState
-from workers.policy.restart import decide_group
 from workers.preparation import working_dir
 from workers.storage.folders import RemoteFolder, Untrusted, open_folder
 from workers.system import processes

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import xxhash
+from workers.policy.restart import decide_group
 
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group, coordinated
@@ -22,7 +23,6 @@ from workers.contract.messages import FailureClass, Outcome
 from workers.files.outputs import BadOutputError, read_manifest, store_outputs
 from workers.files.tree import Changed
 from workers.policy.model.group import CoordinatorState
-from workers.policy.restart import decide_group
 from workers.storage.folders import LocalFolder
 from workers.storage.owner import Fenced, FolderOwner, claim_ownership
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from workers.policy.restart import decide_group
+
 from orchestrator.core.nodes.suspects import gives_strike
 from tests.workers.make import NOW, look, spec, status
 from workers.contract.group_spec import RuntimeSpec
@@ -10,7 +12,6 @@ from workers.contract.timesheet import Bucket
 from workers.policy.accounting import build_timesheet
 from workers.policy.model.group import Group, new_group
 from workers.policy.model.group_phase import describe_phase
-from workers.policy.restart import decide_group
 
 BUSY = {"ready": False, "generation": -1, "preparing": "installing 3 packages"}
 IDLE = BUSY | {"preparing": ""}

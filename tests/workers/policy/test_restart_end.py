@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import Source
 from tests.workers.make import (
@@ -53,7 +54,6 @@ from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.group_state import EndRequest
 from workers.policy.model.observation import AGENT_RETURN_S, AgentObservation, GroupObservation
-from workers.policy.restart import decide_group
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import PLACING_S, decide_group
 
 from keepstep.protocol.report import Source
 from tests.workers.make import (
@@ -37,7 +38,6 @@ from workers.policy.model.actions import LaunchGeneration, ReadCatalog, StopRank
 from workers.policy.model.group import CoordinatorState, Group, new_group
 from workers.policy.model.observation import AGENT_LOST_S, AGENT_RETURN_S, AgentObservation, GroupObservation
 from workers.policy.recovery.on_failure import LAUNCH_S
-from workers.policy.restart import PLACING_S, decide_group
 
 SILENT = AgentObservation(1, None, NOW - 10)
 DIED = AgentObservation(1, status(1), NOW - 0.1, died=True)

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import REAL_CAUSE_S, decide_group
 
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
@@ -39,7 +40,6 @@ from workers.policy.model.actions import TakeStacks, UnstageCheckpoints
 from workers.policy.model.group import CoordinatorState, Group, new_group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.observation import AGENT_LOST_S, AGENT_PAUSED_S, AgentObservation, GroupObservation
-from workers.policy.restart import REAL_CAUSE_S, decide_group
 
 
 def missing(seconds: float, **changes: Any) -> GroupObservation:

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import RankPhase, Source
 from tests.workers.make import (
@@ -27,7 +28,6 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass, Origin, Outcome, RankReport
 from workers.policy.model.group import CoordinatorState
 from workers.policy.model.observation import GroupObservation
-from workers.policy.restart import decide_group
 
 TRAINS = group(CoordinatorState.TRAINING, has_progressed=True, started_at=NOW - 15)
 LEFT_ALL = (ended(0), ended(1))

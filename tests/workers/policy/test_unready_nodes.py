@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from workers.policy.restart import PROBLEM_REPORTS_S, decide_group
 
 from tests.workers.local_agents import led, led_spec
 from tests.workers.make import GENERATION, NOTHING, NOW, group, look, recovery, spec, status
 from workers.agent import node_setup
 from workers.contract.messages import FailureClass, Outcome
 from workers.policy.model.group import CoordinatorState
-from workers.policy.restart import PROBLEM_REPORTS_S, decide_group
 from workers.preparation.context import UnusableJob
 from workers.preparation.working_dir import prepare_working_dir
 

@@ -39,7 +39,7 @@ from workers.policy.recovery.on_failure import (
 )
 from workers.policy.recovery.readiness import measure_wait_s, wait_for
 
-# Once its state is in storage, a job holds a broken node at most this long, so that it can be repaired.
+# Once its state is in storage, a job frees a broken node after this long, for the repair.
 BROKEN_S = 60.0
 
 
@@ -157,12 +157,13 @@ def _explain_giving_up(group: Group, observation: GroupObservation, now: float) 
             "so the job frees its other nodes"
         )
     if group.broken_nodes and waited_s > BROKEN_S and find_unsaved_step(group, observation) is None:
-        return f"no node is free to replace {_join_labels(group.broken_nodes)}, so the job frees its nodes"
+        names = _join_labels(group.broken_nodes)
+        return f"no node is free to replace {names}, so the job frees its nodes"
     return None
 
 
 def _shun_unfit_nodes(group: Group, observation: GroupObservation, now: float) -> Group:
-    """Ask not to get the nodes again that the job cannot use, but that look healthy to the server."""
+    """Shun the nodes that the job cannot use, but that look healthy to the server."""
     lost = find_lost_nodes(group, observation, now)
     for agent in observation.agents:
         is_split_off = agent.index in lost and lost[agent.index].must_be_shunned

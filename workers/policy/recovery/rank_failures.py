@@ -79,7 +79,7 @@ def check_state(group: Group, ranks: Ranks, now: float) -> GroupDecision | Stop 
 def check_exits(
     group: Group, observation: GroupObservation, ranks: Ranks, now: float
 ) -> GroupDecision | Stop | None:
-    """Handle a rank that has failed, once its peers, its node and the storage have had their say."""
+    """Handle a rank that has failed, after a look at its peers, the nodes and the storage."""
     all_ranks = (*ranks, *list_needed_serving_ranks(group, ranks))
     verdict = judge_failure(all_ranks)
     if verdict is None:

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import Source
 from tests.workers.make import (
@@ -47,7 +48,6 @@ from workers.policy.model.checkpoint_actions import (
 )
 from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.observation import GroupObservation
-from workers.policy.restart import decide_group
 
 AT_40 = committed(40)
 SAVE = SaveCheckpoint(GENERATION, 40)

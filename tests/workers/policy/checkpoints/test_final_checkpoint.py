@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from tests.workers.make import DIED, END, GENERATION, LATE, LEFT, NOW, STOP, STUCK, committed, group, held, look, recovery, spec, status
 from workers.contract.agent_messages import HeldParity, SnapshotCopy
@@ -16,7 +17,6 @@ from workers.policy.model.actions import ChangeActiveNodes
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
 from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.observation import AgentObservation, GroupObservation
-from workers.policy.restart import decide_group
 
 BARE = status(0, own_snapshots=(held(0, 39), held(0, 40)))
 MIRRORS = replace(BARE, parity=(HeldParity(39, 2, ((1,),)),))

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.reasons import Reason
 from orchestrator.core.insights.recovery_advice import advise_on_recovery
@@ -18,7 +19,6 @@ from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.recovery.budget import charge_failure
-from workers.policy.restart import decide_group
 
 COUNTS = group(CoordinatorState.TRAINING, reports_steps=False, best_step=None, counted_step=40, given=spec(hang_s=5.0, every_seconds=1.0))
 RECOVERS = replace(COUNTS, recovery=recovery(NOW - 21, NOW - 21, NOW - 21, last_step=None))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from workers.policy.restart import decide_group
+
 from keepstep.protocol.report import Source
 from tests.workers.make import NOW, change_group, ended, group, look, rank, ranks_seen, status
 from workers.contract.agent_messages import RestoreOrder
@@ -11,7 +13,6 @@ from workers.policy.model.actions import LaunchGeneration, StopRanks
 from workers.policy.model.group import CoordinatorState
 from workers.policy.model.observation import AgentObservation
 from workers.policy.recovery.on_failure import LAUNCH_S
-from workers.policy.restart import decide_group
 
 KILLED = ended(1, -9, NOW - 0.1)
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.protection import LATER_LOOP, NEVER_RESTORES, ProtectionLevel, ProtectionReport
 from keepstep.reasons import Reason
@@ -18,7 +19,6 @@ from workers.contract.timesheet import Bucket
 from workers.policy.diagnosis.protection import DECLARED, SNAPSHOTS, UNSEEN
 from workers.policy.diagnosis.rank_progress import measure_silence
 from workers.policy.model.group import CoordinatorState, Group, new_group
-from workers.policy.restart import decide_group
 
 FALLBACK = ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "The trainer resumes by itself")
 RESUME = {"resume": ResumePolicy("last.pt", ("--resume",))}

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from tests.workers.make import (
     END,
@@ -31,7 +32,6 @@ from workers.policy.integrity.rollback import abandon_states, drop_abandoned, ke
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
 from workers.policy.model.group import CoordinatorState, Group
-from workers.policy.restart import decide_group
 
 RUINED, NAN = replace(committed(40), ruined=True), rank(1, nan_step=38, step=138)
 FRESH, PASSED = rank(1, nan_step=38, step=137), rank(1, nan_step=38, finite_step=41, step=500)

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.replicas import ReplicaDigest
 from orchestrator.core.nodes.suspects import gives_strike
@@ -22,7 +23,6 @@ from workers.policy.model.checkpoint_actions import (
 from workers.policy.model.group import CoordinatorState, GroupDecision
 from workers.policy.model.observation import GroupObservation
 from workers.policy.model.replica_state import ReplicaDifference
-from workers.policy.restart import decide_group
 from workers.policy.snapshots.restore_plan import find_state_in_memory
 
 

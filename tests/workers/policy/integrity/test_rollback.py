@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import Source
 from tests.workers.make import NEXT, NOW, TRAINS, change_group, committed, found, group, idle, rank, ranks_seen, spec, with_memory
@@ -14,7 +15,6 @@ from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.integrity.rollback import has_tried_rollback, roll_back
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import CoordinatorState, Group
-from workers.policy.restart import decide_group
 
 VERDICT = FailureVerdict(FailureClass.USER, FailureCause.NON_FINITE, 1, "NaN", "non_finite", NOW)
 SAVED = change_group(TRAINS, checkpoints=(committed(20), committed(40)), ranks=(rank(0), rank(1)))

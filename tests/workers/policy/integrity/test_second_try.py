@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import SketchHeader, Verification
@@ -12,7 +13,6 @@ from tests.workers.make import GENERATION, NOW, RAISED, error, group, held, look
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import Failure, FailureClass, RankReport
 from workers.policy.model.group import CoordinatorState, Group
-from workers.policy.restart import decide_group
 
 AUTO = spec(max_user_errors="auto")
 EARLIER = Failure(NOW - 600, FailureClass.USER, "exception", "ValueError", 20)

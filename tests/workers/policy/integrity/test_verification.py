@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import SketchHeader, StepVerdict, Verification
@@ -14,7 +15,6 @@ from workers.contract.agent_messages import MergedVerdict, RestoreOrder
 from workers.contract.messages import ResumeResult
 from workers.policy.integrity.verification import VERDICT_S, begin_resume
 from workers.policy.model.group import CoordinatorState, Group, GroupDecision
-from workers.policy.restart import decide_group
 
 EXACT, CLOSE, UNVERIFIED, DIFFERS = Verification
 REPEAT = RestoreOrder(Source.MEMORY, 39)

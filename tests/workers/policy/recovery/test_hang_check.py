@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from workers.policy.restart import decide_group
 
 from tests.workers.make import GENERATION, NOW, STOP, TRAINS, change_group, look, rank, ranks_seen, spec, status
 from tests.workers.policy.sample_stacks import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
@@ -13,7 +14,6 @@ from workers.policy.model.actions import TakeStacks
 from workers.policy.model.group import REPEAT_S, CoordinatorState, Group
 from workers.policy.model.observation import GroupObservation
 from workers.policy.recovery.hang_check import AGAIN_S, LOST_S, STACKS_S
-from workers.policy.restart import decide_group
 
 STUCK = (still(0, REDUCE), still(1, ON_A_LOCK))
 WORKS = (still(0, REDUCE), still(1, SLEEPS, KernelWait.SOMETHING))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from tests.workers.make import GENERATION, NOW, group, look, rank, ranks_seen, status
 from workers.contract.messages import Outcome
@@ -12,7 +13,6 @@ from workers.policy.model.actions import PauseRanks, StopRanks, TerminateRanks
 from workers.policy.model.group import CoordinatorState
 from workers.policy.model.observation import NodeShutdown
 from workers.policy.recovery.node_shutdowns import have_all_ranks_ended
-from workers.policy.restart import decide_group
 
 NEW, OLD, LATE = (NodeShutdown(NOW - age_s, NOW - age_s + 300) for age_s in (0, 5, 151))
 OWN_CHECKPOINTS = {"restored_at": None}

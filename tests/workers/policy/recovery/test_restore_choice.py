@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import Source
 from tests.workers.make import (
@@ -33,7 +34,6 @@ from workers.policy.model.actions import ReadCatalog, StageCheckpoint
 from workers.policy.model.group import CoordinatorState
 from workers.policy.model.observation import GroupObservation
 from workers.policy.recovery.restore_choice import STORAGE_S
-from workers.policy.restart import decide_group
 
 
 @pytest.mark.parametrize(

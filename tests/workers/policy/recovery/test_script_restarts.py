@@ -6,13 +6,13 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.protection import NEVER_RESTORES
 from tests.workers.make import NOW, error, group, idle, look, recovery, silent, spec, status
 from workers.contract.messages import Failure, FailureClass, Incident, Outcome, RankReport, RankState
 from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.recovery.script_checkpoints import list_rejected
-from workers.policy.restart import decide_group
 
 ENDED = silent(0, state=RankState.EXITED, ended_at=NOW - 0.01)
 KILLED = replace(ENDED, signal=9)

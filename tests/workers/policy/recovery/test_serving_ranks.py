@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import RankPhase
 from tests.workers.local_ranks import ranked
 from tests.workers.make import END, GENERATION, NOW, ended, error, group, look, rank, silent, spec, stacks, status
 from workers.contract.messages import RankReport
 from workers.policy.model.group import CoordinatorState, Group, GroupDecision
-from workers.policy.restart import decide_group
 
 ROLES = ("chief", "worker", "worker", "ps")
 ALL = "restart_in_place"

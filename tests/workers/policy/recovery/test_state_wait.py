@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import RankPhase, Source
 from tests.workers.make import END, GENERATION, KILLED, NEXT, NOW, STOP, found, group, held, look, rank, recovery, said, short, status
@@ -14,7 +15,6 @@ from workers.contract.messages import NodePlace, Outcome
 from workers.policy.model.actions import AllowRestore, FetchState, LaunchGeneration
 from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.observation import AgentObservation, GroupObservation
-from workers.policy.restart import decide_group
 
 WORKS, DONE, FAILED = FetchStatus(), FetchStatus(done=True), FetchStatus(problem="no replica")
 FETCH, ALLOW = (FetchState(GENERATION),), (AllowRestore(GENERATION),)

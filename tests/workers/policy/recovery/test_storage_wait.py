@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from orchestrator.core.nodes.suspects import gives_strike
 from tests.workers.make import (
@@ -41,7 +42,6 @@ from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.group_state import StorageWait
 from workers.policy.model.observation import GroupObservation
 from workers.policy.recovery.storage_wait import FREE_NODES_S, blame_storage
-from workers.policy.restart import decide_group
 
 FINE, AWAY, FULL, PROBING = StorageStatus(), StorageStatus("I/O error"), StorageStatus(None, "full"), StorageStatus(is_probing=True)
 DAY = 86_400.0

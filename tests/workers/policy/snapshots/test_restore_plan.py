@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from workers.policy.restart import decide_group
 
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import Source
@@ -15,7 +16,6 @@ from workers.policy.model.actions import LaunchGeneration, ReadCatalog, StageChe
 from workers.policy.model.group import CoordinatorState
 from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.recovery.restore_choice import STORAGE_S
-from workers.policy.restart import decide_group
 from workers.policy.snapshots.restore_plan import SOURCES, find_state_in_memory, plan_fetches
 
 
