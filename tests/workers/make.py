@@ -26,9 +26,10 @@ from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, 
 from workers.contract.messages import CheckpointRecord, FailureClass, Incident, NodePlace, RankReport, RankState
 from workers.policy.model.actions import LaunchGeneration, StopRanks, TerminateRanks
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
-from workers.policy.model.group import CoordinatorState, Group, GroupDecision, new_group
+from workers.policy.model.group import Group, GroupDecision, new_group
 from workers.policy.model.group_state import EndRequest, RecoveryProgress
 from workers.policy.model.observation import AGENT_RETURN_S, AgentObservation, GroupObservation
+from workers.policy.model.states import State, Training
 
 NOW = 1_800_000_000.0
 GENERATION = 3
@@ -68,14 +69,14 @@ def change_group(before: Group, **changes: Any) -> Group:
     if "generation" in changes:
         changes["number"] = changes.pop("generation")
     parts = {}
-    for name in ("generation", "progress", "history", "inventory", "event_log", "result"):
+    for name in ("generation", "progress", "history", "inventory", "event_log"):
         part = getattr(before, name)
         own = [field.name for field in dataclasses.fields(part) if field.name in changes]
         parts[name] = replace(part, **{field: changes.pop(field) for field in own})
     return replace(before, **parts, **changes)
 
 
-def group(stage: CoordinatorState, since: float = NOW - 10, **changes: Any) -> Group:
+def group(state: State, **changes: Any) -> Group:
     """In generation 3; ``given`` replaces the spec."""
     fields: dict[str, Any] = {
         "generation": GENERATION,
@@ -86,7 +87,7 @@ def group(stage: CoordinatorState, since: float = NOW - 10, **changes: Any) -> G
         **changes,
     }
     given = fields.pop("given", None) or spec()
-    return change_group(new_group(given, since), stage=stage, **fields)
+    return change_group(new_group(given, state.since), state=state, **fields)
 
 
 def rank(number: int, **changes: Any) -> RankReport:
@@ -201,8 +202,8 @@ def stacks(number: int, *frames: str, place: str | None = None, children: tuple[
 
 
 def short(decision: GroupDecision) -> tuple[Any, ...]:
-    """(stage, actions, reason)"""
-    return decision.group.stage, decision.actions, decision.reason
+    """(class of the state, actions, reason)"""
+    return type(decision.group.state), decision.actions, decision.reason
 
 
 def said(decision: GroupDecision) -> list[str]:
@@ -210,8 +211,8 @@ def said(decision: GroupDecision) -> list[str]:
 
 
 STOP, TERMINATE, SAVE = (StopRanks(GENERATION),), (TerminateRanks(GENERATION),), (SaveCheckpoint(GENERATION, 40, last=True),)
-TRAINS = group(CoordinatorState.TRAINING, has_progressed=True, started_at=NOW - 15)
-STARTS = group(CoordinatorState.TRAINING)
+TRAINS = group(Training(NOW - 10), has_progressed=True, started_at=NOW - 15)
+STARTS = group(Training(NOW - 10))
 VICTIM = ended(0, 1, NOW - 0.1, error=error("RuntimeError", PEER_GONE))
 RAISED = ended(1, 1, error=error("ValueError", "bad sample"))
 KILLED = ended(1, -9)
