@@ -23,13 +23,13 @@ from workers.contract.agent_messages import (
     RestoreRejection,
 )
 from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Success, Timeouts
-from workers.contract.messages import CheckpointRecord, FailureClass, Incident, NodePlace, RankReport, RankState
+from workers.contract.messages import CheckpointRecord, FailureClass, Incident, NodePlace, Outcome, RankReport, RankState
 from workers.policy.model.actions import LaunchGeneration, StopRanks, TerminateRanks
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
 from workers.policy.model.group import Group, GroupDecision, new_group
 from workers.policy.model.group_state import EndRequest, RecoveryProgress
 from workers.policy.model.observation import AGENT_RETURN_S, AgentObservation, GroupObservation
-from workers.policy.model.states import State, Training
+from workers.policy.model.states import State, Stopping, Training
 
 NOW = 1_800_000_000.0
 GENERATION = 3
@@ -204,6 +204,24 @@ def stacks(number: int, *frames: str, place: str | None = None, children: tuple[
 def short(decision: GroupDecision) -> tuple[Any, ...]:
     """(class of the state, actions, reason)"""
     return type(decision.group.state), decision.actions, decision.reason
+
+
+def why(decision: GroupDecision) -> str:
+    """The reason of the ending, or the cause of the incident for which ranks stop, or else the decision's reason."""
+    after = decision.group
+    if after.ending is not None:
+        return after.ending.reason
+    return after.recovery.incident.cause if after.recovery and isinstance(after.state, Stopping) else decision.reason
+
+
+def explained(decision: GroupDecision) -> tuple[Any, ...]:
+    """Like ``short``, with the reason of ``why``."""
+    return type(decision.group.state), decision.actions, why(decision)
+
+
+def ends(after: Group) -> Outcome | None:
+    """The outcome toward which the group is heading."""
+    return after.ending.outcome if after.ending else None
 
 
 def said(decision: GroupDecision) -> list[str]:

@@ -8,10 +8,12 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import RankPhase, StepTimes
-from tests.workers.make import change_group, spec
+from tests.workers.make import END, change_group, spec
 from workers.contract.messages import FailureClass, FollowUp, Incident, RankReport, RankState
 from workers.policy.accounting import build_timesheet, update_time_account
-from workers.policy.model.group import CoordinatorState, new_group
+from workers.policy.endings import ON_REQUEST
+from workers.policy.model.group import new_group
+from workers.policy.model.states import Ended, Pausing, Stopping, Training
 
 
 class Story:
@@ -27,7 +29,7 @@ class Story:
         """Restoring takes 1 s, and the first step 2 s."""
         generation = self.group.generation.number + 1
         ranks = tuple(RankReport(n, n, "node", 0, generation, 1, RankState.RUNNING, started_at=now) for n in range(2))
-        self.at(now, generation=generation, stage=CoordinatorState.TRAINING, ranks=ranks)
+        self.at(now, generation=generation, state=Training(now), ranks=ranks)
         if restored is not None:
             self.ranks(now + 3, restored=restored, restored_at=now + 1, first_step_at=now + 3, step=restored + 1, step_at=now + 3)
 
@@ -39,10 +41,10 @@ class Story:
 
     def fail(self, now: float) -> None:
         incident = Incident("job", 1, self.group.generation.number, now, "signal", FailureClass.UNKNOWN, "", FollowUp.RESTART)
-        self.at(now, stage=CoordinatorState.STOPPING, incidents=(*self.group.history.incidents, incident))
+        self.at(now, state=Stopping(now), incidents=(*self.group.history.incidents, incident))
 
     def end(self, now: float) -> dict[str, float]:
-        self.at(now, stage=CoordinatorState.ENDED)
+        self.at(now, state=Ended(now, ON_REQUEST))
         self.at(now + 1000)
         sheet = build_timesheet(self.group, now + 1000)
         assert (sum(sheet.settled.values()), sheet.pending_s, sheet.age_s) == (pytest.approx(now), 0, now + 1000)
@@ -97,7 +99,7 @@ def test_a_hang_counts_from_the_last_step_and_lost_steps_count_once(story: Story
 def test_a_move_is_not_a_failure_even_after_one(story: Story) -> None:
     story.fail(11)
     story.launch(12, restored=1)
-    story.at(16, stage=CoordinatorState.STOPPING)
+    story.at(16, state=Stopping(16))
     story.launch(19, restored=2)
     assert story.end(22) == START | {"recovery": 5, "moving": 7}
 
@@ -143,7 +145,7 @@ def test_counted_steps_that_may_be_repeated_are_unmeasured(loaded: int, expected
 
 def test_an_evaluation_that_a_suspension_cuts_short(story: Story) -> None:
     story.ranks(11, phase=RankPhase.EVAL)
-    story.at(100, stage=CoordinatorState.ENDING, stage_since=100)
+    story.at(100, state=Pausing(100), end_request=END)
     assert story.end(130) == START | {"between_steps": 90, "ending": 30}
 
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from workers.policy.restart import decide_group
-
 from orchestrator.core.nodes.suspects import gives_strike
 from tests.workers.make import NOW, look, spec, status
 from workers.contract.group_spec import RuntimeSpec
 from workers.contract.messages import FailureClass, GroupPhase, Outcome
 from workers.contract.timesheet import Bucket
 from workers.policy.accounting import build_timesheet
+from workers.policy.machine import decide_group
 from workers.policy.model.group import Group, new_group
 from workers.policy.model.group_phase import describe_phase
 
@@ -33,15 +32,15 @@ def test_the_message_names_a_node_and_its_work() -> None:
 def test_preparing_has_its_own_row_and_does_not_count_toward_start_s() -> None:
     group = after((2, BUSY, BUSY), (1000, IDLE, BUSY), (3002, IDLE, IDLE))
     sheet = build_timesheet(group, NOW + 3005)
-    assert (group.result.outcome, sheet.settled, sheet.pending) == (None, {Bucket.STARTUP: 2, Bucket.PREPARING: 3000}, Bucket.STARTUP)
-    assert after((2, BUSY, BUSY), (4300, BUSY, BUSY)).result.outcome is Outcome.LOST
+    assert (group.ending, sheet.settled, sheet.pending) == (None, {Bucket.STARTUP: 2, Bucket.PREPARING: 3000}, Bucket.STARTUP)
+    assert after((2, BUSY, BUSY), (4300, BUSY, BUSY)).ending.outcome is Outcome.LOST
 
 
 def test_an_outage_of_the_index_makes_no_node_suspect() -> None:
     failed = BUSY | {"problem": "no answer", "problem_kind": FailureClass.INFRASTRUCTURE}
     group = after((1, IDLE | {"ready": True}, failed))
     (incident,) = group.history.incidents
-    assert (group.result.outcome, incident.cause, incident.blamed_node, gives_strike(incident)) == (
+    assert (group.ending.outcome, incident.cause, incident.blamed_node, gives_strike(incident)) == (
         Outcome.LOST,
         "cannot_prepare",
         "n1",

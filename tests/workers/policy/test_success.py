@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import RankPhase, Source
 from tests.workers.make import (
@@ -23,23 +22,26 @@ from tests.workers.make import (
     silent,
     spec,
     status,
+    why,
 )  # fmt: skip
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass, Origin, Outcome, RankReport
-from workers.policy.model.group import CoordinatorState
+from workers.policy.endings import SUCCESS
+from workers.policy.machine import decide_group
 from workers.policy.model.observation import GroupObservation
+from workers.policy.model.states import Pausing, Saving, Training
 
-TRAINS = group(CoordinatorState.TRAINING, has_progressed=True, started_at=NOW - 15)
+TRAINS = group(Training(NOW - 10), has_progressed=True, started_at=NOW - 15)
 LEFT_ALL = (ended(0), ended(1))
 
 
 @pytest.mark.parametrize(
     ("asks", "steps", "missing", "reason", "said_of_it"),
     [
-        pytest.param({"steps": 40}, (40, 40), None, "WritingFinalCheckpoint", "", id="all steps"),
+        pytest.param({"steps": 40}, (40, 40), None, "Completed", "", id="all steps"),
         pytest.param({"steps": 41}, (40, 41), None, "Incomplete", "rank 0 only reached step 40 of success.steps = 41", id="short"),
         pytest.param({"files": ("out.pt",)}, (40, 40), (None, ("out.pt",)), "LookingForFiles", "", id="a node has not looked"),
-        pytest.param({"files": ("out.pt",)}, (40, 40), (("out.pt",), ()), "WritingFinalCheckpoint", "", id="a file on one node"),
+        pytest.param({"files": ("out.pt",)}, (40, 40), (("out.pt",), ()), "Completed", "", id="a file on one node"),
         pytest.param(
             {"files": ("out.pt", "b")},
             (40, 40),
@@ -56,32 +58,30 @@ def test_success_may_ask_for_more_than_exit_codes(
     by_node = missing or (None, None)
     seen = look(*(status(n, replace(LEFT_ALL[n], step=steps[n]), missing_files=by_node[n]) for n in (0, 1)))
     decision = decide_group(replace(TRAINS, spec=spec(**asks)), seen, NOW)
-    assert decision.reason == reason
-    assert said_of_it in decision.group.result.message
+    assert why(decision) == reason
     if reason == "Incomplete":
+        assert said_of_it in decision.group.ending.message
         incident = decision.group.history.incidents[-1]
-        assert (incident.cause, incident.kind, decision.group.result.outcome) == ("incomplete", FailureClass.USER, Outcome.FAILED)
+        assert (incident.cause, incident.kind, decision.group.ending.outcome) == ("incomplete", FailureClass.USER, Outcome.FAILED)
 
 
 def test_a_resumed_rank_that_had_nothing_left_to_do_is_complete() -> None:
     before = replace(TRAINS, spec=spec(steps=40))
     seen = ranks_seen(*(replace(r, step=None, restored=40) for r in LEFT_ALL))
-    assert decide_group(before, seen, NOW).reason == "WritingFinalCheckpoint"
+    assert why(decide_group(before, seen, NOW)) == "Completed"
 
 
 @pytest.mark.parametrize(("best_step", "asks", "warned"), [(None, {}, True), (40, {}, False), (None, {"files": ("x",)}, False)])
 def test_an_end_without_any_progress_causes_a_warning(best_step: int | None, asks: dict[str, Any], warned: bool) -> None:
-    before = group(CoordinatorState.FINISHING, best_step=best_step, reports_steps=best_step is not None, given=spec(**asks))
+    before = group(Saving(NOW - 10, SUCCESS), best_step=best_step, reports_steps=best_step is not None, given=spec(**asks))
     after = decide_group(before, idle(), NOW)
-    assert after.group.result.outcome == Outcome.SUCCEEDED
+    assert after.group.ending.outcome == Outcome.SUCCEEDED
     assert ("FinishedWithoutProgress" in said(after)) is warned
 
 
 @pytest.mark.parametrize("trained", [True, False])
 def test_a_job_for_a_trainer_says_if_none_has_trained(trained: bool) -> None:
-    before = group(
-        CoordinatorState.FINISHING, best_step=40, reports_steps=trained, given=replace(spec(files=("x",)), framework="lightning")
-    )
+    before = group(Saving(NOW - 10, SUCCESS), best_step=40, reports_steps=trained, given=replace(spec(files=("x",)), framework="lightning"))
     assert ("StateNotSaved" in said(decide_group(before, idle(), NOW))) is not trained
 
 
@@ -102,14 +102,14 @@ def test_a_non_finite_metric_is_reported_once_per_generation() -> None:
 @pytest.mark.parametrize(
     ("seen", "reason"),
     [
-        (ranks_seen(rank(0), NAN), "RollingBack"),
+        (ranks_seen(rank(0), NAN), "non_finite"),
         (ranks_seen(rank(0), replace(NAN, nonfinite_since=None)), "Training"),
     ],
 )
 def test_a_job_may_roll_back_on_metrics_that_stay_non_finite(seen: GroupObservation, reason: str) -> None:
     decision = decide_group(replace(TRAINS, spec=spec(stop_on_nan=True)), seen, NOW)
-    assert decision.reason == reason
-    if reason == "RollingBack":
+    assert why(decision) == reason
+    if reason == "non_finite":
         incident = decision.group.history.incidents[-1]
         assert (incident.cause, incident.kind, incident.blamed_rank) == ("non_finite", FailureClass.UNKNOWN, 1)
         assert "rank 1 has reported NaN or infinite values of loss since step 38" in incident.message
@@ -140,17 +140,23 @@ DONE = {"phase": RankPhase.DONE}
     ],
 )
 def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...], unsaved: str | None) -> None:
-    before = group(CoordinatorState.ENDING, NOW - 31, end_request=END, reports_steps=ranks[0].reports_steps)
+    before = group(Pausing(NOW - 31), end_request=END, reports_steps=ranks[0].reports_steps)
     after = decide_group(before, ranks_seen(*ranks), NOW)
     messages = [e.message for e in after.group.event_log.events if e.reason == "Ending" and e.rank is not None]
-    assert after.group.result.outcome == Outcome.STOPPED
+    assert after.group.ending.outcome == Outcome.STOPPED
     assert bool(messages) is (unsaved is not None)
     if unsaved is not None:
         assert messages[0].startswith(f"{unsaved}:")
 
 
+def test_a_grace_period_without_a_save_names_the_checkpoint_of_an_earlier_attempt() -> None:
+    before = group(Pausing(NOW - 31), end_request=END, given=spec(committed_step=30))
+    after = decide_group(before, ranks_seen(rank(0), rank(1)), NOW).group
+    assert after.event_log.events[-1].message.endswith("the newest checkpoint has step 30")
+
+
 def test_a_script_without_steps_is_relaunched_not_recovered() -> None:
-    before = group(CoordinatorState.TRAINING, reports_steps=False, recovery=recovery(last_step=None))
+    before = group(Training(NOW - 10), reports_steps=False, recovery=recovery(last_step=None))
     after = decide_group(before, ranks_seen(silent(0, started_at=NOW - 0.5), silent(1, started_at=NOW - 0.5)), NOW)
     (event,) = [e for e in after.group.event_log.events if e.reason == "Recovered"]
     assert "relaunched in 0.500 s; the script reports no steps" in event.message
@@ -160,6 +166,6 @@ def test_a_script_without_steps_is_relaunched_not_recovered() -> None:
 def test_a_job_that_starts_where_another_ended_says_so_if_it_makes_no_step(reached: int | None, warned: bool) -> None:
     given = spec(origin=Origin("job-before", "/storage/job-before/checkpoints/40", 40))
     ranks = (ended(0, step=reached), ended(1, step=reached))
-    before = group(CoordinatorState.FINISHING, given=given, ranks=ranks, restore=RestoreOrder(Source.STORAGE, 40, "/c/40"))
-    message = decide_group(before, idle(), NOW).group.result.message
+    before = group(Saving(NOW - 10, SUCCESS), given=given, ranks=ranks, restore=RestoreOrder(Source.STORAGE, 40, "/c/40"))
+    message = decide_group(before, idle(), NOW).group.ending.message
     assert ("it started from step 40 and made no new step" in message) is warned

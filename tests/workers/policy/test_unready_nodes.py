@@ -8,13 +8,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from workers.policy.restart import PROBLEM_REPORTS_S, decide_group
 
 from tests.workers.local_agents import led, led_spec
-from tests.workers.make import GENERATION, NOTHING, NOW, group, look, recovery, spec, status
+from tests.workers.make import GENERATION, NOTHING, NOW, ends, group, look, recovery, spec, status
 from workers.agent import node_setup
 from workers.contract.messages import FailureClass, Outcome
-from workers.policy.model.group import CoordinatorState
+from workers.policy.machine import decide_group
+from workers.policy.model.states import Gathering, Launching, Need
+from workers.policy.recovery.readiness import PROBLEM_REPORTS_S
 from workers.preparation.context import UnusableJob
 from workers.preparation.working_dir import prepare_working_dir
 
@@ -47,9 +48,9 @@ def unready(index: int, kind: FailureClass | None) -> Any:
 @pytest.mark.parametrize("began_with", [None, recovery(blamed_node="n9")])
 def test_who_is_to_blame(nodes: Any, waited: float, outcome: Outcome | None, reason: str, blamed: str | None, began_with: Any) -> None:
     """At the first start, and in the middle of a recovery: the next placement takes the blamed node last."""
-    before = group(CoordinatorState.WARMING, NOW - waited, recovery=began_with, given=spec(nodes=len(nodes)))
+    before = group(Gathering(NOW - waited, Need.LAUNCHERS), recovery=began_with, given=spec(nodes=len(nodes)))
     after = decide_group(before, look(*nodes), NOW).group
-    assert (after.result.outcome, after.result.reason) == (outcome, reason)
+    assert (ends(after), after.ending.reason if after.ending else "") == (outcome, reason)
     if outcome is not None:
         (incident,) = after.history.incidents
         assert incident.action == ("relaunch" if outcome is Outcome.LOST else "stop")
@@ -59,16 +60,16 @@ def test_who_is_to_blame(nodes: Any, waited: float, outcome: Outcome | None, rea
 
 def test_a_node_that_refuses_a_launch_is_blamed_once_the_others_have_stopped() -> None:
     refuses = status(1, ready=False, problem="GPU 1 is occupied", problem_kind=NODE, generation=GENERATION - 1, stopped=True)
-    stopping = decide_group(group(CoordinatorState.LAUNCHING, restore=NOTHING), look(status(0), refuses), NOW).group
+    stopping = decide_group(group(Launching(NOW - 10), restore=NOTHING), look(status(0), refuses), NOW).group
     after = decide_group(stopping, look(status(0, stopped=True), refuses), NOW + 100).group
-    assert (after.result.outcome, after.result.reason) == (Outcome.LOST, "CannotStart")
+    assert (after.ending.outcome, after.ending.reason) == (Outcome.LOST, "CannotStart")
     assert [(one.kind, one.cause, one.blamed_node) for one in after.history.incidents] == [(NODE, "cannot_start", "n1")]
 
 
 def test_a_failed_first_start_is_charged_to_the_infrastructure_budget() -> None:
-    after = decide_group(group(CoordinatorState.WARMING, NOW - 1), look(status(0), unready(1, NODE)), NOW).group
+    after = decide_group(group(Gathering(NOW - 1, Need.LAUNCHERS)), look(status(0), unready(1, NODE)), NOW).group
     assert [(f.kind, f.cause) for f in after.history.failures] == [(NODE, "cannot_start")]
-    assert after.result.message == "node n1 cannot start the command: no"
+    assert after.ending.message == "node n1 cannot start the command: no"
 
 
 @pytest.mark.parametrize(
@@ -114,5 +115,5 @@ def test_a_working_directory_that_cannot_be_made_is_tried_again(
 def test_when_a_refusing_storage_ends_the_job(refusing: int, facts: Any, started_at: float | None, outcome: Outcome) -> None:
     nodes = [replace(unready(index, NODE), storage_refused=True) if index < refusing else status(index) for index in range(2)]
     given = replace(spec(nodes=2), **{"names_storage": True, "first_generation": 0} | facts)
-    before = replace(group(CoordinatorState.WARMING, NOW - 1, given=given), started_at=started_at)
-    assert decide_group(before, look(*nodes), NOW).group.result.outcome is outcome
+    before = replace(group(Gathering(NOW - 1, Need.LAUNCHERS), given=given), started_at=started_at)
+    assert decide_group(before, look(*nodes), NOW).group.ending.outcome is outcome

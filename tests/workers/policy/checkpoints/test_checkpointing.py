@@ -6,18 +6,17 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import Source
 from tests.workers.make import (
     GENERATION,
     LEFT_40,
     NOW,
-    STOP,
     TRAINS,
     change_group,
     committed,
     ended,
+    ends,
     found,
     group,
     held,
@@ -33,6 +32,8 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Outcome
 from workers.policy.checkpoints.checkpointing import RECENT_RECORDS, apply_task_results
 from workers.policy.checkpoints.schedule import RETRY_MAX_S, RETRY_S, checkpoint_backoff_s, choose_checkpoint_step
+from workers.policy.endings import SUCCESS
+from workers.policy.machine import decide_group
 from workers.policy.model.checkpoint_actions import (
     CheckpointSaved,
     CheckpointsPruned,
@@ -46,8 +47,9 @@ from workers.policy.model.checkpoint_actions import (
     UnpinSnapshots,
     VerifyCheckpoint,
 )
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group import Group
 from workers.policy.model.observation import GroupObservation
+from workers.policy.model.states import Ended, Saving, Stopping, Training
 
 AT_40 = committed(40)
 SAVE = SaveCheckpoint(GENERATION, 40)
@@ -83,12 +85,12 @@ def trains(*records: CheckpointRecord, state: CheckpointState = KEPT, **changes:
         pytest.param(trains(replace(AT_40, generation=2)), pins(40, 40), (UNPIN,), id="an earlier generation saved it"),
         pytest.param(trains(AT_40), pins(None, None), (), id="done"),
         pytest.param(trains(), pins(40, 42), (UNPIN,), id="a pin is left over"),
-        pytest.param(group(CoordinatorState.TRAINING), ranks_seen(rank(0, step=None), rank(1)), (), id="no step yet"),
+        pytest.param(group(Training(NOW - 10)), ranks_seen(rank(0, step=None), rank(1)), (), id="no step yet"),
     ],
 )
 def test_next_actions_while_ranks_train(before: Group, seen: GroupObservation, actions: Any) -> None:
     decision = decide_group(before, seen, NOW)
-    assert (decision.actions, decision.group.stage) == (actions, CoordinatorState.TRAINING)
+    assert (decision.actions, type(decision.group.state)) == (actions, Training)
 
 
 def test_a_skipped_step_is_reported_once() -> None:
@@ -133,7 +135,7 @@ def test_by_time_the_ranks_are_asked_once() -> None:
 def test_steps_that_are_done_again_are_saved_too() -> None:
     """A job that loses nodes more often than it can redo the steps in between would never advance."""
     given = spec(nodes=1, every_seconds=5.0)
-    before = group(CoordinatorState.TRAINING, given=given, best_step=90)
+    before = group(Training(NOW - 10), given=given, best_step=90)
     now = 1_000.0
     again = (rank(0, step=30, step_seconds=0.1, first_step_at=now - 6, new_step_at=None),)
     assert before.started_at is None
@@ -273,32 +275,32 @@ LAST = replace(SAVE, last=True)
     ],
 )
 def test_the_last_state(facts: dict[str, Any], seen: dict[str, Any], actions: Any, expected: str) -> None:
-    decision = decide_group(group(CoordinatorState.FINISHING, **facts), look(*LEFT_40, **seen), NOW)
-    assert decision.actions == (STOP if actions is None else actions)
-    assert decision.group.result.outcome == (Outcome.SUCCEEDED if actions is None else None)
-    assert expected in decision.group.result.message
+    decision = decide_group(group(Saving(NOW - 10, SUCCESS), **facts), look(*LEFT_40, **seen), NOW)
+    assert decision.actions == (actions or ())
+    assert (type(decision.group.state), ends(decision.group)) == (Ended if actions is None else Saving, Outcome.SUCCEEDED)
+    assert expected in decision.group.ending.message
 
 
 def test_after_a_damaged_snapshot_the_step_before_is_saved_and_the_job_says_so() -> None:
     left = [status(n, own_snapshots=(held(n, 39), held(n, 40))) for n in range(2)]
     damaged, at_39 = TaskFailed(LAST, "flipped", unusable=True), committed(39)
-    first = decide_group(group(CoordinatorState.FINISHING), look(*left, task_results=(damaged,)), NOW)
+    first = decide_group(group(Saving(NOW - 10, SUCCESS)), look(*left, task_results=(damaged,)), NOW)
     assert first.actions == (replace(LAST, step=39),)
     assert first.group.event_log.events[-1].message == "step 40: flipped. KeepStep saves an older step instead, if all ranks have one"
     end = decide_group(
         first.group, look(*left, task_results=(CheckpointSaved(at_39), CheckpointVerified(VerifyCheckpoint(at_39.url), None, 0.1))), NOW
     ).group
-    assert (end.result.outcome, end.result.unsaved) == (
+    assert (end.ending.outcome, end.ending.unsaved) == (
         Outcome.SUCCEEDED,
         "a snapshot of step 40 was damaged, so the newest checkpoint has step 39",
     )
-    without_older = decide_group(group(CoordinatorState.FINISHING), look(*LEFT_40, task_results=(damaged,)), NOW).group
-    assert without_older.result.unsaved == "a snapshot of step 40 was damaged"
+    without_older = decide_group(group(Saving(NOW - 10, SUCCESS)), look(*LEFT_40, task_results=(damaged,)), NOW).group
+    assert without_older.ending.unsaved == "a snapshot of step 40 was damaged"
 
 
 def test_a_generation_that_has_failed_starts_no_checkpoint() -> None:
     decision = decide_group(trains(), look(status(0, rank(0), pinned={0: 40}), status(1, ended(1, -9), pinned={1: 40})), NOW)
-    assert decision.group.stage is CoordinatorState.STOPPING
+    assert type(decision.group.state) is Stopping
     assert not any(isinstance(a, SaveCheckpoint) for a in decision.actions)
 
 

@@ -6,22 +6,48 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
-from tests.workers.make import DIED, END, GENERATION, LATE, LEFT, NOW, STOP, STUCK, committed, group, held, look, recovery, spec, status
+from tests.workers.make import (
+    DIED,
+    END,
+    GENERATION,
+    LATE,
+    LEFT,
+    NOW,
+    STOP,
+    STUCK,
+    committed,
+    group,
+    held,
+    look,
+    recovery,
+    spec,
+    status,
+)
 from workers.contract.agent_messages import HeldParity, SnapshotCopy
 from workers.contract.messages import NodePlace, Outcome, SaveProgress
-from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S, GONE, save_final_checkpoint
+from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S, GONE, SaveOver, save_final_checkpoint
 from workers.policy.checkpoints.schedule import sum_save_progress
+from workers.policy.endings import ON_REQUEST, SUCCESS
+from workers.policy.machine import decide_group
 from workers.policy.model.actions import ChangeActiveNodes
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group import Group
 from workers.policy.model.observation import AgentObservation, GroupObservation
+from workers.policy.model.states import Gathering, Need, Saving, State, Stopping
+from workers.policy.recovery.readiness import STOP_LIMIT_S
 
 BARE = status(0, own_snapshots=(held(0, 39), held(0, 40)))
 MIRRORS = replace(BARE, parity=(HeldParity(39, 2, ((1,),)),))
-SAVING, WAITED = group(CoordinatorState.SAVING), group(CoordinatorState.SAVING, LATE)
+SAVING, WAITED = group(Saving(NOW - 10, ON_REQUEST)), group(Saving(LATE, ON_REQUEST))
+AWAY = replace(DIED, missing_since=LATE)
 STANDS_IN = (39, {1}, [(1, 0, [1])])
+
+
+def save(before: Group, seen: GroupObservation, now: float) -> Any:
+    """Return the actions of a save in progress, or the problem of one that is over."""
+    result = save_final_checkpoint(before, before.state, seen, now)
+    return result.problem if isinstance(result, SaveOver) else result.actions
 
 
 def summary(actions: Any) -> Any:
@@ -41,7 +67,7 @@ def summary(actions: Any) -> Any:
         pytest.param(SAVING.with_stored(checkpoints=(committed(40),)), look(BARE, LEFT), None, id="it was saved before the loss"),
         pytest.param(SAVING.with_stored(checkpoints=(committed(39),)), look(MIRRORS, LEFT), None, id="done"),
         pytest.param(SAVING, look(MIRRORS, DIED), STOP, id="an agent may return with a newer step"),
-        pytest.param(WAITED, look(MIRRORS, DIED), STANDS_IN, id="it does not return"),
+        pytest.param(WAITED, look(MIRRORS, AWAY), STANDS_IN, id="it does not return"),
         pytest.param(WAITED, look(MIRRORS, STUCK), STANDS_IN, id="its ranks cannot be killed"),
         pytest.param(SAVING, look(MIRRORS, status(1)), (39, set(), [(1, 1, [1])]), id="a node with empty memory writes its own share"),
         pytest.param(
@@ -51,13 +77,13 @@ def summary(actions: Any) -> Any:
     ],
 )
 def test_what_is_saved_and_by_whom(before: Group, seen: GroupObservation, expected: Any) -> None:
-    assert summary(save_final_checkpoint(before, seen, NOW)) == expected
+    assert summary(save(before, seen, NOW)) == expected
 
 
 def test_each_absent_node_has_another_stand_in() -> None:
     survivors = [status(node, own_snapshots=(held(node, 40),), parity=(HeldParity(40, 4, ((node + 2,),)),)) for node in (0, 1)]
     seen = look(*survivors, replace(LEFT, index=2), replace(LEFT, index=3))
-    assert summary(save_final_checkpoint(group(CoordinatorState.SAVING, given=spec(4)), seen, NOW)) == (
+    assert summary(save(group(Saving(NOW - 10, ON_REQUEST), given=spec(4)), seen, NOW)) == (
         40,
         {2, 3},
         [(2, 0, [2]), (3, 1, [3])],
@@ -65,39 +91,39 @@ def test_each_absent_node_has_another_stand_in() -> None:
 
 
 def test_a_job_that_succeeds_says_that_its_checkpoint_lacks_the_last_step() -> None:
-    after = decide_group(group(CoordinatorState.FINISHING, checkpoints=(committed(39),)), look(MIRRORS, LEFT), NOW).group
-    assert (after.result.outcome, after.result.unsaved) == (Outcome.SUCCEEDED, f"{GONE}, so the newest checkpoint has step 39")
-    assert after.result.unsaved in after.result.message
+    after = decide_group(group(Saving(NOW - 10, SUCCESS), checkpoints=(committed(39),)), look(MIRRORS, LEFT), NOW).group
+    assert (after.ending.outcome, after.ending.unsaved) == (Outcome.SUCCEEDED, f"{GONE}, so the newest checkpoint has step 39")
+    assert after.ending.unsaved in after.ending.message
 
 
 def test_a_node_that_leaves_cannot_stand_in_for_the_only_one_that_trains() -> None:
-    before = group(CoordinatorState.SAVING, given=replace(spec(1), nodes=(NodePlace(1, "n1"),))).with_membership(
+    before = group(Saving(NOW - 10, ON_REQUEST), given=replace(spec(1), nodes=(NodePlace(1, "n1"),))).with_membership(
         leaving=(NodePlace(0, "n0"),)
     )
     seen = look(LEFT, inactive_agents=(AgentObservation(0, status(0, copies=(SnapshotCopy(0, 40, True, 1),))),))
-    assert save_final_checkpoint(before, seen, NOW) == GONE
+    assert save(before, seen, NOW) == GONE
 
 
 @pytest.mark.parametrize(("asked_s", "expected"), [(None, ()), (1.0, ()), (FINAL_SAVE_S + 1, "not written within 900 s")])
 def test_only_a_request_to_end_limits_a_write_that_is_running(asked_s: float | None, expected: Any) -> None:
-    before = group(CoordinatorState.FINISHING, NOW - 2 * FINAL_SAVE_S, end_request=asked_s and replace(END, at=NOW - asked_s, grace_s=0.0))
+    before = group(Saving(NOW - 2 * FINAL_SAVE_S, SUCCESS), end_request=asked_s and replace(END, at=NOW - asked_s, grace_s=0.0))
     seen = look(BARE, status(1, own_snapshots=(held(1, 40),)), tasks=frozenset({SaveCheckpoint(GENERATION, 40, True)}))
-    assert save_final_checkpoint(before, seen, NOW) == expected
+    assert save(before, seen, NOW) == expected
 
 
 @pytest.mark.parametrize(
-    ("stage", "other", "reason"),
+    ("state", "other", "reason"),
     [
-        pytest.param(CoordinatorState.REPLACING, replace(LEFT, ranks_ended_by=NOW), "NodeLost", id="no replacement is free"),
-        pytest.param(CoordinatorState.STOPPING, DIED, "NodeLost", id="an agent does not return"),
-        pytest.param(CoordinatorState.STOPPING, STUCK, "ProcessesStuck", id="ranks cannot be killed"),
+        pytest.param(Gathering(NOW - 901, Need.NODES), replace(LEFT, ranks_ended_by=NOW), "NodeLost", id="no replacement is free"),
+        pytest.param(Stopping(LATE), AWAY, "NodeLost", id="an agent does not return"),
+        pytest.param(Stopping(NOW - STOP_LIMIT_S - 1), STUCK, "ProcessesStuck", id="a node does not stop"),
     ],
 )
-def test_a_group_that_gives_up_on_a_node_saves_without_waiting_again(stage: CoordinatorState, other: Any, reason: str) -> None:
-    seen, before = look(MIRRORS, other), group(stage, NOW - 901, started_at=NOW - 1000, recovery=recovery())
+def test_a_group_that_gives_up_on_a_node_saves_without_waiting_again(state: State, other: Any, reason: str) -> None:
+    seen, before = look(MIRRORS, other), group(state, started_at=NOW - 1000, recovery=recovery())
     lost = decide_group(before, seen, NOW).group
-    assert (lost.stage, lost.result.outcome, lost.result.reason, lost.generation.number) == (
-        CoordinatorState.SAVING,
+    assert (type(lost.state), lost.ending.outcome, lost.ending.reason, lost.generation.number) == (
+        Saving,
         Outcome.LOST,
         reason,
         GENERATION,

@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.reasons import Reason
 from orchestrator.core.insights.recovery_advice import advise_on_recovery
@@ -16,11 +15,13 @@ from workers.contract.messages import FailureClass, FollowUp, RankReport
 from workers.policy.diagnosis.incidents import new_incident
 from workers.policy.diagnosis.rank_progress import find_training_start
 from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.machine import decide_group
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group import Group
+from workers.policy.model.states import State, Stopping, Training
 from workers.policy.recovery.budget import charge_failure
 
-COUNTS = group(CoordinatorState.TRAINING, reports_steps=False, best_step=None, counted_step=40, given=spec(hang_s=5.0, every_seconds=1.0))
+COUNTS = group(Training(NOW - 10), reports_steps=False, best_step=None, counted_step=40, given=spec(hang_s=5.0, every_seconds=1.0))
 RECOVERS = replace(COUNTS, recovery=recovery(NOW - 21, NOW - 21, NOW - 21, last_step=None))
 HANG = FailureVerdict(FailureClass.UNKNOWN, FailureCause.HANG, 0, "no step", "hang at train.py:9", NOW)
 
@@ -51,9 +52,7 @@ def test_an_incident_has_a_recovery_time_but_no_lost_steps() -> None:
 @pytest.mark.parametrize(("load_s", "is_named"), [(15, True), (1, False)])
 def test_a_slow_restore_is_not_called_loading(load_s: float, is_named: bool) -> None:
     ranks = [rank(n, loaded_at=NOW - 20 + load_s, restored_at=NOW - 2, new_step_at=NOW - 1) for n in range(2)]
-    (incident,) = decide_group(
-        group(CoordinatorState.TRAINING, recovery=RECOVERS.recovery), ranks_seen(*ranks), NOW
-    ).group.history.incidents
+    (incident,) = decide_group(group(Training(NOW - 10), recovery=RECOVERS.recovery), ranks_seen(*ranks), NOW).group.history.incidents
     assert (incident.phases_ms["load"], incident.phases_ms["restore"]) == (load_s * 1000, (18 - load_s) * 1000)
     assert bool(advise_on_recovery(incident)) == is_named
     waited = replace(incident, phases_ms={"stop": 9000, "first_step": 1000})
@@ -62,16 +61,16 @@ def test_a_slow_restore_is_not_called_loading(load_s: float, is_named: bool) -> 
 
 
 @pytest.mark.parametrize(
-    ("waits_for", "stage"),
-    [(None, CoordinatorState.TRAINING), (KernelWait.FILE, CoordinatorState.TRAINING), (KernelWait.LOCK, CoordinatorState.STOPPING)],
+    ("waits_for", "state"),
+    [(None, Training), (KernelWait.FILE, Training), (KernelWait.LOCK, Stopping)],
 )
-def test_only_proof_ends_a_day_of_silence(waits_for: KernelWait | None, stage: CoordinatorState) -> None:
+def test_only_proof_ends_a_day_of_silence(waits_for: KernelWait | None, state: type[State]) -> None:
     agents = []
     for report in counted():
         stack = stacks(report.rank, "save (train.py:9)")
         stack = replace(stack, main_process=replace(stack.main_process, is_active=False, waits_for=waits_for))
         agents.append(status(report.rank, report, seconds_since_report={report.rank: 86_400.0}, stacks=(stack,), stacks_asked_at=NOW - 1))
-    assert decide_group(COUNTS.with_generation(has_progressed=True, stacks_asked_at=NOW - 1), look(*agents), NOW).group.stage is stage
+    assert type(decide_group(COUNTS.with_generation(has_progressed=True, stacks_asked_at=NOW - 1), look(*agents), NOW).group.state) is state
 
 
 def test_updates_before_the_script_calls_start_are_forgotten() -> None:

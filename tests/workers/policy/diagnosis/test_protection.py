@@ -7,18 +7,32 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.protocol.protection import LATER_LOOP, NEVER_RESTORES, ProtectionLevel, ProtectionReport
 from keepstep.reasons import Reason
-from tests.workers.make import GENERATION, NOW, change_group, group, look, rank, ranks_seen, recovery, silent, spec, stacks, status
+from tests.workers.make import (
+    GENERATION,
+    NOW,
+    change_group,
+    group,
+    look,
+    rank,
+    ranks_seen,
+    recovery,
+    silent,
+    spec,
+    stacks,
+    status,
+)
 from workers.contract.group_spec import ResumePolicy
 from workers.contract.messages import RankReport
 from workers.contract.protection import ProtectionState
 from workers.contract.timesheet import Bucket
 from workers.policy.diagnosis.protection import DECLARED, SNAPSHOTS, UNSEEN
 from workers.policy.diagnosis.rank_progress import measure_silence
-from workers.policy.model.group import CoordinatorState, Group, new_group
+from workers.policy.machine import decide_group
+from workers.policy.model.group import Group, new_group
+from workers.policy.model.states import State, Stopping, Training
 
 FALLBACK = ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "The trainer resumes by itself")
 RESUME = {"resume": ResumePolicy("last.pt", ("--resume",))}
@@ -38,7 +52,7 @@ def decide(before: Group, ranks: list[RankReport]) -> Group:
 
 def new_job(**fields: Any) -> Group:
     return change_group(
-        new_group(spec(**fields), NOW - 30), stage=CoordinatorState.TRAINING, generation=GENERATION, incarnations={0: "i0", 1: "i1"}
+        new_group(spec(**fields), NOW - 30), state=Training(NOW - 30), generation=GENERATION, incarnations={0: "i0", 1: "i1"}
     )
 
 
@@ -81,7 +95,7 @@ def test_the_level_stays_during_a_slow_restart() -> None:
 )
 def test_too_little_protection_ends_the_job_without_retries(demanded: str, ranks: list[RankReport], is_refused: bool) -> None:
     after = decide(new_job(min_protection=demanded, max_user_errors=5), ranks)
-    assert (after.result.reason, after.history.failures) == (Reason.PROTECTION_TOO_LOW if is_refused else "", ())
+    assert (after.ending.reason if after.ending else "", after.history.failures) == (Reason.PROTECTION_TOO_LOW if is_refused else "", ())
 
 
 @pytest.mark.parametrize(
@@ -126,32 +140,32 @@ def test_the_loss_of_a_later_stage_is_a_lower_bound() -> None:
 
 
 @pytest.mark.parametrize(
-    ("earlier", "stage"),
+    ("earlier", "state"),
     [
-        pytest.param([rank(n, restored=0, is_unasked=True) for n in range(2)], CoordinatorState.TRAINING, id="a trainer"),
-        pytest.param(counted(), CoordinatorState.TRAINING, id="a plain loop"),
-        pytest.param([rank(n, restored=0) for n in range(2)], CoordinatorState.STOPPING, id="our calls"),
+        pytest.param([rank(n, restored=0, is_unasked=True) for n in range(2)], Training, id="a trainer"),
+        pytest.param(counted(), Training, id="a plain loop"),
+        pytest.param([rank(n, restored=0) for n in range(2)], Stopping, id="our calls"),
     ],
 )
-def test_a_restarted_script_without_our_calls_loads_in_peace(earlier: list[RankReport], stage: CoordinatorState) -> None:
+def test_a_restarted_script_without_our_calls_loads_in_peace(earlier: list[RankReport], state: type[State]) -> None:
     job = decide(new_job(), earlier).with_generation(has_progressed=False, stacks_asked_at=NOW - 1)
 
-    def load(seconds: float) -> tuple[CoordinatorState, bool]:
+    def load(seconds: float) -> tuple[type[State], bool]:
         loading = [
             status(n, silent(n), seconds_since_report={n: seconds}, stacks=(stacks(n, "load (train.py:3)"),), stacks_asked_at=NOW - 1)
             for n in range(2)
         ]
         after = decide_group(job, look(*loading), NOW).group
-        return after.stage, bool(after.event_log.pauses)
+        return type(after.state), bool(after.event_log.pauses)
 
-    goes_on = stage is CoordinatorState.TRAINING
-    assert load(9000.0) == (stage, goes_on)  # it may be stuck, so the user must hear of it
-    assert load(job.spec.timeouts.start_s - 10) == (CoordinatorState.TRAINING, not goes_on)
+    goes_on = state is Training
+    assert load(9000.0) == (state, goes_on)  # it may be stuck, so the user must hear of it
+    assert load(job.spec.timeouts.start_s - 10) == (Training, not goes_on)
 
 
 def test_a_loop_before_the_restored_stage_is_part_of_the_recovery() -> None:
     assert not decide(
-        group(CoordinatorState.TRAINING, recovery=recovery(NOW - 21, NOW - 21, NOW - 21)), both(protection=LATER_LOOP)
+        group(Training(NOW - 10), recovery=recovery(NOW - 21, NOW - 21, NOW - 21)), both(protection=LATER_LOOP)
     ).generation.has_progressed
 
 
@@ -181,20 +195,20 @@ def test_a_stage_with_snapshots_may_end_between_two_reports(earlier: dict[str, A
 
 def test_a_later_stage_without_snapshots_has_no_deadline_for_steps() -> None:
     ranks = [rank(n, restored=30, reports_steps=False, protection=FALLBACK) for n in range(2)]
-    after = decide(group(CoordinatorState.TRAINING), ranks)
+    after = decide(group(Training(NOW - 10)), ranks)
     assert (measure_silence(after, ranks_seen(*ranks), after.ranks, NOW).limit_s, after.may_hold_state) == (math.inf, True)
 
 
 @pytest.mark.parametrize(("hang_s", "limit"), [("auto", math.inf), (7.0, 7.0)])
 def test_only_the_users_limit_applies_to_the_work_after_a_trainer(hang_s: float | str, limit: float) -> None:
     ranks = [rank(n, has_left_trainer=True) for n in range(2)]
-    after = decide(group(CoordinatorState.TRAINING, given=spec(hang_s=hang_s)), ranks)
+    after = decide(group(Training(NOW - 10), given=spec(hang_s=hang_s)), ranks)
     assert measure_silence(after, ranks_seen(*ranks), after.ranks, NOW).limit_s == limit
 
 
 def test_the_limit_for_silence_applies_after_a_trainer() -> None:
     ranks = [rank(n, has_left_trainer=True) for n in range(2)]
-    after = decide(group(CoordinatorState.TRAINING, given=spec(hang_s="auto", silence_s=5.0)), ranks)
+    after = decide(group(Training(NOW - 10), given=spec(hang_s="auto", silence_s=5.0)), ranks)
     seen = ranks_seen(*ranks)
     agents = tuple(replace(agent, status=replace(agent.status, seconds_since_activity={0: 6.0, 1: 6.0})) for agent in seen.agents)
     assert measure_silence(after, replace(seen, agents=agents), after.ranks, NOW).is_over_limit

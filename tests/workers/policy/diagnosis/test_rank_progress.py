@@ -18,9 +18,9 @@ from workers.policy.diagnosis.rank_progress import (
     measure_silence,
     stack_check_delay_s,
 )
-from workers.policy.model.group import CoordinatorState
 from workers.policy.model.group_state import RecoveryProgress
 from workers.policy.model.observation import AgentObservation, GroupObservation
+from workers.policy.model.states import Training
 
 OPEN = recovery()
 
@@ -84,7 +84,7 @@ def test_phases_add_up_to_the_recovery(open_one: RecoveryProgress, ranks: list[R
     ],
 )
 def test_training_since(ranks: list[RankReport], reports_steps: bool, recovering: bool, since: float | None) -> None:
-    given = group(CoordinatorState.TRAINING, reports_steps=reports_steps, recovery=OPEN if recovering else None)
+    given = group(Training(NOW - 10), reports_steps=reports_steps, recovery=OPEN if recovering else None)
     assert find_training_start(given, tuple(ranks), NOW) == since
 
 
@@ -106,7 +106,7 @@ def test_training_since(ranks: list[RankReport], reports_steps: bool, recovering
     ],
 )
 def test_limit_of_silence(report: RankReport, changes: dict[str, Any], longest_pause: float, limit: float, setting: str) -> None:
-    given = group(CoordinatorState.TRAINING, given=spec(nodes=1, **changes), longest_pause=longest_pause)
+    given = group(Training(NOW - 10), given=spec(nodes=1, **changes), longest_pause=longest_pause)
     short = measure_silence(given, aged(report, age=limit - 1), (report,), NOW)
     long = measure_silence(given, aged(report, age=limit + 1), (report,), NOW)
     assert short is not None
@@ -138,14 +138,14 @@ def aged(report: RankReport, age: float) -> GroupObservation:
 )
 def test_age_of_silence(ranks: list[RankReport], age: float | None) -> None:
     found = measure_silence(
-        group(CoordinatorState.TRAINING, reports_steps=any(r.reports_steps for r in ranks)), ranks_seen(*ranks), tuple(ranks), NOW
+        group(Training(NOW - 10), reports_steps=any(r.reports_steps for r in ranks)), ranks_seen(*ranks), tuple(ranks), NOW
     )
     assert (found.age_s if found is not None else None) == (None if age is None else pytest.approx(age))
 
 
 def test_ranks_that_hang_before_they_attach_are_judged_where_an_earlier_generation_attached() -> None:
     ranks = (silent(0, started_at=NOW - 601), silent(1, started_at=NOW - 601))
-    found = measure_silence(group(CoordinatorState.TRAINING, reports_steps=True), ranks_seen(*ranks), ranks, NOW)
+    found = measure_silence(group(Training(NOW - 10), reports_steps=True), ranks_seen(*ranks), ranks, NOW)
     assert found is not None
     assert found.is_over_limit
 
@@ -153,7 +153,7 @@ def test_ranks_that_hang_before_they_attach_are_judged_where_an_earlier_generati
 def test_the_age_is_the_agents_and_grows_only_a_little_after_its_last_word() -> None:
     """The rank's own times may be of another clock; an agent that is not heard is another failure than a rank that is silent."""
     report = rank(0, step_at=NOW - 9_999, started_at=NOW - 9_999)
-    given = group(CoordinatorState.TRAINING, given=spec(nodes=1))
+    given = group(Training(NOW - 10), given=spec(nodes=1))
     for heard_ago, age in ((0.0, 9.5), (0.9, 10.4), (9_999.0, 10.5)):
         seen = GroupObservation((AgentObservation(0, status(0, report, seconds_since_report={0: 9.5}), heard_at=NOW - heard_ago),))
         found = measure_silence(given, seen, (report,), NOW)
@@ -176,9 +176,7 @@ def test_silence_of_scripts_that_report_no_steps(silence_s: float | None, ages: 
     statuses = [
         status(n, r, seconds_since_activity={n: age} if age is not None else {}) for n, (r, age) in enumerate(zip(ranks, ages, strict=True))
     ]
-    found = measure_silence(
-        group(CoordinatorState.TRAINING, reports_steps=False, given=spec(silence_s=silence_s)), look(*statuses), ranks, NOW
-    )
+    found = measure_silence(group(Training(NOW - 10), reports_steps=False, given=spec(silence_s=silence_s)), look(*statuses), ranks, NOW)
     assert (found is not None and found.is_over_limit) is is_hang
     if found is not None and found.is_over_limit:
         assert (found.description, found.limit_description) == (
@@ -192,7 +190,7 @@ def test_silence_of_scripts_that_report_no_steps(silence_s: float | None, ages: 
     [("auto", None, 8.0), ("auto", 1.0, 8.0), ("auto", 20.0, 60.0), (3.0, 20.0, 3.0), (900.0, 1.0, 900.0)],
 )
 def test_when_silence_is_worth_a_look(deadlock_s: Any, step_seconds: float | None, after: float) -> None:
-    given = group(CoordinatorState.TRAINING, given=spec(deadlock_s=deadlock_s))
+    given = group(Training(NOW - 10), given=spec(deadlock_s=deadlock_s))
     assert stack_check_delay_s(given, (rank(0, step_seconds=step_seconds), rank(1, step_seconds=0.1))) == after
 
 

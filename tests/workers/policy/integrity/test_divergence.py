@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
 from tests.workers.make import (
     END,
@@ -23,15 +22,19 @@ from tests.workers.make import (
     ranks_seen,
     said,
     spec,
+    why,
 )
 from workers.contract.messages import RankReport
 from workers.contract.protection import Rollback
 from workers.policy.checkpoints.retention import plan_pruning
+from workers.policy.endings import ON_REQUEST, SUCCESS
 from workers.policy.integrity.divergence import handle_divergence
 from workers.policy.integrity.rollback import abandon_states, drop_abandoned, keep_good_checkpoint
+from workers.policy.machine import decide_group
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group import Group
+from workers.policy.model.states import Pausing, Saving, State, Training
 
 RUINED, NAN = replace(committed(40), ruined=True), rank(1, nan_step=38, step=138)
 FRESH, PASSED = rank(1, nan_step=38, step=137), rank(1, nan_step=38, finite_step=41, step=500)
@@ -45,35 +48,37 @@ def tried(cause: str, group: Group = TRAINS, count: int = 1) -> Group:
 @pytest.mark.parametrize(
     ("before", "report", "reason"),
     [
-        pytest.param(TRAINS, NAN, "RollingBack", id="weights"),
+        pytest.param(TRAINS, NAN, "non_finite", id="weights"),
         pytest.param(TRAINS, FRESH, "Training", id="the script may still restore them"),
         pytest.param(TRAINS, PASSED, "Training", id="it has"),
         pytest.param(TRAINS.with_stored(checkpoints=(committed(20), replace(RUINED, finite=False))), PASSED, "Training", id="after a save"),
-        pytest.param(TRAINS, replace(FRESH, step_seconds=7), "RollingBack", id="slow steps"),
+        pytest.param(TRAINS, replace(FRESH, step_seconds=7), "non_finite", id="slow steps"),
         pytest.param(tried("non_finite"), replace(FRESH, step_seconds=7), "Training", id="time alone ends no job"),
         pytest.param(tried("non_finite", count=2), FRESH, "NonFinite", id="hangs have cut both waits short"),
-        pytest.param(TRAINS, ended(1, nan_step=38), "RollingBack", id="the script ends with it"),
-        pytest.param(TRAINS, ended(1, -9, nan_step=38), "RollingBack", id="a kill"),
-        pytest.param(replace(TRAINS, spec=spec(stop_on_nan=True)), FRESH, "RollingBack", id="the job expects none"),
-        pytest.param(TRAINS, replace(RAISED, nan_step=38), "RollingBack", id="the script has noticed too"),
-        pytest.param(TRAINS.enter_stage(CoordinatorState.FINISHING, NOW), ended(1, nan_step=40), "RollingBack", id="in the last step"),
+        pytest.param(TRAINS, ended(1, nan_step=38), "non_finite", id="the script ends with it"),
+        pytest.param(TRAINS, ended(1, -9, nan_step=38), "non_finite", id="a kill"),
+        pytest.param(replace(TRAINS, spec=spec(stop_on_nan=True)), FRESH, "non_finite", id="the job expects none"),
+        pytest.param(TRAINS, replace(RAISED, nan_step=38), "non_finite", id="the script has noticed too"),
+        pytest.param(TRAINS.enter(Saving(NOW, SUCCESS)), ended(1, nan_step=40), "non_finite", id="in the last step"),
         pytest.param(tried("non_finite"), NAN, "NonFinite", id="again"),
-        pytest.param(tried("non_finite"), rank(1, nan_step=500, step=600), "RollingBack", id="much later"),
+        pytest.param(tried("non_finite"), rank(1, nan_step=500, step=600), "non_finite", id="much later"),
         pytest.param(TRAINS, rank(1, **METRICS), "Training", id="only metrics"),
-        pytest.param(TRAINS, replace(RAISED, **METRICS), "RollingBack", id="the script fails on them"),
-        pytest.param(TRAINS.with_stored(checkpoints=(committed(20), RUINED)), rank(1), "RollingBack", id="only the checkpoint shows it"),
+        pytest.param(TRAINS, replace(RAISED, **METRICS), "non_finite", id="the script fails on them"),
+        pytest.param(TRAINS.with_stored(checkpoints=(committed(20), RUINED)), rank(1), "non_finite", id="only the checkpoint shows it"),
         pytest.param(TRAINS.with_stored(checkpoints=(committed(20), RUINED)), rank(1, finite_step=40), "Training", id="a buffer"),
         pytest.param(TRAINS.with_stored(checkpoints=(RUINED,)), rank(1), "Training", id="it was always there"),
-        pytest.param(TRAINS.with_stored(checkpoints=(replace(RUINED, finite=False),)), rank(1), "RollingBack", id="metrics agree"),
+        pytest.param(TRAINS.with_stored(checkpoints=(replace(RUINED, finite=False),)), rank(1), "non_finite", id="metrics agree"),
     ],
 )
 def test_nan(before: Group, report: RankReport, reason: str) -> None:
     decision = decide_group(before, ranks_seen(rank(0), report), NOW)
-    assert (decision.reason, "Diverged" in said(decision), decision.group.history.failures) == (reason, reason == "RollingBack", ())
-    assert ("`keepstep retry job-x --step 20`" in decision.group.result.message) == (reason == "NonFinite")
+    assert (why(decision), "Diverged" in said(decision), decision.group.history.failures) == (reason, reason == "non_finite", ())
+    assert ("`keepstep retry job-x --step 20`" in (decision.group.ending.message if decision.group.ending else "")) == (
+        reason == "NonFinite"
+    )
 
 
-@pytest.mark.parametrize(("step", "reason"), [(37, "Training"), (38, "RollingBack")])
+@pytest.mark.parametrize(("step", "reason"), [(37, "Training"), (38, "non_finite")])
 def test_the_write_of_a_good_checkpoint_ends_first(step: int, reason: str) -> None:
     assert decide_group(TRAINS, ranks_seen(rank(0), NAN, tasks=frozenset({SaveCheckpoint(GENERATION, step)})), NOW).reason == reason
 
@@ -81,35 +86,35 @@ def test_the_write_of_a_good_checkpoint_ends_first(step: int, reason: str) -> No
 def test_a_job_may_allow_nan() -> None:
     seen = ranks_seen(rank(0), NAN)
     decision = decide_group(decide_group(replace(TRAINS, spec=spec(divergence="warn")), seen, NOW).group, seen, NOW)
-    assert (decision.reason, said(decision), decision.group.protection.good_steps) == ("Training", ["Diverged"], (37,))
+    assert (why(decision), said(decision), decision.group.protection.good_steps) == ("Training", ["Diverged"], (37,))
 
 
 def test_nan_during_a_suspend_is_not_saved() -> None:
-    before = replace(TRAINS.enter_stage(CoordinatorState.ENDING, NOW), end_request=replace(END, save=True))
+    before = replace(TRAINS.enter(Pausing(NOW)), end_request=replace(END, save=True))
     decision = decide_group(before, ranks_seen(ended(0), ended(1, nan_step=40)), NOW)
-    assert (decision.reason, decision.group.is_rolling_back) == ("Stopped", True)
+    assert (why(decision), decision.group.is_rolling_back) == ("Stopped", True)
 
 
 @pytest.mark.parametrize(("stops", "reason"), [(False, "Training"), (True, "NonFinite")])
 def test_a_job_without_snapshots_says_what_it_cannot_do(stops: bool, reason: str) -> None:
     seen = ranks_seen(*(rank(n, restored_at=None, **METRICS) for n in (0, 1)))
     decision = decide_group(replace(TRAINS, spec=spec(stop_on_nan=stops)), seen, NOW)
-    assert decision.reason == reason
+    assert why(decision) == reason
     assert "snapshots" in decision.group.event_log.events[-1].message
 
 
 @pytest.mark.parametrize(("finite_step", "words"), [(37, "since step 38"), (30, "steps 31 to 38"), (None, "steps 1 to 38")])
 def test_the_message_names_all_steps_since_the_last_valid_sample(finite_step: int | None, words: str) -> None:
-    assert words in decide_group(tried("non_finite"), ranks_seen(rank(0), replace(NAN, finite_step=finite_step)), NOW).group.result.message
+    assert words in decide_group(tried("non_finite"), ranks_seen(rank(0), replace(NAN, finite_step=finite_step)), NOW).group.ending.message
 
 
 @pytest.mark.parametrize(
     ("changes", "warns"), [({"restored_at": None}, True), ({"finite_step": 40}, False), ({"nonfinite_since": None}, False)]
 )
 def test_a_job_that_ends_on_nan_metrics_warns_unless_its_weights_are_valid(changes: dict[str, Any], warns: bool) -> None:
-    before = change_group(TRAINS.enter_stage(CoordinatorState.FINISHING, NOW), checkpoints=(), ranks=(ended(0, **METRICS | changes),))
+    before = change_group(TRAINS.enter(Saving(NOW, SUCCESS)), checkpoints=(), ranks=(ended(0, **METRICS | changes),))
     decision = decide_group(before, idle(), NOW)
-    assert (decision.reason, "Diverged" in said(decision)) == ("Completed", warns)
+    assert (why(decision), "Diverged" in said(decision)) == ("Completed", warns)
 
 
 NAN_ON_PURPOSE = tuple(replace(found(step), ruined=step > 10) for step in range(90, 0, -10))
@@ -132,13 +137,13 @@ def test_nan_without_a_rollback_gets_one_event(report: RankReport) -> None:
 
 
 @pytest.mark.parametrize(
-    ("stage", "earlier", "abandons"),
+    ("state", "earlier", "abandons"),
     [
-        pytest.param(CoordinatorState.SAVING, (committed(20),), True, id="it is new"),
-        pytest.param(CoordinatorState.SAVING, (committed(10), replace(committed(20), ruined=True)), False, id="the ranks had cleared it"),
-        pytest.param(CoordinatorState.TRAINING, (committed(20),), False, id="their reports will come"),
+        pytest.param(Saving(NOW, ON_REQUEST), (committed(20),), True, id="it is new"),
+        pytest.param(Saving(NOW, ON_REQUEST), (committed(10), replace(committed(20), ruined=True)), False, id="the ranks had cleared it"),
+        pytest.param(Training(NOW), (committed(20),), False, id="their reports will come"),
     ],
 )
-def test_nan_in_a_checkpoint_without_reports_of_ranks(stage: CoordinatorState, earlier: Any, abandons: bool) -> None:
-    after = handle_divergence(change_group(TRAINS.enter_stage(stage, NOW), ranks=(), checkpoints=(*earlier, RUINED)), idle(), NOW)
+def test_nan_in_a_checkpoint_without_reports_of_ranks(state: State, earlier: Any, abandons: bool) -> None:
+    after = handle_divergence(change_group(TRAINS.enter(state), ranks=(), checkpoints=(*earlier, RUINED)), idle(), NOW)
     assert (isinstance(after, Group) and after.checkpoint_step == 20) == abandons

@@ -6,23 +6,25 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.protocol.replicas import ReplicaDigest
 from orchestrator.core.nodes.suspects import gives_strike
 from tests.workers.make import GENERATION, NOW, group, held, look, rank, said, spec, status, with_memory
 from tests.workers.make import found as stored
 from workers.contract.protection import Rollback
+from workers.policy.endings import SUCCESS
 from workers.policy.integrity.replicas import judge_digests, name_arrays
+from workers.policy.machine import decide_group
 from workers.policy.model.checkpoint_actions import (
     DifferenceNamed,
     NameDifference,
     SaveCheckpoint,
     UnpinSnapshots,
 )
-from workers.policy.model.group import CoordinatorState, GroupDecision
+from workers.policy.model.group import GroupDecision
 from workers.policy.model.observation import GroupObservation
 from workers.policy.model.replica_state import ReplicaDifference
+from workers.policy.model.states import Restoring, Saving, Stopping, Training
 from workers.policy.snapshots.restore_plan import find_state_in_memory
 
 
@@ -50,7 +52,7 @@ def pinned(values: str, step: int = 40, **fields: Any) -> GroupObservation:
 
 def decide_until_named(seen: GroupObservation, *rollbacks: Rollback) -> GroupDecision:
     incarnations = {agent.index: agent.status.incarnation for agent in seen.agents if agent.status}
-    before = group(CoordinatorState.TRAINING, has_progressed=True, given=spec(len(seen.agents)), incarnations=incarnations)
+    before = group(Training(NOW - 10), has_progressed=True, given=spec(len(seen.agents)), incarnations=incarnations)
     first = decide_group(before.with_protection(rollbacks=rollbacks), seen, NOW)
     assert {type(action) for action in first.actions} == {NameDifference}
     return decide_group(first.group, replace(seen, task_results=(DifferenceNamed(" in model/bias"),)), NOW)
@@ -59,7 +61,7 @@ def decide_until_named(seen: GroupObservation, *rollbacks: Rollback) -> GroupDec
 def test_the_node_of_an_outlier_gets_a_strike_and_the_job_pays_nothing() -> None:
     decision = decide_until_named(pinned("aab"))
     (incident,) = decision.group.history.incidents
-    assert (decision.reason, said(decision), decision.group.history.failures) == ("RollingBack", ["ReplicasDiffer", "Failure"], ())
+    assert (decision.group.state, said(decision), decision.group.history.failures) == (Stopping(NOW), ["ReplicasDiffer", "Failure"], ())
     assert (incident.blamed_node, gives_strike(incident)) == (rank(2).node_id, True)
 
 
@@ -76,7 +78,7 @@ def test_an_edit_after_a_step_only_skips_its_checkpoint() -> None:
 
 @pytest.mark.parametrize(("is_edit", "step"), [(False, None), (True, 39)])
 def test_no_restart_uses_snapshots_that_may_mix_replicas(is_edit: bool, step: int | None) -> None:
-    before = group(CoordinatorState.LOCATING, replica_difference=ReplicaDifference(GENERATION, 40, (0, 1), is_edit=is_edit))
+    before = group(Restoring(NOW - 10), replica_difference=ReplicaDifference(GENERATION, 40, (0, 1), is_edit=is_edit))
     found = find_state_in_memory(before, with_memory((39, 40), (39, 40)))
     assert (found and found.step) == step
 
@@ -89,11 +91,11 @@ def stopped(values: str) -> GroupObservation:
 
 @pytest.mark.parametrize(("values", "step"), [("aa-", 40), ("abc", 30), ("ab-", 30)])
 def test_digests_are_compared_before_a_restart(values: str, step: int) -> None:
-    before = group(CoordinatorState.LOCATING, given=spec(3), incarnations={n: f"i{n}" for n in range(3)})
+    before = group(Restoring(NOW - 10), given=spec(3), incarnations={n: f"i{n}" for n in range(3)})
     assert decide_group(before.with_generation(number=GENERATION), stopped(values), NOW).group.restore.step == step
 
 
 @pytest.mark.parametrize(("values", "saves"), [("aa", True), ("ab", False)])
 def test_digests_are_compared_before_a_final_checkpoint(values: str, saves: bool) -> None:
-    actions = decide_group(group(CoordinatorState.FINISHING), stopped(values), NOW).actions
+    actions = decide_group(group(Saving(NOW - 10, SUCCESS)), stopped(values), NOW).actions
     assert [type(action) for action in actions] == [SaveCheckpoint if saves else NameDifference]

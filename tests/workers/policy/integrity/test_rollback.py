@@ -5,16 +5,30 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import Source
-from tests.workers.make import NEXT, NOW, TRAINS, change_group, committed, found, group, idle, rank, ranks_seen, spec, with_memory
+from tests.workers.make import (
+    NEXT,
+    NOW,
+    TRAINS,
+    change_group,
+    committed,
+    found,
+    group,
+    idle,
+    rank,
+    ranks_seen,
+    spec,
+    with_memory,
+)
 from workers.contract.agent_messages import CatalogEntry
 from workers.contract.messages import FailureClass, Origin
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.integrity.rollback import has_tried_rollback, roll_back
+from workers.policy.machine import decide_group
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group import Group
+from workers.policy.model.states import Restoring, Training
 
 VERDICT = FailureVerdict(FailureClass.USER, FailureCause.NON_FINITE, 1, "NaN", "non_finite", NOW)
 SAVED = change_group(TRAINS, checkpoints=(committed(20), committed(40)), ranks=(rank(0), rank(1)))
@@ -24,12 +38,10 @@ STOPPED = roll_back(SAVED, NOW, VERDICT, 37, 38).group
 def repeating() -> Group:
     staging = decide_group(STOPPED, idle(catalog=(found(40), found(20))), NOW).group
     launched = decide_group(staging, idle(staged={found(20).url: None}), NOW).group
-    return decide_group(
-        launched.enter_stage(CoordinatorState.TRAINING, NOW), ranks_seen(*(rank(n, generation=NEXT, step=21) for n in (0, 1))), NOW
-    ).group
+    return decide_group(launched.enter(Training(NOW)), ranks_seen(*(rank(n, generation=NEXT, step=21) for n in (0, 1))), NOW).group
 
 
-@pytest.mark.parametrize("before", [STOPPED, group(CoordinatorState.LOCATING, given=spec(attempt=2), protection=STOPPED.protection)])
+@pytest.mark.parametrize("before", [STOPPED, group(Restoring(NOW - 10), given=spec(attempt=2), protection=STOPPED.protection)])
 @pytest.mark.parametrize(
     ("catalog", "reason", "step"),
     [
@@ -53,7 +65,7 @@ def test_it_never_abandons_the_origin() -> None:
 
 
 def test_storage_that_stays_away_does_not_bring_the_snapshots_back() -> None:
-    assert decide_group(STOPPED.enter_stage(CoordinatorState.LOCATING, NOW - 3600), with_memory((40,), (40,)), NOW).group.restore is None
+    assert decide_group(STOPPED.enter(Restoring(NOW - 3600)), with_memory((40,), (40,)), NOW).group.restore is None
 
 
 def test_repeated_steps_are_progress_at_no_cost() -> None:
@@ -76,15 +88,13 @@ def test_repeated_steps_are_progress_at_no_cost() -> None:
 
 @pytest.mark.parametrize(("newest", "step"), [(found(40), 20), (replace(found(40), attempt=1, generation=NEXT), 40)])
 def test_a_later_restart_takes_only_repeated_steps(newest: CatalogEntry, step: int) -> None:
-    after = decide_group(
-        repeating().enter_stage(CoordinatorState.LOCATING, NOW), with_memory((41,), (41,), catalog=(newest, found(20))), NOW
-    ).group
+    after = decide_group(repeating().enter(Restoring(NOW)), with_memory((41,), (41,), catalog=(newest, found(20))), NOW).group
     assert (after.restore.source, after.restore.step) == (Source.STORAGE, step)
 
 
 def test_the_mark_in_storage_is_enough_for_a_later_attempt() -> None:
     seen = idle(catalog=(replace(found(40), abandoned=True), found(20)))
-    assert decide_group(group(CoordinatorState.LOCATING), seen, NOW).group.restore.step == 20
+    assert decide_group(group(Restoring(NOW - 10)), seen, NOW).group.restore.step == 20
 
 
 @pytest.mark.parametrize(("step", "is_tried"), [(21, True), (38, True), (138, True), (139, False)])

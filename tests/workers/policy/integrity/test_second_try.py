@@ -5,14 +5,27 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import SketchHeader, Verification
-from tests.workers.make import GENERATION, NOW, RAISED, error, group, held, look, rank, ranks_seen, spec, status
+from tests.workers.make import (
+    GENERATION,
+    NOW,
+    RAISED,
+    error,
+    group,
+    held,
+    look,
+    rank,
+    ranks_seen,
+    spec,
+    status,
+)
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import Failure, FailureClass, RankReport
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.machine import decide_group
+from workers.policy.model.group import Group
+from workers.policy.model.states import Restoring, Training
 
 AUTO = spec(max_user_errors="auto")
 EARLIER = Failure(NOW - 600, FailureClass.USER, "exception", "ValueError", 20)
@@ -35,27 +48,23 @@ def count_warnings(after: Group) -> int:
     ],
 )
 def test_the_start_after_a_failure(failed: RankReport, base: int, restored: int, warnings: int) -> None:
-    stopping = decide_group(
-        group(CoordinatorState.TRAINING, given=AUTO), ranks_seen(rank(0, restored=0), replace(failed, restored=0)), NOW
-    ).group
+    stopping = decide_group(group(Training(NOW - 10), given=AUTO), ranks_seen(rank(0, restored=0), replace(failed, restored=0)), NOW).group
     proven = (SketchHeader(base, base + 1, GENERATION, 2, 60.0, Verification.EXACT),)
     seen = look(*(status(i, own_snapshots=(held(i, base), held(i, 40)), sketches=proven) for i in (0, 1)))
-    launching = decide_group(stopping.enter_stage(CoordinatorState.LOCATING, NOW), seen, NOW).group
+    launching = decide_group(stopping.enter(Restoring(NOW)), seen, NOW).group
     assert (launching.restore.step, count_warnings(launching)) == (restored, warnings)
 
 
 @pytest.mark.parametrize(("step_s", "failures", "pause_s"), [(1, (), 0), (90, (), 72), (1e9, (), 180), (1e9, (EARLIER,), 12)])
 def test_the_pause_is_a_share_of_the_training_since_the_last_error(step_s: float, failures: tuple[Failure, ...], pause_s: int) -> None:
     seen = ranks_seen(rank(0), replace(RAISED, step_seconds=step_s))
-    assert (
-        decide_group(group(CoordinatorState.TRAINING, given=AUTO, failures=failures), seen, NOW).group.history.not_before == NOW + pause_s
-    )
+    assert decide_group(group(Training(NOW - 10), given=AUTO, failures=failures), seen, NOW).group.history.not_before == NOW + pause_s
 
 
 @pytest.mark.parametrize("name", ["ValueError", "Long" * 30])
 def test_only_an_error_that_returns_is_the_users(name: str) -> None:
     seen = ranks_seen(rank(0, restored=0), replace(RAISED, restored=0, error=error(name, "bad sample")))
-    first = decide_group(group(CoordinatorState.TRAINING, given=AUTO), seen, NOW).group
-    second = decide_group(group(CoordinatorState.TRAINING, given=AUTO, restore=REPEAT, failures=first.history.failures), seen, NOW).group
+    first = decide_group(group(Training(NOW - 10), given=AUTO), seen, NOW).group
+    second = decide_group(group(Training(NOW - 10), given=AUTO, restore=REPEAT, failures=first.history.failures), seen, NOW).group
     assert [each.history.incidents[-1].kind for each in (first, second)] == ["unknown", "user_error"]
     assert first.event_log.events[-1].message.startswith("cause unclear: rank 1 raised")

@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import SketchHeader, StepVerdict, Verification
@@ -14,7 +13,9 @@ from tests.workers.make import GENERATION, NOW, group, held, look, rank, recover
 from workers.contract.agent_messages import MergedVerdict, RestoreOrder
 from workers.contract.messages import ResumeResult
 from workers.policy.integrity.verification import VERDICT_S, begin_resume
-from workers.policy.model.group import CoordinatorState, Group, GroupDecision
+from workers.policy.machine import decide_group
+from workers.policy.model.group import Group, GroupDecision
+from workers.policy.model.states import Restoring, Training
 
 EXACT, CLOSE, UNVERIFIED, DIFFERS = Verification
 REPEAT = RestoreOrder(Source.MEMORY, 39)
@@ -54,7 +55,7 @@ CHOICES = {
 
 @pytest.mark.parametrize(("sketches", "changes", "expected"), CHOICES.values(), ids=CHOICES)
 def test_the_restored_step(sketches: list[SketchHeader], changes: dict[str, Any], expected: int) -> None:
-    (launch,) = locate(group(CoordinatorState.LOCATING, **{"recovery": recovery()} | changes), *sketches).actions
+    (launch,) = locate(group(Restoring(NOW - 10), **{"recovery": recovery()} | changes), *sketches).actions
     assert launch.restore.step == expected
 
 
@@ -63,7 +64,7 @@ def judge(*answers: tuple[Verification, int | None] | None, trained_s: float = 1
     for i, answer in enumerate(answers):
         verdict = answer and MergedVerdict(StepVerdict(GENERATION, *answer, "Why"), i, 1, int(answer[1] is not None))
         agents.append(status(i, rank(i, step=45, new_step_at=NOW - trained_s), verdict=verdict))
-    return decide_group(begin_resume(group(CoordinatorState.TRAINING, restore=REPEAT, recovery=recovery()), REPEAT), look(*agents), NOW)
+    return decide_group(begin_resume(group(Training(NOW - 10), restore=REPEAT, recovery=recovery()), REPEAT), look(*agents), NOW)
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,8 @@ from workers.policy.diagnosis.protection import DECLARED
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.integrity.rollback import abandon_states, record_rollback_target
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.group import CoordinatorState, Group, new_group
+from workers.policy.model.group import Group, new_group
+from workers.policy.model.states import Training
 from workers.policy.recovery.budget import BUDGET_BY_CLASS, KEPT_FAILURES, OUT_OF_MEMORY_BUDGET, backoff_s, charge_failure
 
 USER, MEMORY, DISK, INFRASTRUCTURE, UNKNOWN = (
@@ -38,7 +39,7 @@ def past(kind: FailureClass, times: int, signature: str | None = None, step: int
 
 
 def training(failures: tuple[Failure, ...] = (), reports_steps: bool = True, **changes: Any) -> Group:
-    return group(CoordinatorState.TRAINING, given=spec(**changes), failures=failures, reports_steps=reports_steps)
+    return group(Training(NOW - 10), given=spec(**changes), failures=failures, reports_steps=reports_steps)
 
 
 @pytest.mark.parametrize(
@@ -210,7 +211,7 @@ def test_the_message_of_a_user_error_names_the_limit() -> None:
 def test_only_real_failures_shorten_the_checkpoint_interval(drill: str | None, factor: float) -> None:
     given = replace(spec(), checkpoint=replace(spec().checkpoint, every_seconds="auto"))
     saved = CheckpointRecord("job-x", 1, 0, 10, "/step-10", 1, 1, 2, NOW, write_seconds=2)
-    before = group(CoordinatorState.TRAINING, given=given, checkpoints=(saved,))
+    before = group(Training(NOW - 10), given=given, checkpoints=(saved,))
     after, _ = charge_failure(before, NOW, replace(verdict(INFRASTRUCTURE), drill=drill))
     assert checkpoint_interval_s(after, NOW) == pytest.approx(factor * checkpoint_interval_s(before, NOW))
 

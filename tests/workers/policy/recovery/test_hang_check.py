@@ -5,14 +5,27 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from workers.policy.restart import decide_group
 
-from tests.workers.make import GENERATION, NOW, STOP, TRAINS, change_group, look, rank, ranks_seen, spec, status
+from tests.workers.make import (
+    GENERATION,
+    NOW,
+    STOP,
+    TRAINS,
+    change_group,
+    look,
+    rank,
+    ranks_seen,
+    spec,
+    status,
+    why,
+)
 from tests.workers.policy.sample_stacks import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
 from workers.contract.agent_messages import KernelWait, RankStacks
+from workers.policy.machine import decide_group
 from workers.policy.model.actions import TakeStacks
-from workers.policy.model.group import REPEAT_S, CoordinatorState, Group
+from workers.policy.model.group import REPEAT_S, Group
 from workers.policy.model.observation import GroupObservation
+from workers.policy.model.states import Training
 from workers.policy.recovery.hang_check import AGAIN_S, LOST_S, STACKS_S
 
 STUCK = (still(0, REDUCE), still(1, ON_A_LOCK))
@@ -42,8 +55,8 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
             id="one has not answered for long",
         ),
         pytest.param(ASKED, hung(STUCK, NOW - 3, NOW - 99), (TakeStacks(NOW - 3),), "Examining", STACKS_S - 3, id="an old answer"),
-        pytest.param(ASKED, hung(STUCK, NOW - 3, NOW - 3), STOP, "Failure", 1, id="stuck for certain"),
-        pytest.param(ASKED, hung(OTHERS, NOW - 3, NOW - 3), STOP, "Failure", 1, id="a deadlock of two collectives"),
+        pytest.param(ASKED, hung(STUCK, NOW - 3, NOW - 3), STOP, "hang", 1, id="stuck for certain"),
+        pytest.param(ASKED, hung(OTHERS, NOW - 3, NOW - 3), STOP, "hang", 1, id="a deadlock of two collectives"),
         pytest.param(ASKED, hung(WORKS, NOW - 3, NOW - 3), (), "Training", AGAIN_S - 3, id="one may still work"),
         pytest.param(
             TRAINS.with_generation(stacks_asked_at=NOW - AGAIN_S),
@@ -70,12 +83,12 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
             STACKS_S,
             id="a missing answer proves nothing",
         ),
-        pytest.param(ASKED, hung(WORKS, NOW - 3, NOW - 3, age=601), STOP, "Failure", 1, id="over its limit, whatever it does"),
+        pytest.param(ASKED, hung(WORKS, NOW - 3, NOW - 3, age=601), STOP, "hang", 1, id="over its limit, whatever it does"),
         pytest.param(
             TRAINS.with_generation(stacks_asked_at=NOW - STACKS_S),
             hung(WORKS, None, None, age=601),
             STOP,
-            "Failure",
+            "hang",
             1,
             id="over the limit, no node answers",
         ),
@@ -83,7 +96,7 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
 )
 def test_from_silence_to_a_verdict(before: Group, seen: GroupObservation, actions: object, reason: str, look_again_in: float) -> None:
     decision = decide_group(before, seen, NOW)
-    assert (decision.actions, decision.reason) == (actions, reason)
+    assert (decision.actions, why(decision)) == (actions, reason)
     assert decision.look_again_at == pytest.approx(NOW + look_again_in)
 
 
@@ -107,8 +120,8 @@ def test_the_user_hears_once_of_each_place_that_takes_long() -> None:
 
 def test_a_group_that_makes_progress_is_not_ended_and_gets_a_new_stack_request_next_time() -> None:
     after = decide_group(ASKED, ranks_seen(rank(0), rank(1)), NOW)
-    assert (after.group.stage, after.actions, after.reason, after.group.generation.stacks_asked_at) == (
-        CoordinatorState.TRAINING,
+    assert (type(after.group.state), after.actions, after.reason, after.group.generation.stacks_asked_at) == (
+        Training,
         (),
         "Training",
         None,
@@ -125,7 +138,7 @@ def test_the_longest_pause_that_went_well_is_remembered_over_generations() -> No
 
 def test_an_explicit_limit_holds_without_proof() -> None:
     before = change_group(ASKED, spec=spec(hang_s=3.0), stacks_asked_at=NOW - 1)
-    assert decide_group(before, hung(WORKS, NOW - 1, NOW - 1, age=4), NOW).reason == "Failure"
+    assert why(decide_group(before, hung(WORKS, NOW - 1, NOW - 1, age=4), NOW)) == "hang"
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import RankPhase
@@ -20,6 +19,8 @@ from tests.workers.make import (
     TERMINATE,
     committed,
     ended,
+    ends,
+    explained,
     group,
     look,
     rank,
@@ -32,15 +33,18 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import BrokenLink, SnapshotCopy
 from workers.contract.assignment import Assignment
-from workers.contract.messages import NodePlace, RankReport
+from workers.contract.health import NodeFault
+from workers.contract.messages import NodePlace, Outcome, RankReport
+from workers.policy.machine import decide_group
 from workers.policy.membership.active_nodes import SHORT_SHUN_S, SHUN_S, build_node_report, choose_active_nodes, update_membership
 from workers.policy.membership.lost_nodes import find_lost_nodes
 from workers.policy.model.actions import PauseRanks, ReleaseNode
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
-from workers.policy.model.group import CoordinatorState, Group
-from workers.policy.model.group_state import EndRequest, PlannedMove
+from workers.policy.model.group import Group
+from workers.policy.model.group_state import EndRequest
 from workers.policy.model.membership import SpareNode
 from workers.policy.model.observation import AgentObservation, GroupObservation
+from workers.policy.model.states import Ended, Gathering, Need, Pausing, Restoring, State, Stopping, Training
 
 PLACES = [NodePlace(index, f"n{index}") for index in range(6)]
 INBOXES = [PeerAddress(f"10.0.0.{index}", 7000, "token") for index in range(2)]
@@ -48,8 +52,8 @@ SPARE = AgentObservation(2, status(2))
 GONE = AgentObservation(1, status(1, rank(1)), NOW - 1, died=True, node_lost=True, ranks_ended_by=NOW)
 
 
-def trained(stage: CoordinatorState, spares: tuple[int, ...] = (2,), membership: dict[str, Any] | None = None, **changes: Any) -> Group:
-    made = group(stage, started_at=NOW - 100, has_progressed=stage is CoordinatorState.TRAINING, **changes)
+def trained(state: State, spares: tuple[int, ...] = (2,), membership: dict[str, Any] | None = None, **changes: Any) -> Group:
+    made = group(state, started_at=NOW - 100, has_progressed=isinstance(state, Training | Pausing), **changes)
     return made.with_membership(spares=tuple(SpareNode(PLACES[index], NOW - 5) for index in spares), next_index=6, **membership or {})
 
 
@@ -80,9 +84,7 @@ def unheard(**changes: Any) -> AgentObservation:
     ],
 )
 def test_which_nodes_are_lost_and_whether_their_ranks_are_over(agents: tuple[Any, ...], over: dict[int, bool]) -> None:
-    assert {
-        index: loss.ranks_ended for index, loss in find_lost_nodes(trained(CoordinatorState.STOPPING), look(*agents), NOW).items()
-    } == over
+    assert {index: loss.ranks_ended for index, loss in find_lost_nodes(trained(Stopping(NOW - 10)), look(*agents), NOW).items()} == over
 
 
 ELASTIC = {"elastic": True, "short_of_nodes_since": NOW - 10}
@@ -104,12 +106,12 @@ ELASTIC = {"elastic": True, "short_of_nodes_since": NOW - 10}
         pytest.param(3, {"draining": {0}}, (), (), (0, 1, 2), id="a drain waits for a node"),
         pytest.param(3, {"draining": {0}, "lost": {2}}, (3,), (), (0, 1, 3), id="lost nodes first"),
         pytest.param(3, ELASTIC | {"draining": {0, 1}}, (), (), (0, 2), id="drains as far as it can"),
-        pytest.param(3, {"draining": {0, 1}, "fault_by_index": {0}}, (3,), (), (3, 1, 2), id="then sick ones"),
+        pytest.param(3, {"draining": {0, 1}, "fault_by_index": {0: NodeFault("hot")}}, (3,), (), (3, 1, 2), id="then sick ones"),
         pytest.param(2, {"elastic": True}, (3, 4), (), (0, 1, 3), id="grows"),
     ],
 )
 def test_the_best_lineup(size: int, membership: dict[str, Any], ready: tuple[int, ...], warming: tuple[int, ...], lineup: Any) -> None:
-    given = trained(CoordinatorState.REPLACING, (), membership, given=replace(spec(3, min_nodes=2), nodes=tuple(PLACES[:size])))
+    given = trained(Gathering(NOW - 10, Need.NODES), (), membership, given=replace(spec(3, min_nodes=2), nodes=tuple(PLACES[:size])))
     spares = tuple(SpareNode(PLACES[index], None if index in ready else NOW) for index in ready + warming)
     assert choose_active_nodes(given.with_membership(spares=spares), NOW) == (lineup and tuple(PLACES[index] for index in lineup))
 
@@ -117,22 +119,23 @@ def test_the_best_lineup(size: int, membership: dict[str, Any], ready: tuple[int
 @pytest.mark.parametrize(
     ("spares", "agents", "waited_s", "expected"),
     [
-        ((2,), (status(0, rank(0)), GONE), 1, (CoordinatorState.REPLACING, STOP, "StoppingRanks")),
-        ((2,), (status(0), replace(GONE, ranks_ended_by=NOW + 1)), 1, (CoordinatorState.REPLACING, STOP, "StoppingRanks")),
-        ((2,), (status(0), GONE), 1, (CoordinatorState.STOPPING, (ReleaseNode(PLACES[1]),), "LineupChanged")),
-        ((), (status(0), GONE), 899, (CoordinatorState.REPLACING, (), "WaitingForReplacement")),
-        ((), (status(0), GONE), 901, (CoordinatorState.SAVING, STOP, "NodeLost")),
-        ((), (replace(GONE, index=0), GONE), 1, (CoordinatorState.SAVING, STOP, "NodeLost")),
+        ((2,), (status(0, rank(0)), GONE), 1, (Stopping, STOP, "StoppingRanks")),
+        ((2,), (status(0), replace(GONE, ranks_ended_by=NOW + 1)), 1, (Stopping, STOP, "StoppingRanks")),
+        ((2,), (status(0), GONE), 1, (Gathering, (ReleaseNode(PLACES[1]),), "LineupChanged")),
+        ((), (status(0), GONE), 899, (Gathering, (), "WaitingForNodes")),
+        ((), (status(0), GONE), 901, (Ended, (), "NodeLost")),
+        ((), (replace(GONE, index=0), GONE), 1, (Ended, (), "NodeLost")),
     ],
 )
 def test_replacing(spares: tuple[int, ...], agents: tuple[Any, ...], waited_s: float, expected: tuple[Any, ...]) -> None:
-    before = trained(CoordinatorState.REPLACING, spares, stage_since=NOW - waited_s, recovery=recovery())
+    state = Stopping(NOW - 1) if waited_s == 1 else Gathering(NOW - waited_s, Need.NODES)
+    before = trained(state, spares, recovery=recovery())
     assert short(decide_group(before, look(*agents, inactive_agents=(SPARE,)), NOW)) == expected
 
 
 def test_a_kill_that_was_the_first_sign_of_a_lost_node_becomes_one_incident() -> None:
     killed = decide_group(
-        trained(CoordinatorState.TRAINING), look(status(0, rank(0)), status(1, ended(1, -9)), inactive_agents=(SPARE,)), NOW
+        trained(Training(NOW - 10)), look(status(0, rank(0)), status(1, ended(1, -9)), inactive_agents=(SPARE,)), NOW
     ).group
     after = decide_group(killed, look(status(0), GONE, inactive_agents=(SPARE,)), NOW + 1).group
     assert [(i.cause, i.blamed_node, i.blamed_rank, i.action) for i in after.history.incidents] == [
@@ -143,25 +146,27 @@ def test_a_kill_that_was_the_first_sign_of_a_lost_node_becomes_one_incident() ->
 
 def test_a_broken_link_between_responding_nodes_names_both_and_blames_none() -> None:
     seen = look(witness(3, severed_link=BrokenLink(INBOXES[1], 2.6)), witness(3, 1))
-    failed = decide_group(trained(CoordinatorState.TRAINING, ()), seen, NOW).group
+    failed = decide_group(trained(Training(NOW - 10), ()), seen, NOW).group
     (incident,) = failed.history.incidents
     assert (incident.cause, incident.blamed_node) == ("network", None)
     assert "node n0 at 10.0.0.0 cannot reach its neighbor at 10.0.0.1" in incident.message
     assert decide_group(failed, seen, NOW).reason == "WaitingForNetwork"
     apart = decide_group(failed, look(witness(10), witness(10, 1)), NOW).group
-    assert (apart.stage, apart.history.incidents) == (CoordinatorState.REPLACING, (incident,))
+    assert (apart.state, apart.history.incidents) == (Gathering(NOW, Need.NODES), (incident,))
 
 
 def test_changed_data_on_a_replacement_ends_the_job_but_on_an_idle_spare_does_not() -> None:
     spare = AgentObservation(2, status(2, ready=False, problem="'a.txt' is gone", input_changed=True))
-    end = decide_group(trained(CoordinatorState.REPLACING, recovery=recovery()), look(status(0), GONE, inactive_agents=(spare,)), NOW).group
-    assert (end.result.reason, "'a.txt' is gone" in end.result.message) == ("UserError", True)
-    idle = decide_group(trained(CoordinatorState.TRAINING), look(status(0, rank(0)), status(1, rank(1)), inactive_agents=(spare,)), NOW)
-    assert (idle.group.stage, said(idle)) == (CoordinatorState.TRAINING, ["NodesChanging"])
+    end = decide_group(
+        trained(Gathering(NOW - 10, Need.NODES), recovery=recovery()), look(status(0), GONE, inactive_agents=(spare,)), NOW
+    ).group
+    assert (end.ending.reason, "'a.txt' is gone" in end.ending.message) == ("UserError", True)
+    idle = decide_group(trained(Training(NOW - 10)), look(status(0, rank(0)), status(1, rank(1)), inactive_agents=(spare,)), NOW)
+    assert (type(idle.group.state), said(idle)) == (Training, ["NodesChanging"])
 
 
 def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None:
-    before = trained(CoordinatorState.REPLACING, recovery=recovery())
+    before = trained(Gathering(NOW - 10, Need.NODES), recovery=recovery())
     decision = decide_group(
         before, look(status(0), GONE, inactive_agents=(AgentObservation(2, status(2, ready=False, problem="no torch")),)), NOW
     )
@@ -173,33 +178,30 @@ def test_a_spare_that_cannot_start_is_released_and_not_asked_for_again() -> None
 
 
 DRAIN = {"draining": frozenset({1})}
-SICK = DRAIN | {"fault_by_index": {1: "GPU 0 stopped working (XID 79)"}}
+SICK = DRAIN | {"fault_by_index": {1: NodeFault("GPU 0 is too hot")}}
 
 
 def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
     asked = decide_group(
-        trained(CoordinatorState.TRAINING, membership=DRAIN), look(status(0, rank(0)), status(1, rank(1)), inactive_agents=(SPARE,)), NOW
+        trained(Training(NOW - 10), membership=DRAIN), look(status(0, rank(0)), status(1, rank(1)), inactive_agents=(SPARE,)), NOW
     )
     assert asked.actions == (PauseRanks(GENERATION, 42),)
     paused = [status(index, rank(index, phase=RankPhase.PAUSED, phase_at=NOW)) for index in (0, 1)]
     one = look(paused[0], status(1, rank(1)), inactive_agents=(SPARE,))
-    assert [decide_group(asked.group, one, NOW + late).group.stage for late in (1, 31)] == [
-        CoordinatorState.TRAINING,
-        CoordinatorState.STOPPING,
-    ]
+    assert [type(decide_group(asked.group, one, NOW + late).group.state) for late in (1, 31)] == [Pausing, Stopping]
     evaluating = look(paused[0], status(1, rank(1, step=39)), inactive_agents=(SPARE,))
-    assert decide_group(asked.group, evaluating, NOW + 300).group.stage is CoordinatorState.TRAINING
+    assert type(decide_group(asked.group, evaluating, NOW + 300).group.state) is Pausing
     stopping = decide_group(asked.group, look(*paused, inactive_agents=(SPARE,)), NOW)
     moved = decide_group(stopping.group, look(status(0), status(1), inactive_agents=(SPARE,)), NOW)
     assert (moved.group.spec.active_indexes, moved.group.membership.leaving, moved.actions) == ((0, 2), (PLACES[1],), ())
     assert moved.group.history.failures == moved.group.history.incidents == ()
 
 
-SHRINK = PlannedMove(NOW - 5, 40, save=True)
+SHRINK = Pausing(NOW - 5, 40, save=True)
 
 
 def shrinking(**changes: Any) -> Group:
-    return trained(CoordinatorState.TRAINING, spares=(), membership=DRAIN | ELASTIC, given=spec(min_nodes=1), **changes)
+    return trained(SHRINK, spares=(), membership=DRAIN | ELASTIC, given=spec(min_nodes=1), **changes)
 
 
 def pinning(step: int, report: Callable[..., RankReport] = rank, **changes: Any) -> GroupObservation:
@@ -208,94 +210,90 @@ def pinning(step: int, report: Callable[..., RankReport] = rank, **changes: Any)
 
 def test_a_shrink_waits_until_the_paused_step_is_saved() -> None:
     paused = pinning(40, phase=RankPhase.PAUSED)
-    saving = decide_group(shrinking(move=SHRINK), paused, NOW)
-    assert short(saving) == (CoordinatorState.TRAINING, (SaveCheckpoint(GENERATION, 40),), "SavingBeforeShrinking")
+    saving = decide_group(shrinking(), paused, NOW)
+    assert short(saving) == (Pausing, (SaveCheckpoint(GENERATION, 40),), "SavingBeforeShrinking")
     assert decide_group(saving.group, replace(paused, tasks=frozenset(saving.actions)), NOW + 3600).reason == "SavingBeforeShrinking"
 
 
 def test_a_shrink_does_not_wait_for_the_pins_of_ranks_that_died_while_paused() -> None:
     """Their agents no longer read the pins, and so report them forever."""
-    before = shrinking(move=SHRINK, checkpoints=(committed(40),))
+    before = shrinking(checkpoints=(committed(40),))
     before = replace(before, checkpointing=replace(before.checkpointing, read_back=committed(40).url))
     dead = pinning(40, ended, code=-9, phase=RankPhase.PAUSED)
-    assert decide_group(before, dead, NOW).group.stage is not CoordinatorState.TRAINING
+    assert type(decide_group(before, dead, NOW).group.state) is Stopping
 
 
 def test_a_crash_on_a_sick_node_names_the_fault_once_the_node_is_replaced() -> None:
-    before = trained(CoordinatorState.REPLACING, membership=SICK, recovery=recovery(blamed_node="n1"))
+    before = trained(Gathering(NOW - 10, Need.NODES), membership=SICK, recovery=recovery(blamed_node="n1"))
     (incident,) = decide_group(before, look(status(0), status(1), inactive_agents=(SPARE,)), NOW).group.history.incidents
-    assert incident.hint == "node n1 has a fault: GPU 0 stopped working (XID 79)"
+    assert incident.hint == "node n1 has a fault: GPU 0 is too hot"
 
 
 def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_not_a_success() -> None:
-    before = trained(CoordinatorState.TRAINING, membership=DRAIN, reports_steps=False)
+    before = trained(Training(NOW - 10), membership=DRAIN, reports_steps=False)
     asked = decide_group(before, look(status(0, silent(0)), status(1, silent(1)), inactive_agents=(SPARE,)), NOW)
-    assert (asked.actions, asked.group.generation.move) == (TERMINATE, PlannedMove(NOW, None))
+    assert (asked.actions, asked.group.state) == (TERMINATE, Pausing(NOW))
     exited = [status(index, ended(index, signaled_by_us=True), stopped=False) for index in (0, 1)]
-    assert short(decide_group(asked.group, look(*exited, inactive_agents=(SPARE,)), NOW + 1)) == (
-        CoordinatorState.STOPPING,
+    assert explained(decide_group(asked.group, look(*exited, inactive_agents=(SPARE,)), NOW + 1)) == (
+        Stopping,
         STOP,
         "StoppingRanks",
     )
 
 
 @pytest.mark.parametrize(
-    ("membership", "blamed", "ago_s", "stage"),
+    ("membership", "blamed", "ago_s", "state"),
     [
-        (SICK, "n1", 1, CoordinatorState.REPLACING),
-        (DRAIN, "n1", 1, CoordinatorState.LOCATING),
-        (SICK, "n0", 1, CoordinatorState.LOCATING),
-        (SICK, "n1", 901, CoordinatorState.LOCATING),
+        (SICK, "n1", 1, Gathering),
+        (DRAIN, "n1", 1, Restoring),
+        (SICK, "n0", 1, Restoring),
+        (SICK, "n1", 901, Gathering),
     ],
 )
-def test_ranks_do_not_restart_on_a_sick_node_that_failed(
-    membership: dict[str, Any], blamed: str, ago_s: float, stage: CoordinatorState
-) -> None:
-    before = trained(CoordinatorState.STOPPING, (), membership, recovery=recovery(decided_at=NOW - ago_s, blamed_node=blamed))
-    assert decide_group(before, look(status(0), status(1)), NOW).group.stage is stage
+def test_ranks_do_not_restart_on_a_sick_node_that_failed(membership: dict[str, Any], blamed: str, ago_s: float, state: type[State]) -> None:
+    before = trained(Stopping(NOW - 10), (), membership, recovery=recovery(decided_at=NOW - ago_s, blamed_node=blamed))
+    assert type(decide_group(before, look(status(0), status(1)), NOW).group.state) is state
 
 
-@pytest.mark.parametrize(
-    ("last_trained_size", "stage", "cause"), [(3, CoordinatorState.STOPPING, "cannot_resize"), (2, CoordinatorState.SAVING, "exception")]
-)
-def test_an_error_right_after_a_resize_does_not_fail_the_job(last_trained_size: int, stage: CoordinatorState, cause: str) -> None:
+@pytest.mark.parametrize(("last_trained_size", "outcome", "cause"), [(3, None, "cannot_resize"), (2, Outcome.FAILED, "exception")])
+def test_an_error_right_after_a_resize_does_not_fail_the_job(last_trained_size: int, outcome: Outcome | None, cause: str) -> None:
     shrunk = replace(spec(3, min_nodes=1), nodes=tuple(PLACES[:2]))
-    before = trained(CoordinatorState.TRAINING, (), {"elastic": True, "last_trained_size": last_trained_size}, given=shrunk)
+    before = trained(Training(NOW - 10), (), {"elastic": True, "last_trained_size": last_trained_size}, given=shrunk)
     after = decide_group(before, look(status(0, rank(0)), status(1, RAISED)), NOW).group
-    assert (after.stage, after.history.incidents[-1].cause) == (stage, cause)
+    assert (ends(after), after.history.incidents[-1].cause) == (outcome, cause)
 
 
-@pytest.mark.parametrize(("save", "stage"), [(True, CoordinatorState.LOCATING), (False, CoordinatorState.ENDED)])
-def test_a_suspension_waits_until_the_new_lineup_has_the_state(save: bool, stage: CoordinatorState) -> None:
-    before = trained(CoordinatorState.LOCATING, (), {"last_trained_size": 2})
-    assert decide_group(before, look(status(0), status(1), end_request=EndRequest(NOW, 30, save)), NOW).group.stage is stage
+@pytest.mark.parametrize(("save", "state"), [(True, Restoring), (False, Ended)])
+def test_a_suspension_waits_until_the_new_lineup_has_the_state(save: bool, state: type[State]) -> None:
+    before = trained(Restoring(NOW - 10), (), {"last_trained_size": 2})
+    assert type(decide_group(before, look(status(0), status(1), end_request=EndRequest(NOW, 30, save)), NOW).group.state) is state
 
 
 @pytest.mark.parametrize("will_resume", [True, False])
 def test_a_cancel_does_not_wait_for_a_replacement(will_resume: bool) -> None:
-    before = trained(CoordinatorState.REPLACING, (), {"last_trained_size": 2})
+    before = trained(Gathering(NOW - 10, Need.NODES), (), {"last_trained_size": 2})
     seen = look(status(0), GONE, end_request=EndRequest(NOW, 30, True, will_resume))
     assert (decide_group(before, seen, NOW).group.end_request is None) == will_resume
 
 
 def test_a_suspension_that_cannot_wait_any_longer_says_what_it_lost() -> None:
-    before = trained(CoordinatorState.LOCATING, (), {"last_trained_size": 2})
+    before = trained(Restoring(NOW - 10), (), {"last_trained_size": 2})
     assert (
         "changing its nodes"
-        in decide_group(before, look(status(0), status(1), end_request=EndRequest(NOW - 301, 30, True)), NOW).group.result.unsaved
+        in decide_group(before, look(status(0), status(1), end_request=EndRequest(NOW - 301, 30, True)), NOW).group.ending.unsaved
     )
 
 
 @pytest.mark.parametrize(("silent_s", "reason"), [(44, "Launching"), (46, "ReadingCatalog")])
 def test_a_slow_leaving_node_keeps_the_only_copy(silent_s: float, reason: str) -> None:
-    before = trained(CoordinatorState.LOCATING, (), {"leaving": (PLACES[2],)}, given=spec(1))
+    before = trained(Restoring(NOW - 10), (), {"leaving": (PLACES[2],)}, given=spec(1))
     leaving = AgentObservation(2, status(2, copies=(SnapshotCopy(0, 40, True, 1),)), NOW - silent_s)
     assert decide_group(before, look(status(0), inactive_agents=(leaving,)), NOW).reason == reason
 
 
 def test_an_old_spare_may_restart_its_launcher() -> None:
     training = (status(0, rank(0)), status(1, rank(1)))
-    warm = decide_group(trained(CoordinatorState.TRAINING, given=spec(spare_nodes=1)), look(*training, inactive_agents=(SPARE,)), NOW).group
+    warm = decide_group(trained(Training(NOW - 10), given=spec(spare_nodes=1)), look(*training, inactive_agents=(SPARE,)), NOW).group
     cold = look(*training, inactive_agents=(AgentObservation(2, status(2, ready=False)),))
     restarted = decide_group(warm, cold, NOW + 3600)
     assert (said(restarted), said(decide_group(restarted.group, cold, NOW + 4201))) == ([], ["NodesChanging"])
@@ -304,16 +302,14 @@ def test_an_old_spare_may_restart_its_launcher() -> None:
 @pytest.mark.parametrize(("texts", "events"), [([], ["NodesChanging"]), ([""], []), ([COPIES_BLOCK], ["NodesChanging"])])
 def test_a_job_grows_only_if_it_can_take_a_snapshot(texts: list[str], events: list[str]) -> None:
     notes = tuple((0, EventReason.SNAPSHOTS_DEGRADED, text) for text in texts)
-    before = trained(CoordinatorState.TRAINING, membership={"elastic": True}, given=replace(spec(2, min_nodes=1), nodes=tuple(PLACES[:1])))
+    before = trained(Training(NOW - 10), membership={"elastic": True}, given=replace(spec(2, min_nodes=1), nodes=tuple(PLACES[:1])))
     assert said(decide_group(before, look(status(0, rank(0), notes=notes), inactive_agents=(SPARE,)), NOW)) == events
 
 
-@pytest.mark.parametrize(
-    ("membership", "stage", "cause"), [(SICK, CoordinatorState.STOPPING, "hardware"), (DRAIN, CoordinatorState.SAVING, "exception")]
-)
-def test_an_error_on_a_sick_node_does_not_fail_the_job(membership: dict[str, Any], stage: CoordinatorState, cause: str) -> None:
-    after = decide_group(trained(CoordinatorState.TRAINING, (), membership), look(status(0, rank(0)), status(1, RAISED)), NOW).group
-    assert (after.stage, after.history.incidents[-1].cause) == (stage, cause)
+@pytest.mark.parametrize(("membership", "outcome", "cause"), [(SICK, None, "hardware"), (DRAIN, Outcome.FAILED, "exception")])
+def test_an_error_on_a_sick_node_does_not_fail_the_job(membership: dict[str, Any], outcome: Outcome | None, cause: str) -> None:
+    after = decide_group(trained(Training(NOW - 10), (), membership), look(status(0, rank(0)), status(1, RAISED)), NOW).group
+    assert (ends(after), after.history.incidents[-1].cause) == (outcome, cause)
 
 
 @pytest.mark.parametrize(
@@ -326,12 +322,12 @@ def test_an_error_on_a_sick_node_does_not_fail_the_job(membership: dict[str, Any
     ],
 )
 def test_an_unwanted_node(spares: tuple[int, ...], changes: dict[str, Any], doubts: tuple[str, ...], moves: bool, wanted: int) -> None:
-    before = trained(CoordinatorState.TRAINING, spares, {"elastic": True}, doubts=doubts, given=spec(min_nodes=1, shrink_s=0))
+    before = trained(Training(NOW - 10), spares, {"elastic": True}, doubts=doubts, given=spec(min_nodes=1, shrink_s=0))
     seen = look(
         *(status(n, rank(n, **changes)) for n in range(2)), inactive_agents=(SPARE,) * len(spares), assignment=Assignment(unwanted=0)
     )
     after = decide_group(before, seen, NOW).group
-    assert (after.generation.move is not None, build_node_report(after).missing, build_node_report(after).wanted) == (moves, 0, wanted)
+    assert (isinstance(after.state, Pausing), build_node_report(after).missing, build_node_report(after).wanted) == (moves, 0, wanted)
     assert choose_active_nodes(after, NOW) == (PLACES[2 if spares else 0], PLACES[1])  # a restart takes the spare in any case
 
 
@@ -339,7 +335,7 @@ def test_an_unwanted_node(spares: tuple[int, ...], changes: dict[str, Any], doub
 def test_a_job_that_stands_still_tries_a_shunned_node_again(waited_s: float, shunned: set[str]) -> None:
     membership = {"lost": frozenset({1}), "short_of_nodes_since": NOW - 100, "avoided_until": {"n2": NOW - waited_s + SHUN_S}}
     assert (
-        build_node_report(update_membership(trained(CoordinatorState.REPLACING, (), membership), look(status(0), GONE), NOW)).shunned
+        build_node_report(update_membership(trained(Gathering(NOW - 10, Need.NODES), (), membership), look(status(0), GONE), NOW)).shunned
         == shunned
     )
 
@@ -347,7 +343,7 @@ def test_a_job_that_stands_still_tries_a_shunned_node_again(waited_s: float, shu
 @pytest.mark.parametrize(("url", "warns"), [("s3://bucket/job", True), ("/shared/job", False), ("file:///shared/job", False)])
 def test_a_lost_node_takes_files_with_it_only_with_an_object_store(url: str, warns: bool) -> None:
     before = trained(
-        CoordinatorState.REPLACING, membership={"lost": frozenset({1})}, given=replace(spec(), storage_url=url), recovery=recovery()
+        Gathering(NOW - 10, Need.NODES), membership={"lost": frozenset({1})}, given=replace(spec(), storage_url=url), recovery=recovery()
     )
     seen = look(status(0, stopped=True, fenced_generation=GENERATION), GONE, inactive_agents=(SPARE,))
     decision = decide_group(replace(before, ranks=(rank(0), rank(1))), seen, NOW)

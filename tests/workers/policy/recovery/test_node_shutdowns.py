@@ -1,17 +1,18 @@
-"""What a group does while one of its nodes shuts down: observation -> next stage, actions and reason."""
+"""What a group does while one of its nodes shuts down: observation -> next state, actions and reason."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
-from tests.workers.make import GENERATION, NOW, group, look, rank, ranks_seen, status
-from workers.contract.messages import Outcome
+from tests.workers.make import GENERATION, LEFT_40, NOW, group, look, rank, ranks_seen, status
+from workers.policy.endings import ON_REQUEST
+from workers.policy.machine import decide_group
 from workers.policy.model.actions import PauseRanks, StopRanks, TerminateRanks
-from workers.policy.model.group import CoordinatorState
 from workers.policy.model.observation import NodeShutdown
+from workers.policy.model.states import Ended, Saving, State, Stopping, Training
 from workers.policy.recovery.node_shutdowns import have_all_ranks_ended
 
 NEW, OLD, LATE = (NodeShutdown(NOW - age_s, NOW - age_s + 300) for age_s in (0, 5, 151))
@@ -27,38 +28,39 @@ STARTING = {"restored_at": None, "new_step_at": None, "step": None, "step_at": N
         pytest.param({"n0": OLD}, {}, PauseRanks, "Training", id="no node has come"),
         pytest.param({"n0": NodeShutdown(NOW, NOW + 10)}, {}, PauseRanks, "Training", id="no time to move"),
         pytest.param({"head": NodeShutdown(NOW, NOW + 300, is_head=True)}, {}, PauseRanks, "Training", id="the head"),
-        pytest.param({"n0": LATE}, {}, StopRanks, "WritingFinalCheckpoint", id="the step takes too long"),
-        pytest.param({"n0": LATE}, OWN_CHECKPOINTS, TerminateRanks, "Training", id="the script saves itself"),
-        pytest.param({"n0": OLD}, STARTING, StopRanks, "WritingFinalCheckpoint", id="no step to wait for"),
+        pytest.param({"n0": LATE}, {}, StopRanks, "StoppingRanks", id="the step takes too long"),
+        pytest.param({"n0": LATE}, OWN_CHECKPOINTS, TerminateRanks, "GraceRunning", id="the script saves itself"),
+        pytest.param({"n0": OLD}, STARTING, StopRanks, "StoppingRanks", id="no step to wait for"),
     ],
 )
 def test_how_ranks_leave(shutdowns: dict[str, NodeShutdown], ranks: dict[str, Any], action: type | None, reason: str) -> None:
-    before = group(CoordinatorState.TRAINING, has_progressed=ranks is not STARTING, started_at=NOW - 20)
+    before = group(Training(NOW - 10), has_progressed=ranks is not STARTING, started_at=NOW - 20)
     decision = decide_group(before, ranks_seen(rank(0, **ranks), rank(1, **ranks), shutdowns=shutdowns), NOW)
     assert (next(map(type, decision.actions), None), decision.reason, decision.group.history.failures) == (action, reason, ())
+    assert action is not StopRanks or type(decide_group(decision.group, look(*LEFT_40, shutdowns=shutdowns), NOW).group.state) is Saving
 
 
 @pytest.mark.parametrize(("stopped", "fenced", "ended"), [(True, GENERATION, True), (False, GENERATION, False), (True, 0, False)])
 def test_each_node_must_confirm_the_end_of_its_ranks(stopped: bool, fenced: int, ended: bool) -> None:
     seen = look(status(0, fenced_generation=GENERATION), status(1, stopped=stopped, fenced_generation=fenced))
-    assert have_all_ranks_ended(group(CoordinatorState.ENDED, outcome=Outcome.STOPPED), seen) == ended
+    assert have_all_ranks_ended(group(Ended(NOW - 10, ON_REQUEST)), seen) == ended
 
 
 @pytest.mark.parametrize("own", [OWN_CHECKPOINTS, OWN_CHECKPOINTS | {"reports_steps": False, "counted": True}])
 def test_a_script_that_repeats_steps_gets_its_grace_period(own: dict[str, Any]) -> None:
     shutdowns = {"head": NodeShutdown(NOW, NOW + 300, is_head=True)}
     seen = ranks_seen(*(rank(number, step=30, new_step_at=None, **own) for number in (0, 1)), shutdowns=shutdowns)
-    first = decide_group(group(CoordinatorState.TRAINING, reports_steps="counted" not in own, counted_step=40), seen, NOW)
+    first = decide_group(group(Training(NOW - 10), reports_steps="counted" not in own, counted_step=40), seen, NOW)
     assert first.actions == decide_group(first.group, seen, NOW + 5).actions == (TerminateRanks(GENERATION),)
     assert decide_group(first.group, seen, NOW + 60).actions == (StopRanks(GENERATION),)
 
 
-@pytest.mark.parametrize(("later_s", "stage"), [(0, CoordinatorState.CLOSING), (300, CoordinatorState.ENDED)])
-def test_a_failed_upload_is_retried_until_the_deadline(later_s: float, stage: CoordinatorState) -> None:
+@pytest.mark.parametrize(("later_s", "state"), [(0, Saving), (300, Ended)])
+def test_a_failed_upload_is_retried_until_the_deadline(later_s: float, state: type[State]) -> None:
     seen = look(status(0, retries_files=True), status(1), shutdowns={"n0": OLD})
-    assert decide_group(group(CoordinatorState.CLOSING, outcome=Outcome.STOPPED), seen, NOW + later_s).group.stage is stage
+    assert type(decide_group(group(Saving(NOW - 10, replace(ON_REQUEST, save=False))), seen, NOW + later_s).group.state) is state
 
 
 def test_no_generation_starts_without_the_files_of_the_node_that_stops() -> None:
     seen = look(status(0, retries_files=True), status(1), shutdowns={"n0": NEW})
-    assert decide_group(group(CoordinatorState.STOPPING, started_at=NOW - 20), seen, NOW).reason == "CopyingFiles"
+    assert decide_group(group(Stopping(NOW - 10), started_at=NOW - 20), seen, NOW).reason == "WaitingForFiles"

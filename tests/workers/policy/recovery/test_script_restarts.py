@@ -6,12 +6,13 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.protocol.protection import NEVER_RESTORES
-from tests.workers.make import NOW, error, group, idle, look, recovery, silent, spec, status
+from tests.workers.make import NOW, ends, error, group, idle, look, recovery, silent, spec, status
 from workers.contract.messages import Failure, FailureClass, Incident, Outcome, RankReport, RankState
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.machine import decide_group
+from workers.policy.model.group import Group
+from workers.policy.model.states import Gathering, State, Stopping, Training
 from workers.policy.recovery.script_checkpoints import list_rejected
 
 ENDED = silent(0, state=RankState.EXITED, ended_at=NOW - 0.01)
@@ -20,8 +21,11 @@ RAISED = replace(ENDED, exit_code=1, error=error("EOFError"))
 AFTER_STEPS: dict[str, Any] = {"counted": True, "step": 9, "first_step_at": NOW - 5, "protection": NEVER_RESTORES}
 
 
-def unadapted(stage: CoordinatorState = CoordinatorState.TRAINING, failures: tuple[Failure, ...] = (), **restart: Any) -> Group:
-    return group(stage, given=spec(1, max_user_errors="auto", **restart), reports_steps=False, best_step=None, failures=failures)
+TRAINING = Training(NOW - 10)
+
+
+def unadapted(state: State = TRAINING, failures: tuple[Failure, ...] = (), **restart: Any) -> Group:
+    return group(state, given=spec(1, max_user_errors="auto", **restart), reports_steps=False, best_step=None, failures=failures)
 
 
 def after(before: Group, report: RankReport, checkpoint: str | None = None) -> Group:
@@ -29,28 +33,28 @@ def after(before: Group, report: RankReport, checkpoint: str | None = None) -> G
 
 
 def test_an_unprotected_script_restarts_after_a_fault() -> None:
-    assert after(unadapted(), replace(KILLED, **AFTER_STEPS)).stage is CoordinatorState.STOPPING
+    assert after(unadapted(), replace(KILLED, **AFTER_STEPS)).state == Stopping(NOW)
 
 
 def test_an_unprotected_script_does_not_restart_after_its_own_error() -> None:
-    assert after(unadapted(), replace(RAISED, **AFTER_STEPS)).result.outcome is Outcome.FAILED
+    assert after(unadapted(), replace(RAISED, **AFTER_STEPS)).ending.outcome is Outcome.FAILED
 
 
 @pytest.mark.parametrize(("report", "reason"), [(KILLED, "BudgetSpent"), (RAISED, "UserError")])
 def test_a_failure_ends_a_job_that_forbids_restarts(report: RankReport, reason: str) -> None:
-    result = after(unadapted(enabled=False), report).result
+    result = after(unadapted(enabled=False), report).ending
     assert (result.outcome, result.reason) == (Outcome.FAILED, reason)
 
 
 @pytest.mark.parametrize(("generation", "outcome"), [(-1, None), (0, Outcome.FAILED)])
 def test_a_job_that_forbids_restarts_starts_only_once(generation: int, outcome: Outcome | None) -> None:
-    before = unadapted(CoordinatorState.WARMING, enabled=False).with_generation(number=generation)
-    assert decide_group(before, look(idle().agents[0]), NOW).group.result.outcome is outcome
+    before = unadapted(Gathering(NOW - 10), enabled=False).with_generation(number=generation)
+    assert ends(decide_group(before, look(idle().agents[0]), NOW).group) is outcome
 
 
 def test_an_error_before_the_first_step_rejects_the_checkpoint() -> None:
     restarting = after(unadapted(), RAISED, checkpoint="abc")
-    assert (restarting.stage, list_rejected(restarting.history.failures)) == (CoordinatorState.STOPPING, ("abc",))
+    assert (restarting.state, list_rejected(restarting.history.failures)) == (Stopping(NOW), ("abc",))
 
 
 @pytest.mark.parametrize("report", [replace(RAISED, **AFTER_STEPS), KILLED], ids=["after a step", "killed"])
@@ -64,4 +68,4 @@ def test_other_failures_reject_no_checkpoint(report: RankReport) -> None:
 def test_a_second_such_error_ends_the_job_only_if_it_follows_at_once(incidents: tuple[Incident, ...], outcome: Outcome | None) -> None:
     first = Failure(NOW - 60, FailureClass.UNKNOWN, "exception", "own_checkpoint abc", None)
     before = unadapted(failures=(first,)).with_history(incidents=incidents)
-    assert after(before, RAISED, checkpoint="def").result.outcome is outcome
+    assert ends(after(before, RAISED, checkpoint="def")) is outcome

@@ -8,13 +8,28 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import RankPhase
 from tests.workers.local_ranks import ranked
-from tests.workers.make import END, GENERATION, NOW, ended, error, group, look, rank, silent, spec, stacks, status
-from workers.contract.messages import RankReport
-from workers.policy.model.group import CoordinatorState, Group, GroupDecision
+from tests.workers.make import (
+    END,
+    GENERATION,
+    NOW,
+    ended,
+    ends,
+    error,
+    group,
+    look,
+    rank,
+    silent,
+    spec,
+    stacks,
+    status,
+)
+from workers.contract.messages import Outcome, RankReport
+from workers.policy.machine import decide_group
+from workers.policy.model.group import Group, GroupDecision
+from workers.policy.model.states import Pausing, State, Stopping, Training
 
 ROLES = ("chief", "worker", "worker", "ps")
 ALL = "restart_in_place"
@@ -22,7 +37,7 @@ ALL = "restart_in_place"
 
 def training(**limits: Any) -> Group:
     given, incarnations = spec(4, roles=ROLES, **limits), {index: f"i{index}" for index in range(4)}
-    made = group(CoordinatorState.TRAINING, NOW - 700, given=given, incarnations=incarnations, has_progressed=True, started_at=NOW - 700)
+    made = group(Training(NOW - 700), given=given, incarnations=incarnations, has_progressed=True, started_at=NOW - 700)
     return replace(made, time_account=replace(made.time_account, generation=GENERATION))
 
 
@@ -57,31 +72,33 @@ WAITS = rank(0, step_at=NOW - 10)
 
 
 @pytest.mark.parametrize(
-    ("before", "ranks", "stage", "expected"),
+    ("before", "ranks", "state", "expected", "outcome"),
     [
-        (TRAINS, [], CoordinatorState.TRAINING, []),
-        (TRAINS, [killed(1)], CoordinatorState.STOPPING, [("signal", 1, ALL)]),
-        (TRAINS, [killed(3)], CoordinatorState.STOPPING, [("signal", 3, ALL)]),
-        (TRAINS, [killed(1), killed(3)], CoordinatorState.STOPPING, [("signal", 1, ALL)]),
-        (TRAINS, [ended(0, 1, NOW - 1, error=PS_GONE), killed(3)], CoordinatorState.STOPPING, [("signal", 3, ALL)]),
-        (TRAINS, [ended(0, 1, error=BAD_LABEL)], CoordinatorState.SAVING, [("exception", 0, "stop")]),
-        (TRAINS, [ended(0, 1, error=NO_FILE)], CoordinatorState.SAVING, [("exception", 0, "stop")]),
-        (TRAINS, [ended(0, -9)], CoordinatorState.STOPPING, [("signal", 0, ALL)]),
-        (TRAINS, [killed(1, launcher_lost=True)], CoordinatorState.STOPPING, [("launcher_lost", None, ALL)]),
-        (TRAINS, [serving(1, ended_at=NOW, exit_code=0)], CoordinatorState.SAVING, [("early_exit", 1, "stop")]),
-        (training(steps=40), [ended(0)], CoordinatorState.FINISHING, []),
-        (TRAINS, [ended(0), killed(1)], CoordinatorState.FINISHING, []),
-        (replace(TRAINS, end_request=END), [killed(1)], CoordinatorState.ENDING, []),
-        (EXAMINED, [WAITS], CoordinatorState.TRAINING, []),
-        (EXAMINED, [serving(1, os_state="T")], CoordinatorState.TRAINING, []),
-        (EXAMINED, [WAITS, serving(1, os_state="T")], CoordinatorState.STOPPING, [("hang", 1, ALL)]),
-        (EXAMINED, [WAITS, serving(3, os_state="T")], CoordinatorState.STOPPING, [("hang", 3, ALL)]),
-        (EXAMINED, [rank(0, step_at=NOW - 601, started_at=NOW - 700)], CoordinatorState.STOPPING, [("hang", 0, ALL)]),
+        (TRAINS, [], Training, [], None),
+        (TRAINS, [killed(1)], Stopping, [("signal", 1, ALL)], None),
+        (TRAINS, [killed(3)], Stopping, [("signal", 3, ALL)], None),
+        (TRAINS, [killed(1), killed(3)], Stopping, [("signal", 1, ALL)], None),
+        (TRAINS, [ended(0, 1, NOW - 1, error=PS_GONE), killed(3)], Stopping, [("signal", 3, ALL)], None),
+        (TRAINS, [ended(0, 1, error=BAD_LABEL)], Stopping, [("exception", 0, "stop")], Outcome.FAILED),
+        (TRAINS, [ended(0, 1, error=NO_FILE)], Stopping, [("exception", 0, "stop")], Outcome.FAILED),
+        (TRAINS, [ended(0, -9)], Stopping, [("signal", 0, ALL)], None),
+        (TRAINS, [killed(1, launcher_lost=True)], Stopping, [("launcher_lost", None, ALL)], None),
+        (TRAINS, [serving(1, ended_at=NOW, exit_code=0)], Stopping, [("early_exit", 1, "stop")], Outcome.FAILED),
+        (training(steps=40), [ended(0)], Stopping, [], Outcome.SUCCEEDED),
+        (TRAINS, [ended(0), killed(1)], Stopping, [], Outcome.SUCCEEDED),
+        (replace(TRAINS, end_request=END), [killed(1)], Pausing, [], None),
+        (EXAMINED, [WAITS], Training, [], None),
+        (EXAMINED, [serving(1, os_state="T")], Training, [], None),
+        (EXAMINED, [WAITS, serving(1, os_state="T")], Stopping, [("hang", 1, ALL)], None),
+        (EXAMINED, [WAITS, serving(3, os_state="T")], Stopping, [("hang", 3, ALL)], None),
+        (EXAMINED, [rank(0, step_at=NOW - 601, started_at=NOW - 700)], Stopping, [("hang", 0, ALL)], None),
     ],
 )
-def test_what_a_failure_leads_to(before: Group, ranks: list[RankReport], stage: CoordinatorState, expected: list[Any]) -> None:
+def test_what_a_failure_leads_to(
+    before: Group, ranks: list[RankReport], state: type[State], expected: list[Any], outcome: Outcome | None
+) -> None:
     decision = decide(before, *ranks)
-    assert (decision.group.stage, incidents(decision)) == (stage, expected)
+    assert (type(decision.group.state), incidents(decision), ends(decision.group)) == (state, expected, outcome)
     assert len(decision.group.history.failures) == len(expected)
 
 

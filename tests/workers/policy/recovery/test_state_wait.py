@@ -6,25 +6,45 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.protocol.report import RankPhase, Source
-from tests.workers.make import END, GENERATION, KILLED, NEXT, NOW, STOP, found, group, held, look, rank, recovery, said, short, status
+from tests.workers.make import (
+    END,
+    GENERATION,
+    KILLED,
+    NEXT,
+    NOW,
+    STOP,
+    explained,
+    found,
+    group,
+    held,
+    look,
+    rank,
+    recovery,
+    said,
+    short,
+    status,
+    why,
+)
 from workers.contract.agent_messages import FetchStatus, RestoreOrder, SnapshotCopy
 from workers.contract.messages import NodePlace, Outcome
+from workers.policy.endings import ON_REQUEST
+from workers.policy.machine import decide_group
 from workers.policy.model.actions import AllowRestore, FetchState, LaunchGeneration
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group import Group
 from workers.policy.model.observation import AgentObservation, GroupObservation
+from workers.policy.model.states import Launching, Restoring, Saving, Stopping
 
 WORKS, DONE, FAILED = FetchStatus(), FetchStatus(done=True), FetchStatus(problem="no replica")
 FETCH, ALLOW = (FetchState(GENERATION),), (AllowRestore(GENERATION),)
 LEAVES = NodePlace(2, "n2")
 
 
-def fetching(source: Source = Source.PEER, **changes: Any) -> Group:
+def fetching(source: Source = Source.PEER, since: float = NOW - 10, **changes: Any) -> Group:
     opened = recovery(resumed_step=40, lost_steps=0, restored_from=source)
     fields = {"restore": RestoreOrder(source, 40, pending=True), "recovery": opened, "incidents": (opened.incident,), "started_at": 1.0}
-    return group(CoordinatorState.TRAINING, **fields | changes)
+    return group(Launching(since), **fields | changes)
 
 
 def waiting(*fetches: FetchStatus | None, **changes: Any) -> GroupObservation:
@@ -40,43 +60,46 @@ def stopped(*steps: int, **changes: Any) -> GroupObservation:
 @pytest.mark.parametrize(
     ("before", "seen", "expected"),
     [
-        (fetching(), waiting(WORKS, DONE), (CoordinatorState.TRAINING, FETCH, "FetchingState")),
-        (fetching(), waiting(DONE, DONE), (CoordinatorState.TRAINING, ALLOW, "AllowingRestore")),
-        (fetching(restore=RestoreOrder(Source.PEER, 40)), waiting(None, DONE), (CoordinatorState.TRAINING, ALLOW, "AllowingRestore")),
+        (fetching(), waiting(WORKS, DONE), (Launching, FETCH, "FetchingState")),
+        (fetching(), waiting(DONE, DONE), (Launching, ALLOW, "AllowingRestore")),
+        (fetching(restore=RestoreOrder(Source.PEER, 40)), waiting(None, DONE), (Launching, ALLOW, "AllowingRestore")),
         (
-            fetching(restore=RestoreOrder(Source.PEER, 40), stage_since=NOW - 781),
+            fetching(restore=RestoreOrder(Source.PEER, 40), since=NOW - 781),
             waiting(None, DONE),
-            (CoordinatorState.STOPPING, STOP, "Failure"),
+            (Stopping, STOP, "launch_timeout"),
         ),
-        (fetching(), waiting(WORKS, FAILED), (CoordinatorState.STOPPING, STOP, "StateUnusable")),
-        (fetching(stage_since=NOW - 601), waiting(WORKS, DONE), (CoordinatorState.STOPPING, STOP, "StateUnusable")),
-        (fetching(), waiting(WORKS, DONE, end_request=replace(END, save=True)), (CoordinatorState.TRAINING, FETCH, "FetchingState")),
+        (fetching(), waiting(WORKS, FAILED), (Stopping, STOP, "signal")),
+        (fetching(since=NOW - 601), waiting(WORKS, DONE), (Stopping, STOP, "signal")),
+        (fetching(), waiting(WORKS, DONE, end_request=replace(END, save=True)), (Launching, FETCH, "FetchingState")),
         (
             fetching(reports_steps=True),
             waiting(DONE, DONE, end_request=replace(END, save=True)),
-            (CoordinatorState.SAVING, STOP, "WritingFinalCheckpoint"),
+            (Stopping, STOP, "Stopped"),
         ),
         (
             fetching(restore=RestoreOrder(Source.PEER, 40)),
             waiting(None, DONE, end_request=END),
-            (CoordinatorState.CLOSING, STOP, "StoppingRanks"),
+            (Stopping, STOP, "Stopped"),
         ),
-        (fetching(), waiting(WORKS, DONE, end_request=END), (CoordinatorState.CLOSING, STOP, "StoppingRanks")),
+        (fetching(), waiting(WORKS, DONE, end_request=END), (Stopping, STOP, "Stopped")),
     ],
 )
 def test_ranks_restore_only_when_all_nodes_are_done(before: Group, seen: GroupObservation, expected: Any) -> None:
-    assert short(decide_group(before, seen, NOW)) == expected
+    decision = decide_group(before, seen, NOW)
+    assert explained(decision) == expected
+    assert ("StateUnusable" in said(decision)) is (why(decision) == "signal")  # the open incident stays
+    assert decision.group.ending is None or decision.group.ending.save is seen.end_request.save
 
 
 def test_a_new_coordinator_lets_no_rank_restore_before_it_has_heard_every_node() -> None:
     seen = look(waiting(DONE).agents[0], AgentObservation(1, None, NOW - 10, alive=True))
-    assert short(decide_group(fetching(), seen, NOW)) == (CoordinatorState.TRAINING, FETCH, "FetchingState")
+    assert short(decide_group(fetching(), seen, NOW)) == (Launching, FETCH, "FetchingState")
 
 
 def test_leaving_nodes_stay_until_all_nodes_are_done() -> None:
     before, others = fetching(unfetchable_steps=(41,)).with_membership(leaving=(LEAVES,), next_index=3), (AgentObservation(2, status(2)),)
-    launched = decide_group(before.enter_stage(CoordinatorState.LOCATING, NOW), stopped(40, inactive_agents=others), NOW).group
-    assert (launched.stage, launched.membership.leaving) == (CoordinatorState.LAUNCHING, (LEAVES,))
+    launched = decide_group(before.enter(Restoring(NOW)), stopped(40, inactive_agents=others), NOW).group
+    assert (type(launched.state), launched.membership.leaving) == (Launching, (LEAVES,))
     assert decide_group(before, waiting(WORKS, DONE, inactive_agents=others), NOW).group.membership.leaving == (LEAVES,)
     after = decide_group(before, waiting(DONE, DONE, inactive_agents=others), NOW).group
     assert (after.membership.leaving, after.membership.retired, after.unfetchable_steps) == ((), (LEAVES,), ())
@@ -112,18 +135,18 @@ def test_a_move_whose_step_fails_says_what_it_lost() -> None:
 def test_nothing_left_fails_with_the_list_of_storage() -> None:
     failed = decide_group(fetching(), waiting(WORKS, FAILED), NOW).group
     after = decide_group(failed, stopped(40, catalog=(found(30, "torn"),)), NOW).group
-    assert (after.result.outcome, after.result.reason) == (Outcome.FAILED, "NoValidCheckpoint")
+    assert (after.ending.outcome, after.ending.reason) == (Outcome.FAILED, "NoValidCheckpoint")
 
 
 def test_an_end_says_so_if_only_the_ranks_before_a_resize_left_a_state() -> None:
     seen = look(
         *(status(n, fenced_generation=GENERATION, copies=(SnapshotCopy(n, 40, True, 3), SnapshotCopy(2, 40, True, 3))) for n in range(2))
     )
-    after = decide_group(group(CoordinatorState.SAVING, end_request=replace(END, save=True)), seen, NOW).group
-    assert "the parts of step 40" in str(after.result.unsaved)
+    after = decide_group(group(Saving(NOW - 10, ON_REQUEST), end_request=replace(END, save=True)), seen, NOW).group
+    assert "the parts of step 40" in str(after.ending.unsaved)
 
 
 @pytest.mark.parametrize("lost", [AgentObservation(1, status(1), NOW - 1, died=True), status(1, KILLED, fetch=WORKS)])
 def test_a_failure_during_a_fetch_is_not_held_against_the_step(lost: Any) -> None:
     decision = decide_group(fetching(), look(waiting(FAILED).agents[0], lost), NOW)
-    assert (decision.reason, decision.group.unfetchable_steps) == ("Failure", ())
+    assert (said(decision), decision.group.unfetchable_steps) == (["Failure"], ())

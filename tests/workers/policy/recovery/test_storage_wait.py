@@ -6,14 +6,15 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
+from keepstep.reasons import Reason
 from orchestrator.core.nodes.suspects import gives_strike
 from tests.workers.make import (
     END,
     GENERATION,
     KILLED,
     MEMORY_40,
+    NEXT,
     NOW,
     RAISED,
     SAVE,
@@ -35,12 +36,24 @@ from workers.contract.agent_messages import SnapshotCopy, StorageStatus
 from workers.contract.messages import FailureClass, Outcome, RankReport
 from workers.policy.checkpoints.schedule import storage_backoff_s
 from workers.policy.diagnosis.verdict import FailureVerdict
+from workers.policy.endings import ON_REQUEST, SUCCESS
+from workers.policy.machine import decide_group
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import CheckpointState, RequestCheckpoint, TaskFailed
-from workers.policy.model.group import CoordinatorState
 from workers.policy.model.group_phase import describe_phase
-from workers.policy.model.group_state import StorageWait
 from workers.policy.model.observation import GroupObservation
+from workers.policy.model.states import (
+    Ended,
+    Ending,
+    Gathering,
+    Launching,
+    Need,
+    Restoring,
+    Saving,
+    State,
+    Stopping,
+    StorageWait,
+)
 from workers.policy.recovery.storage_wait import FREE_NODES_S, blame_storage
 
 FINE, AWAY, FULL, PROBING = StorageStatus(), StorageStatus("I/O error"), StorageStatus(None, "full"), StorageStatus(is_probing=True)
@@ -51,7 +64,7 @@ REFUSED = (TaskFailed(SAVE[0], "full", storage_away=True),)
 
 
 def stopped(storage: StorageStatus = FINE, **changes: Any) -> GroupObservation:
-    return look(*(status(i, own_snapshots=(held(i, 40),), storage=storage) for i in (0, 1)), **changes)
+    return look(*(status(i, own_snapshots=(held(i, 40),), storage=storage, fenced_generation=NEXT) for i in (0, 1)), **changes)
 
 
 @pytest.mark.parametrize(
@@ -77,28 +90,26 @@ def test_only_unreadable_storage_explains_a_hang(storage: StorageStatus, is_excu
     assert (blame_storage(TRAINS, stopped(storage), NOW, hang) is not None) is is_excused
 
 
+STOPPING, WAITING = Stopping(NOW - DAY), Gathering(NOW - DAY, Need.STORAGE, storage_wait=LONG)
+
+
 @pytest.mark.parametrize(
-    ("stage", "facts", "storage", "reason"),
+    ("state", "facts", "storage", "reason"),
     [
-        pytest.param(CoordinatorState.STOPPING, {}, AWAY, "WaitingForStorage", id="unreadable"),
-        pytest.param(CoordinatorState.LAUNCHING, {}, AWAY, "WaitingForStorage", id="found at the launch"),
-        pytest.param(CoordinatorState.WARMING, {}, AWAY, "WaitingForStorage", id="found by a new agent"),
-        pytest.param(CoordinatorState.STOPPING, {}, FULL, "Launching", id="full, and the script did not mind"),
-        pytest.param(CoordinatorState.STOPPING, {"storage_wait": replace(LONG, needs_writes=True)}, FULL, "WaitingForStorage", id="it did"),
-        pytest.param(CoordinatorState.STOPPING, {"storage_wait": LONG}, FINE, "Launching", id="back"),
-        pytest.param(
-            CoordinatorState.STOPPING, {"storage_wait": LONG, "checkpoints": (committed(30),)}, AWAY, "WaitingForStorage", id="unsaved"
-        ),
-        pytest.param(
-            CoordinatorState.STOPPING, {"storage_wait": LONG, "checkpoints": (committed(40),)}, AWAY, "StorageUnavailable", id="saved"
-        ),
-        pytest.param(
-            CoordinatorState.STOPPING, {"checkpoints": (committed(40),)}, AWAY, "WaitingForStorage", id="saved, but the wait is short"
-        ),
+        pytest.param(STOPPING, {}, AWAY, "WaitingForStorage", id="unreadable"),
+        pytest.param(Restoring(NOW - 1), {}, AWAY, "WaitingForStorage", id="found while restoring"),
+        pytest.param(Launching(NOW - DAY), {"generation": NEXT, "restore": MEMORY_40}, AWAY, "WaitingForStorage", id="found at the launch"),
+        pytest.param(Gathering(NOW - DAY, Need.LAUNCHERS), {}, AWAY, "WaitingForStorage", id="found by a new agent"),
+        pytest.param(STOPPING, {}, FULL, "Launching", id="full, and the script did not mind"),
+        pytest.param(replace(STOPPING, storage_wait=replace(LONG, needs_writes=True)), {}, FULL, "WaitingForStorage", id="it did"),
+        pytest.param(WAITING, {}, FINE, "Launching", id="back"),
+        pytest.param(WAITING, {"checkpoints": (committed(30),)}, AWAY, "WaitingForStorage", id="unsaved"),
+        pytest.param(WAITING, {"checkpoints": (committed(40),)}, AWAY, "StorageUnavailable", id="saved"),
+        pytest.param(STOPPING, {"checkpoints": (committed(40),)}, AWAY, "WaitingForStorage", id="saved, but the wait is short"),
     ],
 )
-def test_a_restart_during_an_outage(stage: CoordinatorState, facts: dict[str, Any], storage: StorageStatus, reason: str) -> None:
-    decision = decide_group(group(stage, NOW - DAY, recovery=recovery(), started_at=NOW - DAY, **facts), stopped(storage), NOW)
+def test_a_restart_during_an_outage(state: State, facts: dict[str, Any], storage: StorageStatus, reason: str) -> None:
+    decision = decide_group(group(state, recovery=recovery(), started_at=NOW - DAY, **facts), stopped(storage), NOW)
     assert (decision.reason, decision.group.history.failures) == (reason, ())
     assert describe_phase(decision.group)[1].startswith("waiting for storage: ") is (reason == "WaitingForStorage")
 
@@ -107,36 +118,34 @@ def test_a_restart_during_an_outage(stage: CoordinatorState, facts: dict[str, An
 def test_a_node_that_alone_lacks_the_storage_is_left_if_the_others_can_save(has_copy: bool) -> None:
     copies = (SnapshotCopy(1, 40, False, 2),) if has_copy else ()
     seen = look(status(0, own_snapshots=(held(0, 40),), copies=copies), status(1, own_snapshots=(held(1, 40),), storage=AWAY))
-    first = decide_group(group(CoordinatorState.STOPPING, storage_wait=LONG, started_at=NOW - DAY), seen, NOW)
+    first = decide_group(group(WAITING, started_at=NOW - DAY), seen, NOW)
     assert [action.absent for action in decide_group(first.group, seen, NOW).actions] == ([{1}] if has_copy else [])
 
 
 @pytest.mark.parametrize(
-    ("stage", "facts", "cut_short"),
+    ("ending", "facts", "cut_short"),
     [
-        (CoordinatorState.FINISHING, {}, Outcome.STOPPED),
-        (CoordinatorState.SAVING, {"end_request": SUSPEND}, Outcome.STOPPED),
-        (CoordinatorState.SAVING, {"outcome": Outcome.LOST, "reason": "NodeLost"}, Outcome.LOST),
-        (CoordinatorState.SAVING, {"outcome": Outcome.FAILED, "reason": "UserError"}, Outcome.FAILED),
+        (SUCCESS, {}, Outcome.STOPPED),
+        (ON_REQUEST, {"end_request": SUSPEND}, Outcome.STOPPED),
+        (Ending(Outcome.LOST, Reason.NODE_LOST, ""), {}, Outcome.LOST),
+        (Ending(Outcome.FAILED, Reason.USER_ERROR, ""), {}, Outcome.FAILED),
     ],
 )
-def test_the_final_checkpoint_is_tried_until_a_cancel(stage: CoordinatorState, facts: dict[str, Any], cut_short: Outcome) -> None:
-    waits = decide_group(group(stage, **facts), stopped(task_results=REFUSED), NOW)
-    assert short(waits) == (stage, (), "WritingFinalCheckpoint")
+def test_the_final_checkpoint_is_tried_until_a_cancel(ending: Ending, facts: dict[str, Any], cut_short: Outcome) -> None:
+    waits = decide_group(group(Saving(NOW - 10, ending), **facts), stopped(task_results=REFUSED), NOW)
+    assert short(waits) == (Saving, (), "WritingFinalCheckpoint")
     again = decide_group(waits.group, stopped(), NOW + DAY)
     assert (again.actions, again.group.event_log.events) == (SAVE, ())
     last_try = decide_group(waits.group, stopped(end_request=CANCEL), NOW)
     assert last_try.actions == SAVE
     after = decide_group(last_try.group, stopped(end_request=CANCEL, task_results=REFUSED), NOW).group
-    assert (after.stage, after.result.outcome, after.result.unsaved) == (CoordinatorState.CLOSING, cut_short, "step 40: full")
+    assert (type(after.state), after.ending.outcome, after.ending.unsaved) == (Ended, cut_short, "step 40: full")
 
 
-@pytest.mark.parametrize(
-    ("end", "stage"), [(None, CoordinatorState.CLOSING), (SUSPEND, CoordinatorState.CLOSING), (CANCEL, CoordinatorState.ENDED)]
-)
-def test_a_group_stays_for_files_that_an_object_store_lacks(end: Any, stage: CoordinatorState) -> None:
+@pytest.mark.parametrize(("end", "state"), [(None, Saving), (SUSPEND, Saving), (CANCEL, Ended)])
+def test_a_group_stays_for_files_that_an_object_store_lacks(end: Any, state: type[State]) -> None:
     seen = look(status(0), status(1, retries_files=True, storage=FULL), end_request=end)
-    assert decide_group(group(CoordinatorState.CLOSING, NOW - DAY, outcome=Outcome.SUCCEEDED), seen, NOW).group.stage is stage
+    assert type(decide_group(group(Saving(NOW - DAY, replace(SUCCESS, save=False))), seen, NOW).group.state) is state
 
 
 def test_pauses_grow_to_a_minute() -> None:

@@ -10,7 +10,7 @@ from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import Source
 from tests.workers.make import NOW, group, held, look, spec, status
 from workers.contract.agent_messages import AgentStatus, FetchStatus, HeldParity, RebuildPlan, RestoreOrder, SnapshotCopy
-from workers.policy.model.group import CoordinatorState
+from workers.policy.model.states import Launching, Restoring
 from workers.policy.snapshots.restore_plan import find_state_in_memory, plan_fetches, plan_rebuilds, report_lost_state
 
 PORTS = [PeerAddress("host", number, "token") for number in range(6)]
@@ -46,12 +46,12 @@ def six(*changed: AgentStatus) -> list[AgentStatus]:
     ],
 )
 def test_newest_step_that_parity_completes(nodes: list[AgentStatus], step: int | None) -> None:
-    restore = find_state_in_memory(group(CoordinatorState.LOCATING, given=spec(6)), look(*nodes))
+    restore = find_state_in_memory(group(Restoring(NOW - 10), given=spec(6)), look(*nodes))
     assert restore == (step and RestoreOrder(Source.PEER, step, pending=True))
 
 
 def test_a_rank_gets_its_parity_as_a_source_also_if_its_own_part_seems_valid() -> None:
-    launched = group(CoordinatorState.TRAINING, given=spec(6), restore=RestoreOrder(Source.PEER, 39, pending=True))
+    launched = group(Launching(NOW - 10), given=spec(6), restore=RestoreOrder(Source.PEER, 39, pending=True))
     plan = plan_fetches(launched, look(*six(new(0))))
     assert plan[0][0].own == (RebuildPlan((PORTS[4], C), ((2, C), (4, PORTS[4]))),)
     assert [len(plan[index][0].own) for index in range(6)] == [1, 1, 0, 1, 0, 1]
@@ -68,7 +68,7 @@ def test_a_mirror_needs_no_other_rank_and_stripes_of_other_groups_do_not_mix() -
 )
 def test_the_event_says_why_parity_did_not_help(lost: list[AgentStatus], why: str) -> None:
     (event,) = report_lost_state(
-        group(CoordinatorState.LOCATING, given=spec(6)), look(*lost), NOW, RestoreOrder(Source.STORAGE, 20)
+        group(Restoring(NOW - 10), given=spec(6)), look(*lost), NOW, RestoreOrder(Source.STORAGE, 20)
     ).event_log.events
     assert f"so the job goes back to the checkpoint of step 20. {why}" in event.message
 
@@ -79,8 +79,6 @@ def test_the_event_does_not_name_a_survivor_that_had_not_copied_the_newest_step(
     seen = look(
         *(replace(one, own_snapshots=tuple(replace(h, step=42) if h.step == 40 else h for h in one.own_snapshots)) for one in nodes)
     )
-    (event,) = report_lost_state(
-        group(CoordinatorState.LOCATING, given=spec(6)), seen, NOW, RestoreOrder(Source.STORAGE, 39)
-    ).event_log.events
+    (event,) = report_lost_state(group(Restoring(NOW - 10), given=spec(6)), seen, NOW, RestoreOrder(Source.STORAGE, 39)).event_log.events
     assert event.message.startswith("no node has the state of ranks 0, 2 at step 42")
     assert "Two nodes of one parity group" in event.message

@@ -6,15 +6,29 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.protocol.report import Source
-from tests.workers.make import NOW, committed, found, group, held, idle, look, said, short, spec, status, with_memory
+from tests.workers.make import (
+    NOW,
+    STORAGE_30,
+    committed,
+    found,
+    group,
+    held,
+    idle,
+    look,
+    said,
+    short,
+    spec,
+    status,
+    with_memory,
+)
 from workers.contract.agent_messages import AgentStatus, FetchPlan, FetchStatus, RestoreOrder, SnapshotCopy, SnapshotHolder
+from workers.policy.machine import decide_group
 from workers.policy.model.actions import LaunchGeneration, ReadCatalog, StageCheckpoint
-from workers.policy.model.group import CoordinatorState
 from workers.policy.model.observation import AgentObservation, GroupObservation
+from workers.policy.model.states import Launching, Restoring, State
 from workers.policy.recovery.restore_choice import STORAGE_S
 from workers.policy.snapshots.restore_plan import SOURCES, find_state_in_memory, plan_fetches
 
@@ -56,7 +70,7 @@ LARGE = look(node(0, large(0, 39), large(0, 40)), node(1, large(1, 39), large(1,
     ],
 )
 def test_newest_step_that_all_ranks_hold(seen: GroupObservation, step: int | None) -> None:
-    assert find_state_in_memory(group(CoordinatorState.LOCATING), seen) == (step and memory(step))
+    assert find_state_in_memory(group(Restoring(NOW - 10)), seen) == (step and memory(step))
 
 
 @pytest.mark.parametrize(
@@ -80,12 +94,12 @@ def test_newest_step_that_all_ranks_hold(seen: GroupObservation, step: int | Non
     ],
 )
 def test_what_nodes_can_make_whole_together(seen: GroupObservation, restore: RestoreOrder | None) -> None:
-    assert find_state_in_memory(group(CoordinatorState.LOCATING), seen) == restore
+    assert find_state_in_memory(group(Restoring(NOW - 10)), seen) == restore
 
 
 def plan(*agents: AgentStatus, **changes: Any) -> dict[int, tuple[FetchPlan, ...]]:
     seen = look(*(replace(a, peer_address=port(a.index), fetch=a.fetch or FetchStatus()) for a in agents))
-    return plan_fetches(group(CoordinatorState.TRAINING, given=spec(len(agents), **changes), restore=peer(40)), seen)
+    return plan_fetches(group(Launching(NOW - 10), given=spec(len(agents), **changes), restore=peer(40)), seen)
 
 
 def port(index: int) -> PeerAddress:
@@ -115,7 +129,7 @@ def test_ranks_of_the_same_local_number_stand_in_for_each_other() -> None:
 
 
 def test_a_resize_loses_no_old_rank_if_one_node_is_done_before_the_other_gets_its_order() -> None:
-    before = group(CoordinatorState.TRAINING, given=spec(2), restore=replace(peer(40), world_size=8))
+    before = group(Launching(NOW - 10), given=spec(2), restore=replace(peer(40), world_size=8))
     waiting = [status(index, copies=(SnapshotCopy(index, 40, True, 8),), fetch=FetchStatus()) for index in (0, 1)]
     first = [fetch.rank for fetch in plan_fetches(before, look(*waiting))[1]]
     done = status(1, copies=tuple(SnapshotCopy(rank, 40, rank == 1, 8) for rank in first), fetch=FetchStatus(done=True))
@@ -129,13 +143,13 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("seen", "changes", "stage", "actions", "reason"),
+    ("seen", "changes", "state", "actions", "reason"),
     [
-        pytest.param(REPAIR, {}, CoordinatorState.LAUNCHING, (LaunchGeneration(4, peer(40), 41),), "Launching", id="repair"),
+        pytest.param(REPAIR, {}, Launching, (LaunchGeneration(4, peer(40), 41),), "Launching", id="repair"),
         pytest.param(
             LARGE,
             {"unfetchable_steps": (40,)},
-            CoordinatorState.LAUNCHING,
+            Launching,
             (LaunchGeneration(4, memory(39, True), 41),),
             "Launching",
             id="it was damaged",
@@ -143,16 +157,16 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
         pytest.param(
             REPAIR,
             {"unfetchable_steps": (40,)},
-            CoordinatorState.LAUNCHING,
+            Launching,
             (LaunchGeneration(4, RestoreOrder(Source.MEMORY, 39), 41),),
             "Launching",
             id="the repair failed before",
         ),
-        pytest.param(WIPED, {}, CoordinatorState.LAUNCHING, (LaunchGeneration(4, peer(20), 41),), "Launching", id="from the neighbor"),
+        pytest.param(WIPED, {}, Launching, (LaunchGeneration(4, peer(20), 41),), "Launching", id="from the neighbor"),
         pytest.param(
             WIPED,
             {"checkpoints": (committed(20),)},
-            CoordinatorState.LAUNCHING,
+            Launching,
             (LaunchGeneration(4, peer(20), 41),),
             "Launching",
             id="tie",
@@ -160,7 +174,7 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
         pytest.param(
             WIPED,
             {"checkpoints": (committed(30),)},
-            CoordinatorState.LOCATING,
+            Restoring,
             (ReadCatalog(NOW - 10),),
             "ReadingCatalog",
             id="storage may be newer",
@@ -168,7 +182,7 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
         pytest.param(
             look(*(a.status for a in WIPED.agents if a.status), catalog=(found(30), found(20))),
             {"checkpoints": (committed(30),)},
-            CoordinatorState.STAGING,
+            Restoring,
             (StageCheckpoint(found(30).url),),
             "ReadingCheckpoint",
             id="storage is newer",
@@ -176,7 +190,7 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
         pytest.param(
             look(*(a.status for a in WIPED.agents if a.status), catalog=(found(30, "torn"), found(10))),
             {"checkpoints": (committed(30),)},
-            CoordinatorState.LAUNCHING,
+            Launching,
             (LaunchGeneration(4, peer(20), 41),),
             "Launching",
             id="the newer one in storage is torn",
@@ -184,7 +198,7 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
         pytest.param(
             look(*(a.status for a in WIPED.agents if a.status), catalog=(found(10),)),
             {"unfetchable_steps": (20,)},
-            CoordinatorState.STAGING,
+            Restoring,
             (StageCheckpoint(found(10).url),),
             "ReadingCheckpoint",
             id="the fetch failed, an older one from storage",
@@ -192,9 +206,9 @@ def test_a_node_asks_a_few_of_those_after_it() -> None:
     ],
 )
 def test_the_freshest_state_is_taken(
-    seen: GroupObservation, changes: dict[str, Any], stage: CoordinatorState, actions: Any, reason: str
+    seen: GroupObservation, changes: dict[str, Any], state: type[State], actions: Any, reason: str
 ) -> None:
-    assert short(decide_group(group(CoordinatorState.LOCATING, **changes), seen, NOW)) == (stage, actions, reason)
+    assert short(decide_group(group(Restoring(NOW - 10), **changes), seen, NOW)) == (state, actions, reason)
 
 
 @pytest.mark.parametrize(
@@ -206,34 +220,32 @@ def test_the_freshest_state_is_taken(
     ],
 )
 def test_an_event_names_the_ranks_whose_state_is_gone(steps: tuple[tuple[int, ...], ...], text: str | None) -> None:
-    before = group(CoordinatorState.LOCATING, given=spec(5), incarnations={index: f"i{index}" for index in range(5)})
+    before = group(Restoring(NOW - 10), given=spec(5), incarnations={index: f"i{index}" for index in range(5)})
     events = decide_group(before, with_memory(*steps, catalog=()), NOW).group.event_log.events
     assert [e.message.partition(". ")[0] for e in events if e.reason == "StateUnusable"] == ([text] if text else [])
 
 
 @pytest.mark.parametrize(
-    ("seen", "stage", "actions"),
+    ("seen", "state", "actions"),
     [
         (
             with_memory((20,), (20,), catalog_problem="EIO"),
-            CoordinatorState.LAUNCHING,
+            Launching,
             (LaunchGeneration(4, RestoreOrder(Source.MEMORY, 20), 41),),
         ),
         (
             look(*(a.status for a in WIPED.agents if a.status), catalog_problem="EIO"),
-            CoordinatorState.LAUNCHING,
+            Launching,
             (LaunchGeneration(4, peer(20), 41),),
         ),
     ],
 )
-def test_an_older_state_in_memory_is_taken_where_storage_stays_away(seen: GroupObservation, stage: CoordinatorState, actions: Any) -> None:
+def test_an_older_state_in_memory_is_taken_where_storage_stays_away(seen: GroupObservation, state: type[State], actions: Any) -> None:
     newer = (committed(30),)
-    soon = decide_group(group(CoordinatorState.LOCATING, NOW - STORAGE_S + 1, checkpoints=newer), seen, NOW)
-    assert short(soon) == (CoordinatorState.LOCATING, (ReadCatalog(NOW - STORAGE_S + 1),), "ReadingCatalog")
-    late = decide_group(group(CoordinatorState.LOCATING, NOW - STORAGE_S - 1, checkpoints=newer), seen, NOW)
-    assert short(late)[:2] == (stage, actions)
+    soon = decide_group(group(Restoring(NOW - STORAGE_S + 1), checkpoints=newer), seen, NOW)
+    assert short(soon) == (Restoring, (ReadCatalog(NOW - STORAGE_S + 1),), "ReadingCatalog")
+    late = decide_group(group(Restoring(NOW - STORAGE_S - 1), checkpoints=newer), seen, NOW)
+    assert short(late)[:2] == (state, actions)
     assert said(late) == ["StorageUnavailable"]
-    stuck = decide_group(
-        group(CoordinatorState.STAGING, NOW - 601, checkpoints=newer, restore=RestoreOrder(Source.STORAGE, 30, found(30).url)), seen, NOW
-    )
-    assert short(stuck)[:2] == (stage, actions)
+    stuck = decide_group(group(Restoring(NOW - 601, STORAGE_30), checkpoints=newer), seen, NOW)
+    assert short(stuck)[:2] == (state, actions)

@@ -1,4 +1,4 @@
-"""Each rule while a group trains: rank and agent reports -> next stage, actions and reason."""
+"""Each rule while a group trains: rank and agent reports -> next state, actions and reason."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from workers.policy.restart import REAL_CAUSE_S, decide_group
 
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
@@ -24,22 +23,25 @@ from tests.workers.make import (
     VICTIM,
     change_group,
     ended,
+    explained,
     look,
     rank,
     ranks_seen,
     recovery,
     said,
-    short,
     silent,
     spec,
     status,
 )
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass, GroupPhase, RankReport
+from workers.policy.machine import decide_group
 from workers.policy.model.actions import TakeStacks, UnstageCheckpoints
-from workers.policy.model.group import CoordinatorState, Group, new_group
+from workers.policy.model.group import Group, new_group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.observation import AGENT_LOST_S, AGENT_PAUSED_S, AgentObservation, GroupObservation
+from workers.policy.model.states import State, Stopping, Training
+from workers.policy.recovery.rank_failures import REAL_CAUSE_S
 
 
 def missing(seconds: float, **changes: Any) -> GroupObservation:
@@ -47,52 +49,48 @@ def missing(seconds: float, **changes: Any) -> GroupObservation:
 
 
 @pytest.mark.parametrize(
-    ("seen", "stage", "actions", "reason"),
+    ("seen", "state", "actions", "reason"),
     [
-        pytest.param(ranks_seen(rank(0), rank(1)), CoordinatorState.TRAINING, (), "Training", id="all run"),
-        pytest.param(ranks_seen(ended(0), rank(1)), CoordinatorState.TRAINING, (), "Training", id="one ended with 0, the other runs"),
-        pytest.param(ranks_seen(ended(0), ended(1)), CoordinatorState.FINISHING, STOP, "WritingFinalCheckpoint", id="all ended with 0"),
-        pytest.param(ranks_seen(rank(0), KILLED), CoordinatorState.STOPPING, STOP, "Failure", id="a signal"),
-        pytest.param(ranks_seen(ended(0), KILLED), CoordinatorState.STOPPING, STOP, "Failure", id="0 and a signal is not a success"),
-        pytest.param(ranks_seen(rank(0), RAISED), CoordinatorState.SAVING, STOP, "UserError", id="an exception of the user's code"),
-        pytest.param(ranks_seen(VICTIM, rank(1)), CoordinatorState.TRAINING, (), "WaitingForCulprit", id="only a consequence yet"),
-        pytest.param(ranks_seen(VICTIM, KILLED), CoordinatorState.STOPPING, STOP, "Failure", id="consequence and cause"),
-        pytest.param(look(status(0, rank(0)), DIED), CoordinatorState.STOPPING, STOP, "Failure", id="an agent died"),
-        pytest.param(
-            look(status(0, rank(0)), status(1, incarnation="new")), CoordinatorState.STOPPING, STOP, "Failure", id="an agent was replaced"
-        ),
-        pytest.param(missing(AGENT_LOST_S - 0.1), CoordinatorState.TRAINING, (), "Training", id="an agent missed some beats"),
-        pytest.param(
-            missing(AGENT_LOST_S), CoordinatorState.STOPPING, STOP, "Failure", id="an agent missed too many beats, Ray does not know why"
-        ),
-        pytest.param(missing(6, alive=True), CoordinatorState.TRAINING, (), "Training", id="Ray knows of no death: it pauses"),
-        pytest.param(missing(AGENT_PAUSED_S, alive=True), CoordinatorState.STOPPING, STOP, "Failure", id="for too long"),
-        pytest.param(missing(0.1, node_lost=True), CoordinatorState.STOPPING, STOP, "Failure", id="its node has ended, says Ray"),
+        pytest.param(ranks_seen(rank(0), rank(1)), Training, (), "Training", id="all run"),
+        pytest.param(ranks_seen(ended(0), rank(1)), Training, (), "Training", id="one ended with 0, the other runs"),
+        pytest.param(ranks_seen(ended(0), ended(1)), Stopping, STOP, "Completed", id="all ended with 0"),
+        pytest.param(ranks_seen(rank(0), KILLED), Stopping, STOP, "signal", id="a signal"),
+        pytest.param(ranks_seen(ended(0), KILLED), Stopping, STOP, "signal", id="0 and a signal is not a success"),
+        pytest.param(ranks_seen(rank(0), RAISED), Stopping, STOP, "UserError", id="an exception of the user's code"),
+        pytest.param(ranks_seen(VICTIM, rank(1)), Training, (), "WaitingForCulprit", id="only a consequence yet"),
+        pytest.param(ranks_seen(VICTIM, KILLED), Stopping, STOP, "signal", id="consequence and cause"),
+        pytest.param(look(status(0, rank(0)), DIED), Stopping, STOP, "agent_lost", id="an agent died"),
+        pytest.param(look(status(0, rank(0)), status(1, incarnation="new")), Stopping, STOP, "agent_lost", id="an agent was replaced"),
+        pytest.param(missing(AGENT_LOST_S - 0.1), Training, (), "Training", id="an agent missed some beats"),
+        pytest.param(missing(AGENT_LOST_S), Stopping, STOP, "agent_lost", id="an agent missed too many beats, Ray does not know why"),
+        pytest.param(missing(6, alive=True), Training, (), "Training", id="Ray knows of no death: it pauses"),
+        pytest.param(missing(AGENT_PAUSED_S, alive=True), Stopping, STOP, "agent_lost", id="for too long"),
+        pytest.param(missing(0.1, node_lost=True), Stopping, STOP, "node_lost", id="its node has ended, says Ray"),
         pytest.param(
             ranks_seen(rank(0, step_at=NOW - 11), rank(1, step_at=NOW - 11)),
-            CoordinatorState.TRAINING,
+            Training,
             (TakeStacks(NOW),),
             "Examining",
             id="no step for long: evidence first",
         ),
         pytest.param(
             look(AgentObservation(0, None), AgentObservation(1, None)),
-            CoordinatorState.TRAINING,
+            Training,
             (),
             "Training",
             id="a new coordinator has heard nothing yet",
         ),
         pytest.param(
             ranks_seen(rank(0, signaled_by_us=True, exit_code=1), rank(1)),
-            CoordinatorState.TRAINING,
+            Training,
             (),
             "Training",
             id="ended by our signal",
         ),
     ],
 )
-def test_training(seen: GroupObservation, stage: CoordinatorState, actions: Any, reason: str) -> None:
-    assert short(decide_group(TRAINS, seen, NOW)) == (stage, actions, reason)
+def test_training(seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
+    assert explained(decide_group(TRAINS, seen, NOW)) == (state, actions, reason)
 
 
 @pytest.mark.parametrize(
@@ -104,7 +102,7 @@ def test_training(seen: GroupObservation, stage: CoordinatorState, actions: Any,
         (TRAINS, ranks_seen(silent(0, started_at=NOW), silent(1)), NOW + 8.05),
         (TRAINS, ranks_seen(VICTIM, rank(1)), NOW - 0.1 + REAL_CAUSE_S),
         (TRAINS, ranks_seen(rank(0), KILLED), NOW + 1),
-        (TRAINS, ranks_seen(rank(0), rank(1), end_request=END), NOW + 30),
+        (TRAINS, ranks_seen(rank(0), rank(1), end_request=END), NOW + 1),
         (STARTS, ranks_seen(rank(0, new_step_at=None), rank(1)), NOW - 0.1 + 8.05),
         (STARTS.with_progress(reports_steps=False), ranks_seen(silent(0, started_at=NOW - 0.4), silent(1)), NOW + 0.6),
         (STARTS.with_progress(reports_steps=False), ranks_seen(silent(0)), NOW + 60),
@@ -139,7 +137,7 @@ def test_repeated_steps_are_shown_and_may_be_saved() -> None:
     starting = decide_group(again, ranks_seen(rank(0, step=25, new_step_at=None), rank(1, **FRESH)), NOW).group
     assert (starting.is_stepping, describe_phase(starting)[1]) == (False, "waiting for the first new step")
     stepping = decide_group(again, ranks_seen(*(rank(n, step=25, new_step_at=None) for n in (0, 1))), NOW).group
-    assert (stepping.stage, stepping.generation.has_progressed, stepping.is_stepping) == (CoordinatorState.TRAINING, False, True)
+    assert (type(stepping.state), stepping.generation.has_progressed, stepping.is_stepping) == (Training, False, True)
     assert describe_phase(stepping) == (GroupPhase.RECOVERING, "repeating steps 21 to 40")
     assert not stepping.with_generation(number=GENERATION + 1).is_stepping
 
@@ -171,7 +169,7 @@ def test_a_later_attempt_expects_steps_where_an_earlier_one_reported_them() -> N
     for prior, training in ((40, False), (None, True)):
         before = change_group(
             new_group(spec(prior_best_step=prior), NOW),
-            stage=CoordinatorState.TRAINING,
+            state=Training(NOW),
             generation=GENERATION,
             incarnations=STARTS.incarnations,
         )
@@ -182,7 +180,7 @@ def test_a_later_attempt_expects_steps_where_an_earlier_one_reported_them() -> N
 
 def test_a_consequence_alone_is_judged_after_a_moment() -> None:
     decision = decide_group(TRAINS, ranks_seen(VICTIM, rank(1)), NOW - 0.1 + REAL_CAUSE_S + 0.001)
-    assert short(decision) == (CoordinatorState.STOPPING, STOP, "Failure")
+    assert explained(decision) == (Stopping, STOP, "exception")
     assert decision.group.history.incidents[-1].kind == FailureClass.UNKNOWN
 
 
@@ -229,7 +227,7 @@ def test_a_finished_job_that_reported_no_step_has_still_run() -> None:
     before = STARTS.with_progress(reports_steps=False, best_step=None)
     ranks = [replace(silent(n), exit_code=0, ended_at=NOW) for n in (0, 1)]
     decision = decide_group(before, ranks_seen(*ranks), NOW)
-    assert short(decision) == (CoordinatorState.FINISHING, STOP, "WritingFinalCheckpoint")
+    assert explained(decision) == (Stopping, STOP, "Completed")
     assert decision.group.started_at == NOW
 
 

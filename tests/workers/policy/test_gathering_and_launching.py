@@ -1,0 +1,299 @@
+"""Each rule on the way to a launch: agent reports -> next state, actions and reason."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keepstep.protocol.report import Source
+from tests.workers.make import (
+    END,
+    GENERATION,
+    MEMORY_40,
+    NEXT,
+    NOTHING,
+    NOW,
+    STOP,
+    STORAGE_30,
+    found,
+    group,
+    held,
+    idle,
+    launch,
+    look,
+    rank,
+    recovery,
+    said,
+    short,
+    spec,
+    status,
+    with_memory,
+)
+from workers.contract.agent_messages import RestoreOrder
+from workers.contract.messages import Outcome
+from workers.policy.machine import decide_group
+from workers.policy.model.actions import LaunchGeneration, ReadCatalog, StopRanks
+from workers.policy.model.group import Group, new_group
+from workers.policy.model.observation import AGENT_LOST_S, AGENT_RETURN_S, AgentObservation, GroupObservation
+from workers.policy.model.states import Ended, Gathering, Launching, Need, Restoring, State, Stopping, Training
+from workers.policy.recovery.on_failure import LAUNCH_S
+from workers.policy.recovery.readiness import PLACING_S
+
+SILENT = AgentObservation(1, None, NOW - 10)
+DIED = AgentObservation(1, status(1), NOW - 0.1, died=True)
+LEFT = AgentObservation(1, status(1), NOW - 0.1, died=True, node_lost=True)
+
+
+PLACING, WARMING, LOCATING = Gathering(NOW - 10), Gathering(NOW - 10, Need.LAUNCHERS), Restoring(NOW - 10)
+STAGING, STOPPING = Restoring(NOW - 10, STORAGE_30), Stopping(NOW - 10)
+
+
+def warming(since: float = NOW - 10, **changes: Any) -> Group:
+    return group(Gathering(since, Need.LAUNCHERS), **changes)
+
+
+@pytest.mark.parametrize(
+    ("before", "seen", "state", "actions", "reason", "look_again_at"),
+    [
+        pytest.param(
+            group(Gathering(NOW - 10)),
+            look(status(0), SILENT),
+            Gathering,
+            (),
+            "WaitingForAgents",
+            NOW + 1,
+            id="one silent",
+        ),
+        pytest.param(
+            group(Gathering(NOW - PLACING_S - 1)),
+            look(status(0), SILENT),
+            Ended,
+            (),
+            "StartTimeout",
+            None,
+            id="too long silent",
+        ),
+        pytest.param(group(Gathering(NOW - 10)), idle(ready=False), Gathering, (), "WaitingForLaunchers", NOW + 1, id="both answer"),
+        pytest.param(
+            group(Gathering(NOW - 10)),
+            idle(),
+            Restoring,
+            (ReadCatalog(NOW),),
+            "ReadingCatalog",
+            NOW + 1,
+            id="both answer and are warm",
+        ),
+        pytest.param(
+            warming(), look(status(0), status(1, ready=False)), Gathering, (), "WaitingForLaunchers", NOW + 1, id="one is not warm"
+        ),
+        pytest.param(warming(), look(status(0), DIED), Gathering, (), "WaitingForLaunchers", NOW + 1, id="a dead agent is awaited"),
+        pytest.param(
+            warming(NOW - AGENT_RETURN_S - 1),
+            look(status(0), replace(DIED, missing_since=NOW - AGENT_RETURN_S - 1)),
+            Ended,
+            (),
+            "NodeLost",
+            None,
+            id="a dead agent does not return",
+        ),
+        pytest.param(
+            warming(NOW - 601),
+            look(status(0), status(1, ready=False)),
+            Ended,
+            (),
+            "StartTimeout",
+            None,
+            id="never warm",
+        ),
+        pytest.param(warming(), look(status(0), SILENT), Gathering, (), "WaitingForAgents", NOW + 1, id="no word yet"),
+        pytest.param(
+            group(Restoring(NOW - 10)),
+            look(status(0), status(1, stopped=False)),
+            Restoring,
+            STOP,
+            "StoppingRanks",
+            NOW + 1,
+            id="one still runs",
+        ),
+    ],
+)
+def test_until_all_is_in_place(
+    before: Group, seen: GroupObservation, state: type[State], actions: Any, reason: str, look_again_at: float
+) -> None:
+    decision = decide_group(before, seen, NOW)
+    assert (*short(decision), decision.look_again_at) == (state, actions, reason, look_again_at)
+
+
+def test_an_agent_that_is_lost_during_a_long_preparation_gets_its_time_to_return() -> None:
+    seen = look(status(0, ready=False), replace(DIED, missing_since=NOW))
+    waiting = decide_group(warming(NOW - 50), seen, NOW + AGENT_RETURN_S - 1)
+    assert short(waiting) == (Gathering, (), "WaitingForLaunchers")
+    assert short(decide_group(waiting.group, seen, NOW + AGENT_RETURN_S + 1)) == (Ended, (), "NodeLost")
+
+
+def test_outcome_of_a_group_that_cannot_be_placed() -> None:
+    decision = decide_group(group(Gathering(NOW - PLACING_S - 1)), look(status(0), SILENT), NOW)
+    assert (decision.group.ending.outcome, decision.group.ending.message) == (
+        Outcome.LOST,
+        f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: n1",
+    )
+
+
+def test_launch_records_the_lost_steps_in_the_incident() -> None:
+    open_one = recovery(last_step=43)
+    after = decide_group(group(Restoring(NOW - 10), recovery=open_one, best_step=43), with_memory((42,), (42,)), NOW).group
+    assert after.recovery is not None
+    incident = after.recovery.incident
+    assert (incident.restored_from, incident.resumed_step, incident.lost_steps) == (Source.MEMORY, 42, 1)
+    assert after.generation.number == NEXT
+
+
+@pytest.mark.parametrize(
+    "seen",
+    [
+        pytest.param(idle(catalog=(), past_generation=7), id="storage knows later ones"),
+        pytest.param(look(status(0, own_snapshots=(replace(held(0, 40), generation=7),)), status(1), catalog=()), id="snapshots do"),
+    ],
+)
+def test_generation_numbers_never_start_over(seen: GroupObservation) -> None:
+    """The group's saved state is gone, but new checkpoints must still sort as the newest."""
+    assert decide_group(group(Restoring(NOW - 10), generation=-1, best_step=None), seen, NOW).group.generation.number == 8
+
+
+def test_first_launch_from_storage_says_so() -> None:
+    seen = idle(catalog=(found(30),), staged={found(30).url: None})
+    assert said(decide_group(group(Restoring(NOW - 10)), seen, NOW)) == ["Restoring"]
+
+
+def test_first_generation_of_a_later_attempt_counts_on() -> None:
+    fresh = new_group(spec(first_generation=7, prior_best_step=40), NOW - 1)
+    decision = decide_group(fresh, look(status(0, generation=6), status(1, generation=6), catalog=()), NOW)
+    assert decision.actions == (LaunchGeneration(7, NOTHING, 41),)
+
+
+@pytest.mark.parametrize(
+    ("seen", "since", "state", "actions", "reason", "cause"),
+    [
+        (
+            look(status(0), status(1, rank(1, generation=NEXT), generation=NEXT)),
+            NOW - 1,
+            Launching,
+            launch(MEMORY_40),
+            "Launching",
+            None,
+        ),
+        (look(status(0), DIED), NOW - 1, Stopping, (StopRanks(NEXT),), "StoppingRanks", "agent_lost"),
+        (look(status(0), status(1, incarnation="other")), NOW - 1, Stopping, (StopRanks(NEXT),), "StoppingRanks", "agent_lost"),
+        (look(status(0), status(1, problem="gone")), NOW - 1, Stopping, (StopRanks(NEXT),), "StoppingRanks", "cannot_start"),
+        (look(status(0), status(1)), NOW - LAUNCH_S - 1, Stopping, (StopRanks(NEXT),), "StoppingRanks", "launch_timeout"),
+        (
+            look(status(0), AgentObservation(1, status(1), NOW - 2)),
+            NOW - 3,
+            Launching,
+            launch(MEMORY_40),
+            "Launching",
+            None,
+        ),
+        (
+            look(status(0), AgentObservation(1, status(1), NOW - AGENT_LOST_S)),
+            NOW - 4,
+            Stopping,
+            (StopRanks(NEXT),),
+            "StoppingRanks",
+            "agent_lost",
+        ),
+    ],
+)
+def test_launching(seen: GroupObservation, since: float, state: type[State], actions: Any, reason: str, cause: str | None) -> None:
+    decision = decide_group(group(Launching(since), generation=NEXT, restore=MEMORY_40), seen, NOW)
+    assert short(decision) == (state, actions, reason)
+    assert decision.look_again_at == NOW + 1
+    assert [i.cause for i in decision.group.history.incidents] == ([cause] if cause else [])
+
+
+def test_launched_everywhere_is_training() -> None:
+    ranks = [rank(n, generation=NEXT, new_step_at=None, step=None, step_at=None, started_at=NOW) for n in (0, 1)]
+    seen = look(*(status(r.node_index, r, generation=NEXT) for r in ranks))
+    decision = decide_group(group(Launching(NOW - 10), generation=NEXT, restore=MEMORY_40), seen, NOW)
+    assert short(decision) == (Training, (), "WaitingForFirstStep")
+
+
+@pytest.mark.parametrize("state", [WARMING, LOCATING, STOPPING])
+@pytest.mark.parametrize(
+    "agent", [status(1, stopped=False), status(1, rank(1)), DIED, AgentObservation(1, None), AgentObservation(1, status(1), NOW - 9)]
+)
+def test_nothing_is_launched_while_a_node_is_not_stopped(state: State, agent: Any) -> None:
+    seen = look(status(0, own_snapshots=(held(0, 40),)), agent, catalog=())
+    decision = decide_group(group(state, recovery=recovery(), restore=MEMORY_40), seen, NOW)
+    assert not [a for a in decision.actions if isinstance(a, LaunchGeneration)]
+    assert type(decision.group.state) is not Launching
+
+
+@pytest.mark.parametrize(
+    ("state", "meanwhile"),
+    [
+        (LOCATING, "looking for the newest valid state"),
+        (STAGING, "reading and verifying a checkpoint"),
+    ],
+)
+@pytest.mark.parametrize("agent", [DIED, status(1, incarnation="other")])
+def test_an_agent_that_ends_before_its_ranks_are_launched_is_a_failure(state: State, meanwhile: str, agent: Any) -> None:
+    """With a generation and an incident of its own, beside that of the failure before."""
+    before = group(state, restore=STORAGE_30, recovery=recovery(), incidents=(recovery().incident,))
+    decision = decide_group(before, look(status(0), agent), NOW)
+    assert short(decision) == (Stopping, (StopRanks(NEXT),), "StoppingRanks")
+    assert [(i.generation, i.cause) for i in decision.group.history.incidents] == [(GENERATION - 1, "signal"), (NEXT, "agent_lost")]
+    assert (
+        decision.group.history.incidents[-1].message
+        == f"infrastructure: the agent on node n1 was lost while KeepStep was {meanwhile}; all ranks restart in place"
+    )
+    assert [f.signature for f in decision.group.history.failures] == ["agent_lost 1"]
+
+
+@pytest.mark.parametrize("state", [LOCATING, STAGING])
+def test_a_recovery_that_ends_an_agent_each_time_is_given_up(state: State) -> None:
+    """Reading a checkpoint may take the memory that the kernel then ends the agent for."""
+    now, before, turns = NOW, group(state, restore=STORAGE_30, recovery=recovery()), 0
+    while before.ending is None:
+        died = decide_group(before, look(status(0), replace(DIED, missing_since=now)), now)
+        now, turns = (died.group.history.not_before or now) + 1, turns + 1
+        fenced = {"fenced_generation": died.group.generation.number}
+        back = look(status(0, **fenced), status(1, incarnation=f"after turn {turns}", **fenced), catalog=(found(30),))
+        before = decide_group(died.group, back, now).group
+        assert turns < 20
+    assert (turns, before.ending.outcome, before.ending.reason) == (6, Outcome.LOST, "NoProgress")
+    assert now - NOW > 1 + 2 + 4 + 8, "each turn waits longer"
+
+
+@pytest.mark.parametrize(
+    "state",
+    [PLACING, WARMING, LOCATING, STAGING, Launching(NOW - 10), STOPPING],
+)
+def test_an_end_before_the_ranks_run_is_immediate(state: State) -> None:
+    decision = decide_group(group(state, restore=STORAGE_30), look(status(0), status(1, rank(1)), end_request=END), NOW)
+    assert short(decision) == (Stopping, STOP, "StoppingRanks")
+    assert (decision.group.ending.outcome, decision.group.ending.reason, said(decision)) == (Outcome.STOPPED, "Stopped", ["Ending"])
+
+
+@pytest.mark.parametrize(
+    "state",
+    [PLACING, WARMING, LOCATING, STAGING, STOPPING],
+)
+def test_a_node_that_left_the_cluster_is_not_awaited(state: State) -> None:
+    decision = decide_group(group(state, restore=STORAGE_30, recovery=recovery()), look(status(0), LEFT, catalog=()), NOW)
+    assert short(decision) == (Ended, (), "NodeLost")
+    assert (decision.group.ending.outcome, decision.group.history.incidents[-1].action) == (Outcome.LOST, "relaunch")
+    assert decision.group.ending.message == "node n1 left the cluster, so the job needs other nodes"
+
+
+def test_an_end_that_was_asked_for_comes_before_the_loss_of_a_node() -> None:
+    assert decide_group(group(Stopping(NOW - 10)), look(status(0), LEFT, end_request=END), NOW).group.ending.outcome == Outcome.STOPPED
+
+
+def test_staging_launches_only_when_all_are_stopped() -> None:
+    url = "/c/30"
+    seen = look(status(0, staged={url: None}), status(1, stopped=False, staged={url: None}))
+    decision = decide_group(group(Restoring(NOW - 10, RestoreOrder(Source.STORAGE, 30, url))), seen, NOW)
+    assert not [a for a in decision.actions if isinstance(a, LaunchGeneration)]

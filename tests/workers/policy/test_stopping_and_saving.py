@@ -1,0 +1,468 @@
+"""Each rule from stopping the ranks to the end of the group: observation -> next state, actions and reason."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keepstep.protocol.report import Source
+from keepstep.reasons import Reason
+from tests.workers.make import (
+    DIED,
+    END,
+    GENERATION,
+    KILLED,
+    LATE,
+    LEFT_40,
+    NOTHING,
+    NOW,
+    PEER_GONE,
+    RAISED,
+    SAVE,
+    STOP,
+    STORAGE_30,
+    STUCK,
+    TERMINATE,
+    TRAINS,
+    VICTIM,
+    ended,
+    ends,
+    error,
+    explained,
+    found,
+    group,
+    held,
+    idle,
+    look,
+    rank,
+    ranks_seen,
+    recovery,
+    said,
+    short,
+    silent,
+    spec,
+    status,
+)
+from workers.contract.agent_messages import RestoreOrder
+from workers.contract.assignment import EndOrder
+from workers.contract.messages import CheckpointRecord, GroupPhase, Outcome, RankReport
+from workers.contract.protection import Rollback
+from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
+from workers.policy.checkpoints.final_checkpoint import STUCK as DID_NOT_STOP
+from workers.policy.endings import ON_REQUEST, SUCCESS
+from workers.policy.integrity.rollback import abandon_states
+from workers.policy.machine import decide_group
+from workers.policy.model.actions import LaunchGeneration
+from workers.policy.model.causes import FailureCause
+from workers.policy.model.checkpoint_actions import CheckpointState
+from workers.policy.model.group import Group
+from workers.policy.model.group_phase import describe_phase
+from workers.policy.model.group_state import EndRequest
+from workers.policy.model.observation import AGENT_RETURN_S, AgentObservation, GroupObservation
+from workers.policy.model.states import Ended, Ending, Gathering, Launching, Need, Pausing, Restoring, Saving, State, Stopping, Training
+from workers.policy.recovery.readiness import STOP_LIMIT_S
+
+GONE = replace(DIED, missing_since=LATE)
+UNKILLABLE = replace(STUCK, stopped=True, fenced_generation=GENERATION)
+SLOW = look(status(0), status(1, stopped=False))
+LAUNCH = (LaunchGeneration(GENERATION + 1, RestoreOrder(Source.MEMORY, 40), 41),)
+
+
+@pytest.mark.parametrize(
+    ("seen", "since", "state", "actions", "reason"),
+    [
+        pytest.param(ranks_seen(rank(0), ended(1, -9)), NOW - 1, Stopping, STOP, "StoppingRanks", id="one lives"),
+        pytest.param(look(status(0), DIED), NOW - 1, Stopping, STOP, "StoppingRanks", id="dead agent awaited"),
+        pytest.param(look(status(0), DIED), LATE, Stopping, STOP, "StoppingRanks", id="it has died only now"),
+        pytest.param(look(status(0), GONE), LATE, Ended, (), "NodeLost", id="dead agent does not return"),
+        pytest.param(look(status(0), UNKILLABLE), NOW - 1, Gathering, STOP, "WaitingForProcesses", id="stuck, for now"),
+        pytest.param(SLOW, LATE, Stopping, STOP, "StoppingRanks", id="slow survey"),
+        pytest.param(idle(ready=False, catalog=()), NOW - 1, Gathering, (), "WaitingForLaunchers", id="launchers warm up"),
+        pytest.param(look(*LEFT_40), NOW - 1, Launching, LAUNCH, "Launching", id="all stopped"),
+    ],
+)
+def test_stopping(seen: GroupObservation, since: float, state: type[State], actions: Any, reason: str) -> None:
+    decision = decide_group(group(Stopping(since), recovery=recovery(stopped_at=None)), seen, NOW)
+    assert short(decision) == (state, actions, reason)
+    assert decision.look_again_at == (None if state is Ended else NOW + 1)
+
+
+def test_a_lost_node_turns_the_incident_into_a_relaunch() -> None:
+    after = decide_group(group(Stopping(LATE), recovery=recovery()), look(status(0), GONE), NOW).group
+    assert (after.ending.outcome, after.history.incidents[-1].action) == (Outcome.LOST, "relaunch")
+    assert "agent on node n1" in after.ending.message
+
+
+def test_when_all_had_stopped_is_kept_for_the_incident() -> None:
+    after = decide_group(group(Stopping(NOW - 10), recovery=recovery(stopped_at=None)), idle(ready=False), NOW).group
+    assert after.recovery is not None
+    assert after.recovery.stopped_at == NOW
+
+
+@pytest.mark.parametrize(
+    ("seen", "since", "state", "actions", "reason", "events"),
+    [
+        (ranks_seen(ended(0), ended(1)), NOW - 1, Saving, STOP, "WritingFinalCheckpoint", []),
+        (look(*LEFT_40), NOW - 1, Saving, SAVE, "WritingFinalCheckpoint", []),
+        (idle(), NOW - 1, Ended, (), "Completed", []),
+        (look(*LEFT_40), NOW - FINAL_SAVE_S - 1, Ended, (), "Completed", ["CheckpointFailed"]),
+        (look(*LEFT_40, end_request=END), NOW - 1, Saving, SAVE, "WritingFinalCheckpoint", []),
+    ],
+)
+def test_finishing(seen: GroupObservation, since: float, state: type[State], actions: Any, reason: str, events: list[str]) -> None:
+    decision = decide_group(group(Saving(since, SUCCESS)), seen, NOW)
+    assert short(decision) == (state, actions, reason)
+    assert said(decision) == events
+    assert ends(decision.group) is Outcome.SUCCEEDED
+
+
+@pytest.mark.parametrize(
+    ("seen", "state", "actions", "reason"),
+    [
+        (ranks_seen(rank(0), rank(1), end_request=END), Pausing, TERMINATE, "GraceRunning"),
+        (ranks_seen(ended(0), rank(1), end_request=END), Pausing, TERMINATE, "GraceRunning"),
+        (ranks_seen(rank(0), RAISED, end_request=END), Pausing, TERMINATE, "GraceRunning"),
+        (ranks_seen(ended(0), ended(1), end_request=END), Stopping, STOP, "Completed"),
+    ],
+)
+def test_end_of_a_group_that_trains(seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
+    assert explained(decide_group(TRAINS, seen, NOW)) == (state, actions, reason)
+
+
+@pytest.mark.parametrize(
+    ("seen", "since", "grace_s", "state", "actions", "reason", "look_again_at"),
+    [
+        (
+            ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True)),
+            NOW - 1,
+            30,
+            Pausing,
+            TERMINATE,
+            "GraceRunning",
+            NOW + 1,
+        ),
+        (
+            ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True)),
+            NOW - 1,
+            1.5,
+            Pausing,
+            TERMINATE,
+            "GraceRunning",
+            NOW + 0.5,
+        ),
+        (
+            ranks_seen(ended(0, -15, signaled_by_us=True), rank(1, signaled_by_us=True)),
+            NOW - 1,
+            30,
+            Pausing,
+            TERMINATE,
+            "GraceRunning",
+            NOW + 1,
+        ),
+        (
+            ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True)),
+            NOW - 31,
+            30,
+            Stopping,
+            STOP,
+            "StoppingRanks",
+            NOW + 1,
+        ),
+        (
+            ranks_seen(ended(0, -15, signaled_by_us=True), ended(1, 0, signaled_by_us=True)),
+            NOW - 1,
+            30,
+            Stopping,
+            STOP,
+            "StoppingRanks",
+            NOW + 1,
+        ),
+    ],
+)
+def test_grace(
+    seen: GroupObservation, since: float, grace_s: float, state: type[State], actions: Any, reason: str, look_again_at: float
+) -> None:
+    decision = decide_group(group(Pausing(since), end_request=EndRequest(since, grace_s)), seen, NOW)
+    assert (*short(decision), decision.look_again_at) == (state, actions, reason, look_again_at)
+    assert ends(decision.group) == (Outcome.STOPPED if state is Stopping else None)
+    killed = ["sent SIGKILL" in e.message for e in decision.group.event_log.events if e.reason == "Ending" and "grace period" in e.message]
+    by_themselves = all(r.ended_at is not None for a in seen.agents if a.status for r in a.status.ranks)
+    assert killed == ([] if state is Pausing else [not by_themselves])
+
+
+@pytest.mark.parametrize(("code", "remark"), [(-9, "died of signal 9"), (3, "exited with code 3"), (-15, None), (0, None)])
+def test_the_end_of_the_grace_names_a_rank_that_crashed(code: int, remark: str | None) -> None:
+    decision = decide_group(group(Pausing(NOW - 30), end_request=EndRequest(NOW - 30, 30)), ranks_seen(rank(0), ended(1, code)), NOW)
+    (message,) = (event.message for event in decision.group.event_log.events if "grace period" in event.message)
+    assert message.endswith(f"rank 1, which had {remark}" if remark else "sent SIGKILL")
+
+
+def test_zero_grace_kills_at_once() -> None:
+    seen = ranks_seen(rank(0), rank(1), end_request=EndRequest(NOW, 0.0))
+    assert explained(decide_group(TRAINS, seen, NOW)) == (Stopping, STOP, "Stopped")
+
+
+KEEP = EndRequest(NOW - 31, 30.0, save=True)
+BOTH_ENDED = (ended(0, -15, signaled_by_us=True), ended(1, 0, signaled_by_us=True))
+
+AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
+
+
+@pytest.mark.parametrize(
+    ("before", "seen", "state", "actions", "reason"),
+    [
+        pytest.param(
+            group(Pausing(NOW - 31)),
+            ranks_seen(rank(0), rank(1)),
+            Stopping,
+            STOP,
+            "StoppingRanks",
+            id="grace",
+        ),
+        pytest.param(group(Pausing(NOW - 10)), ranks_seen(*BOTH_ENDED), Stopping, STOP, "StoppingRanks", id="all ended"),
+        pytest.param(
+            group(Stopping(NOW - 10), recovery=recovery()),
+            look(*LEFT_40),
+            Saving,
+            SAVE,
+            "WritingFinalCheckpoint",
+            id="recovers",
+        ),
+        pytest.param(
+            group(Gathering(NOW - 10, Need.LAUNCHERS)), look(*LEFT_40), Saving, SAVE, "WritingFinalCheckpoint", id="agents came back"
+        ),
+        pytest.param(
+            abandon_states(group(Restoring(NOW - 10)), FailureCause.NON_FINITE, 29, 30),
+            idle(),
+            Ended,
+            (),
+            "Stopped",
+            id="goes back behind it",
+        ),
+        pytest.param(
+            group(Gathering(NOW - 10, Need.LAUNCHERS), generation=-1), idle(ready=False), Ended, (), "Stopped", id="nothing ran yet"
+        ),
+        pytest.param(group(Saving(NOW - 10, SUCCESS)), look(*LEFT_40), Saving, SAVE, "WritingFinalCheckpoint", id="it succeeds"),
+        pytest.param(group(Saving(NOW - 10, ON_REQUEST)), look(*LEFT_40), Saving, SAVE, "WritingFinalCheckpoint", id="it lasts"),
+        pytest.param(group(Saving(NOW - 10, ON_REQUEST)), idle(), Ended, (), "Stopped", id="nothing to save"),
+        pytest.param(
+            group(Saving(NOW - 10, ON_REQUEST)),
+            look(status(0), DIED),
+            Saving,
+            STOP,
+            "WritingFinalCheckpoint",
+            id="an agent is awaited",
+        ),
+        pytest.param(group(Saving(LATE, ON_REQUEST)), look(status(0), GONE), Ended, (), "Stopped", id="it does not return"),
+        pytest.param(group(Saving(NOW - FINAL_SAVE_S - 1, ON_REQUEST)), look(*LEFT_40), Ended, (), "Stopped", id="too slow"),
+    ],
+)
+def test_end_with_the_state_saved(before: Group, seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
+    decision = decide_group(replace(before, end_request=KEEP), seen, NOW)
+    assert short(decision) == (state, actions, reason)
+    assert ends(decision.group) is (Outcome.SUCCEEDED if before.is_finishing else Outcome.STOPPED)
+    assert decision.group.ending.save is (state is not Ended)
+
+
+@pytest.mark.parametrize(("checkpoints", "problem"), [((AT_40,), None), ((), "full")])
+def test_a_failed_final_checkpoint_is_reported_with_its_cause(checkpoints: tuple[CheckpointRecord, ...], problem: str | None) -> None:
+    state = CheckpointState(read_back=AT_40.url)
+    decision = decide_group(
+        group(Saving(NOW - 10, ON_REQUEST, problem=problem), end_request=KEEP, checkpoints=checkpoints, checkpointing=state),
+        look(*LEFT_40),
+        NOW,
+    )
+    assert (decision.group.ending.outcome, decision.group.ending.unsaved) == (Outcome.STOPPED, problem)
+    assert said(decision) == (["CheckpointFailed"] if problem else [])
+
+
+FAILS = decide_group(TRAINS, ranks_seen(rank(0), RAISED), NOW).group
+SAVES = decide_group(FAILS, look(*LEFT_40), NOW).group
+
+
+@pytest.mark.parametrize(
+    ("before", "seen", "state", "actions", "unsaved"),
+    [
+        pytest.param(FAILS, ranks_seen(rank(0), RAISED), Stopping, STOP, None, id="ranks end first"),
+        pytest.param(FAILS, look(*LEFT_40), Saving, SAVE, None, id="then it saves"),
+        pytest.param(FAILS, look(*LEFT_40, end_request=KEEP), Saving, SAVE, None, id="a cancel changes nothing"),
+        pytest.param(FAILS, look(*LEFT_40, end_request=END), Ended, (), None, id="a forced cancel skips it"),
+        pytest.param(SAVES.with_state(problem="full"), look(*LEFT_40), Ended, (), "full", id="storage fails"),
+        pytest.param(
+            SAVES.with_state(since=NOW - FINAL_SAVE_S - 1),
+            look(*LEFT_40),
+            Ended,
+            (),
+            "not written",
+            id="storage hangs",
+        ),
+        pytest.param(
+            FAILS, look(LEFT_40[0], replace(UNKILLABLE, own_snapshots=(held(1, 40),))), Saving, SAVE, None, id="a rank cannot be killed"
+        ),
+        pytest.param(SAVES.with_state(since=LATE), look(status(0), STUCK), Ended, (), DID_NOT_STOP, id="a node does not stop"),
+        pytest.param(
+            TRAINS.with_progress(reports_steps=False),
+            ranks_seen(silent(0), ended(1, 1, reports_steps=False, step=None)),
+            Stopping,
+            STOP,
+            None,
+            id="no steps",
+        ),
+    ],
+)
+def test_a_failed_group_saves_its_state(
+    before: Group, seen: GroupObservation, state: type[State], actions: Any, unsaved: str | None
+) -> None:
+    decision = decide_group(before, seen, NOW)
+    after = decision.group
+    assert (type(after.state), decision.actions, after.ending.outcome, after.ending.reason) == (state, actions, Outcome.FAILED, "UserError")
+    assert after.ending.unsaved is None if unsaved is None else (after.ending.unsaved or "").startswith(unsaved)
+
+
+def test_a_job_that_stops_on_nan_does_not_save_that_state() -> None:
+    seen = ranks_seen(rank(0), rank(1, nonfinite=(("loss", 38),), nonfinite_since=38))
+    tried = Rollback("non_finite", 1, 2, 20, 38, is_done=True)
+    failed = decide_group(replace(TRAINS, spec=spec(stop_on_nan=True)).with_protection(rollbacks=(tried,)), seen, NOW)
+    assert explained(failed) == (Stopping, STOP, "NonFinite")
+    assert short(decide_group(failed.group, look(*LEFT_40), NOW)) == (Ended, (), "NonFinite")
+
+
+def test_a_later_request_shortens_and_one_that_saves_nothing_stays() -> None:
+    asked = KEEP.merge(EndOrder(60, save=True))
+    assert asked == KEEP
+    assert asked.merge(EndOrder(5, save=False)) == EndRequest(KEEP.at, 5, save=False)
+    assert asked.merge(EndOrder(5, save=False)).merge(EndOrder(30, save=True)) == EndRequest(KEEP.at, 5, save=False)
+    cancelled = decide_group(group(Saving(NOW - 10, ON_REQUEST), end_request=replace(KEEP, save=False)), idle(), NOW)
+    assert (short(cancelled), cancelled.group.ending.message) == ((Ended, (), "Stopped"), "ended on request")
+
+
+def fenced(*ranks: RankReport) -> GroupObservation:
+    return look(*(status(report.node_index, report, fenced_generation=GENERATION) for report in ranks))
+
+
+CLOSES = group(Stopping(NOW - 10, Ending(Outcome.FAILED, Reason.USER_ERROR, "rank 1 raised", save=False)))
+
+
+@pytest.mark.parametrize(
+    ("seen", "state", "actions", "reason"),
+    [
+        (ranks_seen(rank(0), RAISED), Stopping, STOP, "StoppingRanks"),
+        (fenced(ended(0, -9, signaled_by_us=True), RAISED), Ended, (), "UserError"),
+        (look(status(0), DIED), Ended, (), "UserError"),
+        (look(status(0), AgentObservation(1, None)), Ended, (), "UserError"),
+    ],
+)
+def test_closing(seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
+    assert short(decide_group(CLOSES, seen, NOW)) == (state, actions, reason)
+
+
+def test_the_end_is_when_the_last_rank_ended() -> None:
+    after = decide_group(CLOSES, fenced(ended(0, -9, NOW - 50), ended(1, 1, NOW - 60)), NOW).group
+    assert (after.ending.ended_at, after.ending.message, after.event_log.events) == (NOW - 50, "rank 1 raised", CLOSES.event_log.events)
+
+
+@pytest.mark.parametrize("outcome", list(Outcome))
+@pytest.mark.parametrize("seen", [ranks_seen(rank(0), KILLED), idle(end_request=END), idle(catalog=(found(3),)), look(DIED)])
+@pytest.mark.parametrize("state", [Stopping, Saving, Ended])
+def test_an_outcome_never_changes(state: type[State], seen: GroupObservation, outcome: Outcome) -> None:
+    before = group(state(NOW - 10, Ending(outcome, Reason.NO_PROGRESS, "so it is", save=False)))
+    after = decide_group(before, seen, NOW).group
+    assert (after.ending.outcome, after.ending.reason, after.ending.message) == (outcome, "NoProgress", "so it is")
+
+
+def test_nothing_follows_the_end() -> None:
+    over = group(Ended(NOW - 10, Ending(Outcome.LOST, Reason.NODE_LOST, "", save=False)))
+    decision = decide_group(over, ranks_seen(rank(0), KILLED, end_request=END), NOW)
+    assert (*short(decision), decision.look_again_at) == (Ended, (), "NodeLost", None)
+    assert decision.group.end_request is None
+
+
+MEMORY = RestoreOrder(Source.MEMORY, 40)
+
+
+@pytest.mark.parametrize(
+    ("before", "seen"),
+    [
+        (group(Gathering(NOW - 10)), look(status(0), AgentObservation(1, None))),
+        (group(Gathering(NOW - 10)), idle()),
+        (group(Gathering(NOW - 10, Need.LAUNCHERS)), idle(ready=False)),
+        (group(Restoring(NOW - 10)), idle()),
+        (group(Restoring(NOW - 10)), idle(catalog=(found(36, "torn"), found(30)))),
+        (group(Restoring(NOW - 10)), idle(catalog=())),
+        (group(Restoring(NOW - 10, STORAGE_30)), idle()),
+        (group(Restoring(NOW - 10, STORAGE_30)), idle(staged={found(30).url: None})),
+        (group(Launching(NOW - 10), generation=4, restore=MEMORY), idle()),
+        (TRAINS, ranks_seen(rank(0), rank(1))),
+        (TRAINS, ranks_seen(rank(0), KILLED)),
+        (TRAINS, ranks_seen(VICTIM, rank(1))),
+        (TRAINS, look(status(0, rank(0)), DIED)),
+        (TRAINS, ranks_seen(rank(0), rank(1), end_request=END)),
+        (TRAINS, ranks_seen(ended(0), ended(1))),
+        (group(Stopping(NOW - 10), recovery=recovery()), look(status(0), STUCK)),
+        (group(Stopping(NOW - 10), recovery=recovery()), idle(catalog=(found(30),))),
+        (group(Saving(NOW - 10, SUCCESS)), look(*LEFT_40)),
+        (group(Pausing(NOW - 10), end_request=END), ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True))),
+        (CLOSES, ranks_seen(rank(0), RAISED)),
+        (CLOSES, idle()),
+    ],
+)
+def test_a_coordinator_that_takes_over_decides_the_same(before: Group, seen: GroupObservation) -> None:
+    """It has the state that was kept, before or after the decision, and sees the same: same orders, and nothing is counted twice."""
+    first = decide_group(before, seen, NOW)
+    assert decide_group(before, seen, NOW) == first
+    again = decide_group(first.group, seen, NOW + 0.01)
+    assert again.actions == first.actions
+    assert again.group.generation.number == first.group.generation.number
+    assert (again.group.history.failures, again.group.history.incidents) == (first.group.history.failures, first.group.history.incidents)
+    assert again.group.event_log.events == first.group.event_log.events
+
+
+def test_a_spent_budget_ends_the_group() -> None:
+    before = replace(TRAINS, spec=spec(max_infrastructure=0))
+    decision = decide_group(before, ranks_seen(rank(0), KILLED), NOW)
+    assert explained(decision) == (Stopping, STOP, "BudgetSpent")
+    assert (decision.group.ending.outcome, decision.group.history.incidents[-1].action) == (Outcome.LOST, "relaunch")
+
+
+@pytest.mark.parametrize(("node_lost", "cause"), [(False, "agent_lost"), (True, "node_lost")])
+def test_a_lost_agent_is_blamed_not_its_victim(node_lost: bool, cause: str) -> None:
+    victim = ended(0, 1, NOW - 0.1, error=error("RuntimeError", PEER_GONE))
+    died = AgentObservation(1, status(1, rank(1)), NOW - 0.05, died=True, node_lost=node_lost)
+    incident = decide_group(group(Training(NOW - 10), has_progressed=True), look(status(0, victim), died), NOW).group.history.incidents[-1]
+    assert (incident.cause, incident.blamed_rank, incident.blamed_node) == (cause, None, "n1")
+
+
+def test_a_node_that_does_not_stop_loses_the_attempt_and_does_not_hide_the_outcome() -> None:
+    stuck = look(status(0), STUCK)
+    after = decide_group(group(Stopping(NOW - STOP_LIMIT_S - 1), recovery=recovery()), stuck, NOW).group
+    assert (ends(after), after.ending.reason) == (Outcome.LOST, "ProcessesStuck")
+    assert short(decide_group(after, stuck, NOW + AGENT_RETURN_S + 1)) == (Ended, (), "ProcessesStuck")
+
+
+def test_grace_lasts_while_an_agent_is_not_heard() -> None:
+    seen = look(status(0, ended(0, -15, signaled_by_us=True)), AgentObservation(1, None, NOW - 1))
+    assert type(decide_group(group(Pausing(NOW - 1), end_request=END), seen, NOW).group.state) is Pausing
+
+
+def test_repeats_without_a_step_gained_wait_longer_each_time() -> None:
+    before, waits = TRAINS, []
+    for _ in range(4):
+        failed = decide_group(before, ranks_seen(rank(0), KILLED), NOW).group
+        stopped = decide_group(failed, idle(), NOW)
+        waits.append((stopped.look_again_at or 0) - NOW if stopped.reason == "WaitingForBackoff" else 0.0)
+        assert stopped.reason in ("WaitingForBackoff", "ReadingCatalog")
+        before = TRAINS.with_history(failures=failed.history.failures)
+    assert waits == [0.0, 1.0, 2.0, 4.0]
+    assert decide_group(failed, idle(), NOW + 4.1).reason == "ReadingCatalog"
+    assert describe_phase(stopped.group)[0] == GroupPhase.RECOVERING
+
+
+def test_a_group_does_not_end_while_a_launch_may_still_start_its_ranks() -> None:
+    launching = group(Launching(NOW - 10), restore=NOTHING)
+    unlaunched = [status(index, generation=GENERATION - 1, fenced_generation=GENERATION - 1) for index in (0, 1)]
+    closing = decide_group(launching, look(*unlaunched, end_request=replace(END, save=False)), NOW)
+    assert short(closing) == (Stopping, STOP, "StoppingRanks")
+    confirmed = (replace(node, fenced_generation=GENERATION) for node in unlaunched)
+    assert type(decide_group(closing.group, look(*confirmed), NOW).group.state) is Ended
