@@ -100,7 +100,7 @@ class Reason(StrEnum):
     START_TIMEOUT = "StartTimeout"
     """nodes did not respond, or were not ready, in time"""
     PROCESSES_STUCK = "ProcessesStuck"
-    """ranks survive SIGKILL"""
+    """a node does not confirm the end of its ranks"""
     STORAGE_UNAVAILABLE = "StorageUnavailable"
     """the job waits, because its storage gives errors, hangs, is full or is not mounted"""
     NO_ROOM_FOR_CHECKPOINT = "NoRoomForCheckpoint"

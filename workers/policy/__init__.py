@@ -1,4 +1,4 @@
 """PURE: every decision that a coordinator makes about its group.
 
-Start with ``restart``. The values that it takes and returns are in ``model``.
+Start with ``machine``. The values that it takes and returns are in ``model``.
 """

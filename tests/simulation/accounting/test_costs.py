@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from api.pages.charts.axes import AxisScale
@@ -14,7 +16,7 @@ from orchestrator.services.jobs.results.costs import CostService, JobLedger
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import incidents, submit, training, trains_again, until
 from tests.simulation.scenarios import run as run  # a fixture
-from workers.contract.health import RECORDED_MARK, GpuUsage, HealthReport, Usage
+from workers.contract.health import RECORDED_DRILL, GpuUsage, HealthReport, Usage
 from workers.contract.timesheet import Bucket
 
 
@@ -113,12 +115,12 @@ def test_a_node_that_comes_back_costs_again(run: Run) -> None:
 def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failures(run: Run, is_recorded: bool) -> None:
     run.watch_health()
     training(run, nodes=2)
-    message = f"GPU 3 has XID 48. {RECORDED_MARK}" if is_recorded else "GPU 3 has XID 48."
-    run.monitors.xid("node1", message)
+    run.monitors.port_down("node1")
+    run.monitors.faults["node1"] = replace(run.monitors.faults["node1"], drill=RECORDED_DRILL if is_recorded else None)
     trains_again(run)
     job, (incident,), totals = run.job(run.jobs[0]), incidents(run), ledger(run).totals
     assert (incident.cause, incident.blamed_node, incident.action, incident.lost_steps) == ("sick_node", "node1", "replace_node", 0)
-    assert (incident.evidence, incident.hint) == (f"node node1 has a fault: {message.rstrip('.')}", "")
+    assert (incident.evidence, incident.hint) == ("node node1 has a fault: mlx5_0 is down", "")
     assert (job.failures, Bucket.MOVING in totals.seconds) == ((), False)
     third_node = totals.cost() - 2 * totals.held_s
     assert third_node > 0

@@ -12,7 +12,6 @@ from tests.simulation.scenarios import (
     job,
     lineup,
     lost_steps,
-    missing,
     recovers,
     starts,
     stored_step,
@@ -98,7 +97,7 @@ def test_a_lost_attempt_frees_its_memory_while_the_job_waits(run: Run) -> None:
     assert run.wait(30, lambda: not run.cluster.leftovers.folders)
 
 
-@pytest.mark.parametrize("after_s", [10, pytest.param(50, marks=missing("a lost agent gets no time to return after 45 s of preparation"))])
+@pytest.mark.parametrize("after_s", [10, 50])
 def test_an_agent_may_restart_while_its_node_prepares_the_job(run: Run, after_s: float) -> None:
     submit(run, nodes=2)
     until(run, lambda: held_nodes(run))

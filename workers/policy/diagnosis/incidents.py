@@ -82,11 +82,8 @@ def new_incident(group: Group, verdict: FailureVerdict, node: str | None, now: f
     blamed = group.report_of(verdict.rank)
     role = f", in role {blamed.role}" if blamed and blamed.role else ""
     where = f"{role}, on node {blamed.place.label}" if blamed else ""
-    sick = (
-        place.node_id
-        for place in group.spec.nodes
-        if place.index in group.membership.fault_by_index
-    )
+    faults = group.membership.fault_by_index
+    sick = {place.node_id for place in group.spec.nodes if place.index in faults}
     is_replaced = verdict.cause == FailureCause.NODE_LOST or node in sick
     return Incident(
         job_id=group.spec.job_id,
