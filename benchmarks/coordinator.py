@@ -325,7 +325,7 @@ async def _training(nodes: int, machine: Machine) -> AsyncIterator[Job]:
     with tempfile.TemporaryDirectory() as storage:
         job = Job(nodes, storage, machine)
         with (
-            patch.object(agents, "make_agent", lambda spec, place, secrets: job.agents[place.index]),
+            patch.object(agents, "make_agent", lambda spec, place, secrets, is_reserve: job.agents[place.index]),
             patch.object(state_store, "internal_kv_get_gcs_client", return_value=Store(job)),
             patch.object(actor, "copy_parent_settings"),
             patch.object(asyncio, "to_thread", _at_once),

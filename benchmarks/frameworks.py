@@ -99,7 +99,7 @@ class RunningJob:
         spec["resources"] = spec["resources"] | {"spare_nodes": case.spares}
         self.client, self.victim, self.id = client, case.victim, client.submit(spec)["id"]
         self.logs = state_dir / "storage" / "jobs" / self.id / "logs"
-        self.free_node = None if case.spares else FreeNode(client, state_dir, self.id)
+        self.free_node = None if case.spares else FreeNode(client, self.id)
 
     def output(self) -> str:
         return "".join(path.read_text() for path in self.logs.glob("a*/g*/rank-0.log"))

@@ -39,7 +39,6 @@ from orchestrator.loop.experiment_loop import ExperimentLoop
 from orchestrator.loop.leadership import LeaderElector
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler, ReconcilerStats
-from orchestrator.loop.warm_up_pass import WarmUpPass
 from orchestrator.maintenance import end_cluster_at_other_host, require_schema, upgrade_database
 from orchestrator.ports import (
     GroupBackend,
@@ -48,7 +47,6 @@ from orchestrator.ports import (
     NodeBackend,
     StorageProofs,
     WallClock,
-    WarmUpBackend,
 )
 from orchestrator.principal import Principal
 from orchestrator.roles import ServerRole
@@ -203,7 +201,6 @@ def assemble_control_plane(
     ranks_may_outlive_ray: bool = False,
     monitors: MonitorBackend | None = None,
     proofs: StorageProofs | None = None,
-    warm_ups: WarmUpBackend | None = None,
     costs: CostService | None = None,
     config: SchedulerConfig | None = None,
     user_limits: UserLimits | None = None,
@@ -220,8 +217,8 @@ def assemble_control_plane(
     - ``ranks_may_outlive_ray``: nodes may be on other machines.
     - ``closed``: folders that only an admin's jobs may name.
     - ``uids``, ``isolate_admins``: how projects get Unix users; see ``ProjectUsers``.
-    - Without ``monitors``, ``proofs`` (that nodes share the storage) or ``warm_ups``, the
-      reconciler skips that part of its work.
+    - Without ``monitors`` or ``proofs`` (that nodes share the storage), the reconciler skips that
+      part of its work.
     """
     secrets = JobSecrets(store, FernetVault(keys))
     layout = build_storage_layout(storage)
@@ -271,9 +268,6 @@ def assemble_control_plane(
     set_loop = ExperimentLoop(
         store, service, drills, measurements, costs, clock, lambda: leadership.fence, wake
     )
-    warm_up_pass = None
-    if warm_ups:
-        warm_up_pass = WarmUpPass(warm_ups, layout, secrets, unix_users.with_user)
     reconciler = Reconciler(
         store,
         groups,
@@ -290,7 +284,6 @@ def assemble_control_plane(
         with_user=unix_users.with_user,
         cost_pass=CostPass(store.limits, costs),
         member_ended=set_loop.hurry,
-        warm_up_pass=warm_up_pass,
     )
     return ControlPlane(
         service=service,
@@ -454,7 +447,6 @@ def _assemble_for_ray(
         uids=settings.uids,
         user_limits=settings.user_limits,
         isolate_admins=settings.isolate_admins,
-        warm_ups=cluster,
         closed=[str(settings.state_dir), "/proc", "/dev"],
         webhook_url=settings.webhook_url.get_secret_value() if settings.webhook_url else None,
     )

@@ -181,24 +181,6 @@ class MonitorBackend(Protocol):
         ...
 
 
-class WarmUpBackend(Protocol):
-    """Gets free nodes ready for jobs, one warm-up per node at a time.
-
-    Every call raises Unavailable if Ray does not respond.
-    """
-
-    def warm_up(self, spec: GroupSpec, secrets: Secrets) -> str | None:
-        """Build the runtime and import the libraries on the only node of ``spec``.
-
-        That can take minutes. Return why it failed, or None.
-        """
-        ...
-
-    def end_warm_up(self, node_id: str) -> None:
-        """Make the node's ``warm_up`` return now, if one runs."""
-        ...
-
-
 class StorageProofs(Protocol):
     """Proofs that nodes share the server's storage."""
 

@@ -6,17 +6,22 @@ import json
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
+import psutil
+
 from keepstep.client.client import Client
 from systems.system import SCRIPTS, START_LIMIT_S, Job, Service, environment, program, wait_for
+from workers.system.processes import MARK
 
 KEEPSTEP = ("-P", "-m", "keepstep.cli.main")
-WARM_UP_LIMIT_S = 300.0
+RESERVE_LIMIT_S = 300.0
+IDLE_S = 3.0  # a launcher that uses no CPU for this long has finished its imports
 POLL_S = 0.5  # a faster look at the server would take CPU time from the job
 
 
@@ -74,7 +79,7 @@ class _Server:
         spec.write_text(json.dumps(self._spec(folder, ranks)))
         at = time.time()
         job = _keepstep("submit", "-d", "-f", str(spec), "--state-dir", str(self._state_dir)).strip()
-        free_node = FreeNode(self._client, self._state_dir, job)
+        free_node = FreeNode(self._client, job)
         repairs = {None: None, "spare": lambda: repair(self._client), "free": free_node.await_ready}
         try:
             yield Job(folder, ranks, at, lambda: list(self._client.incidents(job)), repairs[self._system.extra_node])
@@ -108,20 +113,29 @@ class _Server:
 class FreeNode:
     """The node that takes over when a job loses one. Real losses are hours apart, so each one finds that node ready."""
 
-    def __init__(self, client: Client, state_dir: Path, job_id: str) -> None:
+    def __init__(self, client: Client, job_id: str) -> None:
         self._client = client
-        self._log = state_dir / "server.log"
         self._job_id = job_id
-        self._warm_ups = 0
 
     def await_ready(self) -> None:
-        """Wait for the next warm-up. Call it once before each kill. Raises TimeoutError."""
+        """Wait until the job's reserve has finished its imports. Call it before each kill. Raises TimeoutError."""
         repair(self._client)
-        wait_for(lambda: self._count_warm_ups() > self._warm_ups, WARM_UP_LIMIT_S, "the warm-up of the free node", POLL_S)
-        self._warm_ups = self._count_warm_ups()
+        wait_for(self._is_reserve_idle, RESERVE_LIMIT_S, "the reserve on the free node", POLL_S)
 
-    def _count_warm_ups(self) -> int:
-        return sum(self._job_id in line and "is warm for this job" in line for line in self._log.read_text().splitlines())
+    def _is_reserve_idle(self) -> bool:
+        before = self._read_reserve_cpu_s()
+        time.sleep(IDLE_S)
+        return before > 0 and abs(self._read_reserve_cpu_s() - before) < 0.05
+
+    def _read_reserve_cpu_s(self) -> float:
+        """Return the CPU time of the job's processes on its newest node, or 0 if it has no reserve."""
+        cpu_s_by_index: Counter[int] = Counter()
+        for process in psutil.process_iter(["environ", "cpu_times"]):
+            mark = (process.info["environ"] or {}).get(MARK, "")  # <job>.<attempt>.<index>@<owner>
+            if mark.startswith(f"{self._job_id}.") and process.info["cpu_times"]:
+                cpu_s_by_index[int(mark.split("@")[0].split(".")[2])] += process.info["cpu_times"].user
+        nodes = self._client.job(self._job_id)["spec"]["resources"]["nodes"]
+        return cpu_s_by_index[max(cpu_s_by_index)] if len(cpu_s_by_index) > nodes else 0.0
 
 
 def repair(client: Client) -> None:

@@ -50,23 +50,6 @@ def free_memory() -> int:
     return min([*_read_meminfo(), *_free_in_cgroups(evict=False)], default=0)
 
 
-def cgroup_percent() -> float:
-    """Return how much of its limit the fullest cgroup of this process uses; 0 without a limit.
-
-    Cached files do not count.
-    """
-    shares = [0.0]
-    for folder in find_memory_cgroups(os.getpid()):
-        # Try the file names of both cgroup v1 and v2. A missing file or the limit "max" is skipped.
-        for names in _CGROUP_VERSIONS:
-            cached_bytes = read_counter(folder / "memory.stat", names.inactive_cache)
-            cached_bytes += read_counter(folder / "memory.stat", names.active_cache)
-            with contextlib.suppress(OSError, ValueError, ZeroDivisionError):
-                used_bytes = int((folder / names.usage_file).read_text()) - cached_bytes
-                shares.append(used_bytes / int((folder / names.limit_file).read_text()))
-    return 100 * max(shares)
-
-
 def _read_meminfo() -> list[int]:
     """Return the machine's available bytes as a list of one, or an empty list if unknown."""
     with contextlib.suppress(OSError, ValueError):

@@ -18,6 +18,7 @@ REMOVED_FIELDS: list[tuple[str, str]] = [
 
 
 def upgrade() -> None:
+    op.add_column("attempts", sa.Column("reserves", sa.Text, nullable=False, server_default="[]"))
     _migrate_specs()
     _merge_verification_steps()
     _migrate_targets()

@@ -35,7 +35,6 @@ from orchestrator.loop.cost_pass import CostPass
 from orchestrator.loop.executor import ActionExecutor, TaskSubmitter, UserAssigner
 from orchestrator.loop.leadership import LeaderElector
 from orchestrator.loop.node_pass import NodePass
-from orchestrator.loop.warm_up_pass import WarmUpPass
 from orchestrator.ports import GroupBackend, JobStore, NodeBackend, WallClock
 from orchestrator.services.event_log import log_events
 from orchestrator.services.observer import ClusterObserver
@@ -99,7 +98,6 @@ class Reconciler:
         config: SchedulerConfig | None = None,
         with_user: UserAssigner = lambda spec: spec,
         cost_pass: CostPass | None = None,
-        warm_up_pass: WarmUpPass | None = None,
         member_ended: Callable[[], None] = lambda: None,
     ) -> None:
         """Assemble the loop. It runs only after ``start``.
@@ -109,7 +107,7 @@ class Reconciler:
         - ``ranks_may_outlive_ray``: ranks may keep running after their node has lost Ray.
         - ``with_user`` adds the job's Unix user to a spec.
         - ``member_ended`` is called when a member of a sweep or study has ended.
-        - ``node_pass``, ``cost_pass`` and ``warm_up_pass`` are parts of a pass. None skips one.
+        - ``node_pass`` and ``cost_pass`` are parts of a pass. None skips one.
         """
         self._store = store
         self._clock = clock
@@ -135,7 +133,6 @@ class Reconciler:
         self._autoscaling = DemandReporter(nodes, self._pool.submit)
         self._cost_pass = cost_pass
         self._resting = RestingJobs()
-        self._warm_up_pass = warm_up_pass
         self._member_ended = member_ended
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
@@ -209,8 +206,6 @@ class Reconciler:
         removed_groups, removal_problems = self._executor.collect()
         cluster = self._observer.observe(fence, removed_groups, removal_problems)
         cluster = self._judge_nodes(self._without_failed_reports(cluster), fence)
-        if self._warm_up_pass is not None:
-            cluster = replace(cluster, warm_nodes=self._warm_up_pass.warm_nodes)
         now = self._clock.now()
         cluster = self._judge_costs(cluster, fence, now)
         # Decide. ``_resting`` remembers unchanged jobs, which the plan can skip.
@@ -229,7 +224,6 @@ class Reconciler:
         self._executor.start([*actions, *plan.stray_removals])
         if cluster.nodes is not None:
             self._autoscaling.ask_for(plan.demand, now)
-        self._warm_free_nodes(cluster, now)
         # After a change of state or a dropped decision, there is probably more to do at once.
         jobs_before = {job.id: job for job in cluster.jobs}
         if conflicts or any(
@@ -279,14 +273,6 @@ class Reconciler:
             self._errors += 1
             _log.exception("KeepStep cannot check the cost limits")
             return cluster
-
-    def _warm_free_nodes(self, cluster: ClusterView, now: float) -> None:
-        try:
-            if self._warm_up_pass is not None:
-                self._warm_up_pass.run(cluster, now)
-        except Exception:
-            self._errors += 1
-            _log.exception("KeepStep cannot warm free nodes, so they may take over more slowly")
 
     def _save(self, plan: ReconcilePlan, fence: int) -> tuple[list[JobUpdate], int]:
         """Save the decisions. Return those whose actions may start, and the number of conflicts.

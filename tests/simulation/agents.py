@@ -113,6 +113,7 @@ class SimAgent:
     stuck_until: float = 0.0  # a process is in the GPU driver, where it survives SIGKILL but runs no code
     is_prepared: bool = False  # it has fetched the job from storage
     released: bool = False
+    is_reserve: bool = False  # its node has no placement group of the job
     neighbors: dict[PeerAddress, SimAgent] = field(default_factory=dict)
     silent_since: dict[PeerAddress, float] = field(default_factory=dict)
     severed: BrokenLink | None = None

@@ -140,6 +140,9 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
 
 
 def check_attempt(job: Job, known: dict[int, Attempt], after: Attempt) -> None:
+    places = after.nodes + after.reserves
+    if len({place.index for place in places}) < len(places) or {p.node_id for p in after.nodes} & {p.node_id for p in after.reserves}:
+        raise Violation(f"a reserve is not among the nodes that a job pays for: {after.reserves} and {after.nodes}")
     before = known.get(after.number)
     if before is None:
         unended = [a.number for a in known.values() if a.state is not AttemptState.ENDED]

@@ -185,6 +185,8 @@ class SimCluster:
                 group.may_drop_state |= not assignment.end.will_resume
             else:
                 group.place(assignment.nodes, now)
+                if assignment.reserves:
+                    group.place(assignment.reserves, now, is_reserve=True)
             group.coordinator.assign(assignment, now)
             if assignment.revision and assignment.revision.number == group.coordinator.revision:
                 self.secrets[spec.key] = dict(secrets.values)

@@ -192,7 +192,7 @@ class SimCoordinator:
             case orders.PauseRanks(generation, step):
                 group.pause = (generation, step)
             case orders.ChangeActiveNodes():
-                for agent in self._reach(group.everyone):
+                for agent in self._reach([each.index for each in group.reserved]):
                     agent.regroup(state.spec)
             case orders.ReleaseNode(place):
                 group.everyone[place.index].release()

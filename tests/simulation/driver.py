@@ -83,6 +83,7 @@ class Run:
         self.outages = Dice(seed + 10**6)  # of the storage
         self.troubles = Dice(seed + 2 * 10**6)
         self.storm = seed % 3 == 2  # mostly nodes fail, so that jobs live long enough to change them several times
+        self.framework = "pytorch" if seed % 2 else "plain"  # with imports, jobs get reserves
         self.cluster = SimCluster(self.clock, self.dice, nodes=nodes or (5 if self.storm else self.dice.random.randint(1, 4)))
         self.cluster.cuts_off |= cuts_off or self.storm
         self.engine = _empty_database()
@@ -213,7 +214,7 @@ class Run:
         """Train with one fault until KeepStep reacts, so that the storm hits that reaction."""
         self.dice.faults = False
         flaws, self.cluster.flaws = self.cluster.flaws, {}
-        spec = {"name": "quiet", "framework": "plain", "command": ["train", str(ENDLESS if fault in ("slow", "full") else 150)]}
+        spec = {"name": "quiet", "framework": self.framework, "command": ["train", str(ENDLESS if fault in ("slow", "full") else 150)]}
         self.submit(spec | {"resources": {"nodes": 3}})
         job_id = self.jobs[0]
         self._wait("a healthy job trains", lambda: (self.job(job_id).step or 0) > 30)
@@ -256,7 +257,7 @@ class Run:
         if len(self.jobs) < 6 and sum(not self.job(job_id).state.final for job_id in self.jobs) < 2:
             resources = {"nodes": random.randint(1, 3), "min_nodes": 1, "spare_nodes": random.randint(0, 1)} | self.storm_resources
             command = ["train", str(random.choice([250, ENDLESS])), random.choice(["elastic", "elastic", "sharded", "replicated"])]
-            self.submit({"name": "storm", "framework": "plain", "command": command, "resources": resources})
+            self.submit({"name": "storm", "framework": self.framework, "command": command, "resources": resources})
         for nodes in (cluster.down, cluster.draining):
             nodes -= {node for node in sorted(nodes) if self.dice.fault(0.1)}
             nodes |= {random.choice(cluster.node_ids)} if self.dice.fault(0.06) else set()
@@ -287,7 +288,7 @@ class Run:
         nodes, script = random.randint(1, len(self.cluster.node_ids)), random.sample(["elastic", "elastic", "sharded", "", ""], 2)
         self.submit({
             "name": f"job {len(self.jobs)}",
-            "framework": "plain",
+            "framework": self.framework,
             "command": ["train", str(ENDLESS if random.random() < 0.3 else random.randint(10, 200)), *filter(None, script)],
             "resources": {
                 "nodes": nodes,

@@ -58,12 +58,15 @@ class SimGroup:
     def placed(self) -> bool:
         return bool(self.everyone)
 
-    def place(self, places: tuple[NodePlace, ...], now: float) -> None:
+    def place(self, places: tuple[NodePlace, ...], now: float, is_reserve: bool = False) -> None:
         made_at = now + self.dice.between(0, 3)
         for p in places:
             ready_at, network_s = made_at + self.dice.between(0.1, 5), SLOW_FENCE_S if self.dice.fault(0.3) else 2.5
             agent = SimAgent(p.index, p.node_id, self._launched, self.storage, ready_at, made_at, network_s, self.elastic)
-            self.everyone.setdefault(p.index, agent)
+            agent.is_reserve = is_reserve
+            agent = self.everyone.setdefault(p.index, agent)
+            self._check("a reserve that has ended gets no placement group", is_reserve or not (agent.is_reserve and agent.released))
+            agent.is_reserve &= is_reserve
 
     @property
     def agents(self) -> list[SimAgent]:
@@ -71,8 +74,13 @@ class SimGroup:
         return [self.everyone[index] for index in self._launched.active_indexes] if self.everyone else []
 
     @property
-    def reserved(self) -> list[SimAgent]:
+    def running(self) -> list[SimAgent]:
         return [agent for agent in self.everyone.values() if not agent.released]
+
+    @property
+    def reserved(self) -> list[SimAgent]:
+        """Those whose nodes the group holds."""
+        return [agent for agent in self.running if not agent.is_reserve]
 
     @property
     def ranks(self) -> list[SimRank]:
@@ -90,7 +98,7 @@ class SimGroup:
             moment = min(now, self.trained_at + moment_s)
             self._train(moment - self.trained_at, moment)
             self.trained_at = moment
-            for agent in self.reserved:
+            for agent in self.running:
                 agent.advance(moment)
             self.coordinator.advance(moment)
 
@@ -206,6 +214,7 @@ class SimGroup:
             "a state has one history": is_one_history(self.agents, restore),
             "agents agree on the lineup": agent.spec.nodes == spec.nodes,
             "ranks run only on saved nodes": self.holds(NodePlace(agent.index, agent.node_id)),
+            "a reserve runs no ranks": not agent.is_reserve,
             "a job has one agent per node": len({place.node_id for place in spec.nodes}) == size,
             "a job shrinks only as far as allowed": size >= ((may_shrink and resources.min_nodes) or resources.nodes),
             "a job never grows beyond its spec": size <= resources.nodes,
@@ -302,7 +311,7 @@ class SimGroup:
 
     def agent_dies(self, now: float, back_in: float) -> None:
         if self.agents:
-            self.dice.random.choice(self.reserved).dies(now, back_in)
+            self.dice.random.choice(self.running).dies(now, back_in)
 
     def node_is(self, node_id: str, down: bool, unplugged: bool, now: float) -> float:
         """Return until when ranks still run on a node that has just gone down; 0 if none do."""

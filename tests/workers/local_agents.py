@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import pickle
-import subprocess
-import sys
 import time
 from collections.abc import AsyncIterator, Callable, Collection
 from dataclasses import replace
@@ -165,12 +162,3 @@ async def led(given: GroupSpec, script: str = SCRIPT, secrets: Secrets = NO_SECR
             task.cancel()
         for agent in group.agents:
             await agent.apply(1, CloseAgent())
-
-
-def run_warm_up(given: GroupSpec) -> str | None:
-    """Return why a warm-up failed, or None. It gets its own process, whose end starts its cleanup."""
-    program = (
-        "import pickle, sys; from workers.agent.warm_up import NodeWarmUp;"
-        "pickle.dump(NodeWarmUp().run(*pickle.load(sys.stdin.buffer)), sys.stdout.buffer)"
-    )
-    return pickle.loads(subprocess.check_output([sys.executable, "-c", program], input=pickle.dumps((given, Secrets(), "tests"))))

@@ -100,7 +100,7 @@ class Group:
         assert state is not None
         return state
 
-    def _make_agent(self, spec: PickledArgument[GroupSpec], place: NodePlace, secrets: Secrets) -> Actor:
+    def _make_agent(self, spec: PickledArgument[GroupSpec], place: NodePlace, secrets: Secrets, is_reserve: bool) -> Actor:
         """Called in a thread; the agent's tasks belong to the loop."""
         self._address_of(place.node_id)
         return asyncio.run_coroutine_threadsafe(self._agent(pickle.loads(pickle.dumps(spec)), place, secrets), self._loop).result()

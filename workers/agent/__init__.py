@@ -1,4 +1,4 @@
 """The agent: the Ray actor that carries out orders on one node of a group.
 
-Start with ``actor``. ``warm_up`` is the actor for nodes without ranks.
+Start with ``actor``.
 """

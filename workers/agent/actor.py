@@ -72,6 +72,7 @@ from workers.policy.model.checkpoint_actions import (
     UnpinSnapshots,
 )
 from workers.system.background import BackgroundTasks, run_in_thread
+from workers.system.ray_settings import show_node_gpus
 
 # Short orders that change the status of all nodes at once. Their answer already carries the new
 # status, so a waiting ``poll`` need not send it again.
@@ -97,6 +98,7 @@ class Agent:
     ``adopts``: this process runs only the agent, so it may end all orphans below it.
     ``secrets``: passed to the ranks, never reported.
     ``owner``: the KeepStep installation that runs the group.
+    ``is_reserve``: it starts on a free node, so Ray has given it no GPUs.
     """
 
     def __init__(
@@ -107,12 +109,15 @@ class Agent:
         adopts: bool,
         secrets: Secrets,
         owner: str,
+        is_reserve: bool = False,
     ) -> None:
         """Set up the agent, and start its supervisor at once.
 
         The supervisor must not wait for a first call, because the agent must exit if none comes.
         """
         check_schema(spec)
+        if is_reserve and spec.resources.gpus_per_node:
+            show_node_gpus(spec.resources.gpus_per_node)
         # A new id shows the coordinator that this node's agent has been replaced.
         self.incarnation = uuid.uuid4().hex
         self.leader = LeaderTracker(place.node_id)

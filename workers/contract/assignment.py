@@ -37,9 +37,11 @@ class Assignment:
     """
 
     nodes: tuple[NodePlace, ...] = ()  # those that the group has not acknowledged
+    # New free nodes that should get ready. One joins the group when ``nodes`` has its index.
+    reserves: tuple[NodePlace, ...] = ()
     draining: frozenset[int] = frozenset()
     sick: dict[int, NodeFault] = field(default_factory=dict)  # draining because of this fault
-    recalled: frozenset[int] = frozenset()  # only if they are still idle spares
+    recalled: frozenset[int] = frozenset()  # only if they are still reserves or idle spares
     vacate: Vacate | None = None
     unwanted: int | None = None  # only if a spare takes its place, and that loses no work
     revision: Revision | None = None  # None: the group has the newest one

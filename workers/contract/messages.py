@@ -133,7 +133,7 @@ class Vacate:
 class NodeReport:
     """For the server: which nodes a group holds, and how many more it wants."""
 
-    held: frozenset[int]  # indexes; the group has released all others below ``next_index``
+    held: frozenset[int]  # indexes; the group has released all others that it has accepted
     next_index: int  # it has not heard of nodes from this index on
     draining: frozenset[int] = frozenset()  # as in its assignment
     sick: dict[int, NodeFault] = field(default_factory=dict)  # likewise
@@ -147,6 +147,12 @@ class NodeReport:
     refusal: str = ""  # why it keeps running instead
     lineup: frozenset[int] = frozenset()  # the nodes that train
     unwanted: int | None = None  # as in its assignment
+    reserves: frozenset[int] = frozenset()  # free nodes with its agent; they are not ``held``
+    unfit: frozenset[str] = frozenset()  # ids of nodes that have recently failed as its reserve
+
+    def has_accepted(self, index: int) -> bool:
+        """Return whether the group knows that this node was granted to it."""
+        return index < self.next_index and index not in self.reserves
 
 
 @dataclass(frozen=True)

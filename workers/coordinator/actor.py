@@ -302,7 +302,7 @@ class Coordinator:
         try:
             match action:
                 case ChangeActiveNodes():
-                    members = (place.index for place in self.group.members)
+                    members = {place.index for place in self.group.members} - self.agents.reserves
                     await self.agents.call_each(dict.fromkeys(members, self._adoption()))
                 case ReleaseNode(place):
                     await self.agents.release(place)
@@ -544,12 +544,14 @@ class Coordinator:
         """
         self._follow_server(fence)
         self.agents.closed = True
+        await self.agents.close_reserves()
         surviving_pids_by_node = await self.agents.broadcast(CloseAgent(), everyone=True)
         await self.agents.leave()
         # Only root can remove the cgroups of a job with a Unix user, so that work is still left.
         needs_root = self.spec.unix_user is not None
         # ``held`` has the nodes that the group has not released. One that is silent may not be
         # clean.
-        all_answered = surviving_pids_by_node.keys() >= build_node_report(self.group).held
+        held = build_node_report(self.group).held - self.agents.reserves
+        all_answered = surviving_pids_by_node.keys() >= held
         nodes_are_clean = all_answered and not any(surviving_pids_by_node.values())
         return nodes_are_clean and not needs_root

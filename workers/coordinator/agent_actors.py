@@ -3,6 +3,8 @@
 Each has a reservation (a placement group of one bundle) and an agent (a named actor in that
 bundle). The server makes reservations, and the coordinator releases them one by one.
 
+A reserve has no reservation. Its agent stays outside of the one that its node may get later.
+
 One placement group for all would keep a drained node reserved: Ray cannot release one bundle.
 
 ``key`` is the name of the group.
@@ -16,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 from ray.util.scheduling_strategies import (
+    NodeAffinitySchedulingStrategy,
     PlacementGroupSchedulingStrategy,
 )
 
@@ -66,35 +69,57 @@ def list_reserved_nodes(key: str) -> list[NodePlace]:
     return [NodePlace(int(match["index"]), match["node_id"]) for match in matches if match]
 
 
-def make_agent(pickled: PickledArgument[GroupSpec], place: NodePlace, secrets: Secrets) -> Any:
+def make_agent(
+    pickled: PickledArgument[GroupSpec],
+    place: NodePlace,
+    secrets: Secrets,
+    is_reserve: bool = False,
+) -> Any:
     """Return the agent of a node. Create it if it does not exist. Raises NodeGone."""
     spec = pickled.value
     address = find_node_address(place.node_id, NODE_LIST_AGE_S)
     reservation = _find_reservation(spec.key, place)
-    if reservation is None:
+    if reservation is not None:
+        placement = {
+            "num_cpus": spec.resources.cpus_per_node,
+            "num_gpus": spec.resources.gpus_per_node,
+            "scheduling_strategy": PlacementGroupSchedulingStrategy(
+                reservation, placement_group_bundle_index=0
+            ),
+        }
+    elif is_reserve:
+        on_node = NodeAffinitySchedulingStrategy(place.node_id, soft=False)
+        placement = {"num_cpus": 0, "scheduling_strategy": on_node}
+    else:
         raise NodeGone(f"node {place.label} was released")
     options: dict[str, Any] = {
         "name": agent_name(spec.key, place.index),
         "lifetime": "detached",
         "get_if_exists": True,
-        "num_cpus": spec.resources.cpus_per_node,
-        "num_gpus": spec.resources.gpus_per_node,
         # Ray then reports a death within 20 ms, and the coordinator creates the next agent.
         "max_restarts": 0,
         "max_concurrency": 1000,
-        "scheduling_strategy": PlacementGroupSchedulingStrategy(
-            reservation, placement_group_bundle_index=0
-        ),
+        **placement,
     }
     # Ray's namespace identifies this KeepStep installation. With ``adopts``, the agent has its
     # process to itself, and so may end all orphans below it.
     owner = ray.get_runtime_context().namespace
     actor_class = make_remote(Agent).options(**options)
-    return actor_class.remote(pickled, place, address, adopts=True, secrets=secrets, owner=owner)
+    return actor_class.remote(
+        pickled,
+        place,
+        address,
+        adopts=True,
+        secrets=secrets,
+        owner=owner,
+        is_reserve=reservation is None,
+    )
 
 
 def release_node(key: str, place: NodePlace) -> None:
-    """Remove a node's reservation. Ray ends its agent with it."""
+    """Remove a node's agent and its reservation."""
+    with contextlib.suppress(ValueError):  # it has no agent
+        ray.kill(ray.get_actor(agent_name(key, place.index)))
     reservation = _find_reservation(key, place)
     if reservation is not None:
         ray.util.remove_placement_group(reservation)

@@ -52,6 +52,7 @@ POLL_S = 2.5  # an agent whose heartbeat is this late is missing
 RAY_TIMEOUT_S = 2.0  # for Ray to report on a node
 ORDER_S = 60.0
 CLOSE_S = 15.0  # for the agent of a retired node to clean up
+CLOSE_RESERVE_S = 2.0  # the same for a reserve when the group ends
 RETURN_CHECK_S = 15.0  # between checks whether a lost machine is back
 
 
@@ -80,6 +81,9 @@ class AgentPool:
         self._record_event = say
         # Indexes of the nodes that have left the job, and that ``release`` has given back.
         self.released: set[int] = set()
+        # Indexes of the nodes that were never granted, also after they were retired. Nothing waits
+        # for them, and users get no events about them.
+        self.reserves: set[int] = set()
         self._places: dict[int, NodePlace] = {}
         self._agents: dict[int, Any] = {}
         self._watchers: dict[int, asyncio.Task[None]] = {}  # one for each member
@@ -87,7 +91,7 @@ class AgentPool:
         self._offsets: dict[int, ClockOffset] = {}  # clock offsets of the nodes
 
     def _get_or_create_agent(self, index: int) -> Any:
-        return make_agent(self._spec, self._places[index], self.secrets)
+        return make_agent(self._spec, self._places[index], self.secrets, index in self.reserves)
 
     def _add_nodes(self, places: Iterable[NodePlace]) -> None:
         """Register the nodes that are new. Their agents count as missing until they answer."""
@@ -106,7 +110,8 @@ class AgentPool:
         self.track(group)
         deadline = time.monotonic() + TAKE_OVER_S
         while not self.closed and time.monotonic() < deadline:
-            if all(agent.status or agent.node_lost for agent in self.observations.values()):
+            awaited = (self.observations[index] for index in self._places.keys() - self.reserves)
+            if all(agent.status or agent.node_lost for agent in awaited):
                 return
             await asyncio.sleep(0.01)
 
@@ -119,6 +124,12 @@ class AgentPool:
             self._spec = PickledArgument(group.spec)
         self._add_nodes(group.members)
         members = {place.index for place in group.members}
+        reserves = {reserve.place.index for reserve in group.membership.reserves}
+        promoted = self.reserves & (members - reserves)
+        self.reserves = (self.reserves | reserves) - promoted
+        for index in promoted:
+            if status := self.observations[index].status:
+                self._report_new_events(status, previous=None)
         for index in self._watchers.keys() - members:
             self._watchers.pop(index).cancel()
         for index in members - self._watchers.keys():
@@ -192,7 +203,7 @@ class AgentPool:
         if self.closed:  # the agent has ended on request
             return
         # An agent with a status has run before. Users get an event about its restart.
-        is_restart = self.observations[index].status is not None
+        is_restart = self.observations[index].status is not None and index not in self.reserves
         try:
             self._agents[index] = await asyncio.to_thread(self._get_or_create_agent, index)
             status = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
@@ -254,7 +265,8 @@ class AgentPool:
             previous = None  # it came from an earlier agent
         if previous is not None and previous.version > status.version:
             return
-        self._report_new_events(status, previous)
+        if index not in self.reserves:
+            self._report_new_events(status, previous)
         now = self._clock.now()
         # The node's clock may differ from ours, so convert the times in the status.
         offset = self._offsets.setdefault(index, ClockOffset())
@@ -315,7 +327,7 @@ class AgentPool:
         timeout_s = None if order.value.long else ORDER_S
         answer: ResponseT = await asyncio.wait_for(agent.apply.remote(self.term, order), timeout_s)
         # The agent may have been replaced while we waited.
-        if isinstance(answer, AgentStatus) and self._agents[index] is agent:
+        if isinstance(answer, AgentStatus) and self._agents.get(index) is agent:
             self.record_status(index, answer)
         return answer
 
@@ -394,6 +406,16 @@ class AgentPool:
             with contextlib.suppress(Exception):
                 if await self._clean_up_node(place):
                     return
+
+    async def close_reserves(self) -> None:
+        """Give the reserves a moment to clean up, and then forget them. The server kills them."""
+        closing = (
+            asyncio.wait_for(self.call_one(index, CloseAgent()), CLOSE_RESERVE_S)
+            for index in self.reserves & self._agents.keys()
+        )
+        await asyncio.gather(*closing, return_exceptions=True)
+        for index in self.reserves:
+            self._agents.pop(index, None)
 
     async def leave(self) -> None:
         """End the agents' processes. Their ranks must have ended."""

@@ -12,6 +12,10 @@ import os
 import resource
 from pathlib import Path
 
+import psutil
+
+from keepstep.accelerators.vendors import NVIDIA, detect_vendor
+
 RAYLET_PID = "RAY_RAYLET_PID"  # Ray sets it in each worker
 
 
@@ -36,3 +40,15 @@ def copy_parent_settings() -> None:
         limit = getattr(resource, name)
         with contextlib.suppress(OSError, ValueError):
             resource.prlimit(0, limit, resource.prlimit(raylet, limit))
+
+
+def show_node_gpus(count: int) -> None:
+    """List all ``count`` GPUs of this node in the environment, as Ray would if we held them.
+
+    Nodes that share a machine have their own GPUs in the raylet's list. Ray may have cleared our
+    copy of it.
+    """
+    variable = (detect_vendor() or NVIDIA).visible
+    listed = psutil.Process(find_raylet()).environ().get(variable)
+    gpus = listed.split(",") if listed else [str(number) for number in range(count)]
+    os.environ[variable] = ",".join(gpus[:count])

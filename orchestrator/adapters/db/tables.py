@@ -236,6 +236,7 @@ ATTEMPTS = Table(
     _json("ranks"),
     _json("meter"),
     _json_with_default("intake", "{}"),
+    _json_with_default("reserves", "[]"),
     _text("outcome", null=True),
     _text("reason"),
     _text("message"),

@@ -30,7 +30,6 @@ from orchestrator.adapters.ray.driver.requests import (
     CallExecRequest,
     CreateGroupRequest,
     DriverRequest,
-    EndWarmUpRequest,
     InjectFaultRequest,
     ListGroupsRequest,
     ListNodesRequest,
@@ -41,7 +40,6 @@ from orchestrator.adapters.ray.driver.requests import (
     RemoveGroupRequest,
     Response,
     StartProfileRequest,
-    WarmUpRequest,
 )
 from orchestrator.core.model.entities import GroupView, Node
 from orchestrator.core.scheduling.demand import ClusterDemand
@@ -116,7 +114,7 @@ class ClusterOutage:
 class RayCluster:
     """The server's connection to its Ray cluster.
 
-    Implements GroupBackend, WarmUpBackend and NodeBackend with the driver that is connected now.
+    Implements GroupBackend and NodeBackend with the driver that is connected now.
     """
 
     def __init__(
@@ -174,12 +172,6 @@ class RayCluster:
 
     def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> Any:
         return self.call(CallExecRequest(job_id, attempt, node, method, args))
-
-    def warm_up(self, spec: GroupSpec, secrets: Secrets) -> str | None:
-        return self.call(WarmUpRequest(spec, secrets))
-
-    def end_warm_up(self, node_id: str) -> None:
-        self.call(EndWarmUpRequest(node_id))
 
     def nodes(self) -> tuple[Node, ...]:
         return self.call(ListNodesRequest())

@@ -234,10 +234,10 @@ def classify_extra_nodes(indexes: set[int], report: NodeReport) -> dict[int, Buc
 
     Such a node is a spare, part of a recovery, or part of a planned move. ``indexes``: of all the
     attempt's nodes. In the coordinator's ``report``, ``lineup`` has the nodes that train, ``idle``
-    the spares, and ``gone`` the lost ones. It has not heard of nodes from ``next_index`` on.
+    the spares, and ``gone`` the lost ones.
     """
     billed = indexes - report.gone
-    just_granted = sorted(index for index in billed if index >= report.next_index)
+    just_granted = sorted(index for index in billed if not report.has_accepted(index))
     # New nodes first fill the places that are missing. The rest will be spares.
     spares = billed & report.idle.union(just_granted[report.missing :])
     buckets = dict.fromkeys(spares, Bucket.SPARE)

@@ -176,13 +176,13 @@ def _follow_rollback(decision: JobDecision, report: GroupReport) -> None:
 def _release_nodes(decision: JobDecision, nodes: NodeReport) -> None:
     """Move the nodes that the coordinator has released from the attempt to ``intake.released``.
 
-    The coordinator reports the nodes that it holds. It has not yet heard of the nodes from
-    ``next_index`` on, so their absence does not mean that it has released them.
+    The coordinator reports the nodes that it holds. A node that it has not accepted yet is missing
+    there too, but was not released.
     """
     released = [
         place
         for place in decision.attempt.nodes
-        if place.index < nodes.next_index and place.index not in nodes.held
+        if nodes.has_accepted(place.index) and place.index not in nodes.held
     ]
     if released:
         intake = replace(

@@ -274,7 +274,8 @@ class Attempt:
     message: str = ""
     started_at: float | None = None
     ended_at: float | None = None
-    nodes_added: int = 0  # after its start, as replacements and spares
+    nodes_added: int = 0  # after its start, as replacements, spares and reserves
+    reserves: tuple[NodePlace, ...] = ()  # free nodes with its agent; it does not hold them
     meter: AttemptMeter | None = None
     intake: ReportIntake = ReportIntake()
 
@@ -431,8 +432,6 @@ class ClusterView:
     # Project -> ids of suspect nodes on which its jobs could not start.
     barred_nodes_by_project: dict[str, set[str]] = field(default_factory=dict)
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
-    # Job id -> ids of the free nodes that are ready to take over.
-    warm_nodes: dict[str, list[str]] = field(default_factory=dict)
     scheduler_config: SchedulerConfig = field(default_factory=SchedulerConfig)
     # Sweeps and studies that have not ended; they are not in ``jobs``.
     experiments: dict[str, Job] = field(default_factory=dict)

@@ -1,4 +1,4 @@
 """PURE: turns jobs and nodes into input for ``scheduling``, and applies its result.
 
-Start with ``queue``. Warm-ups also get their nodes here.
+Start with ``queue``. ``reserves`` chooses the free nodes that get ready to take over.
 """

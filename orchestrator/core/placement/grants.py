@@ -6,6 +6,7 @@ PURE. A coordinator acknowledges its ``Assignment`` by repeating it in its ``Nod
 Invariants
 - A node is saved with the attempt before its coordinator hears of it. It stays there until the
   coordinator has released it.
+- So is a reserve. Only the server ends it or turns it into a node, so these two never cross.
 - A victim hears of a claim only after that claim was saved. When the claim ends, the request to
   vacate is withdrawn.
 
@@ -30,10 +31,12 @@ from orchestrator.core.lifecycle.trial_moves import find_unwanted_node
 from orchestrator.core.model.claims import EvictionKind, PlannedEviction
 from orchestrator.core.model.entities import Attempt, ClusterView, Job, JobEvent, Node, Wish
 from orchestrator.core.model.holds import JobHold, find_hold
-from orchestrator.core.model.rule_errors import guard_rule
+from orchestrator.core.model.rule_errors import NO_JOB, guard_rule
 from orchestrator.core.placement.queue import QueueDecision
 from orchestrator.core.placement.requests import node_report, unacknowledged_nodes
+from orchestrator.core.placement.reserves import choose_reserves
 from orchestrator.core.scheduling.explanations import describe_victims
+from orchestrator.core.scheduling.pool import NodeCapacity
 from workers.contract.assignment import Assignment, Revision
 from workers.contract.health import NodeFault
 from workers.contract.messages import NodeReport, Vacate
@@ -54,8 +57,8 @@ def grant_nodes(
 ) -> dict[str, JobUpdate]:
     """Apply the schedule to the running jobs, and return by job id the updates that change.
 
-    Such an update saves new nodes or a claim, or sends a new assignment to the job's coordinator.
-    Errors go into ``broken``.
+    Such an update saves new nodes, a reserve or a claim, or sends a new assignment to the job's
+    coordinator. Errors go into ``broken``.
     """
     if cluster.nodes is None:
         return {}
@@ -67,9 +70,12 @@ def grant_nodes(
         for node in cluster.nodes
         if node.wish is not Wish.SCHEDULABLE or node.deadline is not None
     }.union(cluster.fault_by_node)
-    scheduled_job_ids = set(queue_decision.claims)
-    if queue_decision.schedule:
-        scheduled_job_ids.update(queue_decision.schedule.placed)
+    placed = queue_decision.schedule.placed if queue_decision.schedule else {}
+    scheduled_job_ids = {*queue_decision.claims, *placed}
+    reserves: dict[str, NodeCapacity] = {}
+    with guard_rule(broken, NO_JOB, "choose reserves"):
+        granted = [node_id for node_ids in placed.values() for node_id in node_ids]
+        reserves = choose_reserves(updates.values(), cluster, granted, now)
     for job_id, update in updates.items():
         with guard_rule(broken, job_id, "change this job's nodes"):
             # Only a job whose coordinator has a current report can take an assignment.
@@ -82,8 +88,11 @@ def grant_nodes(
                 )
                 changed_updates[job_id] = update
             job = update.job
-            attempt = update.attempt
-            assert attempt is not None
+            assert update.attempt is not None
+            attempt = _with_reserve(job, update.attempt, reserves.get(job_id))
+            if attempt is not update.attempt:
+                update = replace(update, attempt=attempt, changed=True)
+                changed_updates[job_id] = update
             hold = find_hold(job, cluster.experiments, cluster.scheduler_config.projects, now)
             is_revised = _has_old_revision(job, cluster)
             has_news = hold or job_id in evictions or is_revised
@@ -164,17 +173,36 @@ def _with_new_nodes(update: JobUpdate, queue_decision: QueueDecision, now: float
         or job.id not in queue_decision.schedule.placed
     ):
         return update
-    next_index = job.spec.resources.nodes + attempt.nodes_added  # an index is never used twice
-    new_places = queue_decision.schedule.pool.places(
-        queue_decision.schedule.placed[job.id], next_index
-    )
+    node_ids = queue_decision.schedule.placed[job.id]
+    # A reserve keeps its index, and so its agent.
+    promoted = tuple(place for place in attempt.reserves if place.node_id in node_ids)
+    promoted_ids = {place.node_id for place in promoted}
+    cold_ids = [node_id for node_id in node_ids if node_id not in promoted_ids]
+    new_places = promoted + queue_decision.schedule.pool.places(cold_ids, _next_index(job, attempt))
     names = ", ".join(place.label for place in new_places)
     text = f"the job was granted more nodes; warming up {names}"
     event = JobEvent(job.id, now, str(EventReason.NODES_CHANGING), text, attempt=attempt.number)
     attempt = replace(
-        attempt, nodes=attempt.nodes + new_places, nodes_added=attempt.nodes_added + len(new_places)
+        attempt,
+        nodes=attempt.nodes + new_places,
+        reserves=tuple(place for place in attempt.reserves if place not in promoted),
+        nodes_added=attempt.nodes_added + len(cold_ids),
     )
     return replace(update, attempt=attempt, events=(*update.events, event), changed=True)
+
+
+def _with_reserve(job: Job, attempt: Attempt, node: NodeCapacity | None) -> Attempt:
+    """Return the attempt with this node as its only reserve; the same object if nothing changes."""
+    if node is None:
+        return replace(attempt, reserves=()) if attempt.reserves else attempt
+    if any(place.node_id == node.id for place in attempt.reserves):
+        return attempt
+    place = node.as_place(_next_index(job, attempt))
+    return replace(attempt, reserves=(place,), nodes_added=attempt.nodes_added + 1)
+
+
+def _next_index(job: Job, attempt: Attempt) -> int:
+    return job.spec.resources.nodes + attempt.nodes_added  # an index is never used twice
 
 
 def _find_due_evictions(
@@ -206,9 +234,8 @@ def _is_undisturbed(
     )
     if has_open_request or job.turn.node_history.move:
         return False
-    # The coordinator must have heard of each node.
-    return all(
-        place.index < report.next_index and place.node_id not in closing for place in attempt.nodes
+    return report.reserves == {place.index for place in attempt.reserves} and all(
+        report.has_accepted(place.index) and place.node_id not in closing for place in attempt.nodes
     )
 
 
@@ -217,16 +244,20 @@ def _assign_nodes(
 ) -> Assignment:
     """Return the assignment that follows from the attempt's nodes alone.
 
-    It has the new nodes, the draining and the faulty ones, and takes back spares on cordoned nodes.
+    It has the new nodes, the draining and the faulty ones. It takes back spares on cordoned nodes,
+    and the reserves that the attempt no longer has.
     """
     wishes = {
         place.index: nodes[place.node_id].wish for place in attempt.nodes if place.node_id in nodes
     }
+    cordoned_spares = {index for index in report.idle if wishes.get(index) is Wish.CORDONED}
+    former_reserves = report.reserves - {place.index for place in attempt.nodes + attempt.reserves}
     return Assignment(
         nodes=unacknowledged_nodes(attempt, report),
+        reserves=tuple(place for place in attempt.reserves if place.index >= report.next_index),
         draining=frozenset(index for index, wish in wishes.items() if wish is Wish.DRAINING),
         sick={place.index: sick[place.node_id] for place in attempt.nodes if place.node_id in sick},
-        recalled=frozenset(index for index in report.idle if wishes.get(index) is Wish.CORDONED),
+        recalled=former_reserves | cordoned_spares,
     )
 
 

@@ -160,7 +160,7 @@ def _run_scheduler(
         gpu_types,
         cluster.scheduler_config,
         now,
-        cluster.warm_nodes,
+        {job.id: [place.node_id for place in attempt.reserves] for job, attempt in running},
     )
     answers = explain_schedule(schedule, jobs, pending, any_grows=bool(growing))
     answers |= _estimate_starts_for_answers(answers, schedule, jobs, with_known_end, now)

@@ -113,8 +113,8 @@ def node_report(job: Job, attempt: Attempt | None, cluster: ClusterView) -> Node
 
 
 def unacknowledged_nodes(attempt: Attempt, report: NodeReport) -> tuple[NodePlace, ...]:
-    """Return the nodes that the attempt was granted, but that its coordinator has not heard of."""
-    return tuple(place for place in attempt.nodes if place.index >= report.next_index)
+    """Return the nodes that the attempt was granted, but that its coordinator has not accepted."""
+    return tuple(place for place in attempt.nodes if not report.has_accepted(place.index))
 
 
 def build_running_request(
@@ -143,7 +143,7 @@ def build_running_request(
     else:
         count = wanted
     requirements = node_requirements(job.spec.resources)
-    labels = _list_node_labels(attempt, nodes)
+    labels = list_node_labels(attempt, nodes)
     # Even a job that may mix GPU types prefers those that it has.
     of_other_types = set()
     if requirements.selector.gpu_types and GPU_TYPE not in requirements.selector.same:
@@ -231,7 +231,7 @@ def build_running_job(
         attempt=attempt.number,
         spare_nodes=frozenset(place.node_id for place in places if place.index in spare_indexes),
         barred_nodes=report.shunned if report else frozenset(),
-        labels=_list_node_labels(attempt, nodes),
+        labels=list_node_labels(attempt, nodes),
         leaving=attempt.state in (AttemptState.ENDING, AttemptState.REMOVING) and not is_stuck,
         # It can make room for another job only while it reports, trains and is able to save.
         cannot_yield=report is None or is_unable_to_save or not trains,
@@ -292,7 +292,7 @@ def _longest_run_s(job: Job, now: float) -> float:
     return job.spec.timeouts.run_s or math.inf
 
 
-def _list_node_labels(attempt: Attempt, nodes: NodesById) -> tuple[NodeLabels, ...]:
+def list_node_labels(attempt: Attempt, nodes: NodesById) -> tuple[NodeLabels, ...]:
     """Return the labels of the attempt's nodes.
 
     One that Ray no longer lists never returns, so it does not count.

@@ -40,6 +40,9 @@ class NodeCapacity:
     name: str = field(default="", compare=False)
     labels: NodeLabels = field(default_factory=dict)
 
+    def as_place(self, index: int) -> NodePlace:
+        return NodePlace(index, self.id, self.name, self.labels.get("rack", ""))
+
 
 class NodePool:
     """The capacity and labels of all nodes, as arrays.
@@ -233,10 +236,7 @@ class NodePool:
     def places(self, ids: Sequence[str], first_index: int) -> tuple[NodePlace, ...]:
         """Return these nodes as the places of an attempt, numbered from ``first_index``."""
         nodes = map(self.node, ids)
-        return tuple(
-            NodePlace(index, node.id, node.name, node.labels.get("rack", ""))
-            for index, node in enumerate(nodes, first_index)
-        )
+        return tuple(node.as_place(index) for index, node in enumerate(nodes, first_index))
 
     def find_usable_nodes(self, requirements: NodeRequirements, count: int) -> set[str]:
         """Return the ids of all nodes on which a job of ``count`` nodes could run."""

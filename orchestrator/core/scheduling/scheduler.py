@@ -57,7 +57,7 @@ MAX_CANDIDATES_PER_PASS = 10_000  # preemption candidates that the searches for 
 SEARCH_COST_IN_CANDIDATES = 50  # each search costs as much as looking at this many more candidates
 _OVERDUE_SHARE = -1.0  # sorts before every real share
 _WORKLOAD_FIELDS = [one.name for one in fields(SchedulerWorkload)]
-WarmNodesByJob = Mapping[str, Sequence[str]]  # see ``ClusterView.warm_nodes``
+ReservesByJob = Mapping[str, Sequence[str]]  # see ``Attempt.reserves``
 
 
 class SchedulingObstacle(Enum):
@@ -93,14 +93,14 @@ def schedule_jobs(
     gpu_types: Mapping[str, str],
     config: SchedulerConfig,
     now: float,
-    warm: WarmNodesByJob | None = None,
+    reserves: ReservesByJob | None = None,
 ) -> SchedulingResult:
     """Decide which requests get nodes, which claim them from other jobs, and which must wait.
 
     Changes ``pool``. ``gpu_types``: the GPU type of each node that has GPUs, also if it takes no
-    jobs. ``warm``: by job id, the free nodes that are ready to take over that job.
+    jobs. ``reserves``: by job id, the ids of the free nodes that already have its agent.
     """
-    return _SchedulerPass(running_jobs, pool, gpu_types, config, now, warm or {}).run(requests)
+    return _SchedulerPass(running_jobs, pool, gpu_types, config, now, reserves or {}).run(requests)
 
 
 class _SchedulerPass:
@@ -113,9 +113,9 @@ class _SchedulerPass:
         gpu_types: Mapping[str, str],
         config: SchedulerConfig,
         now: float,
-        warm: WarmNodesByJob,
+        reserves: ReservesByJob,
     ) -> None:
-        self._warm_nodes = warm
+        self._reserves = reserves
         self.pool = pool
         self.config = config
         self.now = now
@@ -473,7 +473,7 @@ class _SchedulerPass:
             spares=request.spares,
             among=allowed_nodes,
             machines=request.machines,
-            warm=self._warm_nodes.get(request.id, ()),
+            warm=self._reserves.get(request.id, ()),
         )
         nodes = taken or []
         self.result.placed[request.id] = nodes

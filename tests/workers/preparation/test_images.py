@@ -22,7 +22,7 @@ import pytest
 
 from keepstep.system.process_tree import read_process_state
 from tests.users import NOBODY, needs_root
-from tests.workers.local_agents import led, led_spec, run_warm_up
+from tests.workers.local_agents import led, led_spec
 from tests.workers.local_group import coordinated
 from tests.workers.preparation.images import PREFIX, Podman, pack_python, serving_registry
 from tests.workers.preparation.index import serving_index
@@ -230,14 +230,6 @@ def test_a_killed_agent_leaves_no_container_even_if_its_launcher_is_frozen(podma
             agent.wait()
             assert clean_up_group(given.key) == []
     eventually(lambda: have_ended(launcher, rank, facts(tmp_path)[3]) and not podman.containers())
-
-
-@pytest.mark.exhaustive
-def test_a_warm_up_leaves_no_container(podman: Podman, node: Node, tmp_path: Path) -> None:
-    given = job(tmp_path, image=IMAGE, packages=("tool",))
-    node.prepare(given)  # as the job's first node, which chooses the versions
-    assert run_warm_up(given) is None
-    eventually(lambda: not podman.containers())
 
 
 def sif(folder: Path) -> str:

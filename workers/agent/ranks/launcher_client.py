@@ -50,7 +50,7 @@ class LauncherClient:
         self._context = context
         self._environment = environment
         self._link = LauncherLink(self._on_report, self._on_exit)
-        self._listener: RankListener | None = None  # a warm-up has no ranks
+        self._listener: RankListener | None = None  # until ``report_to``
         self.stores = RendezvousStores(self._link.send)
 
         # How it starts

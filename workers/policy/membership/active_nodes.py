@@ -3,7 +3,8 @@
     granted by the server -> spare -> active -> leaving (hands over state) -> retired -> released
 
 A node only moves to the right. If the same machine is granted again, it gets a new index and starts
-with empty memory.
+with empty memory. Before it is granted, a free node may be a reserve: its agent gets ready, but the
+group can neither count on it nor use it.
 
 ``group.spec.nodes`` are the active nodes. An assignment is the server's message with new nodes and with
 those to give up. A draining node still works, but the job should leave it. An ``unwanted`` one
@@ -26,6 +27,7 @@ from workers.policy.model.observation import AGENT_RETURN_S, AgentObservation, G
 
 SHUN_S = 600.0  # a node that failed the job is not granted to it again for this long
 SHORT_SHUN_S = 30.0  # or for this long, if the job stands still and no other node comes
+UNFIT_S = 1800.0  # a node that failed as a reserve does not become one again for this long
 
 ActiveNodes = tuple[NodePlace, ...]
 
@@ -54,6 +56,7 @@ def update_membership(group: Group, observation: GroupObservation, now: float) -
     if membership != group.membership:
         group = replace(group, membership=membership)
     other_agents = {agent.index: agent for agent in observation.inactive_agents}
+    group = _follow_reserves(group, observation, now)
     # The server may take back only spares that the job does not need.
     recalled = (
         observation.assignment.recalled & _find_idle_spares(group)
@@ -90,16 +93,49 @@ def _apply_assignment(
         membership = replace(membership, vacate=assignment.vacate, vacate_refusal="")
     # Grants are repeated. Only a node with an index that we have not seen is new.
     new_nodes = [place for place in assignment.nodes if place.index >= membership.next_index]
+    new_reserves = [place for place in assignment.reserves if place.index >= membership.next_index]
+    promoted = tuple(each for each in membership.reserves if each.place in assignment.nodes)
     return replace(
         membership,
+        reserves=tuple(each for each in membership.reserves if each not in promoted)
+        + tuple(SpareNode(place, warming_since=now) for place in new_reserves),
         spares=membership.spares
+        + promoted
         + tuple(SpareNode(place, warming_since=now) for place in new_nodes),
-        next_index=max([membership.next_index, *(place.index + 1 for place in new_nodes)]),
+        next_index=max(
+            [membership.next_index, *(place.index + 1 for place in new_nodes + new_reserves)]
+        ),
         draining=assignment.draining,
         # ``sick`` names the fault of each node that is draining because of one.
         fault_by_index=assignment.sick,
         suspect_index=assignment.unwanted,
     )
+
+
+def _follow_reserves(group: Group, observation: GroupObservation, now: float) -> Group:
+    """Note which reserves are ready or unfit, and retire those that are recalled.
+
+    An unfit one stays until the server recalls it, because its grant may be on the way.
+    """
+    membership = group.membership
+    if not membership.reserves and not membership.unfit_until:
+        return group
+    agents = {agent.index: agent for agent in observation.inactive_agents}
+    recalled = observation.assignment.recalled if observation.assignment else frozenset()
+    unfit_until = {node: until for node, until in membership.unfit_until.items() if until > now}
+    retired = membership.retired
+    reserves = []
+    for reserve in membership.reserves:
+        place = reserve.place
+        if place.index in recalled or group.end_request or group.result.outcome:
+            retired += (place,)
+            continue
+        agent = agents.get(place.index, AgentObservation(place.index, status=None))
+        reserve = SpareNode(place, None if _is_ready(agent) else reserve.warming_since or now)
+        reserves.append(reserve)
+        if _find_spare_problem(group, reserve, agent, now):
+            unfit_until.setdefault(place.node_id, now + UNFIT_S)
+    return group.with_membership(reserves=tuple(reserves), unfit_until=unfit_until, retired=retired)
 
 
 def _list_still_shunned(membership: GroupMembership, now: float) -> dict[str, float]:
@@ -219,8 +255,11 @@ def build_node_report(group: Group) -> NodeReport:
     is_ending = _is_ending(group)
     members = frozenset(place.index for place in group.members)
     retired = frozenset(place.index for place in membership.retired)
+    reserves = frozenset(reserve.place.index for reserve in membership.reserves)
     return NodeReport(
-        held=members | retired,
+        held=(members - reserves) | retired,
+        reserves=reserves,
+        unfit=frozenset(membership.unfit_until),
         next_index=membership.next_index,
         draining=membership.draining,
         sick=membership.fault_by_index,

@@ -190,6 +190,7 @@ class Group:
             *self.spec.nodes,
             *(spare.place for spare in self.membership.spares),
             *self.membership.leaving,
+            *(reserve.place for reserve in self.membership.reserves),
         )
 
     def place(self, index: int) -> NodePlace:

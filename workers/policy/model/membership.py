@@ -1,4 +1,4 @@
-"""PURE: a group's spares and leaving nodes."""
+"""PURE: a group's spares, reserves and leaving nodes."""
 
 from __future__ import annotations
 
@@ -28,6 +28,8 @@ class GroupMembership:
 
     next_index: int
     spares: tuple[SpareNode, ...] = ()
+    reserves: tuple[SpareNode, ...] = ()  # they get ready too, on nodes that are still free
+    unfit_until: dict[str, float] = field(default_factory=dict)  # by id of a failed reserve's node
     leaving: tuple[NodePlace, ...] = ()  # they offer snapshots until active nodes have the state
     retired: tuple[NodePlace, ...] = ()  # their agents and reservations are being removed
     # Indexes of active nodes; a node that is cut off may come back.

@@ -79,7 +79,7 @@ class GroupObservation:
     tasks: frozenset[CheckpointTask] = frozenset()  # running checkpoint tasks
     storage_hangs: bool = False  # an abandoned call to storage has not returned
     fence: int = 0  # fencing token of the newest server
-    inactive_agents: tuple[AgentObservation, ...] = ()  # of spares and leaving nodes
+    inactive_agents: tuple[AgentObservation, ...] = ()  # of spares, leaving nodes and reserves
     assignment: Assignment | None = None  # the newest one
     released: frozenset[int] = frozenset()  # retired nodes of which nothing is left
     outputs: OutputsResult | None = None

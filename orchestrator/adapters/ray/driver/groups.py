@@ -21,7 +21,7 @@ import contextlib
 import logging
 import re
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -182,16 +182,13 @@ class RayGroups:
             news_calls[key] = (call, last_number)
         self._news_calls = news_calls
 
-    def existing(self, spared: Collection[str] = ()) -> set[tuple[str, int]]:
-        """Return (job id, attempt) of every group that still has anything in Ray or on a node.
-
-        ``spared``: keys of groups whose processes do not count as orphans, such as warm-ups.
-        """
+    def existing(self) -> set[tuple[str, int]]:
+        """Return (job id, attempt) of every group that still has anything in Ray or on a node."""
         # The parser expects names of actors, which have a dot after the group's key.
         return call_with_timeout(
             lambda: (
                 self._list_groups_in_ray(may_lag=True)
-                | _parse_group_keys(f"{key}." for key in self._orphans.groups(spared))
+                | _parse_group_keys(f"{key}." for key in self._orphans.groups())
             )
         )
 

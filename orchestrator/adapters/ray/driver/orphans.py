@@ -8,7 +8,6 @@ after it rejoins, then every 10 minutes.
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
 from concurrent.futures import Future
 
 from workers.system.background import start_thread
@@ -38,12 +37,10 @@ class OrphanFinder:
         self._searches: list[Future[set[str]]] = []
         self._next_node_check_at = 0.0
 
-    def groups(self, spared: Collection[str]) -> set[str]:
+    def groups(self) -> set[str]:
         """Return the groups (``<job>.<attempt>``) with known orphans.
 
         Starts searches that are due, without waiting for them.
-
-        ``spared``: groups to leave out. Warm-ups look like orphans, because no database knows them.
         """
         for search in [search for search in self._searches if search.done()]:
             self._searches.remove(search)
@@ -52,7 +49,6 @@ class OrphanFinder:
         if time.monotonic() >= self._next_node_check_at:
             self._next_node_check_at = time.monotonic() + NODE_CHECK_INTERVAL_S
             self._start_searches()
-        self._orphaned_groups.difference_update(spared)
         return set(self._orphaned_groups)
 
     def removed(self, key: str) -> None:

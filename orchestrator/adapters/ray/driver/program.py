@@ -83,15 +83,13 @@ def _start_adapters(cluster: ClusterAddress, responses: _ResponseSender) -> RayA
     # These import Ray, which needs the settings that ``connect`` has made.
     from orchestrator.adapters.ray.driver.groups import RayGroups
     from orchestrator.adapters.ray.driver.nodes import RayNodes
-    from orchestrator.adapters.ray.driver.warm_ups import RayWarmUps
 
     # ``here`` is empty unless the whole cluster runs on this machine.
     is_local = bool(cluster.here)
     groups = RayGroups(responses.wake, cluster.namespace, here=is_local)
     nodes = RayNodes(SteadyClock())
     monitors = RayMonitors(lambda: nodes.listing, here=is_local)
-    warm_ups = RayWarmUps(cluster.namespace)
-    return RayAdapters(groups, warm_ups, nodes, monitors, partial(_list_nodes_or_exit, nodes))
+    return RayAdapters(groups, nodes, monitors, partial(_list_nodes_or_exit, nodes))
 
 
 def _list_nodes_or_exit(nodes: NodeBackend) -> tuple[Node, ...]:

@@ -23,7 +23,6 @@ if TYPE_CHECKING:  # the server must not load Ray
     from orchestrator.adapters.ray.driver.groups import RayGroups
     from orchestrator.adapters.ray.driver.monitors import RayMonitors
     from orchestrator.adapters.ray.driver.nodes import RayNodes
-    from orchestrator.adapters.ray.driver.warm_ups import RayWarmUps
 
 Response = TypeVar("Response")
 
@@ -33,7 +32,6 @@ class RayAdapters:
     """The parts of the driver that carry out requests."""
 
     groups: RayGroups
-    warm_ups: RayWarmUps
     nodes: RayNodes
     monitors: RayMonitors
     list_nodes: Callable[[], tuple[Node, ...]]  # also ends a driver whose own node has left
@@ -76,7 +74,7 @@ class ListGroupsRequest(DriverRequest[set[tuple[str, int]]]):
     is_frequent = True
 
     def run(self, adapters: RayAdapters) -> set[tuple[str, int]]:
-        return adapters.groups.existing(adapters.warm_ups.list_groups())
+        return adapters.groups.existing()
 
 
 @dataclass(frozen=True)
@@ -194,31 +192,6 @@ class CallExecRequest(DriverRequest[Any]):
         return adapters.groups.call_exec(
             self.job_id, self.attempt, self.node, self.method, *self.args
         )
-
-
-@dataclass(frozen=True)
-class WarmUpRequest(DriverRequest[str | None]):
-    """Gets a free node ready for a job."""
-
-    spec: GroupSpec
-    secrets: Secrets
-
-    limit_s = 3800.0
-
-    def run(self, adapters: RayAdapters) -> str | None:
-        return adapters.warm_ups.warm_up(self.spec, self.secrets)
-
-
-@dataclass(frozen=True)
-class EndWarmUpRequest(DriverRequest[None]):
-    """Ends a node's warm-up."""
-
-    node_id: str
-
-    limit_s = 7.0
-
-    def run(self, adapters: RayAdapters) -> None:
-        adapters.warm_ups.end_warm_up(self.node_id)
 
 
 @dataclass(frozen=True)

@@ -109,4 +109,3 @@ def test_room_is_what_folder_machine_and_control_groups_leave(shm: Path, tmp_pat
     for folder in (tmp_path, tmp_path / "memory"):
         (folder / "memory.stat").write_text("anon 3000\ninactive_file 700\nactive_file 600\n")
     assert free_memory.free_bytes(shm) == 5700
-    assert free_memory.cgroup_percent() == 30

@@ -1,0 +1,76 @@
+"""A free node takes over with the launcher that it started as a reserve, and gives way to other jobs."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.cluster.conftest import Job, agent_of, raylet_above, running, running_for_users, wait_for
+from tests.cluster.moving import assert_replaced, finish, moving, node_of
+from tests.users import needs_root
+from workers.system.processes import MARK
+
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
+
+RESERVE = 2  # the index of the first reserve of a job with two nodes
+
+
+def list_processes(job: Job, index: int) -> list[psutil.Process]:
+    """Return the processes that the agent of this node has started, the oldest first."""
+    found = psutil.process_iter(["environ", "create_time"])
+    marked = [each for each in found if (each.info["environ"] or {}).get(MARK, "").startswith(f"{job.id}.1.{index}@")]
+    return sorted(marked, key=lambda each: each.info["create_time"])
+
+
+def await_reserve(job: Job) -> psutil.Process:
+    """Return the launcher of the job's first reserve, once it has loaded the framework."""
+
+    def find_launcher() -> psutil.Process | None:
+        with suppress(psutil.NoSuchProcess):
+            for process in list_processes(job, RESERVE):
+                if any("libtorch_python" in each.path for each in process.memory_maps()):
+                    return process
+        return None
+
+    return wait_for("a reserve has imported torch", find_launcher, 180)
+
+
+def lose_node(job: Job, rank: int) -> None:
+    node_id, process = node_of(job, rank)["id"], psutil.Process(job.pid(rank))
+    raylet = raylet_above(agent_of(process.pid).pid)
+    for each in (raylet, *raylet.children(recursive=True), process):
+        with suppress(psutil.NoSuchProcess):
+            each.kill()
+    assert_replaced(job, 1, node_id)
+
+
+@needs_root
+def test_a_reserve_replaces_a_lost_node_without_a_second_import(tmp_path: Path) -> None:
+    with running_for_users(tmp_path, nodes=3) as server:
+        server.add_submitter("ann", "*")
+        job = moving(server, {"nodes": 2})
+        launcher = await_reserve(job)
+        assert launcher.uids() != os.getresuid()
+        lose_node(job, rank=1)
+        assert launcher in psutil.Process(job.pid(1)).parents()
+        assert "ColdStart" not in job.reasons()
+        finish(job)
+        assert not list_processes(job, RESERVE)
+
+
+def test_another_job_gets_the_node_of_a_reserve_without_waiting(tmp_path: Path) -> None:
+    with running(tmp_path, nodes=3) as server:
+        job = moving(server, {"nodes": 2})
+        launcher = await_reserve(job)
+        agent = agent_of(launcher.pid)
+        raylet, events = raylet_above(agent.pid), job.reasons()
+        other = server.counting(resources={"processes_per_node": 1, "cpus_per_node": node_of(job, 0)["cpus"]}, priority=0)
+        other.wait_step(1, 60)
+        assert raylet_above(agent_of(other.pid(0)).pid) == raylet
+        wait_for("the reserve has ended", lambda: not agent.is_running() and not list_processes(job, RESERVE))
+        assert job.reasons() == events
+        finish(job)
