@@ -134,7 +134,7 @@ class FreeNode:
             mark = (process.info["environ"] or {}).get(MARK, "")  # <job>.<attempt>.<index>@<owner>
             if mark.startswith(f"{self._job_id}.") and process.info["cpu_times"]:
                 cpu_s_by_index[int(mark.split("@")[0].split(".")[2])] += process.info["cpu_times"].user
-        nodes = self._client.job(self._job_id)["spec"]["resources"]["nodes"]
+        nodes = self._client.get(self._job_id)["spec"]["resources"]["nodes"]
         return cpu_s_by_index[max(cpu_s_by_index)] if len(cpu_s_by_index) > nodes else 0.0
 
 

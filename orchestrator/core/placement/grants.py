@@ -250,13 +250,15 @@ def _assign_nodes(
     wishes = {
         place.index: nodes[place.node_id].wish for place in attempt.nodes if place.node_id in nodes
     }
+    draining = frozenset(index for index, wish in wishes.items() if wish is Wish.DRAINING)
+    faults = {place.index: sick[place.node_id] for place in attempt.nodes if place.node_id in sick}
     cordoned_spares = {index for index in report.idle if wishes.get(index) is Wish.CORDONED}
     former_reserves = report.reserves - {place.index for place in attempt.nodes + attempt.reserves}
     return Assignment(
         nodes=unacknowledged_nodes(attempt, report),
         reserves=tuple(place for place in attempt.reserves if place.index >= report.next_index),
-        draining=frozenset(index for index, wish in wishes.items() if wish is Wish.DRAINING),
-        sick={place.index: sick[place.node_id] for place in attempt.nodes if place.node_id in sick},
+        draining=draining.union(faults),
+        sick=faults,
         recalled=former_reserves | cordoned_spares,
     )
 

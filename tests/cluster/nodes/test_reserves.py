@@ -69,7 +69,7 @@ def test_another_job_gets_the_node_of_a_reserve_without_waiting(tmp_path: Path) 
         agent = agent_of(launcher.pid)
         raylet, events = raylet_above(agent.pid), job.reasons()
         other = server.counting(resources={"processes_per_node": 1, "cpus_per_node": node_of(job, 0)["cpus"]}, priority=0)
-        other.wait_step(1, 60)
+        other.wait_state("RUNNING")
         assert raylet_above(agent_of(other.pid(0)).pid) == raylet
         wait_for("the reserve has ended", lambda: not agent.is_running() and not list_processes(job, RESERVE))
         assert job.reasons() == events

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import pytest
@@ -73,7 +74,7 @@ def test_the_only_free_node_serves_the_more_important_job(run: Run) -> None:
     assert (reserve_nodes(run, 0), reserve_nodes(run, 1)) == ([], ["node2"])
 
 
-@pytest.mark.parametrize("fault", ["cordon", "power", "network", "agent", "shutdown"])
+@pytest.mark.parametrize("fault", ["cordon", "power", "network", "never ready", "shutdown"])
 def test_a_job_does_not_notice_that_its_reserve_is_replaced(run: Run, fault: str) -> None:
     train(run, nodes=2)
     match fault:
@@ -83,8 +84,9 @@ def test_a_job_does_not_notice_that_its_reserve_is_replaced(run: Run, fault: str
             run.cluster.down.add("node3")
         case "network":
             run.cluster.unplugged["node3"] = run.clock.now()
-        case "agent":
-            reserves(run)[0].dies(run.clock.now(), back_in=100)
+        case "never ready":
+            reserves(run)[0].ready_at = math.inf
+            run.wait(job(run).spec.timeouts.start_s)
         case "shutdown":
             run.cluster.terminate("node3")
     run.wait(200)
@@ -96,8 +98,8 @@ def test_a_job_does_not_notice_that_its_reserve_is_replaced(run: Run, fault: str
 @with_nodes(3)
 def test_a_node_that_failed_as_a_reserve_may_still_replace_a_lost_one(run: Run) -> None:
     train(run, nodes=2)
-    reserves(run)[0].dies(run.clock.now(), back_in=60)
-    until(run, lambda: not reserves(run))
+    reserves(run)[0].ready_at = math.inf
+    until(run, lambda: not reserves(run), job(run).spec.timeouts.start_s + 60)
     run.cluster.down.add("node0")
     assert recovers(run, within_s=30)
     assert lineup(run) == ["node1", "node2"]
