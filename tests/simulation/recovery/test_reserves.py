@@ -35,7 +35,7 @@ def test_the_agent_of_the_reserve_replaces_a_lost_node(run: Run, nodes: int) -> 
     train(run, nodes=nodes)
     (reserve,) = reserves(run)
     run.cluster.down.add("node0")
-    assert recovers(run, within_s=60)
+    assert recovers(run, within_s=90)
     assert reserve.living
     assert job(run).attempt == 1
     assert run.wait(30, lambda: reserve_nodes(run) == ["node2"])

@@ -115,7 +115,7 @@ def _apply_assignment(
 
 
 def _follow_reserves(group: Group, observation: GroupObservation, now: float) -> Group:
-    """Note which reserves are ready or unfit, and retire those that are recalled.
+    """Note which reserves are ready or unfit, and retire those that are recalled or too late.
 
     An unfit one stays until the server recalls it, because its grant may be on the way.
     """
@@ -129,7 +129,7 @@ def _follow_reserves(group: Group, observation: GroupObservation, now: float) ->
     reserves = []
     for reserve in membership.reserves:
         place = reserve.place
-        if place.index in recalled or group.end_request or group.result.outcome:
+        if place.index in recalled or group.end_request:
             retired += (place,)
             continue
         agent = agents.get(place.index, AgentObservation(place.index, status=None))

@@ -131,7 +131,7 @@ def await_active_nodes(
             return amend_incident(group, action=FollowUp.RESTART)
         return None
     # If the job's input data has changed, no new node would help.
-    verdict = _judge_changed_input(observation, now)
+    verdict = _judge_changed_input(group, observation, now)
     if verdict is not None:
         return handle_unready_nodes(group, observation, now, verdict)
     if chosen is not None:
@@ -171,12 +171,15 @@ def _shun_unfit_nodes(group: Group, observation: GroupObservation, now: float) -
     return group
 
 
-def _judge_changed_input(observation: GroupObservation, now: float) -> FailureVerdict | None:
+def _judge_changed_input(
+    group: Group, observation: GroupObservation, now: float
+) -> FailureVerdict | None:
     """Return a verdict if a new node has found that an input of the job has changed."""
+    spares = {spare.place.index for spare in group.membership.spares}
     changed = [
         agent.status
         for agent in observation.inactive_agents
-        if agent.status and agent.status.input_changed
+        if agent.index in spares and agent.status and agent.status.input_changed
     ]
     if not changed or not changed[0].problem:
         return None
