@@ -115,6 +115,7 @@ class SimAgent:
     killed_at: float | None = None  # when it last had to kill ranks
     is_prepared: bool = False  # it has fetched the job from storage
     released: bool = False
+    is_reserve: bool = False  # its node has no placement group of the job
     neighbors: dict[PeerAddress, SimAgent] = field(default_factory=dict)
     silent_since: dict[PeerAddress, float] = field(default_factory=dict)
     severed: BrokenLink | None = None
