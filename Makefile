@@ -23,7 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 help:  ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-16s %s\n", $$1, $$2}' Makefile
 
-demo: $(VENV)/.demo  ## train a model, kill -9 a rank, and prove that the recovery was exact
+demo: $(VENV)/.demo  ## train a model, kill -9 a rank, fail a GPU, and prove that the recovery was exact
 	$(BIN)/keepstep demo $(ARGS)
 
 PYTEST = $(BIN)/python -m pytest $(ARGS)

@@ -261,7 +261,8 @@ def assemble_control_plane(
     observer = ClusterObserver(
         store, groups, nodes, secrets, config or SchedulerConfig(), clock, folder_of
     )
-    drills = DrillService(service, references, store, clock, groups, wake)
+    node_service = NodeService(store.nodes, nodes, clock, wake)
+    drills = DrillService(service, references, node_service, store, clock, groups, wake)
     leadership = LeaderElector(
         leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole
     )
@@ -303,7 +304,7 @@ def assemble_control_plane(
         deletion=DeletionService(service, references, store, clock, stored_checkpoints, folder_of),
         drills=drills,
         references=references,
-        nodes=NodeService(store.nodes, nodes, clock, wake),
+        nodes=node_service,
         reconciler=reconciler,
         leadership=leadership,
         leases=leases,

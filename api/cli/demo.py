@@ -1,7 +1,7 @@
-"""`keepstep demo`: trains a real model, kills one of its processes with SIGKILL, and proves that
-the recovery was exact.
+"""`keepstep demo`: trains a real model, kills one of its processes with SIGKILL, plays a fatal
+GPU fault on one of its nodes, and proves that both recoveries were exact.
 
-It then trains the same model without a kill. The demo fails unless both runs end with identical
+It then trains the same model without faults. The demo fails unless both runs end with identical
 weights, bit for bit.
 """
 
@@ -38,7 +38,8 @@ EXAMPLE = next(
     for up in (0, 2)
     if (path := Path(__file__).parents[up] / "examples" / "word_spaces" / "job.yaml").is_file()
 )
-NODES = 2
+NODES = 2  # that train
+VICTIM_RANK = 1
 TIME_LIMIT_S = 300
 PAGE_WAIT_S = 30 * 60  # for a person who looks at the web page
 PRINT_EVERY_STEPS = 50
@@ -70,11 +71,11 @@ def run_demo(wait: bool | None, gpus: bool, steps: int) -> int:
     if gpus and (problem := _find_gpu_problem()):
         console.print(f"[red]the demo cannot start:[/] {escape_markup(problem)}")
         return 1
-    up_options = ["--nodes", str(NODES)]
+    up_options = ["--nodes", str(NODES + _count_spares(gpus))]
     if gpus:
         up_options += ["--gpus-per-node", "1"]
     console.print(
-        f"[bold]1.[/] keepstep up {' '.join(up_options)}   (SQLite, Ray with two local nodes, "
+        f"[bold]1.[/] keepstep up {' '.join(up_options)}   (SQLite, Ray with local nodes, "
         "control loop, API)"
     )
     started = time.monotonic()
@@ -111,6 +112,11 @@ def run_demo(wait: bool | None, gpus: bool, steps: int) -> int:
         return 130
 
 
+def _count_spares(gpus: bool) -> int:
+    """Return the number of spare nodes. With GPUs there is none, so that two are enough."""
+    return 0 if gpus else 1
+
+
 def _is_interactive() -> bool:
     """Return whether a person can press Enter. Some CI systems have a terminal too."""
     try:
@@ -125,13 +131,13 @@ def _is_interactive() -> bool:
 def _show_page(client: Client, console: Console, folder: Path) -> None:
     """Print the address of the run, and wait for Enter, a signal or ``PAGE_WAIT_S``."""
     signal.alarm(0)  # cancel the demo's time limit
-    # "interrupted" is the name of the job with the kill.
+    # "interrupted" is the name of the job with the faults.
     link = client.login_link(f"/jobs/{client.get('interrupted')['id']}")
     # A closed terminal must end the wait, but would no longer count as a terminal. So ask now.
     stdin_is_terminal = os.isatty(0)
     with suppress(KeyboardInterrupt, OSError):
         console.print(
-            "\n[bold]7.[/] See the run, its loss curve and the kill in your browser:\n"
+            "\n[bold]9.[/] See the run, its loss curve and the faults in your browser:\n"
             f"\n   {link}\n"
             "\n   The link signs you in once, within 5 minutes. "
             f"After that, use the token in {escape_markup(str(folder / 'token'))}.\n"
@@ -183,32 +189,35 @@ class DemoResult:
 
 
 def require_equal(interrupted: DemoResult, uninterrupted: DemoResult) -> None:
-    """Raise DemoError unless the first run recovered from the kill, the second had no failure, and
-    their weights are equal.
+    """Raise DemoError unless the first run recovered from both faults, the second had no failure,
+    and their weights are equal.
     """
-    if not any(i["recovery_seconds"] is not None for i in interrupted.incidents):
+    recovered = {i["drill"] for i in interrupted.incidents if i["recovery_seconds"] is not None}
+    if None not in recovered:
         raise DemoError("the job has no recovered incident, although a rank was killed")
+    if "gpu" not in recovered:
+        raise DemoError("the job has not recovered from a GPU fault")
     for incident in interrupted.incidents:
         # "verification" is the result of KeepStep's own check that the resume was exact.
         if incident["verification"] == "differs":
             raise DemoError(f"the resume differs: {incident['verification_detail']}")
     if uninterrupted.incidents:
         raise DemoError(
-            f"the run without a kill failed too: {uninterrupted.incidents[0]['message']}"
+            f"the run without faults failed too: {uninterrupted.incidents[0]['message']}"
         )
     if interrupted.weights is None or uninterrupted.weights is None:
         raise DemoError("a run ended without printing the hash of its weights")
     if interrupted.weights != uninterrupted.weights:
         raise DemoError(
-            f"the weights differ: {interrupted.weights} with the kill, "
-            f"{uninterrupted.weights} without it"
+            f"the weights differ: {interrupted.weights} with the faults, "
+            f"{uninterrupted.weights} without them"
         )
 
 
 def _run_and_compare(client: Client, console: Console, gpus: bool, steps: int) -> None:
-    """Train with a kill and without one, and print the result. Raises DemoError if they differ."""
+    """Train with faults and without, and print the result. Raises DemoError if they differ."""
     interrupted = _DemoTraining(
-        client, console, "interrupted", gpus, steps, kill_at=steps // 3
+        client, console, "interrupted", gpus, steps, kill_at=max(1, steps // 6)
     ).follow()
     uninterrupted = _DemoTraining(
         client, console, "uninterrupted", gpus, steps, kill_at=None
@@ -216,7 +225,7 @@ def _run_and_compare(client: Client, console: Console, gpus: bool, steps: int) -
     require_equal(interrupted, uninterrupted)
     recovery_s = sum(i["recovery_seconds"] or 0.0 for i in interrupted.incidents)
     console.print(
-        "[bold]6.[/] The model puts the spaces back into sentences that it has never seen:\n"
+        "[bold]8.[/] The model puts the spaces back into sentences that it has never seen:\n"
     )
     console.print(escape_controls(interrupted.text), style="cyan", markup=False)
     console.print(
@@ -225,7 +234,7 @@ def _run_and_compare(client: Client, console: Console, gpus: bool, steps: int) -
         soft_wrap=True,
     )
     console.print(
-        f"\n[bold green]EQUAL, bit for bit.[/] The kill cost {recovery_s:.2f} s and repeated "
+        f"\n[bold green]EQUAL, bit for bit.[/] The two faults cost {recovery_s:.2f} s and repeated "
         f"{_format_steps(interrupted.repeated_steps)}. KeepStep recovered on its own."
     )
 
@@ -233,7 +242,8 @@ def _run_and_compare(client: Client, console: Console, gpus: bool, steps: int) -
 class _DemoTraining:
     """Runs the example and shows its progress.
 
-    Kills rank 1 when step ``kill_at`` is done, if given.
+    Kills rank 1 when step ``kill_at`` is done, if given. After that recovery, its node
+    gets the GPU fault.
     """
 
     def __init__(
@@ -254,20 +264,21 @@ class _DemoTraining:
         self._job_id = ""
         self._logged_steps: list[int] = []
         self._has_killed = False
-        self._recovery_shown = False
+        self._has_failed_gpu = False
+        self._recoveries_shown = 0
         self._weights_hash: str | None = None
         self._result_lines: list[str] = []
 
     def follow(self) -> DemoResult:
         """Submit the job, show its progress until it ends, and return its result."""
         self._job_id = self._submit()
-        # The demo numbers its sections. The kill and the recovery come between these two.
+        # The demo numbers its sections. The faults and their recoveries come between these two.
         if self._kill_at:
             section_number = "2"
             description = "learns from Python's manual where words end (DDP, 2 nodes)"
         else:
-            section_number = "5"
-            description = "the same job without a kill"
+            section_number = "7"
+            description = "the same job without faults"
         self._console.print(
             f"[bold]{section_number}.[/] keepstep submit -f {EXAMPLE.parent.name}/{EXAMPLE.name}\n"
             f"   {self._job_id}: {description}"
@@ -305,6 +316,8 @@ class _DemoTraining:
         # The demo compares two runs bit for bit, which on GPUs needs deterministic kernels.
         if self._gpus:
             command.append("--deterministic")
+        spare_nodes = _count_spares(self._gpus) if self._kill_at else 0
+        resources = {"gpus_per_node": int(self._gpus), "spare_nodes": spare_nodes}
         # Submit a copy, because git refuses to list a checkout that belongs to another user.
         with tempfile.TemporaryDirectory(prefix="keepstep-demo-") as folder:
             shutil.copy(EXAMPLE.with_name("train.py"), folder)
@@ -312,7 +325,7 @@ class _DemoTraining:
             spec = example.spec | {
                 "name": self._name,
                 "command": command,
-                "resources": example.spec["resources"] | {"gpus_per_node": int(self._gpus)},
+                "resources": example.spec["resources"] | resources,
                 "success": {"steps": self._total_steps},
             }
             return self._client.submit(replace(example, spec=spec))["id"]
@@ -329,7 +342,7 @@ class _DemoTraining:
             )
 
     def _on_step(self, step: int, loss: str, event: StreamEvent) -> None:
-        """Record and print a step. Kill the rank when it is time, and later show the recovery.
+        """Record and print a step. Cause each fault when it is time, and show its recovery.
 
         The event's generation counts how often the ranks have restarted.
         """
@@ -343,8 +356,10 @@ class _DemoTraining:
             )
         if self._kill_at is not None and not self._has_killed and step >= self._kill_at:
             self._kill(step)
-        elif self._has_killed and not self._recovery_shown and event.data["generation"] > 0:
-            self._show_recovery()
+        elif self._has_killed and event.data["generation"] > self._recoveries_shown:
+            self._show_recoveries()
+            if self._recoveries_shown and not self._has_failed_gpu:
+                self._fail_gpu()
 
     def _read_result(self, text: str) -> None:
         """Keep a line that follows the last step: the weights' hash, or the model's answers."""
@@ -355,30 +370,43 @@ class _DemoTraining:
             self._result_lines.append(text)
 
     def _kill(self, step: int) -> None:
-        victim = next(rank for rank in self._client.ranks(self._job_id) if rank["rank"] == 1)
+        victim = next(
+            rank for rank in self._client.ranks(self._job_id) if rank["rank"] == VICTIM_RANK
+        )
         assert victim["pid"] is not None
         os.kill(victim["pid"], signal.SIGKILL)
         self._has_killed = True
         self._console.print(
-            f"[bold]3.[/] [red]kill -9 {victim['pid']}[/]   (rank 1, "
+            f"[bold]3.[/] [red]kill -9 {victim['pid']}[/]   (rank {VICTIM_RANK}, "
             f"at step {step} of {self._total_steps})"
         )
 
-    def _show_recovery(self) -> None:
-        """Print the incident of the kill, once the job has recovered and verified its resume."""
-        for incident in self._client.incidents(self._job_id):
-            if incident["recovery_seconds"] is not None and incident["verification"]:
-                self._recovery_shown = True
-                phases = ", ".join(f"{name} {ms:.0f}" for name, ms in incident["phases_ms"].items())
-                seconds = incident["recovery_seconds"]
-                lost_steps = _format_steps(incident["lost_steps"])
-                self._console.print(
-                    f"[bold]4.[/] [green]recovered in {seconds:.2f} s[/], {lost_steps} lost, "
-                    f"state from {incident['restored_from']}\n"
-                    f"   {escape_markup(incident['message'])}\n"
-                    f"   phases in ms: {phases}"
-                )
-                self._show_verification(incident)
+    def _fail_gpu(self) -> None:
+        drill = self._client.drill(self._job_id, "gpu", VICTIM_RANK)
+        self._has_failed_gpu = True
+        self._console.print(
+            f"[bold]5.[/] [red]keepstep drill {self._job_id} gpu --rank {VICTIM_RANK}[/]\n"
+            f"   {escape_markup(drill['message'])}"
+        )
+
+    def _show_recoveries(self) -> None:
+        """Print each new incident, once the job has recovered from it and verified its resume."""
+        incidents = sorted(self._client.incidents(self._job_id), key=lambda one: one["at"])
+        for incident in incidents[self._recoveries_shown :]:
+            seconds = incident["recovery_seconds"]
+            if seconds is None or not incident["verification"]:
+                return
+            self._recoveries_shown += 1
+            section_number = 6 if incident["drill"] else 4
+            phases = ", ".join(f"{name} {ms:.0f}" for name, ms in incident["phases_ms"].items())
+            lost_steps = _format_steps(incident["lost_steps"])
+            self._console.print(
+                f"[bold]{section_number}.[/] [green]recovered in {seconds:.2f} s[/], "
+                f"{lost_steps} lost, state from {incident['restored_from']}\n"
+                f"   {escape_markup(incident['message'])}\n"
+                f"   phases in ms: {phases}"
+            )
+            self._show_verification(incident)
 
     def _show_verification(self, incident: Incident) -> None:
         color = "green" if incident["verification"] == "exact" else "yellow"
@@ -391,8 +419,8 @@ class _DemoTraining:
         if job["state"] != "SUCCEEDED":
             raise DemoError(f"the job ended as {job['state']}: {job['message']}")
         # The incident may have been incomplete until the last step.
-        if self._has_killed and not self._recovery_shown:
-            self._show_recovery()
+        if self._has_killed:
+            self._show_recoveries()
         missing = sorted(set(range(1, self._total_steps + 1)) - set(self._logged_steps))
         if missing:
             raise DemoError(f"the job's log lacks steps {missing[:10]}")

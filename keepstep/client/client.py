@@ -491,8 +491,8 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     def drill(self, job: str, fault: str, rank: int = 0) -> Drill:
         """Inject a real fault into a running job, to see it recover.
 
-        ``fault``: kill, stop, hang, oom, exit, agent or corrupt_checkpoint. ``rank``: the rank to
-        hit.
+        ``fault``: kill, stop, hang, oom, exit, agent, gpu or corrupt_checkpoint. ``rank``: the rank
+        to hit.
         """
         return cast(
             "Drill", self._server.post(_job_path(job, "drills"), {"fault": fault, "rank": rank})

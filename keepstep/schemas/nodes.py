@@ -12,7 +12,7 @@ NodeState = Literal["READY", "UNREACHABLE"]
 NodeStatus = Literal["healthy", "warning", "cordoned", "draining", "drained", "lost"]
 Wish = Literal["schedulable", "cordoned", "draining"]
 CheckLevel = Literal["quick", "load"]
-CheckStatus = Literal["passed", "failed", "skipped", "unknown"]
+CheckStatus = Literal["passed", "failed", "skipped", "busy", "unknown"]
 
 
 class Condition(TypedDict):
@@ -64,7 +64,7 @@ class Check(TypedDict):
 
     level: CheckLevel
     status: CheckStatus
-    """The worst of its results."""
+    """The worst of its results. `busy`: it left out a GPU that was in use."""
     at: Time
     results: list[CheckResult]
 

@@ -1,4 +1,4 @@
-"""Adapt the data of release 0.3 to what release 0.4 removes."""
+"""Adapt the data of release 0.3 to what release 0.4 adds and removes."""
 
 import json
 from typing import Any
@@ -21,6 +21,7 @@ def upgrade() -> None:
     _migrate_specs()
     _merge_verification_steps()
     _migrate_targets()
+    op.add_column("nodes", sa.Column("drill_at", sa.Double()))
 
 
 def _migrate_targets() -> None:

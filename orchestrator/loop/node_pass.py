@@ -203,9 +203,9 @@ class NodePass:
                     if record.monitor_memory
                 },
                 {
-                    name: MonitorOrders(record.ignored)
+                    name: MonitorOrders(record.ignored, record.drill_at)
                     for name, record in records.items()
-                    if record.ignored
+                    if record.ignored or record.drill_at is not None
                 },
             )
         except Unavailable as error:

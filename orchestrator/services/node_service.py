@@ -171,6 +171,11 @@ class NodeService(ScopedService):
             ref, lambda change, _: operator_requests.request_clear(change, reason, condition)
         )
 
+    def start_drill(self, ref: str, job_id: str) -> NodeView:
+        return self._change_node(
+            ref, lambda change, _: operator_requests.start_drill(change, job_id)
+        )
+
     def reset_breaker(self, reason: str) -> None:
         """Let KeepStep cordon nodes again. Does nothing unless the breaker has tripped."""
         tripped_at = self._store.alarms().breaker_since

@@ -30,6 +30,7 @@ from orchestrator.services.jobs.results.measurements import MeasurementReader
 from orchestrator.services.jobs.service import JobService
 from orchestrator.services.jobs.submission import SubmissionService
 from orchestrator.services.jobs.validation import SpecValidator
+from orchestrator.services.node_service import NodeService
 from orchestrator.services.observer import ClusterObserver
 from orchestrator.services.secrets import JobSecrets
 from tests.orchestrator.make import ROOTS, spec
@@ -74,7 +75,8 @@ class Place:
         observer = ClusterObserver(store, self.cluster, self.cluster, self.secrets, SchedulerConfig(), self.clock, folder_of)
         self.planner = JobPlanner(self.validator, observer, store, self.clock)
         self.deletion = DeletionService(self.service, references, store, self.clock, stored, folder_of)
-        self.drills = DrillService(self.service, references, store, self.clock, self.cluster, self.wake)
+        self.node_service = NodeService(store.nodes, self.cluster, self.clock, self.wake)
+        self.drills = DrillService(self.service, references, self.node_service, store, self.clock, self.cluster, self.wake)
         self.lease = leading(SqlLeases(store._engine), self.wake)
         self.measurements = MeasurementReader(store, self.costs, folder_of)
         self.restart()

@@ -8,7 +8,7 @@ import pytest
 
 from tests.promises import faults
 from tests.promises.bare import train_bare
-from tests.promises.cluster import LIMIT_S, WALK, run_cluster
+from tests.promises.cluster import DDP, LIMIT_S, WALK, run_cluster
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -37,6 +37,25 @@ def test_a_node_with_a_dead_gpu_is_drained_and_returns_only_after_a_passed_check
         device.unlink()
         wait_for("its monitor has seen the repair", lambda: cluster.check_node("local-1") == "passed", LIMIT_S)
         assert needs_both_nodes.wait_for_end()["state"] == "SUCCEEDED"
+
+
+def test_the_drill_gpu_moves_a_job_in_one_incident_and_ends_by_itself(tmp_path: Path) -> None:
+    with run_cluster(tmp_path, size=3) as cluster:
+        job = cluster.submit(DDP, framework="pytorch", resources={"nodes": 2, "spare_nodes": 1})
+        job.wait_for_new_steps()
+        sick, generation = job.rank(1)["node_name"], job.rank(1)["generation"]
+
+        cluster.run(f"drill {job.id} gpu --rank 1")
+        incident = job.wait_for_recovery()
+        assert (incident["cause"], incident["drill"], incident["blamed_node_name"]) == ("hardware", "gpu", sick)
+        assert "XID 79" in incident["message"]
+        assert sick not in {rank["node_name"] for rank in job.ranks().values()}
+        assert job.rank(1)["generation"] == generation + 1  # so no start on the sick node came first
+
+        wait_for("the node is back", lambda: cluster.client.node(sick)["status"] == "healthy", LIMIT_S)
+        assert "Strike" not in [event["reason"] for event in cluster.client.node(sick)["history"]]
+        assert job.finish() == train_bare(DDP, ranks=2)
+        assert len(job.incidents()) == 1
 
 
 @pytest.mark.xfail(raises=pytest.RaisesExc(AssertionError, match="the repair has run"), reason="nodes have no repair command yet")

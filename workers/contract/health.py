@@ -13,6 +13,7 @@ from enum import StrEnum
 
 RECORDED_MARK = "(recorded device)"  # ends the message of a fault that is only played back
 RECORDED_DRILL = "recorded_device"
+GPU_DRILL = "gpu"
 
 
 class HealthAction(StrEnum):
@@ -91,6 +92,7 @@ class MonitorOrders:
     """What people have asked of a node, as far as its monitor must know."""
 
     ignored: tuple[tuple[str, str], ...] = ()  # type and subject of the conditions they overruled
+    drill_at: float | None = None  # play the drill ``gpu``, which began at this Unix time
 
 
 @dataclass(frozen=True)
@@ -155,6 +157,7 @@ class CheckStatus(StrEnum):
     PASSED = "passed"
     FAILED = "failed"
     SKIPPED = "skipped"  # does not apply, such as a GPU check without GPUs
+    BUSY = "busy"  # left out a GPU that was in use or unreadable, so it has not passed
     UNKNOWN = "unknown"  # could not run or did not finish, which proves nothing
 
 

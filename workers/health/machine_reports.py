@@ -20,7 +20,13 @@ from workers.contract.health import (
 from workers.health.monitor_state import dump_monitor_state, load_monitor_state
 from workers.health.tracking import renumber_gpus
 
-_WORST_FIRST = (CheckStatus.FAILED, CheckStatus.UNKNOWN, CheckStatus.PASSED, CheckStatus.SKIPPED)
+_WORST_FIRST = (
+    CheckStatus.FAILED,
+    CheckStatus.UNKNOWN,
+    CheckStatus.BUSY,
+    CheckStatus.PASSED,
+    CheckStatus.SKIPPED,
+)
 
 
 def merge_reports(reports: Mapping[str, HealthReport]) -> HealthReport:

@@ -24,6 +24,7 @@ from workers.contract.health import (
     RECORDED_MARK,
     CheckLevel,
     CheckResult,
+    CheckStatus,
     Condition,
     GpuUsage,
     HealthAction,
@@ -37,6 +38,7 @@ from workers.health import tracking
 from workers.health.check_runner import CheckRunner, Rendezvous
 from workers.health.child_client import ProbeProcess
 from workers.health.coverage import list_unavailable_checks
+from workers.health.gpu_drill import play_gpu_drill
 from workers.health.monitor_state import MonitorState, dump_monitor_state, load_monitor_state
 from workers.health.probes.devices import IDLE_MEMORY_PERCENT, RealDevice, RecordedDevice
 from workers.health.probes.spot import SpotWatcher
@@ -201,8 +203,10 @@ class NodeMonitor:
             for name, subjects in device.latest.items()
             if any(subjects.values())
         }
+        drill_at = self._last_poll.orders.drill_at if self._last_poll else None
+        played = [] if drill_at is None else play_gpu_drill(drill_at, rules)
         report = HealthReport(
-            list_all_conditions(monitor_state, rules),
+            (*list_all_conditions(monitor_state, rules), *played),
             dump_monitor_state(monitor_state),
             now,
             _usage(reading),
@@ -215,10 +219,20 @@ class NodeMonitor:
         )
         return Answer(next(self._numbers), time.time(), report)
 
-    def check(self, level: CheckLevel, use_gpus: bool) -> tuple[CheckResult, ...]:
-        """Run the active checks. ``use_gpus``: no job holds a GPU of this node."""
+    def check(
+        self, level: CheckLevel, use_gpus: bool, offered_gpus: int = 0
+    ) -> tuple[CheckResult, ...]:
+        """Run the active checks.
+
+        ``use_gpus``: no job holds a GPU of this node. ``offered_gpus``: how many it offers to jobs.
+        """
         with self._checking:
-            return self._runner(use_gpus, reserved=level is CheckLevel.LOAD).run(level)
+            reserved = level is CheckLevel.LOAD
+            gpus = self._idle_gpus(reserved) if use_gpus else []
+            checkable = checkable_gpus(self._real.latest, _visible_gpus(), reserved)
+            left_out = min(offered_gpus, len(checkable)) - len(gpus)
+            results = self._runner(gpus).run(level)
+        return tuple(mark_left_out_gpus(result, left_out) for result in results)
 
     def offer_all_reduce(self, address: str, use_gpus: bool) -> Rendezvous | None:
         """Return where and how this node could meet another one; None: it has no PyTorch."""
@@ -230,27 +244,15 @@ class NodeMonitor:
 
     def all_reduce(self, rendezvous: Rendezvous, node: int, address: str) -> CheckResult:
         """Be ``node`` 0 or 1 in an all-reduce of two nodes. ``address``: this node's."""
-        return self._runner(rendezvous.gpus > 0).run_network_check(rendezvous, node, address)
+        gpus = self._idle_gpus() if rendezvous.gpus else []
+        return self._runner(gpus).run_network_check(rendezvous, node, address)
 
-    def _runner(self, use_gpus: bool, reserved: bool = False) -> CheckRunner:
-        """Return a runner for active checks. With ``use_gpus``, they may use the idle GPUs.
-
-        ``reserved``: the node is reserved for the checks, so they may also use GPUs that allow
-        only one process.
-        """
-        return CheckRunner(
-            self._config,
-            self._storage,
-            self._idle_gpus(reserved) if use_gpus else [],
-            self._failing_checks,
-            self._killed,
-        )
+    def _runner(self, gpus: list[str]) -> CheckRunner:
+        return CheckRunner(self._config, self._storage, gpus, self._failing_checks, self._killed)
 
     def _idle_gpus(self, reserved: bool = False) -> list[str]:
         vendor = detect_vendor() or NVIDIA
-        return idle_gpus(
-            self._real.latest, os.environ.get(vendor.visible, ""), reserved, vendor.takes_uuids
-        )
+        return idle_gpus(self._real.latest, _visible_gpus(), reserved, vendor.takes_uuids)
 
     def close(self) -> None:
         self._real.close()
@@ -274,22 +276,43 @@ def list_all_conditions(memory: MonitorState, rules: tracking.HealthRules) -> tu
     return tuple(sorted(merged.values(), key=worst_and_oldest_first))
 
 
-def idle_gpus(
-    reading: ProbeReading, visible: str, reserved: bool, by_uuid: bool = True
-) -> list[str]:
-    """Return the UUIDs or numbers of the GPUs that no program uses.
+def mark_left_out_gpus(result: CheckResult, left_out: int) -> CheckResult:
+    """Keep the GPU check from passing if it left out any GPU, which may be the broken one."""
+    is_fine = result.status in (CheckStatus.PASSED, CheckStatus.SKIPPED)
+    if result.name != "gpu" or left_out <= 0 or not is_fine:
+        return result
+    message = f"left out {left_out} of the GPUs, which were in use or unreadable"
+    return replace(result, status=CheckStatus.BUSY, message=message)
+
+
+def _visible_gpus() -> str:
+    return os.environ.get((detect_vendor() or NVIDIA).visible, "")
+
+
+def checkable_gpus(reading: ProbeReading, visible: str, reserved: bool) -> list[str]:
+    """Return the numbers of the GPUs that checks use if they are idle.
 
     ``visible``: the node's GPUs, separated by commas; empty for all. Unless the node is
     ``reserved`` for checks, leave out GPUs that allow only one process, because a check would lock
     a starting job out.
     """
-    names = []
+    indexes = []
     for index, gpu in reading.get("gpu", {}).items():
         if visible and {index, gpu.get("uuid")}.isdisjoint(visible.split(",")):
             continue
         # KeepStep uses only whole GPUs, so always leave out those that MIG has partitioned.
-        if gpu.get("mig") or (gpu.get("exclusive") and not reserved):
-            continue
+        if not gpu.get("mig") and (reserved or not gpu.get("exclusive")):
+            indexes.append(index)
+    return indexes
+
+
+def idle_gpus(
+    reading: ProbeReading, visible: str, reserved: bool, by_uuid: bool = True
+) -> list[str]:
+    """Return the UUIDs or numbers of the ``checkable_gpus`` that no program uses."""
+    names = []
+    for index in checkable_gpus(reading, visible, reserved):
+        gpu = reading["gpu"][index]
         # In a container, NVML hides the processes of other containers, so look at the memory too.
         is_idle = gpu.get("processes") == 0 and gpu.get("memory_percent", 0) < IDLE_MEMORY_PERCENT
         name = gpu.get("uuid") if by_uuid else index

@@ -492,8 +492,8 @@ def demo(
     # Tests take fewer on their slow simulated GPU.
     steps: Annotated[int, typer.Option(min=3, hidden=True)] = 300,
 ) -> None:
-    """Watch a training job recover from a killed process. The demo takes a few minutes at most and
-    leaves nothing behind.
+    """Watch a training job recover from a killed process and a failed GPU. The demo takes a few
+    minutes at most and leaves nothing behind.
     """
     from api.cli.demo import run_demo
 

@@ -14,6 +14,7 @@ FAULTS: dict[DrillFault, str] = {
     "oom": "Let the rank run out of memory",
     "exit": "Let the rank exit",
     "agent": "Kill the agent on the rank’s node",
+    "gpu": "Play a fatal GPU fault on the rank’s node, for all its jobs",
     "corrupt_checkpoint": "Damage the newest checkpoint for good",
 }
 # The harmful ones last.

@@ -75,7 +75,7 @@ def rate_urgency(record: NodeRecord) -> NodeUrgency:
     if not record.reachable or record.lacks_storage:
         return NodeUrgency.NEEDS_YOU
     if record.automatic:  # KeepStep itself has cordoned it
-        return NodeUrgency.NEEDS_YOU
+        return NodeUrgency.NOTABLE if record.automatic.is_drill else NodeUrgency.NEEDS_YOU
     # A fault is a problem that calls for a cordon or a drain, and that no person has overruled.
     if has_problem and record.faults:
         return NodeUrgency.NEEDS_YOU

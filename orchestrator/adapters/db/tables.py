@@ -360,6 +360,7 @@ NODES = Table(
     _number("checks_since_pass"),
     # The newest sample; it is not part of the record and does not change the version.
     _text("usage", null=True),
+    _instant("drill_at", null=True),
 )
 
 

@@ -156,13 +156,27 @@ def _explain_cordoned_node(
     if problems and record.automatic is None:  # an automatic cordon names its fault already
         reasons.append(problems[0].message)
     how_it_returns, remedy = _explain_return(record, busy, now)
+    if busy and record.needs_repair:  # most repairs need a reboot, which would destroy snapshots
+        remedy = _join_sentences(_explain_wait_for_repair(record), remedy or "")
     if record.seen.head:
         remedy = _join_sentences(
             "Keep it running: it is Ray's head, and all jobs restart if it stops", remedy or ""
         )
-    outlook = _JOB_OUTLOOK_WITH_DEADLINE if record.deadline else _JOB_OUTLOOK_BY_WISH[record.wish]
+    if any(fault.is_fatal for fault in record.faults):
+        outlook = "Its jobs stop training here at once, and move their state away or save it"
+    elif record.deadline:
+        outlook = _JOB_OUTLOOK_WITH_DEADLINE
+    else:
+        outlook = _JOB_OUTLOOK_BY_WISH[record.wish]
     next_step = _join_sentences(outlook if busy else "It gets no jobs", how_it_returns)
     return NodeAdvice(status, since, _join_sentences(*reasons), next_step, remedy)
+
+
+def _explain_wait_for_repair(record: NodeRecord) -> str:
+    if record.wish is Wish.DRAINING:
+        return "First wait until its status is `drained`, because jobs still need their state there"
+    drain = format_node_command("drain", record.name)
+    return f"If the repair disturbs jobs, first run {drain} and wait until it is `drained`"
 
 
 _JOB_OUTLOOK_WITH_DEADLINE = (
@@ -262,6 +276,10 @@ def _explain_return(record: NodeRecord, busy: bool, now: float) -> tuple[str, st
     if record.automatic is None:
         next_step = "A check is running" if record.pending_check else ""
         return next_step, _join_sentences(uncordon)
+    if record.automatic.is_drill:
+        return "The drill ends by itself, seconds after its jobs have left", _join_sentences(
+            uncordon
+        )
     if record.needs_repair and not record.pending_clear:
         clear = ""
         if any(fault.latched for fault in faults):

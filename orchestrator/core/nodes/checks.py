@@ -1,8 +1,9 @@
 """Decides when a node gets an active check, and what follows from the result. PURE.
 
 Invariants: a check under load starts only on a cordoned or suspect node without jobs; KeepStep
-lifts its own cordon only after such a check has passed, unless it was a precaution; a check without
-a result proves nothing; a failed check never moves a running job.
+lifts its own cordon only after such a check has passed, unless it was a precaution or a drill; a
+check without a result, or one that left out a GPU, proves nothing; a failed check never moves a
+running job.
 
 A check is either quick or under load. A ``change`` collects the updates to one node's record, and
 ``change.set`` replaces ``change.record`` with an updated copy. In a record, ``automatic`` is
@@ -49,6 +50,10 @@ RETURNS_WINDOW_S = 7 * DAY
 SHARED_SERVICE_CHECKS = frozenset({"storage"})
 # Checks that a job on the node can cause to fail.
 JOB_SENSITIVE_CHECKS = frozenset({"launch", "disk", "shared_memory", "gpu", "network"})
+NO_RESULT_REMEDIES = {
+    CheckStatus.UNKNOWN: "Look for a driver or a file system that hangs.",
+    CheckStatus.BUSY: "End the programs that use its GPUs, or reboot it.",
+}
 
 
 def request_due_check(
@@ -87,12 +92,12 @@ def request_due_check(
     # In the checks below, ``network`` adds an all-reduce with other nodes, and ``jobs_wait`` makes
     # new jobs wait for the result.
     has_gpus = record.seen.gpus > 0
-    last_check = record.last_check
     if record.automatic is not None:
         # KeepStep has cordoned it, and it must pass a check under load to return. A monitor that is
         # not ``settled`` is too new to have found the faults that take a few polls.
         is_monitor_ready = report is not None and report.settled
-        if now >= return_check_at(record, is_needed) and not busy and is_monitor_ready:
+        is_due = not record.automatic.is_drill and now >= return_check_at(record, is_needed)
+        if is_due and not busy and is_monitor_ready:
             change.set(
                 pending_check=PendingCheck(CheckLevel.LOAD, now, network=True, jobs_wait=True)
             )
@@ -100,7 +105,7 @@ def request_due_check(
         change.set(pending_check=PendingCheck(CheckLevel.QUICK, now, jobs_wait=True))
     elif report is None or record.manual is not None or record.lacks_storage:
         return
-    elif new_strikes and (last_check is None or now - last_check.at >= RETRY_S):
+    elif _is_strike_check_due(record, bool(new_strikes), now):
         change.set(
             pending_check=PendingCheck(CheckLevel.QUICK, now, network=has_gpus, jobs_wait=has_gpus)
         )
@@ -112,6 +117,15 @@ def request_due_check(
                 CheckLevel.QUICK, now, jobs_wait=has_gpus and not busy, routine=True
             )
         )
+
+
+def _is_strike_check_due(record: NodeRecord, has_new_strike: bool, now: float) -> bool:
+    """Return whether a job has failed on the node since its last check, which is a while ago."""
+    last_check = record.last_check
+    if last_check is None:
+        return bool(record.strikes)
+    is_unchecked = has_new_strike or any(strike.at > last_check.at for strike in record.strikes)
+    return is_unchecked and now - last_check.at >= RETRY_S
 
 
 def _is_routine_check_due(record: NodeRecord, busy: bool, now: float) -> bool:
@@ -127,6 +141,8 @@ def _is_routine_check_due(record: NodeRecord, busy: bool, now: float) -> bool:
     last_check = record.last_check
     if last_check is None or last_check.node_id != record.seen.id:
         return True
+    if last_check.status is CheckStatus.BUSY and not record.checks_since_pass:
+        return not busy  # a job held the GPUs, so they are still unchecked
     # A check that did not pass is repeated after a backoff. After a pass the backoff is 0, and the
     # result stays valid for FRESH_S.
     interval_s = _retry_pause_s(record) or FRESH_S
@@ -232,16 +248,18 @@ def finish_check(change: NodeChange, results: tuple[CheckResult, ...], busy: boo
     # A check that once failed must pass. It is not enough that it was skipped.
     still_failed = any(fault.type == ServerCondition.CHECK_FAILED for fault in change.record.faults)
     passed = check.status is CheckStatus.PASSED and not (still_failed and is_under_load)
-    change.set(
-        pending_check=None,
-        last_check=check,
-        checks_since_pass=0 if passed else before.checks_since_pass + 1,
-    )
+    # GPUs that a job holds are no sign of trouble. They get their check when the node is idle.
+    is_postponed = check.status is CheckStatus.BUSY and busy
+    change.set(pending_check=None, last_check=check)
+    if not is_postponed:
+        change.set(checks_since_pass=0 if passed else before.checks_since_pass + 1)
     is_routine_pass = passed and request.routine and not before.checks_since_pass
     if not is_routine_pass:
         change.log(NodeReason.CHECK_ENDED, _summarize_check(check))
     # A missing result gets a warning only if the check before did not pass either.
-    incomplete = _incomplete_condition(check) if before.checks_since_pass else None
+    incomplete = (
+        _incomplete_condition(check) if before.checks_since_pass and not is_postponed else None
+    )
     change.set_condition(ServerCondition.CHECK_INCOMPLETE, incomplete)
     # Only results that depend on the node alone decide whether it returns.
     own_results = tuple(one for one in results if not _depends_on_others(one, launches_fail))
@@ -289,9 +307,9 @@ def _record_failure(change: NodeChange, result: CheckResult, proven: bool) -> No
 def _incomplete_condition(check: FinishedCheck) -> Condition | None:
     """Return a warning about the first part of a check that had no result; None if all had one."""
     for result in check.results:
-        if result.status is CheckStatus.UNKNOWN:
+        remedy = NO_RESULT_REMEDIES.get(result.status)
+        if remedy:
             message = f"Its {result.name} check has no result: {result.message}"
-            remedy = "Look for a driver or a file system that hangs."
             return ServerCondition.CHECK_INCOMPLETE.condition(
                 HealthAction.WARN, "NoResult", message, remedy, check.at
             )

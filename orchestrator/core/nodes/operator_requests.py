@@ -22,7 +22,7 @@ from orchestrator.core.nodes.records import (
     ServerCondition,
 )
 from orchestrator.errors import RefusedError
-from workers.contract.health import CheckLevel
+from workers.contract.health import GPU_DRILL, CheckLevel
 
 
 def cordon_node(change: NodeChange, reason: str, wish: Wish, deadline: float | None = None) -> None:
@@ -114,6 +114,17 @@ def request_check(change: NodeChange, reason: str, busy: bool) -> None:
     change.log(NodeReason.CHECK_REQUESTED, reason)
 
 
+def start_drill(change: NodeChange, job_id: str) -> None:
+    """Let the node's monitor play a fatal GPU fault. Raises RefusedError if it already does."""
+    if change.record.drill_at is not None:
+        raise RefusedError(
+            "drill_not_possible",
+            f"node {change.record.name} already plays a GPU fault; wait until that drill has ended",
+        )
+    change.set(drill_at=change.now)
+    change.log(NodeReason.DRILL_STARTED, f"its monitor plays a fatal GPU fault for {job_id}")
+
+
 def request_clear(change: NodeChange, reason: str, condition: str | None) -> None:
     """End the node's conditions of the type ``condition``, or all if that is None.
 
@@ -128,6 +139,8 @@ def request_clear(change: NodeChange, reason: str, condition: str | None) -> Non
             f"node {record.name} has no condition of the type {condition!r}; {has}",
             "condition",
         )
+    if any(c.drill == GPU_DRILL and condition in (None, c.type) for c in record.reported):
+        change.set(drill_at=None)
     # The monitor must end the conditions that it has reported. The server ends its own below.
     if record.reachable and any(condition in (None, c.type) for c in record.reported):
         pending = record.pending_clear

@@ -39,12 +39,15 @@ from orchestrator.core.nodes.records import (
     ServerCondition,
 )
 from orchestrator.core.nodes.shared_storage import StorageProof, apply_proofs
-from workers.contract.health import CheckResult, HealthReport
+from workers.contract.health import GPU_DRILL, CheckResult, HealthReport
 from workers.contract.messages import Incident
 
 BREAKER_WINDOW_S = 300.0
 BREAKER_CALM_S = 3600.0
 BREAKER_MIN_NODES = 4  # in a smaller cluster, one or two real faults would trip it
+# The drill ``gpu`` ends when the node's jobs have left, but within these limits.
+DRILL_MIN_S = 10.0
+DRILL_MAX_S = 600.0
 
 
 @dataclass(frozen=True)
@@ -117,6 +120,7 @@ def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
             change.set(pending_clear=None)
         if name in world.checked:
             checks.finish_check(change, world.checked[name], name in busy_names)
+        _end_drill(change, name in busy_names)
         apply_proofs(change, world.proofs)
         new_strikes[name] = suspects.add_strikes(
             change, incidents_by_name.get(name, ()), world.bundles, world.submitters
@@ -133,6 +137,21 @@ def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
     alarms, events = _update_alarms(records, world.alarms, is_breaker_tripped, now)
     changed = [change for change in changes.values() if change.changed]
     return NodePlan(changed, forget, alarms, events)
+
+
+def _end_drill(change: NodeChange, busy: bool) -> None:
+    """End the drill ``gpu`` when it is due, and lift its cordon once the monitor has stopped it.
+
+    Nothing was broken, so the node needs no check, and its return does not count against it.
+    """
+    record = change.record
+    if record.drill_at is not None:
+        if change.now - record.drill_at >= (DRILL_MAX_S if busy else DRILL_MIN_S):
+            change.set(drill_at=None)
+    elif record.automatic and record.automatic.is_drill and not record.faults:
+        change.set(automatic=None, uncordoned_at=change.now)
+        if record.manual is None:
+            change.log(NodeReason.UNCORDONED, "the drill has ended")
 
 
 def _list_helpful_moves(jobs: Sequence[Job]) -> list[tuple[Job, MoveResult]]:
@@ -196,7 +215,7 @@ def _cordon_all(
             # This is a new cordon. It may trip the breaker for the nodes that follow in this loop.
             _update_automatic_cordon(change, may_drain=True)
             open_count = other_open_count
-            recent_cordons += 1
+            recent_cordons += _counts_for_breaker(change.record, alarms, now)
             is_tripped |= cluster_size >= BREAKER_MIN_NODES and 2 * recent_cordons >= cluster_size
     return is_tripped
 
@@ -220,7 +239,7 @@ def _counts_for_breaker(record: NodeRecord, alarms: ClusterAlarms, now: float) -
     A cordon for a failed check counts for longer. Routine checks are spread over time, so a common
     cause takes longer to show in them.
     """
-    if record.automatic is None:
+    if record.automatic is None or record.automatic.is_drill:
         return False
     window_s = (
         checks.FRESH_S
@@ -241,14 +260,21 @@ def _update_automatic_cordon(change: NodeChange, may_drain: bool) -> None:
     # A cordon stays a precaution only as long as the node has had no fault but flapping.
     only_flaps = all(fault.type == ServerCondition.FLAPPING for fault in faults)
     is_precaution = only_flaps and (old is None or old.is_precaution)
-    # Only a new cordon, or one that becomes a drain, gets a new reason and an event.
-    if old is None or (old.wish, wish) == (Wish.CORDONED, Wish.DRAINING):
+    real_faults = [fault for fault in faults if fault.drill != GPU_DRILL]
+    is_drill = not real_faults and (old is None or old.is_drill)
+    # Only a cordon that is new, becomes a drain or becomes real gets a new reason and an event.
+    if (
+        old is None
+        or (old.wish, wish) == (Wish.CORDONED, Wish.DRAINING)
+        or old.is_drill != is_drill
+    ):
+        reason = (real_faults or faults)[0].message
         change.set(
             automatic=NodeCordon(
-                wish, KEEPSTEP, faults[0].message, change.now, is_precaution=is_precaution
+                wish, KEEPSTEP, reason, change.now, is_precaution=is_precaution, is_drill=is_drill
             )
         )
-        change.log(EVENT_OF[wish], faults[0].message)
+        change.log(EVENT_OF[wish], reason)
     else:
         change.set(automatic=replace(old, wish=wish, is_precaution=is_precaution))
 

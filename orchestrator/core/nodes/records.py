@@ -16,6 +16,7 @@ from typing import Any
 
 from orchestrator.core.model.entities import Node, NodeState, Wish
 from workers.contract.health import (
+    GPU_DRILL,
     CheckLevel,
     CheckResult,
     CheckStatus,
@@ -89,6 +90,7 @@ class NodeReason(StrEnum):
     CONDITION_BEGAN = "ConditionBegan"
     CONDITION_ENDED = "ConditionEnded"
     STRIKE = "Strike"
+    DRILL_STARTED = "DrillStarted"
     CLEARED = "Cleared"
     CHECK_REQUESTED = "CheckRequested"
     CHECK_ENDED = "CheckEnded"
@@ -121,6 +123,7 @@ class NodeCordon:
     at: float
     deadline: float | None = None  # of a drain: the machine goes away then
     is_precaution: bool = False  # the node only flaps, and nothing on it was found broken
+    is_drill: bool = False  # its only faults were played by the drill ``gpu``
 
 
 @dataclass(frozen=True)
@@ -179,7 +182,12 @@ class FinishedCheck:
     def status(self) -> CheckStatus:
         """The worst of its results; UNKNOWN if all were skipped."""
         statuses = {result.status for result in self.results}
-        for status in (CheckStatus.FAILED, CheckStatus.UNKNOWN, CheckStatus.PASSED):
+        for status in (
+            CheckStatus.FAILED,
+            CheckStatus.UNKNOWN,
+            CheckStatus.BUSY,
+            CheckStatus.PASSED,
+        ):
             if status in statuses:
                 return status
         return CheckStatus.UNKNOWN
@@ -219,6 +227,7 @@ class NodeRecord:
     # Ids of its workers whose first proof of the storage has ended.
     storage_tried: tuple[str, ...] = ()
     unavailable_checks: tuple[str, ...] = ()  # see ``HealthReport``
+    drill_at: float | None = None  # since when its monitor should play the drill ``gpu``
 
     @property
     def workers(self) -> tuple[Node, ...]:
@@ -316,8 +325,8 @@ class NodeRecord:
 
     @property
     def needs_repair(self) -> bool:
-        """Whether its monitor reports a fault. No check can overrule that."""
-        return any(fault in self.reported for fault in self.faults)
+        """Whether its monitor reports a fault that is no drill. No check can overrule that."""
+        return any(fault in self.reported and fault.drill != GPU_DRILL for fault in self.faults)
 
 
 @dataclass(frozen=True)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import threading
+from dataclasses import replace
 
 from keepstep.reasons import EventReason
 from keepstep.schemas.drills import DrillFault
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
+from orchestrator.core.access.permissions import Permission
 from orchestrator.core.lifecycle.report_validation import validate_response
 from orchestrator.core.model.entities import Job, JobEvent, attempt_source
 from orchestrator.core.model.states import DesiredJobState, JobState
@@ -17,7 +19,9 @@ from orchestrator.principal import ScopedService
 from orchestrator.services.jobs.references import DataReferences
 from orchestrator.services.jobs.service import JobService, require_ranks
 from orchestrator.services.jobs.start_from import CHECKPOINTS_SEARCHED
+from orchestrator.services.node_service import NodeService
 from workers.checkpoint.damage import NEWEST_IS_PINNED
+from workers.contract.health import GPU_DRILL
 
 
 class DrillService(ScopedService):
@@ -27,6 +31,7 @@ class DrillService(ScopedService):
         self,
         jobs: JobService,
         references: DataReferences,
+        nodes: NodeService,
         store: SqlStore,
         clock: WallClock,
         groups: GroupBackend,
@@ -34,6 +39,7 @@ class DrillService(ScopedService):
     ) -> None:
         self._jobs = jobs
         self._references = references
+        self._nodes = nodes
         self._store = store
         self._clock = clock
         self._groups = groups
@@ -46,9 +52,12 @@ class DrillService(ScopedService):
     def drill(self, ref: str, fault: DrillFault, rank: int) -> str:
         """Inject a real fault into a running job. Return a sentence that says what was done.
 
-        Raises NotFoundError, RefusedError ``job_not_running``, ``rank_out_of_range``,
-        ``drill_not_possible``, ``ambiguous_name``, ``checkpoint_in_use``, ``input_in_use``.
+        Raises NotFoundError, ForbiddenError, RefusedError ``job_not_running``,
+        ``rank_out_of_range``, ``drill_not_possible``, ``ambiguous_name``, ``checkpoint_in_use``,
+        ``input_in_use``.
         """
+        if fault == GPU_DRILL:  # it drains a node, and so moves other people's jobs too
+            replace(self.principal, permission=Permission.OPERATE).require()
         job = require_ranks(self._jobs.find_unambiguous(ref))
         if job.state is not JobState.RUNNING or job.desired is not DesiredJobState.RUN:
             raise RefusedError(
@@ -61,17 +70,11 @@ class DrillService(ScopedService):
                 "rank_out_of_range",
                 f"rank: job {job.id} has ranks 0 to {world_size - 1}, not {rank}",
             )
-        if fault == "corrupt_checkpoint":
-            self._protect_newest_checkpoint(job)
-        try:
-            # The job's coordinator injects the fault. Its answer comes from the job, so we check
-            # it.
-            description: str = validate_response(
-                str, self._groups.drill(job.id, job.attempt, fault, rank)
-            )
-        except ValueError as error:
-            raise RefusedError("drill_not_possible", str(error)) from error
-        # The description comes from the job, so name the attempt as the event's source.
+        if fault == GPU_DRILL:
+            description = self._play_gpu_fault(job, rank)
+        else:
+            description = self._inject(job, fault, rank)
+        # The description may come from the job, so name the attempt as the event's source.
         source = attempt_source(job.attempt)
         self._jobs.add_event(
             job,
@@ -86,9 +89,32 @@ class DrillService(ScopedService):
             ),
         )
         # The audit log gets our own words instead of the text that the job answered with.
-        self.principal.audit(detail=f"drill {fault} on rank {rank}")
+        self.principal.audit(target=job.id, detail=f"drill {fault} on rank {rank}")
         self._wake.set()
         return description
+
+    def _inject(self, job: Job, fault: DrillFault, rank: int) -> str:
+        """Let the job's coordinator inject the fault. Check its answer, which a job made."""
+        if fault == "corrupt_checkpoint":
+            self._protect_newest_checkpoint(job)
+        try:
+            answer = self._groups.drill(job.id, job.attempt, fault, rank)
+            description: str = validate_response(str, answer)
+        except ValueError as error:
+            raise RefusedError("drill_not_possible", str(error)) from error
+        return description
+
+    def _play_gpu_fault(self, job: Job, rank: int) -> str:
+        attempt = self._queries.attempt(job.id, job.attempt)
+        assert attempt is not None  # the job is RUNNING
+        indexes = {report.node_index for report in attempt.ranks if report.rank == rank}
+        place = next((place for place in attempt.nodes if place.index in indexes), None)
+        if place is None:
+            raise RefusedError(
+                "drill_not_possible", f"rank {rank} is not running; try again when the job trains"
+            )
+        node = self._nodes.start_drill(place.node_id, job.id)
+        return f"the monitor of node {node.record.name}, which has rank {rank}, plays a fatal XID"
 
     def _protect_newest_checkpoint(self, job: Job) -> None:
         """Raise RefusedError if the newest intact checkpoint is pinned, or another job needs it.

@@ -21,8 +21,15 @@ from tests.users import lay_traps
 
 pytestmark = pytest.mark.slow
 
-INCIDENT = {"recovery_seconds": 0.2, "message": "rank 1 was killed by SIGKILL", "verification": "exact", "verification_detail": "Step 3"}
-INTERRUPTED = DemoResult("ab" * 32, "To be", 0, [INCIDENT])
+INCIDENT = {
+    "drill": None,
+    "recovery_seconds": 0.2,
+    "message": "rank 1 was killed by SIGKILL",
+    "verification": "exact",
+    "verification_detail": "Step 3",
+}
+GPU_FAULT = INCIDENT | {"drill": "gpu"}
+INTERRUPTED = DemoResult("ab" * 32, "To be", 0, [INCIDENT, GPU_FAULT])
 UNBROKEN = replace(INTERRUPTED, incidents=[])
 
 
@@ -38,8 +45,9 @@ def test_equal_weights_pass() -> None:
         (replace(INTERRUPTED, weights=None), replace(UNBROKEN, weights=None), "without printing the hash"),
         (replace(INTERRUPTED, incidents=[]), UNBROKEN, "no recovered incident"),
         (replace(INTERRUPTED, incidents=[INCIDENT | {"recovery_seconds": None}]), UNBROKEN, "no recovered incident"),
-        (replace(INTERRUPTED, incidents=[INCIDENT | {"verification": "differs"}]), UNBROKEN, "the resume differs: Step 3"),
-        (INTERRUPTED, replace(UNBROKEN, incidents=[INCIDENT]), "without a kill failed too"),
+        (replace(INTERRUPTED, incidents=[INCIDENT, GPU_FAULT | {"verification": "differs"}]), UNBROKEN, "the resume differs: Step 3"),
+        (INTERRUPTED, replace(UNBROKEN, incidents=[INCIDENT]), "without faults failed too"),
+        (replace(INTERRUPTED, incidents=[INCIDENT]), UNBROKEN, "not recovered from a GPU fault"),
     ],
 )
 def test_what_proves_nothing_fails(interrupted: DemoResult, uninterrupted: DemoResult, words: str) -> None:
@@ -57,7 +65,8 @@ def test_the_demo_itself(tmp_path: Path, device: str) -> None:
     with subprocess.Popen(command, cwd=lay_traps(tmp_path), env=os.environ | SIMULATED | FOUR_GPUS, text=True, **pipes) as demo:
         try:
             shown = "".join(takewhile(lambda line: "Press Enter" not in line, demo.stdout))
-            assert "recovered in" in shown, shown
+            assert shown.count("recovered in") == 2, shown
+            assert "XID 79" in shown, shown
             assert "verification: exact" in shown, shown
             token = Path(re.findall(r"\S+/token", shown)[0])
             assert token.exists()

@@ -178,7 +178,6 @@ def test_two_hours_without_a_step_suspend_the_job(run: Run) -> None:
     assert stored_step(run) >= best_step(run) - 1
 
 
-@missing("crashes of one project never get their node a check")
 def test_a_node_that_crashes_follow_gets_a_check(run: Run) -> None:
     training_on_gpus(run)
     run.monitors.checked.clear()

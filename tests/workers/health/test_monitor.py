@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 
 from keepstep.system.process_tree import list_descendants, read_process_state
-from workers.contract.health import HealthReport, MonitorOrders
+from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport, MonitorOrders
+from workers.health.check_runner import CheckRunner
 from workers.health.config_files import EXAMPLES, load_config, load_recording
 from workers.health.monitor import NodeMonitor, idle_gpus
 from workers.health.monitor_state import MonitorState, dump_monitor_state, load_monitor_state
@@ -134,3 +135,12 @@ def test_a_failed_job_finds_a_new_xid_before_the_next_poll(monitor: NodeMonitor)
     monitor.poll(5.0, 0.0, recording, MonitorOrders(ignored=(("XidNeedsReboot", "GPU 1"),)))
     assert monitor.read_fault() is None
     assert monitor.await_alert(0) is None
+
+
+@pytest.mark.parametrize(("use_gpus", "processes", "status"), [(True, 0, "passed"), (True, 1, "busy"), (False, 0, "busy")])
+def test_a_check_passes_only_with_every_gpu(use_gpus: bool, processes: int, status: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr(CheckRunner, "run", lambda *_: (CheckResult("gpu", CheckStatus.PASSED, ""),))
+    with closing(NodeMonitor(CONFIG, "")) as monitor:
+        monitor._real.latest = {"gpu": {"0": {"uuid": "a", "processes": 0}, "1": {"uuid": "b", "processes": processes}}}
+        assert [result.status for result in monitor.check(CheckLevel.LOAD, use_gpus, offered_gpus=2)] == [status]

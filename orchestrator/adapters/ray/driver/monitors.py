@@ -90,6 +90,7 @@ class MonitoredNode:
     poll_sent_at: float | None = None  # of the open poll
     error: str | None = None  # with which it failed
     next_poll_at: float = 0.0
+    orders: MonitorOrders = NO_ORDERS  # of the last poll; new ones bring the next poll forward
     alert: Future[Answer | None] | None = None  # the call that waits for its monitor's next alert
     silent_since: float | None = None  # the first poll that got no answer, across restarts
     answer_number: int = -1  # of the newest answer; -1 until this monitor has answered
@@ -224,7 +225,7 @@ class RayMonitors:
         gpu_workers = [worker for worker in self._machines.get(node.name, ()) if worker.gpus]
         use_gpus = bool(node.gpus) and all(map(_are_gpus_free, gpu_workers))
         try:
-            call = actor.check.remote(level, use_gpus)
+            call = actor.check.remote(level, use_gpus, int(node.gpus))
             (results,) = _await_answers([call], checks_timeout_s(self._config))
         except Unavailable as error:
             return (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
@@ -353,7 +354,7 @@ class RayMonitors:
                     node.error or "it does not answer",
                 )
                 self._end_monitor(node)
-            elif actor is not None and asked_at is None and now >= node.next_poll_at:
+            elif actor is not None and asked_at is None and _is_poll_due(node, settings, now):
                 self._poll(node, actor, settings, common_offset_s)
             if node.answer_number >= 0 and (node.alert is None or node.alert.done()):
                 self._await_alert(node)
@@ -362,17 +363,18 @@ class RayMonitors:
         """Start a few of the missing monitors, so that Ray can still start jobs meanwhile.
 
         A new node's monitor waits until ``start_at``, so that the node's jobs start first. A node
-        with a recording (simulated devices for a fault drill) skips that wait, but not the backoff
-        after a failed monitor.
+        with a recording or with orders, such as a drill, skips that wait, but not the backoff after
+        a failed monitor.
         """
         unmonitored = [node for node in self._nodes.values() if node.actor is None]
+        urgent = {*settings.recordings, *settings.orders}
         due = [
             node
             for node in unmonitored
-            if now >= node.start_at or (node.name in settings.recordings and not node.failures)
+            if now >= node.start_at or (node.name in urgent and not node.failures)
         ]
         max_starts = 1 if self._here else STARTS_PER_TICK
-        for node in due[:max_starts]:
+        for node in sorted(due, key=lambda node: node.name not in urgent)[:max_starts]:
             self._start_monitor(node, settings)
 
     def _list_monitored_nodes(
@@ -460,8 +462,8 @@ class RayMonitors:
         if offset_s is not None:
             # A clock is right if it agrees with the server's, or with those of most machines.
             offset_s = min(offset_s, offset_s - common_offset_s, key=abs)
-        orders = settings.orders.get(node.name, NO_ORDERS)
-        call = actor.poll.remote(sent_at, offset_s, settings.recordings.get(node.name), orders)
+        node.orders = settings.orders.get(node.name, NO_ORDERS)
+        call = actor.poll.remote(sent_at, offset_s, settings.recordings.get(node.name), node.orders)
         call.future().add_done_callback(partial(self._handle_poll_result, node, actor, sent_at))
 
     def _handle_poll_result(
@@ -556,6 +558,10 @@ def _actor_class() -> Any:
     import ray
 
     return ray.remote(num_cpus=0, max_concurrency=16)(NodeMonitor)  # polls go on during checks
+
+
+def _is_poll_due(node: MonitoredNode, settings: MonitorSettings, now: float) -> bool:
+    return now >= node.next_poll_at or node.orders != settings.orders.get(node.name, NO_ORDERS)
 
 
 def _get_monitor_memory(node: MonitoredNode, settings: MonitorSettings) -> str:

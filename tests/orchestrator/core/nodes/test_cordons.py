@@ -35,7 +35,7 @@ def test_a_condition_leads_to_its_action_once(action: str, busy: bool, wish: str
     if follows:
         assert fleet.advice.why == "GPU 0 fell off the bus."
         assert fleet.advice.next_step.startswith(follows)
-        assert fleet.advice.remedy.startswith("Reboot the node.")
+        assert "Reboot the node." in fleet.advice.remedy
     assert not fleet.look().changes
     del fleet.reports["n0"]  # a missing report changes nothing
     assert not fleet.look().changes

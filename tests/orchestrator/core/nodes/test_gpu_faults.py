@@ -6,11 +6,17 @@ from dataclasses import replace
 
 from orchestrator.core.model.entities import ClusterView, Wish
 from orchestrator.core.nodes.availability import apply_cordons
-from orchestrator.core.nodes.operator_requests import cordon_node, uncordon_node
-from tests.orchestrator.core.nodes.fleet import Fleet, fatal_fault, fault
-from workers.contract.health import NodeFault, find_node_fault
+from orchestrator.core.nodes.checks import RETRY_S
+from orchestrator.core.nodes.operator_requests import cordon_node, request_clear, start_drill, uncordon_node
+from orchestrator.core.nodes.plan import DRILL_MAX_S, DRILL_MIN_S
+from tests.orchestrator.core.nodes.fleet import PASSED, Fleet, fatal_fault, fault
+from workers.contract.health import CheckLevel, CheckResult, CheckStatus, NodeFault, find_node_fault
+from workers.health.config_files import load_config
+from workers.health.gpu_drill import play_gpu_drill
 
 FATAL = NodeFault(fatal_fault().message, is_fatal=True)
+GPU_BUSY = (*PASSED, CheckResult("gpu", CheckStatus.BUSY, "left out 1 of the GPUs"))
+PLAYED = play_gpu_drill(0.0, load_config().rules)
 
 
 def sick(fleet: Fleet) -> dict[str, NodeFault]:
@@ -53,3 +59,104 @@ def test_a_fault_is_named_by_its_real_xid() -> None:
     ecc = fatal_fault(reason="EccUncorrected", message="a memory error", since=0)
     played = fatal_fault(drill="gpu", message="only played", since=0)
     assert find_node_fault([ecc, played, fatal_fault()]) == FATAL
+
+
+def test_a_check_that_left_out_a_gpu_brings_no_node_back() -> None:
+    fleet = Fleet(gpus=8)
+    fleet.report(fatal_fault())
+    fleet.report()
+    fleet.checked(GPU_BUSY)
+    assert fleet.cordoned == ["n0"]
+    fleet.look(RETRY_S)
+    fleet.checked(GPU_BUSY)
+    assert [condition.type for condition in fleet.n0.conditions] == ["CheckIncomplete"]
+    fleet.look(2 * RETRY_S)
+    fleet.checked(PASSED)
+    assert fleet.cordoned == []
+
+
+def test_gpus_that_a_job_held_are_checked_before_the_next_job() -> None:
+    fleet = Fleet(gpus=8)
+    fleet.busy.add("n0")
+    for job in ("job-a", "job-a"):
+        fleet.look(RETRY_S)
+        fleet.blame(job)
+        fleet.checked(GPU_BUSY)
+    assert (fleet.n0.pending_check, fleet.n0.conditions) == (None, [])
+    fleet.busy.clear()
+    fleet.look()
+    assert fleet.n0.pending_check.jobs_wait
+
+
+def test_a_crash_soon_after_a_check_gets_its_check_later() -> None:
+    fleet = Fleet()
+    fleet.look()
+    fleet.blame("job-a")
+    assert fleet.n0.pending_check is None
+    fleet.look(RETRY_S)
+    assert fleet.n0.pending_check is not None
+
+
+def test_no_reboot_is_advised_while_a_job_holds_the_node() -> None:
+    fleet = Fleet()
+    fleet.busy.add("n0")
+    fleet.report(fatal_fault())
+    assert fleet.advice.status == "draining"
+    assert fleet.advice.remedy.startswith("First wait until its status is `drained`")
+    fleet.busy.clear()
+    assert fleet.advice.status == "drained"
+    assert fleet.advice.remedy.startswith("Reboot the node.")
+
+
+def drilled(size: int = 3) -> Fleet:
+    fleet = Fleet(size)
+    fleet.busy.add("n0")
+    fleet.ask(start_drill)
+    fleet.report(*PLAYED)
+    return fleet
+
+
+def test_the_drill_is_a_fatal_xid_that_needs_no_repair() -> None:
+    fleet = drilled()
+    assert sick(fleet) == {"n0": NodeFault("GPU 0 stopped working, and needs a reboot (XID 79) (drill)", is_fatal=True, drill="gpu")}
+    assert not fleet.n0.needs_repair
+    assert fleet.advice.remedy is None
+
+
+def test_the_drill_ends_when_the_jobs_have_left_and_leaves_no_mark() -> None:
+    fleet = drilled()
+    fleet.look(DRILL_MIN_S)
+    assert fleet.n0.drill_at is not None
+    fleet.busy.clear()
+    fleet.look()
+    assert (fleet.n0.drill_at, fleet.n0.pending_check) == (None, None)
+    fleet.report()
+    assert (fleet.cordoned, fleet.n0.returns, fleet.n0.pending_check) == ([], (), None)
+
+
+def test_the_drill_ends_although_a_job_stays() -> None:
+    fleet = drilled()
+    fleet.look(DRILL_MAX_S)
+    assert fleet.n0.drill_at is None
+
+
+def test_a_clear_ends_the_drill() -> None:
+    fleet = drilled()
+    fleet.ask(request_clear, None)
+    assert fleet.n0.drill_at is None
+
+
+def test_drills_do_not_trip_the_breaker() -> None:
+    fleet = drilled(4)
+    fleet.report(fault(), name="n1")
+    assert fleet.alarms.breaker_since is None
+
+
+def test_a_real_fault_during_the_drill_still_needs_a_check() -> None:
+    fleet = drilled()
+    fleet.report(fault("cordon"), *PLAYED)
+    fleet.busy.clear()
+    fleet.look(DRILL_MIN_S)
+    fleet.report()
+    assert fleet.cordoned == ["n0"]
+    assert fleet.n0.pending_check.level is CheckLevel.LOAD

@@ -8,11 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from orchestrator.core.access.permissions import Permission, UserRole
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.allowed_requests import TABLE, EffectiveState, JobVerb, VerbEffect
 from orchestrator.core.model.entities import JobEvent
 from orchestrator.core.model.states import DesiredJobState, JobState
-from orchestrator.errors import Unavailable
+from orchestrator.errors import ForbiddenError, Unavailable
+from orchestrator.principal import Principal
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.services.jobs.outcomes import error_code
 from workers.contract.messages import CheckpointRecord
@@ -191,6 +193,17 @@ def test_cancel_at_any_moment_leaves_nothing(place: Place, looks: int) -> None:
     place.look(15)
     assert place.service.job(job.id).state is JobState.CANCELLED
     assert place.cluster.groups == {}
+
+
+def test_the_drill_gpu_needs_the_right_to_drain_and_is_stored(place: Place) -> None:
+    job = place.submit()
+    place.look(8)
+    submitter = Principal("ann", "ann", UserRole.SUBMITTER, frozenset({job.project}), Permission.RUN)
+    with pytest.raises(ForbiddenError):
+        place.drills.acting_for(submitter).drill(job.id, "gpu", 0)
+    place.drills.acting_for(replace(submitter, role=UserRole.OPERATOR)).drill(job.id, "gpu", 0)
+    assert [view.jobs for view in place.node_service.nodes() if view.record.drill_at] == [[job.id]]
+    assert error_code(place.drills.drill, job.id, "gpu", 0) == "drill_not_possible"
 
 
 def test_drills_need_a_running_job_and_a_valid_rank(place: Place) -> None:
