@@ -41,6 +41,7 @@ EXAMPLE = next(
 NODES = 2  # that train
 VICTIM_RANK = 1
 TIME_LIMIT_S = 300
+MIN_TRAINING_S = 12.0  # on a fast machine, the run would end before its GPU fault is reported
 PAGE_WAIT_S = 30 * 60  # for a person who looks at the web page
 PRINT_EVERY_STEPS = 50
 UNWRAPPED_COLUMNS = 10_000  # so that Rich breaks no lines in a file or pipe
@@ -313,6 +314,8 @@ class _DemoTraining:
     def _submit(self) -> str:
         """Submit the example with this run's name, steps and GPUs, and return the job's id."""
         command = ["python", "train.py", "--steps", str(self._total_steps)]
+        if self._kill_at:
+            command += ["--min-step-seconds", f"{MIN_TRAINING_S / self._total_steps:.3f}"]
         # The demo compares two runs bit for bit, which on GPUs needs deterministic kernels.
         if self._gpus:
             command.append("--deterministic")

@@ -10,6 +10,7 @@ import copy
 import hashlib
 import os
 import re
+import time
 from itertools import accumulate, pairwise
 from pydoc_data.topics import topics
 
@@ -34,6 +35,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--batch-size", type=int, default=2048, help="gaps per step, all ranks together")
+    parser.add_argument("--min-step-seconds", type=float, default=0.0, help="slow down, to leave time for a drill")
     parser.add_argument("--deterministic", action="store_true", help="on GPUs, use only kernels that give the same bits in every run")
     return parser.parse_args()
 
@@ -121,6 +123,7 @@ def main() -> None:
 
     batches = data.forever()
     while run.steps < args.steps and not run.should_stop:
+        step_ends_at = time.monotonic() + args.min_step_seconds
         gaps = torch.from_numpy(next(batches))
         optimizer.zero_grad()
         logits = model(windows[gaps].to(run.device))
@@ -128,6 +131,7 @@ def main() -> None:
         loss.backward()
         optimizer.step()
         scheduler.step()
+        time.sleep(max(0.0, step_ends_at - time.monotonic()))
         # Print before run.step, so that a failure in between repeats this line instead of losing it.
         print(f"step={run.steps + 1} loss={loss.item():.6f}", flush=True)
         run.step(loss=loss)
