@@ -1,4 +1,4 @@
-"""Adapt the data of release 0.3 to what release 0.4 removes."""
+"""Adapt the data of release 0.3 to what release 0.4 adds and removes."""
 
 import json
 from typing import Any
@@ -18,9 +18,11 @@ REMOVED_FIELDS: list[tuple[str, str]] = [
 
 
 def upgrade() -> None:
+    op.add_column("attempts", sa.Column("reserves", sa.Text, nullable=False, server_default="[]"))
     _migrate_specs()
     _merge_verification_steps()
     _migrate_targets()
+    op.add_column("nodes", sa.Column("drill_at", sa.Double()))
 
 
 def _migrate_targets() -> None:

@@ -236,6 +236,7 @@ ATTEMPTS = Table(
     _json("ranks"),
     _json("meter"),
     _json_with_default("intake", "{}"),
+    _json_with_default("reserves", "[]"),
     _text("outcome", null=True),
     _text("reason"),
     _text("message"),
@@ -360,6 +361,7 @@ NODES = Table(
     _number("checks_since_pass"),
     # The newest sample; it is not part of the record and does not change the version.
     _text("usage", null=True),
+    _instant("drill_at", null=True),
 )
 
 
