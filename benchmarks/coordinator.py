@@ -283,7 +283,7 @@ class Job:
         deadline = self.now() + 20
         while not holds():
             if self.now() > deadline:
-                raise TimeoutError(f"the group is stuck in {self.coordinator.group.stage}: {self.coordinator.group.result.message}")
+                raise TimeoutError(f"the group is stuck in {self.coordinator.group.state}")
             await asyncio.sleep(0.01)
 
     async def train(self, seconds: float) -> Cost:

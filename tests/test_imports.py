@@ -41,7 +41,7 @@ def test_the_client_brings_no_part_of_the_server() -> None:
         "keepstep.run",
         "keepstep.frameworks.registry",
         "workers.contract.messages",
-        "workers.policy.restart",
+        "workers.policy.machine",
         "workers.storage.folders",
     ],
 )

@@ -9,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.accelerators import error_texts as texts
 from keepstep.accelerators.error_texts import ErrorText, GpuFault
@@ -21,7 +20,8 @@ from workers.contract.messages import FollowUp, Outcome, RankReport
 from workers.logs.fatal_lines import FatalLineBuffer
 from workers.policy.diagnosis.gpu_faults import MEANINGS
 from workers.policy.diagnosis.verdict import is_secondary_failure, judge_failure
-from workers.policy.model.group import CoordinatorState
+from workers.policy.machine import decide_group
+from workers.policy.model.states import Training
 
 RECORDED = Path(__file__).parent / "recorded"
 HARDWARE, NETWORK = ("infrastructure", "hardware"), ("infrastructure", "network")
@@ -156,14 +156,13 @@ def test_a_line_that_the_rank_survived_does_not_count(failed_s: float, step_s: f
 
 @pytest.mark.parametrize(("apart_s", "draining", "failures"), [(1, False, 6), (20, False, 3), (20, True, None)])
 def test_a_job_leaves_a_node_that_stays_broken(apart_s: float, draining: bool, failures: int | None) -> None:
-    after = group(CoordinatorState.TRAINING, given=spec(), started_at=NOW - 100).with_membership(
-        draining=frozenset({1} if draining else ())
-    )
+    after = group(Training(NOW - 10), given=spec(), started_at=NOW - 100).with_membership(draining=frozenset({1} if draining else ()))
     for count in range(failures or 4):
-        assert after.result.outcome is None
+        assert after.ending is None
         generation = after.generation.number + 1
         ranks = [rank(0, generation=generation), ended(1, 1, error=error("RuntimeError", ECC), generation=generation)]
         seen = look(*(status(each.rank, each, generation=generation) for each in ranks))
-        after = decide_group(change_group(after, stage=CoordinatorState.TRAINING, generation=generation), seen, NOW + count * apart_s).group
+        after = decide_group(change_group(after, state=Training(NOW - 10), generation=generation), seen, NOW + count * apart_s).group
+    is_lost = after.ending is not None and after.ending.outcome is Outcome.LOST
     left = (after.history.incidents[-1].action, after.history.incidents[-1].blamed_node) == (FollowUp.RELAUNCH, "n1")
-    assert (left, after.result.outcome is Outcome.LOST) == (failures is not None,) * 2
+    assert (left, is_lost) == (failures is not None,) * 2

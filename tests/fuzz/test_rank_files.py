@@ -22,7 +22,7 @@ from workers.agent.ranks.watched_rank import WatchedRank
 from workers.contract.messages import GroupReport
 from workers.coordinator.decision_loop import CoordinatorCore
 from workers.launchers.launcher_link import read_report
-from workers.policy.model.group import CoordinatorState
+from workers.policy.model.states import Training
 
 METRICS = [{"loss": 0.5, "lr": 0.001}, {"loss": 2}]
 
@@ -47,7 +47,7 @@ def write_status_page(path: Path) -> bytes:
 def test_status_pages(tmp_path: Path, count: int) -> None:
     path, reports = NodeFiles(tmp_path).status_page(0), TypeAdapter(GroupReport)
     honest = write_status_page(path)
-    group, order, ranks = make.group(CoordinatorState.TRAINING), make.order(), [make.rank(0, pid=None), make.rank(1)]
+    group, order, ranks = make.group(Training(make.NOW - 10)), make.order(), [make.rank(0, pid=None), make.rank(1)]
     for seed in range(count):
         with seeded(seed) as rng, open(path, "r+b", buffering=0) as file:
             start = rng.choice([0, _AT_RING, _AT_TIMES + 128, _AT_METRICS_SEQUENCE])  # most of a page is empty

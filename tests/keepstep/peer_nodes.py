@@ -18,13 +18,14 @@ from keepstep.protocol.rank_config import RankPosition
 from keepstep.snapshot.formats.slots import OWN_ONLY, SectionKind, SlotHeader, copy_path, list_snapshots, read_header, slot_path
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_snapshot
-from tests.workers.make import group, look, spec, status
+from tests.workers.make import NOW, group, look, spec, status
 from tests.workers.replication.ports import listening
 from workers.agent.state.state_fetch import StateFetch
 from workers.contract.agent_messages import AgentStatus, RestoreOrder
 from workers.contract.group_spec import GroupSpec
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group import Group
 from workers.policy.model.observation import AgentObservation, GroupObservation
+from workers.policy.model.states import Restoring
 from workers.policy.snapshots.restore_plan import find_state_in_memory, plan_fetches
 from workers.replication.copies import list_copies
 
@@ -156,7 +157,7 @@ async def fetch(nodes: Sequence[Node], state: Group) -> list[str]:
 
 def recover(nodes: Sequence[Node], state: Group | None = None) -> tuple[RestoreOrder | None, list[str]]:
     """Try the steps in the order of the rules. Return the one that all nodes have in the end, and why others failed."""
-    state, problems = state or group(CoordinatorState.LOCATING, given=nodes[0].spec), []
+    state, problems = state or group(Restoring(NOW - 10), given=nodes[0].spec), []
     while (restore := find_state_in_memory(state, seen_in(nodes, state))) and restore.pending:
         if not (failed := asyncio.run(fetch(nodes, replace(state, restore=restore)))):
             break

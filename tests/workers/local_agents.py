@@ -27,12 +27,14 @@ from workers.contract.secrets import Secrets
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
 from workers.coordinator.peer_addresses import build_launch_orders
 from workers.policy.checkpoints.checkpointing import apply_task_results, committing_generation, decide_checkpointing
-from workers.policy.checkpoints.final_checkpoint import save_final_checkpoint
+from workers.policy.checkpoints.final_checkpoint import SaveInProgress, save_final_checkpoint
 from workers.policy.checkpoints.schedule import sum_save_progress
+from workers.policy.endings import SUCCESS
 from workers.policy.model.actions import CoordinatorAction, StopRanks
 from workers.policy.model.checkpoint_actions import CheckpointTask
-from workers.policy.model.group import CoordinatorState, Group, new_group
+from workers.policy.model.group import Group, new_group
 from workers.policy.model.observation import AgentObservation, GroupObservation, list_rank_reports
+from workers.policy.model.states import Saving, Training
 
 NO_SECRETS = Secrets()
 SCRIPT = """
@@ -67,7 +69,7 @@ class Led:
         self.spec = given
         self.agents = [Agent(given, node, "127.0.0.1", adopts=False, secrets=secrets, owner="tests") for node in given.nodes]
         self.group: Group = change_group(
-            new_group(given, time.time()), stage=CoordinatorState.TRAINING, has_progressed=True, started_at=time.time()
+            new_group(given, time.time()), state=Training(time.time()), has_progressed=True, started_at=time.time()
         )
         each = [partial(agent.apply, 1) for agent in self.agents]
         self.tasks = CheckpointTasks(given, self.call, lambda: each, lambda: sum_save_progress(self.seen().agents), time.time, lambda: None)
@@ -110,12 +112,12 @@ class Led:
 
     async def save_last(self) -> str | None:
         """Return why the newest state of the ended ranks is not in storage, or None if it is."""
-        self.group = replace(self.group, stage=CoordinatorState.FINISHING, stage_since=time.time())
-        while isinstance(last := save_final_checkpoint(self.group, self.seen(), time.time()), tuple):
-            await self._act(*last)
+        self.group = self.group.enter(Saving(time.time(), SUCCESS))
+        while isinstance(last := save_final_checkpoint(self.group, self.group.state, self.seen(), time.time()), SaveInProgress):
+            await self._act(*last.actions)
             await asyncio.sleep(0.01)
             await self.look()
-        return last
+        return last.problem
 
     async def until(self, holds: Callable[[], Any], within: float = 20.0, look: bool = True) -> None:
         """``look``: checkpoints are made meanwhile, as while a group trains."""

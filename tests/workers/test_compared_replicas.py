@@ -15,7 +15,8 @@ from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.checkpoint_format import MANIFEST, parse_manifest
 from tests.workers.local_agents import led_spec
 from workers.contract.messages import Origin, Outcome
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group import Group
+from workers.policy.model.states import Ended
 
 pytestmark = pytest.mark.exhaustive
 
@@ -91,11 +92,11 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
     async def main(case: str, nodes: int = 1, ranks: int = 2) -> Group:
         fields: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "every_steps": 12, "env": {"CASE": case}}
         async with coordinated(led_spec(tmp_path, nodes, processes_per_node=ranks // nodes, **fields), monkeypatch, SCRIPT) as local:
-            await local.until(lambda: local.coordinator.group.stage is CoordinatorState.ENDED, 240)
+            await local.until(lambda: isinstance(local.coordinator.group.state, Ended), 240)
             group = local.coordinator.group
         if case == "inner":
             return group
-        assert (group.result.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 20), [event.message for event in group.event_log.events]
+        assert (group.ending.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 20), [event.message for event in group.event_log.events]
         assert read_format(group) == (3 if case == "post_local" else 2)
         for rank in range(ranks):
             saved = keepstep.load(group.inventory.checkpoints[-1].url, rank=rank).read()
@@ -123,8 +124,8 @@ def test_a_flipped_bit_is_repaired(train: Train, nodes: int, ranks: int, blamed:
 
 def test_a_script_that_bypasses_ddp_is_stopped_after_one_rollback(train: Train) -> None:
     group = train("inner")
-    assert (group.result.reason, [incident.action for incident in group.history.incidents]) == ("NeedsAction", ["restart_in_place", "stop"])
-    assert "model/0.weight" in group.result.message
+    assert (group.ending.reason, [incident.action for incident in group.history.incidents]) == ("NeedsAction", ["restart_in_place", "stop"])
+    assert "model/0.weight" in group.ending.message
 
 
 def test_local_sgd_resumes_exactly_if_it_passes_its_module(train: Train) -> None:
@@ -149,11 +150,11 @@ def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monk
 
     async def main() -> Group:
         async with coordinated(led_spec(tmp_path / "resized", processes_per_node=ranks, **fields), monkeypatch, SCRIPT + RESIZED) as local:
-            await local.until(lambda: local.coordinator.group.stage is CoordinatorState.ENDED, 240)
+            await local.until(lambda: isinstance(local.coordinator.group.state, Ended), 240)
             return local.coordinator.group
 
     group = asyncio.run(main())
-    assert (group.result.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 21), group.result.message
+    assert (group.ending.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 21), group.ending.message
     assert any("replicas of the ranks from 1 on" in event.message for event in group.event_log.events) == (ranks == 1)
 
 

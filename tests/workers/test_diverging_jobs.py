@@ -17,7 +17,8 @@ from workers.contract.messages import GroupReport, Outcome
 from workers.contract.protection import Rollback
 from workers.metrics.history import JobMetricReader
 from workers.policy.integrity.divergence import handle_divergence
-from workers.policy.model.group import CoordinatorState, Group, Transition
+from workers.policy.model.group import Group, Transition
+from workers.policy.model.states import Ended
 
 pytestmark = pytest.mark.slow
 SCRIPT = """
@@ -44,7 +45,7 @@ def train(
 
     async def run() -> GroupReport:
         async with coordinated(led_spec(storage, env=env, **{"every_steps": 100} | changes), patch, script) as group:
-            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED, 120)
+            await group.until(lambda: isinstance(group.coordinator.group.state, Ended), 120)
             return await group.coordinator.report()
 
     return asyncio.run(run())
@@ -134,7 +135,7 @@ def test_nan_that_no_coordinator_saw_shows_after_the_restart(tmp_path: Path, mon
     def miss_the_first(group: Group, *arguments: Any) -> Transition | None:
         return handle_divergence(group, *arguments) if group.generation.number else None
 
-    monkeypatch.setattr("workers.policy.restart.handle_divergence", miss_the_first)
+    monkeypatch.setattr("workers.policy.machine.handle_divergence", miss_the_first)
     kill = f"    if (run.steps, os.environ['KEEPSTEP_GENERATION']) == ({killed_at}, '0'): os.kill(os.getpid(), 9)"
     report = train(tmp_path, monkeypatch, "nan", 130, script=SCRIPT + kill)
     assert (report.outcome, report.incidents[-1].resumed_step) == (Outcome.SUCCEEDED, 100)

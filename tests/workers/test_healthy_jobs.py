@@ -14,7 +14,8 @@ from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import Outcome
 from workers.metrics.history import JobMetricReader
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group import Group
+from workers.policy.model.states import Ended
 
 STEPS = 600
 FLOAT16 = (Path(__file__).parents[1] / "keepstep/programs/train_mixed.py").read_text()
@@ -27,11 +28,11 @@ def test_no_alarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def train() -> Group:
         async with coordinated(spec, monkeypatch, FLOAT16) as local:
-            await local.until(lambda: local.coordinator.group.stage is CoordinatorState.ENDED, 300)
+            await local.until(lambda: isinstance(local.coordinator.group.state, Ended), 300)
             return local.coordinator.group
 
     group = asyncio.run(train())
-    assert (group.result.outcome, group.history.incidents) == (Outcome.SUCCEEDED, ())
+    assert (group.ending.outcome, group.history.incidents) == (Outcome.SUCCEEDED, ())
     assert [event.message for event in group.event_log.events if event.reason in {*RECURRING, "NonFinite"}] == []
     assert not any(checkpoint.ruined for checkpoint in group.inventory.checkpoints)
     assert [rank.finite_step for rank in group.ranks] == [STEPS] * 2  # the checks have run

@@ -15,7 +15,7 @@ from tests.workers.make import NOW, group
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis.incidents import new_incident
 from workers.policy.diagnosis.verdict import judge_failure
-from workers.policy.model.group import CoordinatorState
+from workers.policy.model.states import Training
 from workers.policy.recovery.budget import charge_failure
 
 pytestmark = pytest.mark.slow
@@ -38,7 +38,7 @@ def test_the_job_fails_for_lack_of_memory_at_the_second_try(tmp_path: Path) -> N
     assert verdict.kind == judge_failure([replace(report, error=None)]).kind == FailureClass.OUT_OF_MEMORY
     for words in ("needs 115,345,120 MiB on this node", "MiB are available", "Enlarge shared memory", "checkpoint.every_seconds to null"):
         assert words in verdict.evidence
-    once, stop = charge_failure(group(CoordinatorState.TRAINING), NOW, verdict)
+    once, stop = charge_failure(group(Training(NOW - 10)), NOW, verdict)
     assert stop is None
     assert charge_failure(once, NOW + 1, verdict)[1][0] == Reason.NO_PROGRESS
     assert not gives_strike(new_incident(once, verdict, "node", NOW))

@@ -12,7 +12,7 @@ import pytest
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import GroupReport
-from workers.policy.model.group import CoordinatorState
+from workers.policy.model.states import Ended
 
 pytestmark = pytest.mark.slow
 
@@ -63,7 +63,7 @@ def run_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     async def run(script: str, **fields: Any) -> GroupReport:
         spec = led_spec(tmp_path, processes_per_node=1, snapshot_every_steps=1, **fields)
         async with coordinated(spec, monkeypatch, HELPERS + script) as group:
-            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED, within=240)
+            await group.until(lambda: isinstance(group.coordinator.group.state, Ended), within=240)
             return await group.coordinator.report()
 
     return lambda script, **fields: asyncio.run(run(script, **fields))

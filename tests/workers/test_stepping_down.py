@@ -11,7 +11,7 @@ import pytest
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import GroupReport
-from workers.policy.model.group import CoordinatorState
+from workers.policy.model.states import Ended
 
 pytestmark = pytest.mark.exhaustive
 exhaustive = pytest.mark.exhaustive
@@ -74,7 +74,7 @@ def run_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     async def run(script: str, command: str, **fields: Any) -> tuple[GroupReport, dict[str, str]]:
         spec = led_spec(tmp_path, processes_per_node=1, snapshot_every_steps=1, command=("sh", "-c", command), **fields)
         async with coordinated(spec, monkeypatch, script) as group:
-            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED, within=240)
+            await group.until(lambda: isinstance(group.coordinator.group.state, Ended), within=240)
             return await group.coordinator.report(), read_steps(tmp_path)
 
     return lambda *args, **fields: asyncio.run(run(*args, **fields))

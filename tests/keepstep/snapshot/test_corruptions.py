@@ -20,7 +20,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.report import Source
@@ -38,8 +37,10 @@ from workers.contract.agent_messages import CheckpointProblem, RestoreOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Outcome
 from workers.coordinator.checkpoint_listing import read_catalog
+from workers.policy.machine import decide_group
 from workers.policy.model.actions import LaunchGeneration, ReadCatalog, StageCheckpoint
-from workers.policy.model.group import CoordinatorState, Group, GroupDecision
+from workers.policy.model.group import Group, GroupDecision
+from workers.policy.model.states import Launching, Restoring
 
 NODES, PER_NODE = 2, 2
 WORLD = NODES * PER_NODE
@@ -201,7 +202,7 @@ class Driver:
     def __init__(self, site: Site, nodes: list[Node]) -> None:
         self.site, self.nodes = site, nodes
         self.spec: GroupSpec = spec(NODES, processes_per_node=PER_NODE, storage_url=str(site.storage))
-        self.group: Group = group(CoordinatorState.LOCATING, given=self.spec).with_generation(number=3)
+        self.group: Group = group(Restoring(NOW - 10), given=self.spec).with_generation(number=3)
         self.staged: dict[int, dict[str, CheckpointProblem | None]] = {n: {} for n in range(NODES)}
         self.seen: dict[str, Any] = {}
 
@@ -212,17 +213,17 @@ class Driver:
         for turn in range(60):
             decision = decide_group(self.group, look(*self.statuses(), **self.seen), NOW + turn * 0.01)
             self.group = decision.group
-            if self.group.is_fetching and await fetch(self.nodes, self.group):
+            if isinstance(self.group.state, Launching) and self.group.restore.pending and await fetch(self.nodes, self.group):
                 self.group = replace(
-                    self.group.enter_stage(CoordinatorState.LOCATING, NOW),
+                    self.group.enter(Restoring(NOW)),
                     unfetchable_steps=(*self.group.unfetchable_steps, self.group.restore.step),
                 )
                 continue
-            if self.group.result.outcome is not None or any(isinstance(a, LaunchGeneration) for a in decision.actions):
+            if self.group.ending or any(isinstance(a, LaunchGeneration) for a in decision.actions):
                 return decision
             for action in decision.actions:
                 await self._do(action)
-        raise AssertionError(f"no decision: {self.group.stage} {[e.message for e in self.group.event_log.events]}")
+        raise AssertionError(f"no decision: {self.group.state} {[e.message for e in self.group.event_log.events]}")
 
     async def _do(self, action: Any) -> None:
         match action:
@@ -282,9 +283,9 @@ def test_the_newest_state_that_is_left_is_taken(site: Site, seed: int) -> None:
         driver = Driver(site, nodes)
         decision = asyncio.run(driver.run())
     if left == len(STATES):
-        assert (decision.group.result.outcome, decision.reason) == (Outcome.FAILED, "NoValidCheckpoint")
+        assert (decision.group.ending.outcome, decision.group.ending.reason) == (Outcome.FAILED, "NoValidCheckpoint")
         for step in (10, 20, 30):
-            assert f"step {step}: " in decision.group.result.message
+            assert f"step {step}: " in decision.group.ending.message
         return
     (launch,) = [a for a in decision.actions if isinstance(a, LaunchGeneration)]
     step, where = STATES[left]

@@ -11,7 +11,7 @@ import pytest
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import FailureClass
-from workers.policy.model.group import CoordinatorState
+from workers.policy.model.states import Ended
 
 
 def run_job(home: Path, script: str, **changes: Any) -> tuple[list[str], list[FailureClass], str]:
@@ -19,7 +19,7 @@ def run_job(home: Path, script: str, **changes: Any) -> tuple[list[str], list[Fa
 
     async def case(patch: pytest.MonkeyPatch) -> list[FailureClass]:
         async with coordinated(led_spec(home, **changes), patch, script) as group:
-            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED, within=400)
+            await group.until(lambda: isinstance(group.coordinator.group.state, Ended), within=400)
             return [incident.kind for incident in group.coordinator.group.history.incidents]
 
     with pytest.MonkeyPatch.context() as patch:

@@ -8,10 +8,9 @@ import signal
 from pathlib import Path
 
 import pytest
-from workers.policy.restart import FILES_S, decide_group
-from workers.policy.shutdown import STOP_LIMIT_S
 
 from keepstep.protocol.report import Source
+from keepstep.reasons import Reason
 from keepstep.system.process_tree import read_process_state
 from tests.workers.local_ranks import ranked
 from tests.workers.make import NOW, ended, group, look, rank, short, spec, status
@@ -20,7 +19,10 @@ from workers.checkpoint.catalog import clear_staged
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import FailureClass, Outcome
 from workers.contract.secrets import Secrets
-from workers.policy.model.group import CoordinatorState
+from workers.policy.machine import decide_group
+from workers.policy.model.states import Ended, Ending, Stopping, Training
+from workers.policy.recovery.completion import FILES_S
+from workers.policy.recovery.readiness import STOP_LIMIT_S
 from workers.preparation.working_dir import find_missing_files
 
 SLEEPS = "import time\ntime.sleep(600)\n"
@@ -92,23 +94,29 @@ def test_an_exception_with_undecodable_bytes_is_reported(tmp_path: Path) -> None
     assert asyncio.run(run()) == "caf\\udce9.txt"
 
 
-@pytest.mark.parametrize("stage", [CoordinatorState.STOPPING, CoordinatorState.LOCATING, CoordinatorState.CLOSING])
-def test_an_agent_that_answers_and_never_ends_its_ranks_is_given_up(stage: CoordinatorState) -> None:
-    before = group(stage, outcome=Outcome.FAILED if stage is CoordinatorState.CLOSING else None)
+@pytest.mark.parametrize(
+    ("ending", "outcome", "reason"),
+    [
+        (None, Outcome.LOST, Reason.PROCESSES_STUCK),
+        (Ending(Outcome.FAILED, Reason.USER_ERROR, "", save=False), Outcome.FAILED, Reason.USER_ERROR),
+    ],
+)
+def test_an_agent_that_answers_and_never_ends_its_ranks_is_given_up(ending: Ending | None, outcome: Outcome, reason: Reason) -> None:
+    before = group(Stopping(NOW, ending))
     seen = look(status(0), status(1, rank(1), stopped=False))
-    assert short(decide_group(before, seen, before.stage_since + STOP_LIMIT_S))[0] is stage
-    after = decide_group(before, seen, before.stage_since + STOP_LIMIT_S + 1).group
-    if stage is CoordinatorState.CLOSING:
-        assert (after.stage, after.result.outcome) == (CoordinatorState.ENDED, Outcome.FAILED)
-    else:
-        assert (after.stage, after.result.outcome, after.result.reason) == (CoordinatorState.CLOSING, Outcome.LOST, "ProcessesStuck")
+    assert decide_group(before, seen, NOW + STOP_LIMIT_S).group.state == before.state
+    after = decide_group(before, seen, NOW + STOP_LIMIT_S + 1).group
+    if ending is None:  # the new ending has its own limit
+        after = decide_group(after, seen, NOW + 2 * (STOP_LIMIT_S + 1)).group
+    assert isinstance(after.state, Ended)
+    assert (after.state.ending.outcome, after.state.ending.reason) == (outcome, reason)
 
 
 def test_files_that_storage_cannot_check_are_not_the_scripts_fault() -> None:
     given = spec(files=("out.pt",))
     left = [ended(n, 0, NOW) for n in (0, 1)]
     seen = look(*(status(n, report) for n, report in enumerate(left)))
-    before = group(CoordinatorState.TRAINING, given=given, has_progressed=True, started_at=NOW - 15)
+    before = group(Training(NOW - 10), given=given, has_progressed=True, started_at=NOW - 15)
     assert short(decide_group(before, seen, NOW + FILES_S))[2] == "LookingForFiles"
     decision = decide_group(before, seen, NOW + FILES_S + 1)
     (incident,) = decision.group.history.incidents

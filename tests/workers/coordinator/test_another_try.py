@@ -10,7 +10,7 @@ import pytest
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import GroupReport
-from workers.policy.model.group import CoordinatorState
+from workers.policy.model.states import Ended
 
 pytestmark = pytest.mark.exhaustive
 
@@ -55,7 +55,7 @@ def test_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str, erro
     async def run() -> GroupReport:
         spec = led_spec(tmp_path, max_user_errors="auto")
         async with coordinated(spec, monkeypatch, SCRIPT.format(when=when, error=error)) as group:
-            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED, 120)
+            await group.until(lambda: isinstance(group.coordinator.group.state, Ended), 120)
             return await group.coordinator.report()
 
     report = asyncio.run(run())

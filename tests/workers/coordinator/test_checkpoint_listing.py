@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from keepstep.reasons import Reason
-from tests.workers.make import GENERATION, NOW, group, spec
+from tests.workers.make import GENERATION, NOW, STORAGE_30, group, spec
 from workers.checkpoint.catalog import CheckpointRef
 from workers.contract.agent_messages import CatalogEntry, CheckpointProblem, RestoreRejection
 from workers.contract.messages import CheckpointRecord, Origin, Outcome, RunEnded
@@ -18,20 +17,21 @@ from workers.contract.protection import ProtectionState, Rollback
 from workers.coordinator import checkpoint_listing as listings
 from workers.coordinator.checkpoint_listing import CatalogReader, read_catalog
 from workers.policy.accounting import build_timesheet
-from workers.policy.model.group import CoordinatorState, Group
+from workers.policy.model.group import Group
+from workers.policy.model.states import Ended, Ending, Launching, Restoring, Training
 from workers.storage.owner import Fenced
 
 FOUND = (CatalogEntry("/c/30", 30),)
-ASKED = group(CoordinatorState.LOCATING, NOW)
+ASKED = group(Restoring(NOW))
 
 
 @pytest.mark.parametrize(
     ("meanwhile", "kept"),
     [
         pytest.param(ASKED, True, id="in time"),
-        pytest.param(group(CoordinatorState.TRAINING, NOW + 9, generation=GENERATION + 1), False, id="a generation trains, from memory"),
-        pytest.param(group(CoordinatorState.LOCATING, NOW + 99, generation=GENERATION + 1), False, id="a later recovery asks itself"),
-        pytest.param(group(CoordinatorState.LOCATING, NOW + 9), False, id="asked again, agents had gone"),
+        pytest.param(group(Training(NOW + 9), generation=GENERATION + 1), False, id="a generation trains, from memory"),
+        pytest.param(group(Restoring(NOW + 99), generation=GENERATION + 1), False, id="a later recovery asks itself"),
+        pytest.param(group(Restoring(NOW + 9)), False, id="asked again, agents had gone"),
     ],
 )
 @pytest.mark.parametrize("refused", [False, True])
@@ -57,8 +57,8 @@ def test_the_listing_is_forgotten_once_ranks_run(tmp_path: Path) -> None:
     listing = CatalogReader(spec(storage_url=str(tmp_path)), lambda: now[0])
     asyncio.run(listing.read(NOW))
     assert listing.entries == ()
-    for stage, found in ((CoordinatorState.STAGING, ()), (CoordinatorState.LOCATING, ()), (CoordinatorState.LAUNCHING, None)):
-        now[0] = replace(ASKED, stage=stage)
+    for state, found in ((Restoring(NOW, STORAGE_30), ()), (Restoring(NOW), ()), (Launching(NOW), None)):
+        now[0] = ASKED.enter(state)
         listing.follow_decision()
         assert listing.entries == found
 
@@ -120,26 +120,24 @@ def test_what_another_job_has_written_is_not_taken(tmp_path: Path, monkeypatch: 
 @pytest.mark.parametrize("outcome", list(Outcome))
 def test_the_next_attempt_learns_of_a_final_outcome(tmp_path: Path, outcome: Outcome) -> None:
     first, second = (spec(storage_url=str(tmp_path), attempt=number) for number in (1, 2))
-    over = group(CoordinatorState.ENDED, given=first).with_result(
-        outcome=outcome, reason=Reason.INCOMPLETE, message="so it was", ended_at=NOW
-    )
+    over = group(Ended(NOW, Ending(outcome, Reason.INCOMPLETE, "so it was", ended_at=NOW)), given=first)
     asyncio.run(CatalogReader(first, lambda: over).store_outcome())
     listing = CatalogReader(second, lambda: ASKED)
-    asyncio.run(listing.read(ASKED.stage_since))
+    asyncio.run(listing.read(ASKED.state.since))
     left = RunEnded(
         first.job_id, 1, GENERATION, outcome, Reason.INCOMPLETE, "so it was", NOW, build_timesheet(over, over.time_account.until)
     )
     assert listing.run_ended == (left if outcome in (Outcome.SUCCEEDED, Outcome.FAILED) else None)
     other = CatalogReader(spec(storage_url=str(tmp_path), job_id="job-y"), lambda: ASKED)
-    asyncio.run(other.read(ASKED.stage_since))
+    asyncio.run(other.read(ASKED.state.since))
     assert (other.run_ended, other.refused is not None) == (None, True)
 
 
 def test_an_attempt_that_was_replaced_does_not_say_how_the_run_ended(tmp_path: Path) -> None:
     first, second = (spec(storage_url=str(tmp_path), attempt=number) for number in (1, 2))
     listing = CatalogReader(second, lambda: ASKED)
-    asyncio.run(listing.read(ASKED.stage_since))
-    over = group(CoordinatorState.ENDED, given=first).with_result(outcome=Outcome.FAILED, reason=Reason.INCOMPLETE, ended_at=NOW)
+    asyncio.run(listing.read(ASKED.state.since))
+    over = group(Ended(NOW, Ending(Outcome.FAILED, Reason.INCOMPLETE, "", ended_at=NOW)), given=first)
     asyncio.run(CatalogReader(first, lambda: over).store_outcome())
-    asyncio.run(listing.read(ASKED.stage_since))
+    asyncio.run(listing.read(ASKED.state.since))
     assert (listing.run_ended, listing.entries) == (None, ())

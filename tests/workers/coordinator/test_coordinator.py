@@ -22,8 +22,8 @@ from workers.contract.orders import PrepareFiles
 from workers.contract.secrets import Secrets
 from workers.coordinator.arguments import join_arguments, split_arguments
 from workers.coordinator.state_store import StateStore
-from workers.policy.model.group import CoordinatorState
 from workers.policy.model.saved_group import SavedGroup
+from workers.policy.model.states import Ended, Launching, Training
 from workers.system import clock
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ def test_a_group_asked_to_end_during_agent_discovery_saves_its_state(tmp_path: P
             group.lead()
             await group.coordinator.assign(Assignment(end=EndOrder(0.1, save=True)), Secrets(), 1)
             asyncio.get_running_loop().call_later(1.0, agent.answers.set)
-            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED)
+            await group.until(lambda: isinstance(group.coordinator.group.state, Ended))
             report = await group.coordinator.report()
             assert (len(report.checkpoints), report.unsaved) == (1, None)
 
@@ -110,7 +110,7 @@ def test_a_successor_continues_a_launch_that_has_only_prepared_the_files(tmp_pat
             monkeypatch.setattr(agent, "prepare_files", kill_the_coordinator_and_prepare)
             kill_the_rank(group)
             (saved,) = await group.until(lambda: kept)
-            assert (saved.group.stage, saved.group.generation.number) == (CoordinatorState.LAUNCHING, 1)
+            assert (type(saved.group.state), saved.group.generation.number) == (Launching, 1)
             group.lead()
             await group.until(lambda: group.coordinator.group.generation.number == 1)
             await trains(group)
@@ -152,7 +152,7 @@ def test_a_rule_that_raises_loses_the_attempt_and_says_so(tmp_path: Path, monkey
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:
             await trains(group)
             monkeypatch.setattr("workers.coordinator.decision_loop.decide_group", Mock(side_effect=KeyError("rank")))
-            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED)
+            await group.until(lambda: isinstance(group.coordinator.group.state, Ended))
             return await group.coordinator.report()
 
     report = asyncio.run(run())
@@ -176,7 +176,7 @@ def test_a_coordinator_that_was_paused_blames_no_agent(tmp_path: Path, monkeypat
             agent.answers.set()
             await group.until(lambda: coordinator.agents.observations[0].missing_since is None)
             assert coordinator.group.history.incidents == ()
-            assert (coordinator.group.stage, coordinator.group.generation.number) == (CoordinatorState.TRAINING, 0)
+            assert (type(coordinator.group.state), coordinator.group.generation.number) == (Training, 0)
             assert coordinator.group.history.incidents == ()
 
     asyncio.run(run())

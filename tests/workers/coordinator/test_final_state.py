@@ -14,7 +14,7 @@ from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.checkpoint.writer import nan_bytes
 from workers.contract.messages import GroupReport, Outcome
-from workers.policy.model.group import CoordinatorState
+from workers.policy.model.states import Ended
 
 TYPO = """
 import numpy as np
@@ -35,7 +35,7 @@ def test_an_error_in_the_script_leaves_a_checkpoint_of_the_last_step(tmp_path: P
 
     async def run() -> GroupReport:
         async with coordinated(led_spec(tmp_path), monkeypatch, TYPO) as group:
-            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED)
+            await group.until(lambda: isinstance(group.coordinator.group.state, Ended))
             return await group.coordinator.report()
 
     report = asyncio.run(run())

@@ -10,7 +10,6 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from workers.policy.restart import decide_group
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.peer_address import PeerAddress
@@ -24,10 +23,11 @@ from workers.contract.orders import AdoptActiveNodes, LaunchRanks
 from workers.coordinator import decision_loop
 from workers.coordinator.decision_loop import CoordinatorCore
 from workers.policy.checkpoints.schedule import choose_future_step
+from workers.policy.machine import decide_group
 from workers.policy.membership.lost_nodes import find_lost_nodes
 from workers.policy.model.actions import StopRanks, UnstageCheckpoints
-from workers.policy.model.group import CoordinatorState
 from workers.policy.model.observation import AgentObservation, GroupObservation
+from workers.policy.model.states import Stopping, Training
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def test_a_successor_continues_from_the_saved_state(bench: ModuleType) -> None:
         job.lead()
         await job.until(lambda: job.coordinator.group.ranks)
         after = job.coordinator.group
-        assert (after.stage, after.generation.number, len(after.ranks)) == (CoordinatorState.TRAINING, 1, 20 * 8)
+        assert (type(after.state), after.generation.number, len(after.ranks)) == (Training, 1, 20 * 8)
         assert after.history.incidents == before.history.incidents
 
     bench.with_job(20, work)
@@ -75,7 +75,7 @@ def test_a_successor_continues_from_the_saved_state(bench: ModuleType) -> None:
 
 def training(nodes: int) -> tuple[CoordinatorCore, GroupObservation]:
     leader = CoordinatorCore(spec(nodes), 1, NOW)
-    leader.group = group(CoordinatorState.TRAINING, given=spec(nodes), has_progressed=True, incarnations={n: f"i{n}" for n in range(nodes)})
+    leader.group = group(Training(NOW - 10), given=spec(nodes), has_progressed=True, incarnations={n: f"i{n}" for n in range(nodes)})
     return leader, look(*(status(n, rank(n)) for n in range(nodes)))
 
 
@@ -84,7 +84,7 @@ def test_the_server_gets_many_ranks_seldom_but_at_once_in_a_new_phase() -> None:
     reports = [leader.report(seen, NOW + later, stored=True) for later in (0, 1, 2)]
     assert [len(report.ranks) for report in reports] == [512, 0, 512]
     assert reports[2].version > reports[1].version
-    leader.group = leader.group.enter_stage(CoordinatorState.STOPPING, NOW)
+    leader.group = leader.group.enter(Stopping(NOW))
     assert leader.report(seen, NOW + 2, stored=True).ranks
 
 
@@ -94,7 +94,7 @@ def test_rules_allow_for_slower_heartbeats(nodes: int, lost: set[int], step: int
     witness = status(0, peer_address=PeerAddress("10.0.0.1", 1, "t"), broken_links=(BrokenLink(port, 2.5),))
     others = (AgentObservation(n, status(n, peer_address=replace(port, port=n)), heard_at=NOW - 2.1) for n in range(1, nodes))
     seen = look(AgentObservation(0, witness, heard_at=NOW), *others)
-    assert find_lost_nodes(group(CoordinatorState.TRAINING, given=spec(nodes)), seen, NOW).keys() == lost
+    assert find_lost_nodes(group(Training(NOW - 10), given=spec(nodes)), seen, NOW).keys() == lost
     assert choose_future_step([rank(n) for n in range(nodes)]) == step
 
 

@@ -32,13 +32,13 @@ def test_an_unwritable_storage_is_the_jobs_error(tmp_path: Path, monkeypatch: py
     async def run() -> None:
         group = Group(replace(build_group_spec(submitted, attempt(), build_storage_layout(str(tmp_path))), nodes=usual.nodes), monkeypatch)
         try:
-            await group.until(lambda: group.coordinator.group.result.outcome, within=100)
+            await group.until(lambda: group.coordinator.group.ending, within=100)
             ended = group.coordinator.group
         finally:
             group.kill()
             await group.lose_agents()
-        assert (ended.result.outcome, ended.started_at) == (Outcome.FAILED, None)
-        assert f"checkpoint.storage: the job cannot write {storage}" in ended.result.message
+        assert (ended.ending.outcome, ended.started_at) == (Outcome.FAILED, None)
+        assert f"checkpoint.storage: the job cannot write {storage}" in ended.ending.message
         assert not any(incident.blamed_node for incident in ended.history.incidents)
 
     asyncio.run(run())

@@ -23,7 +23,7 @@ from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group, coordinated
 from workers.contract.messages import GroupReport, Outcome
-from workers.policy.model.group import CoordinatorState
+from workers.policy.model.states import Ended, Training
 from workers.preparation import working_dir
 
 pytestmark = pytest.mark.slow
@@ -62,14 +62,14 @@ def mount(root: Path, target: str) -> None:
 
 
 async def waits(group: Group) -> str:
-    await group.until(lambda: group.coordinator.group.storage_wait, within=100)
+    await group.until(lambda: group.coordinator.group.state.storage_wait, within=100)
     report = await group.coordinator.report()
     assert (report.waits_for_storage, report.outcome) == (True, None)
     return report.message
 
 
 async def ends(group: Group) -> GroupReport:
-    await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED, within=100)
+    await group.until(lambda: isinstance(group.coordinator.group.state, Ended), within=100)
     return await group.coordinator.report()
 
 
@@ -143,7 +143,7 @@ def test_an_object_store_gets_the_last_files_later(
     async def run() -> GroupReport:
         group = Group(given, monkeypatch)
         try:
-            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.TRAINING, within=100)
+            await group.until(lambda: isinstance(group.coordinator.group.state, Training), within=100)
             fsspec.filesystem("s3").call_s3("put_bucket_policy", Bucket="bucket", Policy=json.dumps({"Statement": [read_only]}))
             (tmp_path / "go").touch()
             await waits(group)

@@ -16,7 +16,7 @@ from workers.contract.assignment import Assignment, EndOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Vacate
 from workers.contract.secrets import Secrets
-from workers.policy.model.group import CoordinatorState
+from workers.policy.model.states import Ended
 
 pytestmark = pytest.mark.exhaustive
 
@@ -52,7 +52,7 @@ async def stop(group: Group, *, preempts: bool = False) -> int:
         await group.coordinator.assign(Assignment(vacate=Vacate("another job needs the nodes", whole=True)), Secrets(), 1)
     else:
         await group.coordinator.assign(Assignment(end=EndOrder(30, save=True, will_resume=True)), Secrets(), 1)
-    await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED)
+    await group.until(lambda: isinstance(group.coordinator.group.state, Ended))
     report = await group.coordinator.report()
     assert report.best_step == report.checkpoint_step == list_checkpoints(group.spec.storage_url)[0].step
     return report.best_step

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import fsspec
 import pytest
-from workers.policy.restart import decide_group
 
+from keepstep.reasons import Reason
 from keepstep.state.tree import StateError
 from orchestrator.adapters.storage import logs
 from orchestrator.errors import RefusedError
@@ -31,7 +31,8 @@ from workers.contract.orders import PrepareFiles
 from workers.files.index import files_folder
 from workers.files.mirror import FileMirror
 from workers.logs import object_store
-from workers.policy.model.group import CoordinatorState
+from workers.policy.machine import decide_group
+from workers.policy.model.states import Ended, Ending, Gathering, Launching, Need, Saving, State
 from workers.preparation import working_dir
 from workers.storage.folders import RemoteFolder, Untrusted, open_folder
 from workers.system import processes
@@ -191,8 +192,8 @@ def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_u
             await group.until(lambda: files.list_files_below("saved") and printed(0) == [b"waiting\n"] * 2)
             assert files.list_files_below("work") == []
             os.kill(group.actors[0].agent.ranks.pids()[0], signal.SIGKILL)
-            await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED)
-            assert group.coordinator.group.result.outcome is Outcome.SUCCEEDED
+            await group.until(lambda: isinstance(group.coordinator.group.state, Ended))
+            assert group.coordinator.group.ending.outcome is Outcome.SUCCEEDED
             assert any(
                 "may be incomplete" in event.message and "half.pt" in event.message for event in group.coordinator.group.event_log.events
             )
@@ -209,11 +210,15 @@ def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_u
 
 
 @pytest.mark.parametrize(
-    ("stage", "reason"),
-    [(CoordinatorState.STOPPING, "CopyingFiles"), (CoordinatorState.CLOSING, "CopyingFiles"), (CoordinatorState.LAUNCHING, "Launching")],
+    ("state", "reason"),
+    [
+        (Gathering(make.NOW - 600, Need.FILES), "WaitingForFiles"),
+        (Saving(make.NOW - 600, Ending(Outcome.FAILED, Reason.USER_ERROR, "", save=False)), "CopyingFiles"),
+        (Launching(make.NOW - 600), "Launching"),
+    ],
 )
-def test_a_group_waits_for_a_long_copy(stage: CoordinatorState, reason: str) -> None:
-    before = make.group(stage, make.NOW - 600, outcome=Outcome.FAILED if stage is CoordinatorState.CLOSING else None, restore=make.NOTHING)
+def test_a_group_waits_for_a_long_copy(state: State, reason: str) -> None:
+    before = make.group(state, restore=make.NOTHING)
     for copying in (True, False):
         seen = make.look(*(make.status(n, stopped=True, generation=2, copying=copying and n == 1) for n in (0, 1)))
         assert (decide_group(before, seen, make.NOW).reason == reason) is copying
@@ -221,7 +226,7 @@ def test_a_group_waits_for_a_long_copy(stage: CoordinatorState, reason: str) -> 
 
 @pytest.mark.parametrize("awaits_launch", [True, False])
 def test_a_launch_does_not_time_out_right_after_a_long_copy(awaits_launch: bool) -> None:
-    before = make.group(CoordinatorState.LAUNCHING, make.NOW - 600, restore=make.NOTHING)
+    before = make.group(Launching(make.NOW - 600), restore=make.NOTHING)
     seen = make.look(make.status(0, generation=2), make.status(1, generation=2, awaits_launch=awaits_launch))
     assert (decide_group(before, seen, make.NOW).reason == "Launching") is awaits_launch
 

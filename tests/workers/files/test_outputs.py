@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 import xxhash
-from workers.policy.restart import decide_group
 
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group, coordinated
@@ -22,12 +21,13 @@ from workers.contract.agent_messages import OutputsResult
 from workers.contract.messages import FailureClass, Outcome
 from workers.files.outputs import BadOutputError, read_manifest, store_outputs
 from workers.files.tree import Changed
-from workers.policy.model.group import CoordinatorState
+from workers.policy.machine import decide_group
+from workers.policy.model.states import Ended, Training
 from workers.storage.folders import LocalFolder
 from workers.storage.owner import Fenced, FolderOwner, claim_ownership
 
 OUTPUTS = {"model": "out/model"}
-TRAINS = group(CoordinatorState.TRAINING, has_progressed=True, started_at=NOW - 15, given=spec(outputs=OUTPUTS))
+TRAINS = group(Training(NOW - 10), has_progressed=True, started_at=NOW - 15, given=spec(outputs=OUTPUTS))
 EXITED = ranks_seen(ended(0), ended(1))
 WRITES = "import os; os.makedirs('out/model', exist_ok=True); open('out/model/w', 'w').write(os.environ['KEEPSTEP_GENERATION'])"
 
@@ -37,18 +37,24 @@ WRITES = "import os; os.makedirs('out/model', exist_ok=True); open('out/model/w'
     [
         (None, "StoringOutputs", None),
         (OutputsResult(GENERATION - 1), "StoringOutputs", None),
-        (OutputsResult(GENERATION), "WritingFinalCheckpoint", None),
-        (OutputsResult(GENERATION, "it is missing", FailureClass.USER), "Incomplete", Outcome.FAILED),
-        (OutputsResult(GENERATION, "storage is down"), "Failure", None),
+        (OutputsResult(GENERATION), "StoppingRanks", Outcome.SUCCEEDED),
+        (OutputsResult(GENERATION, "it is missing", FailureClass.USER), "StoppingRanks", Outcome.FAILED),
+        (OutputsResult(GENERATION, "storage is down"), "StoppingRanks", None),
     ],
 )
 def test_success_waits_for_the_outputs_of_this_generation(result: OutputsResult | None, reason: str, outcome: Outcome | None) -> None:
     decision = decide_group(TRAINS, replace(EXITED, outputs=result), NOW)
-    assert (decision.reason, decision.group.result.outcome) == (reason, outcome)
+    ending = decision.group.ending
+    assert (decision.reason, ending and ending.outcome) == (reason, outcome)
 
 
 def test_a_job_that_is_stopped_while_it_stores_does_not_succeed() -> None:
-    assert decide_group(TRAINS, replace(EXITED, end_request=replace(END, save=False)), NOW).group.result.outcome is Outcome.STOPPED
+    assert decide_group(TRAINS, replace(EXITED, end_request=replace(END, save=False)), NOW).group.ending.outcome is Outcome.STOPPED
+
+
+async def outcome_of(running: Group) -> Outcome:
+    await running.until(lambda: isinstance(running.coordinator.group.state, Ended))
+    return running.coordinator.group.ending.outcome
 
 
 @pytest.fixture
@@ -136,7 +142,7 @@ def test_a_kill_while_outputs_are_stored_only_delays_success(
                 running.kill()
                 running.lead()
             (tmp_path / "outputs").unlink()
-            assert await running.until(lambda: running.coordinator.group.result.outcome) is Outcome.SUCCEEDED
+            assert await outcome_of(running) is Outcome.SUCCEEDED
             assert [file.path for file in read_manifest(LocalFolder(tmp_path / "outputs"), "model")] == ["w"]
 
     asyncio.run(run())
@@ -153,8 +159,8 @@ def test_a_file_of_the_code_is_no_result(tmp_path: Path, monkeypatch: pytest.Mon
     async def run() -> None:
         running = Group(led_spec(tmp_path / "job", bundle_url=str(bundle), outputs=OUTPUTS), monkeypatch)
         try:
-            assert await running.until(lambda: running.coordinator.group.result.outcome) is Outcome.FAILED
-            assert said in running.coordinator.group.result.message
+            assert await outcome_of(running) is Outcome.FAILED
+            assert said in running.coordinator.group.ending.message
         finally:
             running.kill()
             await running.lose_agents()
@@ -169,7 +175,7 @@ def test_outputs_that_cannot_be_stored_end_the_attempt(tmp_path: Path, monkeypat
 
     async def run() -> None:
         async with coordinated(led_spec(tmp_path, outputs=OUTPUTS, max_infrastructure=0), monkeypatch, WRITES) as running:
-            assert await running.until(lambda: running.coordinator.group.result.outcome) is Outcome.LOST
-            assert "its outputs were not stored" in running.coordinator.group.result.message
+            assert await outcome_of(running) is Outcome.LOST
+            assert "its outputs were not stored" in running.coordinator.group.ending.message
 
     asyncio.run(run())

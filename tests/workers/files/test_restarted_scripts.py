@@ -18,7 +18,7 @@ from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group
 from workers.contract.group_spec import ResumePolicy
 from workers.contract.messages import Outcome
-from workers.policy.model.group import CoordinatorState
+from workers.policy.model.states import Ended
 from workers.preparation.working_dir import job_home
 from workers.storage.folders import open_folder
 
@@ -65,13 +65,13 @@ class Jobs:
         if spec.storage_url.startswith("s3:"):
             shutil.rmtree(job_home(spec.storage_url, spec.job_id), ignore_errors=True)
         self.events = "\n".join(f"{event.reason}: {event.message}" for event in self.group.event_log.events)
-        return self.group.result.outcome
+        return self.group.ending.outcome
 
     async def _run(self) -> None:
         running = Group(self.spec, self.patch)
         try:
-            await running.until(lambda: running.coordinator.group.stage is CoordinatorState.ENDED, within=100)
-            if running.coordinator.group.result.outcome is not Outcome.LOST:
+            await running.until(lambda: isinstance(running.coordinator.group.state, Ended), within=100)
+            if running.coordinator.group.ending.outcome is not Outcome.LOST:
                 await running.until(lambda: open_folder(self.spec.storage_url).size("outcome.json"))
             self.group = running.coordinator.group
         finally:
@@ -113,7 +113,7 @@ def test_a_script_that_fails_on_the_newest_gets_the_one_before(jobs: Jobs) -> No
 
 def test_wrong_arguments_cost_no_checkpoint(jobs: Jobs) -> None:
     assert jobs.run(GROWING, ResumePolicy("step-*", ("form={newest}",))) is Outcome.FAILED
-    assert (jobs.group.result.reason, jobs.group.generation.number) == ("UserError", 2)
+    assert (jobs.group.ending.reason, jobs.group.generation.number) == ("UserError", 2)
     assert sorted(path.name for path in jobs.folder.glob("job/work/step-*")) == ["step-1", "step-2"]
 
 

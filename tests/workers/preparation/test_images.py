@@ -126,9 +126,7 @@ def is_seen_training(pid: int) -> bool:
 def test_a_job_recovers_in_its_container_and_leaves_nothing(podman: Podman, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> list[int]:
         async with coordinated(in_image(tmp_path), monkeypatch, SCRIPT) as group:
-            await group.until(
-                lambda: group.coordinator.group.generation.has_progressed or group.coordinator.group.result.outcome, within=90
-            )
+            await group.until(lambda: group.coordinator.group.generation.has_progressed or group.coordinator.group.ending, within=90)
             assert group.coordinator.group.generation.has_progressed, group.coordinator.group
             ranks = group.actors[0].agent.ranks
             launcher = group.actors[0].agent.parts.launcher

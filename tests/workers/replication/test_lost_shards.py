@@ -24,7 +24,7 @@ from workers.checkpoint.catalog import verify_checkpoint
 from workers.contract.assignment import Assignment, EndOrder
 from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
-from workers.policy.model.group import CoordinatorState
+from workers.policy.model.states import Ended
 from workers.replication.copies import list_copies
 from workers.replication.parity_file import list_held_parity
 
@@ -140,7 +140,7 @@ def run(folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, story:
             await job.train()
             await job.train()
             await story(job)
-            assert group.coordinator.group.inventory.checkpoints == () or group.coordinator.group.stage is CoordinatorState.ENDED
+            assert group.coordinator.group.inventory.checkpoints == () or isinstance(group.coordinator.group.state, Ended)
             assert all(incident.cause != "exception" for incident in group.coordinator.group.history.incidents)
 
     asyncio.run(main())
@@ -170,8 +170,8 @@ def test_survivors_save_the_share_of_a_lost_node(tmp_path: Path, monkeypatch: py
         await job.group.until(lambda: coordinator.group.membership.lost)
         if suspended:
             await coordinator.assign(Assignment(end=EndOrder(0.0, save=True)), Secrets(), 1)
-        await job.group.until(lambda: coordinator.group.stage is CoordinatorState.ENDED, WAIT_S)
-        assert coordinator.group.result.unsaved is None
+        await job.group.until(lambda: isinstance(coordinator.group.state, Ended), WAIT_S)
+        assert coordinator.group.ending.unsaved is None
         (saved,) = coordinator.group.inventory.checkpoints
         assert (saved.step, verify_checkpoint(saved.url)) == (2, None)
         for rank in range(3):
@@ -212,8 +212,8 @@ def test_two_nodes_behind_broken_links_are_left_to_the_next_attempt(tmp_path: Pa
         await job.train()
         coordinator = job.group.coordinator
         await job.group.lose_nodes(*coordinator.group.spec.nodes[1:])
-        await job.group.until(lambda: coordinator.group.stage is CoordinatorState.ENDED, WAIT_S)
-        assert "a new attempt waits for them" in coordinator.group.result.message
+        await job.group.until(lambda: isinstance(coordinator.group.state, Ended), WAIT_S)
+        assert "a new attempt waits for them" in coordinator.group.ending.message
 
     run(tmp_path, monkeypatch, PLAIN, 3, story)
 

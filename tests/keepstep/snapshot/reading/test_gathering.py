@@ -12,8 +12,8 @@ from keepstep.snapshot.formats.slots import SectionKind, copy_path, read_header
 from keepstep.snapshot.reading.reader import open_copies
 from tests.keepstep.peer_nodes import own, recover, send_own, shared, trained
 from tests.keepstep.restored import copied
-from tests.workers.make import group
-from workers.policy.model.group import CoordinatorState
+from tests.workers.make import NOW, group
+from workers.policy.model.states import Restoring
 from workers.replication.copies import convert_slots_to_copies, drop_reassigned_copies, prune_copies
 
 
@@ -32,9 +32,7 @@ def test_one_node_gathers_the_state_of_all_old_ranks(shm: Path, memory: str) -> 
         for node in nodes:
             node.adopt(after)
             convert_slots_to_copies(node.shm, node.ranks, after.world_size)
-        restore, problems = recover(
-            nodes, group(CoordinatorState.LOCATING, given=after).with_membership(leaving=before.nodes[::2], next_index=3)
-        )
+        restore, problems = recover(nodes, group(Restoring(NOW - 10), given=after).with_membership(leaving=before.nodes[::2], next_index=3))
     assert (restore.step, restore.world_size, problems) == (40, 6, [])
     prune_copies(stays.shm, stays.ranks, after.world_size, 40)
     state = copied(open_copies(stays.shm, "copies-40", 0, 2, 6))

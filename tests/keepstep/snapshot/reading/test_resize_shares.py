@@ -31,7 +31,7 @@ from keepstep.state.tree import StateError, StateUnavailable
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.peer_nodes import PER_NODE, Node, connected, recover
 from tests.workers.local_agents import led, led_spec
-from tests.workers.make import GENERATION, NOTHING, group, spec
+from tests.workers.make import GENERATION, NOTHING, NOW, group, spec
 from tests.workers.make import rank as rank_report
 from workers.agent.ranks.rank_reports import StepTimeWindow
 from workers.agent.ranks.watched_rank import WatchedRank
@@ -41,7 +41,7 @@ from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.contract.agent_messages import CatalogEntry, LaunchOrder, RestoreOrder
 from workers.coordinator.peer_addresses import build_launch_orders
 from workers.policy.model.actions import StageCheckpoint
-from workers.policy.model.group import CoordinatorState
+from workers.policy.model.states import Restoring
 from workers.policy.recovery.restore_choice import _build_restore_order
 from workers.replication import resize_shares
 from workers.replication.channel import PeerChannel
@@ -76,7 +76,7 @@ def resize(nodes: list[Node], before: int, after: int) -> None:
         node.adopt(given)
         convert_slots_to_copies(node.shm, node.ranks, given.world_size)
     restore, problems = recover(
-        nodes, group(CoordinatorState.LOCATING, given=given).with_membership(leaving=places.nodes[after:], next_index=len(nodes))
+        nodes, group(Restoring(NOW - 10), given=given).with_membership(leaving=places.nodes[after:], next_index=len(nodes))
     )
     assert (restore.step, restore.world_size, problems) == (5, before * PER_NODE, [])
 
@@ -184,7 +184,7 @@ def test_each_rank_of_a_checkpoint_is_in_one_share(saved_by: int, world_size: in
 
 @pytest.mark.parametrize(("saved_by", "holders"), [(2, 0), (3, 2)])
 def test_only_a_resize_gives_each_node_the_ports_of_all(shm: Path, saved_by: int, holders: int) -> None:
-    restore = _build_restore_order(group(CoordinatorState.LOCATING, given=spec(2)), CatalogEntry("url", 5, world_size=saved_by))
+    restore = _build_restore_order(group(Restoring(NOW - 10), given=spec(2)), CatalogEntry("url", 5, world_size=saved_by))
     with connected(shm, 2) as nodes:
         orders = build_launch_orders(LaunchOrder(1, restore, 6, "127.0.0.1", 1, False), spec(2), [node.port for node in nodes])
     assert [len(order.holders) for order in orders] == [holders] * 2
