@@ -56,7 +56,8 @@ def have_reachable_nodes_stopped(group: Group, observation: GroupObservation, no
     reachable = (
         agent for agent in observation.agents if agent.status and agent.index not in silent
     )
-    is_late = now - group.state.since > STOP_LIMIT_S
+    has_waited = group.ending is not None and group.ending.reason is Reason.PROCESSES_STUCK
+    is_late = has_waited or now - group.state.since > STOP_LIMIT_S
     return is_late or all(is_fenced(group, agent) for agent in reachable)
 
 
