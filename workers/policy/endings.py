@@ -173,7 +173,7 @@ def end_after_grace(group: Group, ranks: tuple[RankReport, ...], now: float) -> 
     """End a group at the server's request, once its ranks have had their grace period."""
     request = group.end_request
     assert request is not None
-    if all(rank.ended_at is not None for rank in ranks):
+    if len(ranks) == group.spec.world_size and all(rank.ended_at is not None for rank in ranks):
         text = f"all ranks exited within the grace period of {request.grace_s:g} s"
     else:
         text = f"ranks still ran after the grace period of {request.grace_s:g} s; sent SIGKILL"
