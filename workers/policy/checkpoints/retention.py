@@ -15,6 +15,7 @@ from itertools import dropwhile
 
 from workers.contract.agent_messages import CatalogEntry, RestoreRejection
 from workers.policy.model.group import Group
+from workers.policy.model.states import Restoring
 
 KEEP_AT_LEAST = 2
 OLDER = (4, 1, 0)  # checkpoints beside ``keep_last``, by how often storage was full
@@ -59,7 +60,8 @@ def plan_pruning(
     restored_url = group.restore.url if group.restore is not None and is_restoring else None
     valid = [entry for entry in entries if entry.manifest and entry.url not in damaged]
     ways_back = _find_ways_back(group, valid, older)
-    in_use = {restored_url, *ways_back}
+    staged = group.state.checkpoint if isinstance(group.state, Restoring) else None
+    in_use = {restored_url, staged.url if staged else None, *ways_back}
     removable = select_removable(
         [entry.url for entry in entries if entry.manifest],
         group.spec.checkpoint.keep_last,
