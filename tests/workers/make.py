@@ -29,7 +29,7 @@ from workers.policy.model.checkpoint_actions import SaveCheckpoint
 from workers.policy.model.group import Group, GroupDecision, new_group
 from workers.policy.model.group_state import EndRequest, RecoveryProgress
 from workers.policy.model.observation import AGENT_RETURN_S, AgentObservation, GroupObservation
-from workers.policy.model.states import State, Stopping, Training
+from workers.policy.model.states import Restoring, State, Stopping, Training
 
 NOW = 1_800_000_000.0
 GENERATION = 3
@@ -222,6 +222,11 @@ def explained(decision: GroupDecision) -> tuple[Any, ...]:
 def ends(after: Group) -> Outcome | None:
     """The outcome toward which the group is heading."""
     return after.ending.outcome if after.ending else None
+
+
+def chosen(after: Group) -> RestoreOrder | None:
+    """The checkpoint that the nodes read, or else the state of the newest launch."""
+    return after.state.checkpoint if isinstance(after.state, Restoring) else after.restore
 
 
 def said(decision: GroupDecision) -> list[str]:

@@ -67,7 +67,7 @@ def warming(since: float = NOW - 10, **changes: Any) -> Group:
             id="one silent",
         ),
         pytest.param(
-            group(Gathering(NOW - PLACING_S - 1)),
+            group(Gathering(NOW - PLACING_S - 1), generation=-1),
             look(status(0), SILENT),
             Ended,
             (),
@@ -134,7 +134,7 @@ def test_an_agent_that_is_lost_during_a_long_preparation_gets_its_time_to_return
 
 
 def test_outcome_of_a_group_that_cannot_be_placed() -> None:
-    decision = decide_group(group(Gathering(NOW - PLACING_S - 1)), look(status(0), SILENT), NOW)
+    decision = decide_group(group(Gathering(NOW - PLACING_S - 1), generation=-1), look(status(0), SILENT), NOW)
     assert (decision.group.ending.outcome, decision.group.ending.message) == (
         Outcome.LOST,
         f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: n1",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -49,6 +50,7 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.contract.assignment import EndOrder
 from workers.contract.messages import CheckpointRecord, GroupPhase, Outcome, RankReport
 from workers.contract.protection import Rollback
+from workers.policy import machine
 from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
 from workers.policy.checkpoints.final_checkpoint import STUCK as DID_NOT_STOP
 from workers.policy.endings import ON_REQUEST, SUCCESS
@@ -56,7 +58,7 @@ from workers.policy.integrity.rollback import abandon_states
 from workers.policy.machine import decide_group
 from workers.policy.model.actions import LaunchGeneration
 from workers.policy.model.causes import FailureCause
-from workers.policy.model.checkpoint_actions import CheckpointState
+from workers.policy.model.checkpoint_actions import CheckpointSaved, CheckpointState, CheckpointVerified, VerifyCheckpoint
 from workers.policy.model.group import Group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.group_state import EndRequest
@@ -446,6 +448,12 @@ def test_grace_lasts_while_an_agent_is_not_heard() -> None:
     assert type(decide_group(group(Pausing(NOW - 1), end_request=END), seen, NOW).group.state) is Pausing
 
 
+def test_a_rank_that_is_not_heard_has_not_exited_within_the_grace_period() -> None:
+    seen = look(status(0, ended(0, -15, signaled_by_us=True)), AgentObservation(1, None, NOW - 1))
+    after = decide_group(group(Pausing(NOW - 31), end_request=END), seen, NOW).group
+    assert after.event_log.events[0].message.endswith("sent SIGKILL")
+
+
 def test_repeats_without_a_step_gained_wait_longer_each_time() -> None:
     before, waits = TRAINS, []
     for _ in range(4):
@@ -466,3 +474,18 @@ def test_a_group_does_not_end_while_a_launch_may_still_start_its_ranks() -> None
     assert short(closing) == (Stopping, STOP, "StoppingRanks")
     confirmed = (replace(node, fenced_generation=GENERATION) for node in unlaunched)
     assert type(decide_group(closing.group, look(*confirmed), NOW).group.state) is Ended
+
+
+def test_only_the_machine_changes_the_state() -> None:
+    workers = Path(machine.__file__).parents[1]
+    callers = [path.name for path in workers.rglob("*.py") if ".enter(" in path.read_text()]
+    assert callers == ["machine.py"]
+
+
+def test_an_ending_stops_the_ranks_then_saves_then_ends() -> None:
+    stopping = decide_group(TRAINS, ranks_seen(rank(0), RAISED), NOW)
+    assert short(stopping) == (Stopping, STOP, "StoppingRanks")
+    saving = decide_group(stopping.group, look(*LEFT_40), NOW)
+    assert short(saving) == (Saving, SAVE, "WritingFinalCheckpoint")
+    results = (CheckpointSaved(AT_40), CheckpointVerified(VerifyCheckpoint(AT_40.url), None, 0.1))
+    assert short(decide_group(saving.group, look(*LEFT_40, task_results=results), NOW)) == (Ended, (), "UserError")

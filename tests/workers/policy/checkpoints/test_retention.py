@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.workers.make import GENERATION, NOW, TRAINS, committed, found, idle
+from tests.workers.make import GENERATION, NOW, STORAGE_30, TRAINS, committed, found, idle
 from workers.contract.agent_messages import CatalogEntry
 from workers.policy.checkpoints.checkpointing import apply_task_results
 from workers.policy.checkpoints.retention import FULL_S, count_older_to_keep, plan_pruning
@@ -15,6 +15,7 @@ from workers.policy.integrity.rollback import abandon_states, keep_good_checkpoi
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import SaveCheckpoint, TaskFailed, VerifyCheckpoint
 from workers.policy.model.group import Group
+from workers.policy.model.states import Restoring
 
 
 def save(count: int, group: Group = TRAINS, ruined_from: int = 10**9, older: int = 4) -> Iterator[list[int]]:
@@ -51,6 +52,10 @@ def test_the_ones_before_the_first_and_the_newest_alarms_stay() -> None:
 @pytest.mark.parametrize(("verified", "gone"), [(40, ()), (20, (found(40).url,))])
 def test_abandoned_ones_go_once_a_good_one_is_verified(verified: int, gone: tuple[str, ...]) -> None:
     assert plan_pruning(abandon_states(TRAINS, FailureCause.NON_FINITE, 30, 31), found(verified).url, [found(40), found(20)]) == gone
+
+
+def test_the_one_that_the_nodes_read_stays() -> None:
+    assert [*save(50, TRAINS.enter(Restoring(NOW, STORAGE_30)), older=0)][-1] == [50, 49, 48, 30]
 
 
 def test_older_ones_make_room_when_storage_is_full() -> None:

@@ -33,7 +33,7 @@ def test_a_failure_before_any_step_counts_from_the_state_that_was_taken_over() -
 
 def test_an_incident_that_failed_again_closes_with_the_one_that_follows() -> None:
     first = decide_group(group(Training(NOW - 10), has_progressed=True), ranks_seen(rank(0), KILLED), NOW).group
-    again = change_group(first, state=Training(NOW), generation=4, restore=RestoreOrder(Source.MEMORY, 40))
+    again = change_group(first, state=Training(NOW), generation=4, has_progressed=False, restore=RestoreOrder(Source.MEMORY, 40))
     dead = replace(KILLED, generation=4, step=None, new_step_at=None)
     second = decide_group(again, ranks_seen(rank(0, generation=4, step=None, new_step_at=None), dead), NOW + 1).group
     assert [i.recovered_at for i in second.history.incidents] == [None, None]

@@ -80,7 +80,7 @@ def test_nan(before: Group, report: RankReport, reason: str) -> None:
 
 @pytest.mark.parametrize(("step", "reason"), [(37, "Training"), (38, "non_finite")])
 def test_the_write_of_a_good_checkpoint_ends_first(step: int, reason: str) -> None:
-    assert decide_group(TRAINS, ranks_seen(rank(0), NAN, tasks=frozenset({SaveCheckpoint(GENERATION, step)})), NOW).reason == reason
+    assert why(decide_group(TRAINS, ranks_seen(rank(0), NAN, tasks=frozenset({SaveCheckpoint(GENERATION, step)})), NOW)) == reason
 
 
 def test_a_job_may_allow_nan() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.protocol.replicas import ReplicaDigest
 from orchestrator.core.nodes.suspects import gives_strike
-from tests.workers.make import GENERATION, NOW, group, held, look, rank, said, spec, status, with_memory
+from tests.workers.make import GENERATION, NOW, chosen, group, held, look, rank, said, spec, status, why, with_memory
 from tests.workers.make import found as stored
 from workers.contract.protection import Rollback
 from workers.policy.endings import SUCCESS
@@ -65,10 +65,10 @@ def test_the_node_of_an_outlier_gets_a_strike_and_the_job_pays_nothing() -> None
     assert (incident.blamed_node, gives_strike(incident)) == (rank(2).node_id, True)
 
 
-@pytest.mark.parametrize(("earlier_step", "reason"), [(38, "NeedsAction"), (-900, "RollingBack")], ids=["again", "long after"])
+@pytest.mark.parametrize(("earlier_step", "reason"), [(38, "NeedsAction"), (-900, "replicas_differ")], ids=["again", "long after"])
 def test_a_difference_gets_one_rollback(earlier_step: int, reason: str) -> None:
     earlier = Rollback("replicas_differ", 1, GENERATION - 1, earlier_step - 1, earlier_step, is_done=True)
-    assert decide_until_named(pinned("aab"), earlier).reason == reason
+    assert why(decide_until_named(pinned("aab"), earlier)) == reason
 
 
 def test_an_edit_after_a_step_only_skips_its_checkpoint() -> None:
@@ -92,7 +92,7 @@ def stopped(values: str) -> GroupObservation:
 @pytest.mark.parametrize(("values", "step"), [("aa-", 40), ("abc", 30), ("ab-", 30)])
 def test_digests_are_compared_before_a_restart(values: str, step: int) -> None:
     before = group(Restoring(NOW - 10), given=spec(3), incarnations={n: f"i{n}" for n in range(3)})
-    assert decide_group(before.with_generation(number=GENERATION), stopped(values), NOW).group.restore.step == step
+    assert chosen(decide_group(before.with_generation(number=GENERATION), stopped(values), NOW).group).step == step
 
 
 @pytest.mark.parametrize(("values", "saves"), [("aa", True), ("ab", False)])

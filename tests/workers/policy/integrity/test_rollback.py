@@ -12,6 +12,7 @@ from tests.workers.make import (
     NOW,
     TRAINS,
     change_group,
+    chosen,
     committed,
     found,
     group,
@@ -28,11 +29,11 @@ from workers.policy.integrity.rollback import has_tried_rollback, roll_back
 from workers.policy.machine import decide_group
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group
-from workers.policy.model.states import Restoring, Training
+from workers.policy.model.states import Restoring, Stopping, Training
 
 VERDICT = FailureVerdict(FailureClass.USER, FailureCause.NON_FINITE, 1, "NaN", "non_finite", NOW)
 SAVED = change_group(TRAINS, checkpoints=(committed(20), committed(40)), ranks=(rank(0), rank(1)))
-STOPPED = roll_back(SAVED, NOW, VERDICT, 37, 38).group
+STOPPED = roll_back(SAVED, NOW, VERDICT, 37, 38).group.enter(Stopping(NOW))
 
 
 def repeating() -> Group:
@@ -55,13 +56,15 @@ def repeating() -> Group:
 )
 def test_where_it_goes(before: Group, catalog: tuple[CatalogEntry, ...] | None, reason: str, step: int | None) -> None:
     decision = decide_group(before, with_memory((40,), (40,), catalog=catalog), NOW)
-    assert (decision.reason, decision.group.restore and decision.group.restore.step) == (reason, step)
+    assert (decision.reason, chosen(decision.group) and chosen(decision.group).step) == (reason, step)
     assert any("goes back to its start" in event.message for event in decision.group.event_log.events) == (step == 0)
 
 
 def test_it_never_abandons_the_origin() -> None:
-    stopped = roll_back(replace(TRAINS, spec=spec(origin=Origin("job-y", found(30).url, 30))), NOW, VERDICT, 29, 31).group
-    assert decide_group(stopped, idle(catalog=(found(30),)), NOW).group.restore.step == 30
+    stopped = roll_back(replace(TRAINS, spec=spec(origin=Origin("job-y", found(30).url, 30))), NOW, VERDICT, 29, 31).group.enter(
+        Stopping(NOW)
+    )
+    assert chosen(decide_group(stopped, idle(catalog=(found(30),)), NOW).group).step == 30
 
 
 def test_storage_that_stays_away_does_not_bring_the_snapshots_back() -> None:
@@ -89,12 +92,12 @@ def test_repeated_steps_are_progress_at_no_cost() -> None:
 @pytest.mark.parametrize(("newest", "step"), [(found(40), 20), (replace(found(40), attempt=1, generation=NEXT), 40)])
 def test_a_later_restart_takes_only_repeated_steps(newest: CatalogEntry, step: int) -> None:
     after = decide_group(repeating().enter(Restoring(NOW)), with_memory((41,), (41,), catalog=(newest, found(20))), NOW).group
-    assert (after.restore.source, after.restore.step) == (Source.STORAGE, step)
+    assert (chosen(after).source, chosen(after).step) == (Source.STORAGE, step)
 
 
 def test_the_mark_in_storage_is_enough_for_a_later_attempt() -> None:
     seen = idle(catalog=(replace(found(40), abandoned=True), found(20)))
-    assert decide_group(group(Restoring(NOW - 10)), seen, NOW).group.restore.step == 20
+    assert chosen(decide_group(group(Restoring(NOW - 10)), seen, NOW).group).step == 20
 
 
 @pytest.mark.parametrize(("step", "is_tried"), [(21, True), (38, True), (138, True), (139, False)])

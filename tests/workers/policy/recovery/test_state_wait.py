@@ -93,7 +93,9 @@ def test_ranks_restore_only_when_all_nodes_are_done(before: Group, seen: GroupOb
 
 def test_a_new_coordinator_lets_no_rank_restore_before_it_has_heard_every_node() -> None:
     seen = look(waiting(DONE).agents[0], AgentObservation(1, None, NOW - 10, alive=True))
-    assert short(decide_group(fetching(), seen, NOW)) == (Launching, FETCH, "FetchingState")
+    decision = decide_group(fetching(), seen, NOW)
+    assert short(decision) == (Launching, (LaunchGeneration(GENERATION, fetching().restore, 41),), "Launching")
+    assert decision.group.restore.pending
 
 
 def test_leaving_nodes_stay_until_all_nodes_are_done() -> None:
