@@ -50,6 +50,7 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.contract.assignment import EndOrder
 from workers.contract.messages import CheckpointRecord, GroupPhase, Outcome, RankReport
 from workers.contract.protection import Rollback
+from workers.coordinator.decision_loop import CoordinatorCore
 from workers.policy import machine
 from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
 from workers.policy.checkpoints.final_checkpoint import STUCK as DID_NOT_STOP
@@ -489,3 +490,11 @@ def test_an_ending_stops_the_ranks_then_saves_then_ends() -> None:
     assert short(saving) == (Saving, SAVE, "WritingFinalCheckpoint")
     results = (CheckpointSaved(AT_40), CheckpointVerified(VerifyCheckpoint(AT_40.url), None, 0.1))
     assert short(decide_group(saving.group, look(*LEFT_40, task_results=results), NOW)) == (Ended, (), "UserError")
+
+
+@pytest.mark.parametrize(("state", "reported"), [(Stopping, (None, "")), (Saving, (None, "")), (Ended, (Outcome.STOPPED, "Stopped"))])
+def test_the_server_hears_of_an_outcome_only_at_the_end(state: type[Stopping | Saving | Ended], reported: tuple[Any, ...]) -> None:
+    core = CoordinatorCore(spec(), 1, NOW)
+    core.group = group(state(NOW, ON_REQUEST))
+    report = core.report(idle(), NOW)
+    assert (report.outcome, report.reason) == reported
