@@ -10,13 +10,14 @@ Rules from other files return the last two, or a changed group in the same state
 have no objection. So ``a or b`` means that ``b`` applies only if ``a`` is satisfied.
 
 Invariants
-1. A generation, which is one start of all ranks, begins only when all earlier ranks are fenced.
+1. A generation, which is one start of all ranks, begins only when all nodes are fenced: no earlier
+   rank runs there, or can still start.
 2. A node that is lost, stuck or has a fatal fault is replaced, and no rank starts there. That ends
    the attempt only if it has never trained, or no other node comes.
 3. Ranks restore the newest complete step in memory, or else the newest valid checkpoint.
-4. Each ending saves the newest valid state first, unless the server forbids it.
-5. Only the script fails a job. After any other trouble the attempt is at most LOST, and the server
-   starts another one from storage.
+4. Each ending saves the newest valid state first, unless the server forbids it or our rules crash.
+5. Only the script or its spec fails a job. After any other trouble the attempt is at most LOST, and
+   the server starts another one from storage.
 """
 
 from __future__ import annotations
@@ -164,12 +165,16 @@ def _decide_once(group: Group, observation: GroupObservation, now: float) -> Tra
 
 
 def _gather(group: Group, observation: GroupObservation, now: float) -> Transition:
-    """Wait until enough nodes can start ranks. A wait that passes its limit loses the attempt."""
-    if must_vacate(group):
+    """Wait until enough nodes can start ranks. A wait that passes its limit loses the attempt.
+
+    If no node is free to replace a broken one, the group saves once, and comes back here. It then
+    shrinks if it may. Otherwise it soon loses the attempt, which frees that node for its repair.
+    """
+    if must_vacate(group):  # the group is preempted, or its nodes go away
         return group.enter(Saving(now))
     if result := blame_unusable_nodes(group, observation, now):
         return result
-    if must_save_first(group, observation, now):  # no node is free to replace a broken one
+    if must_save_first(group, observation, now):
         return group.enter(Saving(now))
     obstacle = (
         await_active_nodes(group, observation, now)  # replaces nodes, shrinks or grows
@@ -178,7 +183,7 @@ def _gather(group: Group, observation: GroupObservation, now: float) -> Transiti
         or readiness.await_cleanup(group, observation, now)
         or readiness.await_backoff(group, observation, now)
         or readiness.await_launchers(group, observation, now)
-        or readiness.await_network(group, observation, now)
+        or readiness.await_network(group, observation, now)  # of the agents, not of the GPUs
     )
     if obstacle is not None:
         return obstacle
@@ -273,7 +278,8 @@ def _watch_ranks(
 
     If a GPU may be the cause, the nodes' health is read first. Each failure costs restart budget,
     and repeats delay the next start. A spent budget loses the attempt, or fails the job if its
-    script is to blame. Hangs without a step for two hours suspend the job.
+    script is to blame. An outage of the GPU network shows only as hangs, so the ranks restart again
+    and again, also in new attempts. After two hours without a step, the job is suspended.
     """
     return (
         check_exits(group, observation, ranks, now)
@@ -319,8 +325,8 @@ def _stop(group: Group, state: Stopping, observation: GroupObservation, now: flo
 def _save(group: Group, state: Saving, observation: GroupObservation, now: float) -> Transition:
     """Write the newest state to storage. Then end the attempt, or let it train on.
 
-    A group that gives up its nodes ends only if the save has worked. Any other ending is certain,
-    and waits out an outage of storage unless the job is canceled.
+    With an ending, such as a suspend, the group waits out an outage of storage, unless the job is
+    canceled. Without one, it ends only if it must vacate, and the save has worked.
     """
     if state.ending is not None and not state.ending.save:
         ending = replace(state.ending, ended_at=state.ending.ended_at or find_end_time(group, now))
@@ -333,7 +339,7 @@ def _save(group: Group, state: Saving, observation: GroupObservation, now: float
     group, settled = settle(group, result.problem, now)
     if settled is None:
         return Stop(give_up_saving(group, observation))
-    return group.enter(Saving(now, settled))  # only the script's files are left
+    return group.enter(Saving(now, settled))  # ``settled.save`` is False: only files are left
 
 
 def _list_ranks(group: Group, observation: GroupObservation, now: float) -> Ranks:
