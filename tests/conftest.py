@@ -16,6 +16,7 @@ import pytest
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.schema import upgrade_schema
 from orchestrator.adapters.db.store import SqlStore
+from tests.freezer import Freezer
 
 pytest.register_assert_rewrite(
     "tests.cluster.held_jobs",
@@ -101,3 +102,13 @@ def open_place() -> Iterator[Path]:
     folder.chmod(0o755)
     yield folder
     shutil.rmtree(folder)
+
+
+@pytest.fixture
+def freezer() -> Iterator[Freezer]:
+    try:
+        made = Freezer()
+    except OSError as error:
+        pytest.skip(f"no cgroup that freezes can be made here: {error}")
+    yield made
+    made.remove()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Iterator
 from datetime import datetime
 from itertools import pairwise
 from pathlib import Path
@@ -14,6 +13,7 @@ import psutil
 import pytest
 
 from tests.cluster.conftest import Job, Server, kill, wait_for
+from tests.freezer import Freezer
 from workers.logs.parts import PART_BYTES
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
@@ -56,26 +56,11 @@ def test_cancel_is_idempotent_ends_ranks_that_ignore_sigterm_after_the_grace_and
     assert sum(before[2] != after[2] for before, after in pairwise(lines)) > 2, "the log mixes the ranks of both nodes"
 
 
-@pytest.fixture
-def freezer() -> Iterator[Path]:
-    """Processes in this cgroup do not run, and SIGKILL waits for them to: so a process looks that hangs in a driver."""
-    folder = Path("/sys/fs/cgroup/freezer") / f"keepstep-test-{os.getpid()}"
-    try:
-        folder.mkdir()
-    except OSError as error:
-        pytest.skip(f"no cgroup that freezes can be made here: {error}")
-    yield folder
-    (folder / "freezer.state").write_text("THAWED")
-    wait_for("it is empty", lambda: not (folder / "cgroup.procs").read_text(), 10)
-    folder.rmdir()
-
-
-def test_a_process_that_hangs_in_the_kernel_holds_no_job(server: Server, freezer: Path) -> None:
+def test_a_process_that_hangs_in_the_kernel_holds_no_job(server: Server, freezer: Freezer) -> None:
     job = server.counting(resources={"processes_per_node": 1})
     wait_for("some steps", lambda: "step=8 " in job.log(0))
     pid = job.pid(0)
-    (freezer / "cgroup.procs").write_text(str(pid))
-    (freezer / "freezer.state").write_text("FROZEN")
+    freezer.freeze(pid)
     server.post(f"/jobs/{job.id}/cancel", {"force": True})
     stuck = wait_for("the job reports it", lambda: (now := job.get())["reason"] == "NotRemoved" and now, 120)
     assert stuck["state"] == "CANCELLING"
@@ -83,7 +68,7 @@ def test_a_process_that_hangs_in_the_kernel_holds_no_job(server: Server, freezer
     assert "hang in the kernel after SIGKILL" in stuck["message"]
     assert job.wait(120)["state"] == "CANCELLED"
     assert psutil.pid_exists(pid)
-    (freezer / "freezer.state").write_text("THAWED")
+    freezer.thaw()
     assert_all_free(server, job)
 
 

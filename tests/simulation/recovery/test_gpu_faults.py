@@ -17,7 +17,6 @@ from tests.simulation.scenarios import (
     job,
     lineup,
     lost_steps,
-    missing,
     recovers,
     starts,
     stored_step,

@@ -1,0 +1,51 @@
+"""A node on which a rank survives SIGKILL."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from keepstep.protocol.report import Source
+from tests.freezer import Freezer
+from tests.workers.local_agents import led, led_spec
+from workers.contract.agent_messages import LaunchOrder, RestoreOrder
+from workers.contract.orders import LaunchRanks
+
+
+@pytest.mark.slow
+def test_a_node_with_a_stuck_rank_offers_its_snapshots_and_launches_only_once_it_has_ended(tmp_path: Path, freezer: Freezer) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path)) as group:
+            (agent,) = group.agents
+            await group.launch()
+            await group.until(lambda: group.steps() >= 5, look=False)
+            pid = agent.ranks.pids()[0]
+            freezer.freeze(pid)
+
+            await group.stop()
+            stuck = agent.status()
+            assert stuck.stuck_pids == (pid,)
+            assert stuck.stopped
+            assert stuck.stuck_s > 0
+            step = max(snapshot.step for snapshot in stuck.own_snapshots)
+            assert step >= 5
+
+            restore = RestoreOrder(Source.MEMORY, step)
+            await agent.apply(1, LaunchRanks(LaunchOrder(1, restore, step + 1, "127.0.0.1", 1, False)))
+            assert agent.status().generation == 0
+
+            await group.stop()
+            assert agent.status().stuck_pids == (pid,)
+            assert agent.status().stuck_s > 1.5 * stuck.stuck_s, "it counts from the first kill"
+
+            freezer.thaw()
+            await group.stop()
+            assert (agent.status().stuck_pids, agent.status().stuck_s) == ((), 0.0)
+            await group.launch(restore)
+            await group.until(lambda: group.steps() > step, look=False)
+            (report,) = agent.ranks.reports()
+            assert (report.generation, report.restored) == (1, step)
+
+    asyncio.run(run())
