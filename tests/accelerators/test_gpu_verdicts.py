@@ -15,12 +15,15 @@ from keepstep.accelerators.error_texts import ErrorText, GpuFault
 from keepstep.accelerators.vendors import VENDORS
 from keepstep.frameworks.registry import ABORTED_BY_JAX
 from keepstep.protocol.report import ErrorReport
-from tests.workers.make import NOW, PEER_GONE, change_group, ended, error, group, look, rank, spec, status
+from tests.workers.make import NOW, PEER_GONE, TRAINS, change_group, ended, error, look, rank, status
+from workers.contract.health import NodeFault
 from workers.contract.messages import FollowUp, Outcome, RankReport
 from workers.logs.fatal_lines import FatalLineBuffer
 from workers.policy.diagnosis.gpu_faults import MEANINGS
 from workers.policy.diagnosis.verdict import is_secondary_failure, judge_failure
 from workers.policy.machine import decide_group
+from workers.policy.model.group import Group
+from workers.policy.model.observation import HealthReading
 from workers.policy.model.states import Training
 
 RECORDED = Path(__file__).parent / "recorded"
@@ -154,15 +157,25 @@ def test_a_line_that_the_rank_survived_does_not_count(failed_s: float, step_s: f
     assert (ECC in line, len(line) < 1000) == (counts, True)
 
 
-@pytest.mark.parametrize(("apart_s", "draining", "failures"), [(1, False, 6), (20, False, 3), (20, True, None)])
-def test_a_job_leaves_a_node_that_stays_broken(apart_s: float, draining: bool, failures: int | None) -> None:
-    after = group(Training(NOW - 10), given=spec(), started_at=NOW - 100).with_membership(draining=frozenset({1} if draining else ()))
-    for count in range(failures or 4):
-        assert after.ending is None
-        generation = after.generation.number + 1
-        ranks = [rank(0, generation=generation), ended(1, 1, error=error("RuntimeError", ECC), generation=generation)]
-        seen = look(*(status(each.rank, each, generation=generation) for each in ranks))
-        after = decide_group(change_group(after, state=Training(NOW - 10), generation=generation), seen, NOW + count * apart_s).group
-    is_lost = after.ending is not None and after.ending.outcome is Outcome.LOST
-    left = (after.history.incidents[-1].action, after.history.incidents[-1].blamed_node) == (FollowUp.RELAUNCH, "n1")
-    assert (left, is_lost) == (failures is not None,) * 2
+def fail_on_node_1(before: Group, faults: dict[int, NodeFault]) -> Group:
+    """Let the next generation fail with an ECC error. ``faults``: what the monitors find then."""
+    generation = before.generation.number + 1
+    ranks = [rank(0, generation=generation), ended(1, 1, error=error("RuntimeError", ECC), generation=generation)]
+    seen = look(*(status(each.rank, each, generation=generation) for each in ranks), health=HealthReading(generation, faults))
+    return decide_group(change_group(before, state=Training(NOW - 10), generation=generation), seen, NOW).group
+
+
+def test_a_job_leaves_a_node_that_fails_again_although_its_monitor_finds_nothing() -> None:
+    once = fail_on_node_1(TRAINS, {})
+    assert once.ending is None
+    twice = fail_on_node_1(once, {})
+    assert twice.ending.outcome is Outcome.LOST
+    (incident,) = twice.history.incidents
+    assert (incident.action, incident.blamed_node) == (FollowUp.RELAUNCH, "n1")
+
+
+def test_a_node_whose_monitor_finds_the_fault_late_is_replaced_in_the_same_attempt() -> None:
+    twice = fail_on_node_1(fail_on_node_1(TRAINS, {}), {1: NodeFault("XID 48", is_fatal=True)})
+    assert twice.ending is None
+    (incident,) = twice.history.incidents
+    assert (incident.action, incident.blamed_node) == (FollowUp.REPLACE, "n1")

@@ -83,6 +83,7 @@ def test_ranks_that_fail_on_a_broken_gpu_before_its_monitor_knows_move_to_anothe
     (job.home / "work" / "broken-1").touch()
     shutil.copy(Path(workers.health.__file__).parent / "recordings" / "xid-79.yaml", devices / f"{sick['name']}.yaml")
     wait_event(job, "NodesChanged", "in: ")
-    assert {(i["cause"], i["blamed_node"]) for i in job.items("incidents")} == {("hardware", sick["id"])}
-    assert job.items("incidents")[-1]["restored_from"] == "peer"
+    incident = job.recovered(1, 120)
+    assert (incident["cause"], incident["blamed_node"], incident["restored_from"]) == ("hardware", sick["id"], "peer")
+    assert (len(job.items("incidents")), job.get()["attempt"]) == (1, 1)
     finish(job)

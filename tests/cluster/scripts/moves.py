@@ -25,6 +25,7 @@ except BlockingIOError:
 
 broken_gpu = Path("broken-" + os.environ["KEEPSTEP_GROUP"].partition("@")[0].rpartition(".")[2])  # by the index of this node
 if broken_gpu.exists():
+    time.sleep(20)  # a recorded fault takes seconds to reach the monitor, and a second failure without it ends the attempt
     raise RuntimeError("No CUDA GPUs are available")
 flaky, slow = (Path(broken_gpu.name.replace("broken", flaw)) for flaw in ("flaky", "slow"))
 run = keepstep.start()
