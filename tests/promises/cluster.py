@@ -114,10 +114,10 @@ class Cluster:
 
 
 @contextmanager
-def run_cluster(folder: Path, size: int, **settings: str) -> Iterator[Cluster]:
+def run_cluster(folder: Path, size: int, health: str = HEALTH_SETTINGS, **settings: str) -> Iterator[Cluster]:
     cluster = Cluster(folder, size, settings)
     cluster.state.mkdir(mode=0o700)
-    (cluster.state / "health.toml").write_text(HEALTH_SETTINGS)
+    (cluster.state / "health.toml").write_text(health)
     try:
         cluster.start_server()
         yield cluster

@@ -39,6 +39,25 @@ def test_a_node_with_a_dead_gpu_is_drained_and_returns_only_after_a_passed_check
         assert needs_both_nodes.wait_for_end()["state"] == "SUCCEEDED"
 
 
+def test_a_cuda_error_finds_its_xid_before_the_servers_next_poll(tmp_path: Path) -> None:
+    with run_cluster(tmp_path, size=2, health="start_delay_seconds = 3600\npoll_seconds = 60\n") as cluster:
+        job = cluster.submit(WALK)
+        job.wait_for_new_steps()
+        sick, generation = job.rank(0)["node_name"], job.rank(0)["generation"]
+        faults.play_device(cluster, sick, faults.XID_79)  # its XID comes a second after the first poll
+        cluster.check_node(sick)
+        job.wait_for_new_steps(10)
+        assert cluster.client.node(sick)["status"] == "healthy"
+
+        job.leave_note("cuda-error")
+        wait_for("the server knows the fault", lambda: cluster.client.node(sick)["wish"] == "draining", 15)
+        assert "XID 79" in job.wait_for_recovery()["message"]
+        assert job.rank(0)["node_name"] != sick
+        assert job.rank(0)["generation"] == generation + 1
+        assert job.finish() == train_bare(WALK)
+        assert len(job.incidents()) == 1
+
+
 def test_the_drill_gpu_moves_a_job_in_one_incident_and_ends_by_itself(tmp_path: Path) -> None:
     with run_cluster(tmp_path, size=3) as cluster:
         job = cluster.submit(DDP, framework="pytorch", resources={"nodes": 2, "spare_nodes": 1})

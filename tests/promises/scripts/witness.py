@@ -1,6 +1,7 @@
 """Lets a test watch and steer a script through a folder of notes. Outside of a test's job, it only prints the result.
 
-The script writes ``steps-RANK``, ``held-STEP-RANK`` and ``twice``. The test writes ``hold-STEP``, ``die-STEP``, ``raise`` and ``hurry``.
+The script writes ``steps-RANK``, ``held-STEP-RANK`` and ``twice``. The test writes ``hold-STEP``, ``die-STEP``, ``raise``,
+``cuda-error`` and ``hurry``.
 """
 
 import fcntl
@@ -45,6 +46,8 @@ def note_step(step, *details):
         time.sleep(1)  # for a busy machine to end its round, or this step would get no snapshot
     if consume_note(f"die-{step}"):
         os.kill(os.getpid(), signal.SIGKILL)
+    if consume_note("cuda-error"):
+        raise RuntimeError("CUDA error: unspecified launch failure")
     if (notes / "raise").exists():
         raise ValueError("the script broke")
     if not (notes / "hurry").exists():
