@@ -118,7 +118,7 @@ class Reason(StrEnum):
     NON_FINITE = "NonFinite"
     """NaN has returned after a rollback. As an event: a metric or a weight was not finite"""
     INTERNAL_ERROR = "InternalError"
-    """KeepStep's own code crashed. The incident or an event has the error"""
+    """KeepStep's own code crashed; see the events. A crash of its rules costs only the attempt"""
     PROTECTION_TOO_LOW = "ProtectionTooLow"
     """the job would train with less than `restart.min_protection`"""
     NO_PROGRESS = "NoProgress"
@@ -174,7 +174,7 @@ class EventReason(StrEnum):
     STARTED_OVER = "StartedOver"
     """a restart began the training again, or may have. The message says which"""
     STATE_UNUSABLE = "StateUnusable"
-    """a snapshot, its copy on another node or a checkpoint is damaged or cannot be read"""
+    """a snapshot, its parity or a checkpoint is damaged or cannot be read"""
     COMPONENT_RESTARTED = "ComponentRestarted"
     """an agent, the coordinator or the ranks' rendezvous store restarted"""
 

@@ -1,4 +1,4 @@
-"""PURE: the work of each decision that is the same in all states, and never changes the state."""
+"""PURE: the work of each decision that is the same in all states."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""PURE: the state machine of a group. No other file changes its state.
+"""PURE: the state machine of a group. No other file enters a state.
 
 Each state has one function here. That function returns one of three things:
 
@@ -264,7 +264,9 @@ def _interrupt_ranks(
     """Handle what cannot wait for the next step, or for a checkpoint that is being written."""
     if group.end_request and any(rank.ended_at is None for rank in ranks):
         text = f"sent SIGTERM to all ranks; SIGKILL follows after {group.end_request.grace_s:.0f} s"
-        return group.with_event(now, EventReason.ENDING, text).enter(Pausing(now))
+        group = group.with_event(now, EventReason.ENDING, text).enter(Pausing(now))
+        terminate = TerminateRanks(group.generation.number)  # even without a grace period
+        return GroupDecision(group, (terminate,), "GraceRunning", now + group.end_request.grace_s)
     if must_save_now(group, observation, now):  # a node is about to shut down
         return Stop(group)
     # ``check_nodes`` stops the ranks for a lost node and for a fatal fault, such as an XID.

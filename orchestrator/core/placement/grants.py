@@ -1,7 +1,8 @@
 """Gives running jobs the nodes that the scheduler chose for them, and tells their coordinators
 which nodes to leave.
 
-PURE. A coordinator acknowledges its ``Assignment`` by repeating it in its ``NodeReport``.
+PURE. A coordinator acknowledges its ``Assignment`` by repeating it in its ``NodeReport``. While
+it adds findings of its own, the two differ, and each pass sends the assignment again.
 
 Invariants
 - A node is saved with the attempt before its coordinator hears of it. It stays there until the

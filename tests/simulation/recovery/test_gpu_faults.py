@@ -149,6 +149,13 @@ def test_a_sick_node_is_drained_only_when_it_is_safe_to_reboot(run: Run) -> None
     assert stored_step(run) == best_step(run)
 
 
+def test_hangs_without_a_step_are_one_incident_of_the_attempt(run: Run) -> None:
+    training_on_gpus(run)
+    fabric_fails(run)
+    run.wait(HOUR, lambda: len(starts(run)) > 2, stride_s=20)
+    assert (len(starts(run)), len(incidents(run))) == (3, 1)
+
+
 def test_a_job_outlasts_an_hour_without_the_gpu_network(run: Run) -> None:
     training_on_gpus(run)
     fabric_fails(run)
@@ -160,9 +167,10 @@ def test_a_job_outlasts_an_hour_without_the_gpu_network(run: Run) -> None:
     assert lost_steps(run) <= 1
 
 
-def test_two_hours_without_a_step_suspend_the_job(run: Run) -> None:
+@pytest.mark.parametrize("flaw", ["no fabric", "dead port"], ids=["ranks hang", "ranks raise"])
+def test_two_hours_without_a_step_suspend_the_job(run: Run, flaw: str) -> None:
     training_on_gpus(run)
-    fabric_fails(run)
+    run.cluster.flaws |= dict.fromkeys(run.cluster.node_ids, flaw)
     run.wait(2.5 * HOUR, lambda: job(run).state in (JobState.FAILED, JobState.SUSPENDED), stride_s=20)
     assert job(run).state is JobState.SUSPENDED
     assert held_nodes(run) == []

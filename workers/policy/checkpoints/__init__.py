@@ -1,1 +1,1 @@
-"""PURE: when to save, test and remove checkpoints. Start with ``checkpointing``."""
+"""PURE: when to save, verify and remove checkpoints. Start with ``checkpointing``."""

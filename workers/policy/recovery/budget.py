@@ -370,6 +370,9 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
     The server gives the next attempt other nodes if it can. So a crash that continues there is
     probably the script's. ``group`` includes the new failure.
     """
+    if verdict.cause == FailureCause.NETWORK and verdict.drill is None:
+        step = group.progress.reached_step
+        return _judge_stalls(group, _list_failures_since_progress(group.history.failures, step))
     if verdict.cause not in CRASHES or group.history.failures[-1].is_excused:
         return None
     failures = tuple(
@@ -379,7 +382,7 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
     )
     recent = _list_failures_since_progress(failures, group.progress.reached_step)
     if verdict.cause == FailureCause.HANG:
-        return _judge_hangs(group, recent)
+        return _judge_stalls(group, recent)
     # An attempt ends at ``max_same_failures`` equal failures. So one more shows a new attempt.
     same_count = _count_same_failures(failures)
     if (
@@ -402,19 +405,20 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
     return None
 
 
-def _judge_hangs(group: Group, failures: Sequence[Failure]) -> RestartRefusal | None:
-    """Return a refusal that suspends the job if it has kept hanging for too long, else None.
+def _judge_stalls(group: Group, failures: Sequence[Failure]) -> RestartRefusal | None:
+    """Return a refusal that suspends a job that keeps hanging or losing its network, else None.
 
     ``failures`` are those without a new step. A deadlock of the script looks like an outage of the
     GPU network, so only time decides.
     """
-    hangs = [failure for failure in failures if failure.cause == FailureCause.HANG]
-    has_outlasted_attempt = len(hangs) > BUDGET_BY_CLASS[FailureClass.UNKNOWN].max_same_failures
-    if not has_outlasted_attempt or hangs[-1].at - hangs[0].at < LONGEST_HANGING_S:
+    stalls = [each for each in failures if each.cause in (FailureCause.HANG, FailureCause.NETWORK)]
+    has_repeated = len(stalls) > BUDGET_BY_CLASS[FailureClass.UNKNOWN].max_same_failures
+    if not has_repeated or stalls[-1].at - stalls[0].at < LONGEST_HANGING_S:
         return None
+    what = "hung" if stalls[-1].cause == FailureCause.HANG else "lost its network"
     text = (
-        f"the job has hung {len(hangs)} times in over 2 hours without a new step. "
-        f"Check the GPU network, and the stacks in `keepstep incidents {group.spec.job_id}`"
+        f"the job has {what} {len(stalls)} times in over 2 hours without a new step. "
+        f"Check the GPU network, and `keepstep incidents {group.spec.job_id}`"
     )
     return RestartRefusal(Reason.NEEDS_ACTION, text, Outcome.STOPPED)
 

@@ -130,7 +130,7 @@ def test_a_cancel_leaves_the_last_checkpoint_of_a_run_that_was_over_its_time() -
 @pytest.mark.parametrize(("forced", "state", "action"), [(False, A.ENDING, END), (True, A.REMOVING, REMOVE)])
 def test_a_cancel_waits_for_the_final_checkpoint_unless_it_is_forced(forced: bool, state: A, action: object) -> None:
     step = look(running(**CANCEL, forced=forced), attempt(report_version=5), seen())
-    assert step.actions == (replace(END, save=not forced),)
+    assert short(step)[3:] == (replace(END, save=not forced),)
     assert short(look(step.job, step.attempt, replace(seen(), in_state_s=30 + END_MARGIN_S)))[2:] == (state, action)
 
 

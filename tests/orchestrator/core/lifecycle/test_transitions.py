@@ -289,7 +289,7 @@ def test_a_run_ends_after_run_hours() -> None:
     assert look(limited, attempt(), seen(), now=NOW - 1).job.look_again_at == NOW
     step = look(limited, attempt(), seen())
     assert step.attempt is not None
-    assert (step.attempt.state, step.attempt.reason, step.actions) == (A.ENDING, "RunTimeout", (END,))
+    assert (step.attempt.state, step.attempt.reason, short(step)[3:]) == (A.ENDING, "RunTimeout", (END,))
     step = look(step.job, step.attempt, ended(Outcome.STOPPED, message="ended on request"))
     assert step.attempt is not None
     assert (step.attempt.state, step.attempt.reason) == (A.REMOVING, "RunTimeout")
