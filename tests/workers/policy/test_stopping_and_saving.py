@@ -204,7 +204,9 @@ def test_the_end_of_the_grace_names_a_rank_that_crashed(code: int, remark: str |
 
 def test_zero_grace_kills_at_once() -> None:
     seen = ranks_seen(rank(0), rank(1), end_request=EndRequest(NOW, 0.0))
-    assert explained(decide_group(TRAINS, seen, NOW)) == (Stopping, STOP, "Stopped")
+    first = decide_group(TRAINS, seen, NOW)
+    assert (first.actions, first.look_again_at) == (TERMINATE, NOW)
+    assert explained(decide_group(first.group, seen, NOW)) == (Stopping, STOP, "Stopped")
 
 
 KEEP = EndRequest(NOW - 31, 30.0, save=True)

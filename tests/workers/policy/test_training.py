@@ -102,7 +102,7 @@ def test_training(seen: GroupObservation, state: type[State], actions: Any, reas
         (TRAINS, ranks_seen(silent(0, started_at=NOW), silent(1)), NOW + 8.05),
         (TRAINS, ranks_seen(VICTIM, rank(1)), NOW - 0.1 + REAL_CAUSE_S),
         (TRAINS, ranks_seen(rank(0), KILLED), NOW + 1),
-        (TRAINS, ranks_seen(rank(0), rank(1), end_request=END), NOW + 1),
+        (TRAINS, ranks_seen(rank(0), rank(1), end_request=END), NOW + 30),
         (STARTS, ranks_seen(rank(0, new_step_at=None), rank(1)), NOW - 0.1 + 8.05),
         (STARTS.with_progress(reports_steps=False), ranks_seen(silent(0, started_at=NOW - 0.4), silent(1)), NOW + 0.6),
         (STARTS.with_progress(reports_steps=False), ranks_seen(silent(0)), NOW + 60),
