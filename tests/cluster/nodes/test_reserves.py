@@ -9,6 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from keepstep.frameworks.gpu_presence import GIVEN
 from tests.cluster.conftest import Job, agent_of, raylet_above, running, running_for_users, wait_for
 from tests.cluster.moving import assert_replaced, finish, moving, node_of
 from tests.users import needs_root
@@ -62,15 +63,19 @@ def test_a_reserve_replaces_a_lost_node_without_a_second_import(tmp_path: Path) 
         assert not list_processes(job, RESERVE)
 
 
-def test_another_job_gets_the_node_of_a_reserve_without_waiting(tmp_path: Path) -> None:
-    with running(tmp_path, nodes=3) as server:
-        job = moving(server, {"nodes": 2})
+def test_a_reserve_sees_the_gpus_of_its_node_but_leaves_them_to_another_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3,4,5,6,7")
+    monkeypatch.setenv("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "1")  # Ray then hides all GPUs from a reserve
+    (tmp_path / "health.toml").write_text("start_delay_seconds = 0")  # jobs wait for the first check of a node with GPUs
+    with running(tmp_path, nodes=3, gpus=2) as server:
+        job = moving(server, {"nodes": 2, "gpus_per_node": 2}, env={"CUDA_VISIBLE_DEVICES": ""})
         launcher = await_reserve(job)
         agent = agent_of(launcher.pid)
-        raylet, events = raylet_above(agent.pid), job.reasons()
-        other = server.counting(resources={"processes_per_node": 1, "cpus_per_node": node_of(job, 0)["cpus"]}, priority=0)
+        node_gpus = raylet_above(agent.pid).environ()["CUDA_VISIBLE_DEVICES"]
+        assert f'"{node_gpus}"' in launcher.environ()[GIVEN]
+        other = server.counting(resources={"processes_per_node": 1, "gpus_per_node": 2}, priority=0)
         other.wait_state("RUNNING")
-        assert raylet_above(agent_of(other.pid(0)).pid) == raylet
+        assert psutil.Process(other.pid(0)).environ()["CUDA_VISIBLE_DEVICES"] == node_gpus
         wait_for("the reserve has ended", lambda: not agent.is_running() and not list_processes(job, RESERVE))
-        assert job.reasons() == events
+        assert not job.items("incidents")
         finish(job)

@@ -1,0 +1,77 @@
+"""A coordinator with real agents neither waits for a reserve nor blames the job for it."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from keepstep.reasons import EventReason
+from tests.workers.local_agents import led_spec
+from tests.workers.local_group import Actor, Group, coordinated
+from workers.contract.assignment import Assignment
+from workers.contract.messages import NodePlace
+from workers.contract.secrets import Secrets
+from workers.coordinator import agents
+
+pytestmark = pytest.mark.slow
+
+FREE = NodePlace(7, "n7")
+
+
+async def add_reserve(group: Group) -> Actor:
+    await group.until(lambda: group.coordinator.group.started_at)
+    await group.coordinator.assign(Assignment(reserves=(FREE,)), Secrets(), 1)
+    await group.until(lambda: [each for each in group.coordinator.group.membership.reserves if each.warming_since is None])
+    return group.actors[FREE.index]
+
+
+async def await_status(group: Group, reserve: Actor) -> None:
+    reserve.agent.context.notify_change()
+    version = reserve.agent.status().version
+    await group.until(lambda: group.coordinator.agents.observations[FREE.index].status.version >= version)
+
+
+def test_a_group_closes_without_its_silent_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(agents, "CLOSE_RESERVE_S", 0.1)
+
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path), monkeypatch) as group:
+            (await add_reserve(group)).answers.clear()
+            assert await asyncio.wait_for(group.coordinator.close(1), agents.CLOSE_S)
+
+    asyncio.run(run())
+
+
+def test_users_get_the_notes_of_a_reserve_only_once_it_is_granted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path, nodes=2), monkeypatch) as group:
+
+            def has_note() -> bool:
+                return any(event.message == "a file was added" for event in group.coordinator.group.event_log.events)
+
+            reserve = await add_reserve(group)
+            reserve.agent.context.notes.add(0, EventReason.SETTINGS_CHANGED, "a file was added")
+            await await_status(group, reserve)
+            await group.lose_nodes(group.spec.nodes[1])
+            await group.until(lambda: group.coordinator.group.membership.lost)
+            assert not has_note()
+            await group.coordinator.assign(Assignment(nodes=(FREE,)), Secrets(), 1)
+            await group.until(has_note)
+
+    asyncio.run(run())
+
+
+def test_an_input_that_has_changed_on_a_reserve_does_not_end_the_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run() -> None:
+        async with coordinated(led_spec(tmp_path, nodes=2), monkeypatch) as group:
+            reserve = await add_reserve(group)
+            reserve.agent.parts.setup.problem, reserve.agent.parts.setup.input_changed = "'a.txt' is gone", True
+            await await_status(group, reserve)
+            await group.lose_nodes(group.spec.nodes[1])
+            await group.until(lambda: group.coordinator.group.recovery and group.coordinator.group.recovery.stopped_at)
+            await await_status(group, reserve)
+            assert group.coordinator.group.ending is None
+
+    asyncio.run(run())
