@@ -14,6 +14,7 @@ from workers.contract.assignment import Assignment
 from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
 from workers.coordinator import agents
+from workers.policy.model.states import Need
 
 pytestmark = pytest.mark.slow
 
@@ -70,8 +71,7 @@ def test_an_input_that_has_changed_on_a_reserve_does_not_end_the_job(tmp_path: P
             reserve.agent.parts.setup.problem, reserve.agent.parts.setup.input_changed = "'a.txt' is gone", True
             await await_status(group, reserve)
             await group.lose_nodes(group.spec.nodes[1])
-            await group.until(lambda: group.coordinator.group.recovery and group.coordinator.group.recovery.stopped_at)
-            await await_status(group, reserve)
+            await group.until(lambda: getattr(group.coordinator.group.state, "need", None) is Need.NODES or group.coordinator.group.ending)
             assert group.coordinator.group.ending is None
 
     asyncio.run(run())
