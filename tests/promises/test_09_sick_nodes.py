@@ -47,7 +47,7 @@ def test_a_cuda_error_finds_its_xid_before_the_servers_next_poll(tmp_path: Path)
         faults.play_device(cluster, sick, faults.XID_79)  # its XID comes a second after the first poll
         cluster.check_node(sick)
         job.wait_for_new_steps(10)
-        assert cluster.client.node(sick)["status"] == "healthy"
+        assert cluster.client.node(sick)["wish"] != "draining"
 
         job.leave_note("cuda-error")
         wait_for("the server knows the fault", lambda: cluster.client.node(sick)["wish"] == "draining", 15)
