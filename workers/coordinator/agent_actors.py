@@ -39,7 +39,7 @@ SWEEP_S = 60.0
 NODE_LIST_AGE_S = 1.0  # agents that are made within this time share one list of Ray's nodes
 
 
-def reserve_node(spec: GroupSpec, place: NodePlace) -> None:
+def hold_node(spec: GroupSpec, place: NodePlace) -> None:
     """Reserve a node's share of the resources, unless that has been done."""
     if _find_reservation(spec.key, place) is None:
         bundle: dict[str, float] = {
@@ -57,7 +57,7 @@ def reserve_node(spec: GroupSpec, place: NodePlace) -> None:
         )
 
 
-def list_reserved_nodes(key: str) -> list[NodePlace]:
+def list_held_nodes(key: str) -> list[NodePlace]:
     """Return the nodes on which a group has a reservation."""
     pattern = re.compile(rf"{re.escape(key)}\.node\.(?P<index>\d+)\.(?P<node_id>\w+)")
     names = [

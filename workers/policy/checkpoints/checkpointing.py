@@ -254,7 +254,7 @@ def _apply_saved(group: Group, result: CheckpointSaved, now: float) -> GroupWith
         group = group.with_state(storage_wait=None, since=now)
     if any(known.url == record.url for known in group.inventory.checkpoints):
         return group, ()
-    group = group.with_stored(checkpoints=(*group.inventory.checkpoints, record)[-KEPT_RECORDS:])
+    group = group.with_inventory(checkpoints=(*group.inventory.checkpoints, record)[-KEPT_RECORDS:])
     summary = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
     # Frozen arrays never change, so all checkpoints of the job share one copy.
     if record.frozen_bytes:
@@ -324,7 +324,7 @@ def _apply_pruned(group: Group, result: CheckpointsPruned, now: float) -> Group:
     # Forget old records of removed checkpoints, or each save and report would carry them.
     forgotten = {c.url for c in group.inventory.checkpoints[:-RECENT_RECORDS]}.intersection(pruned)
     checkpoints = tuple(c for c in group.inventory.checkpoints if c.url not in forgotten)
-    return group.with_stored(
+    return group.with_inventory(
         pruned=pruned,
         checkpoints=checkpoints,
         checks=tuple(c for c in group.inventory.checks if c.url not in forgotten),

@@ -24,7 +24,9 @@ SKIPPED = (
 _SCRIPT_FAILURES = (FailureClass.USER, FailureClass.OUT_OF_MEMORY, FailureClass.DISK_FULL)
 
 
-def choose_state(group: Group, observation: GroupObservation, newest: RestoreOrder) -> RestoreOrder:
+def choose_older_step(
+    group: Group, observation: GroupObservation, newest: RestoreOrder
+) -> RestoreOrder:
     """Return the state to restore: the ``newest`` one in memory, or one from just before it.
 
     The ranks go back if the resume cannot be verified otherwise, and none has passed yet. They also

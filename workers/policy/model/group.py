@@ -159,7 +159,7 @@ class Group:
     def with_history(self, **changes: Any) -> Group:
         return replace(self, history=replace(self.history, **changes))
 
-    def with_stored(self, **changes: Any) -> Group:
+    def with_inventory(self, **changes: Any) -> Group:
         return replace(self, inventory=replace(self.inventory, **changes))
 
     def with_log(self, **changes: Any) -> Group:
@@ -239,7 +239,7 @@ class Group:
 
     def with_check_result(self, now: float, url: str, problem: str | None) -> Group:
         """Record the result of reading a checkpoint back; ``problem``: its damage."""
-        return self.with_stored(
+        return self.with_inventory(
             checks=(*self.inventory.checks, CheckpointCheck(url, now, problem))[-KEPT_RECORDS:]
         )
 

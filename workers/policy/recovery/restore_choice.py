@@ -18,7 +18,7 @@ from workers.contract.messages import Outcome
 from workers.policy.diagnosis.incidents import count_lost_steps, describe_lost_steps, name_source
 from workers.policy.endings import lose_attempt
 from workers.policy.integrity.rollback import drop_abandoned, record_rollback_target
-from workers.policy.integrity.step_replay import choose_state, warn_of_skipped_code
+from workers.policy.integrity.step_replay import choose_older_step, warn_of_skipped_code
 from workers.policy.integrity.verification import begin_resume, complete_incidents, judge_resume
 from workers.policy.model.actions import (
     ChangeActiveNodes,
@@ -285,12 +285,12 @@ def _launch_from(
 ) -> Launch:
     """Begin the next generation from the chosen state, and record what that means for the job.
 
-    ``choose_state`` may exchange the state for an older one, to verify the resume.
+    ``choose_older_step`` may exchange the state for an older one, to verify the resume.
     """
     # First finish the verification of the previous resume, and copy the verdict to its incidents.
     group = complete_incidents(judge_resume(group, observation, now, is_over=True))
     if restore.source in (Source.MEMORY, Source.PEER):
-        restore = choose_state(group, observation, restore)
+        restore = choose_older_step(group, observation, restore)
     group = warn_of_skipped_code(group, restore, now)
     # Record the consequences: why newer snapshots are not used, where a rollback ends, and the
     # lost steps.

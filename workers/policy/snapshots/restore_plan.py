@@ -408,7 +408,7 @@ def skip_damaged(group: Group, now: float, damaged: CatalogEntry) -> Group:
         f"the checkpoint of step {damaged.step} at {damaged.url} cannot be used: {damaged.problem}",
     )
     group = group.with_check_result(now, damaged.url, str(damaged.problem))
-    return group.with_stored(excluded=(*group.inventory.excluded, damaged))
+    return group.with_inventory(excluded=(*group.inventory.excluded, damaged))
 
 
 def newest_generation(group: Group, observation: GroupObservation) -> int:

@@ -45,10 +45,10 @@ from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.coordinator.actor import Coordinator
 from workers.coordinator.agent_actors import (
-    list_reserved_nodes,
+    hold_node,
+    list_held_nodes,
     make_agent,
     release_node,
-    reserve_node,
 )
 from workers.coordinator.arguments import PickledArgument, split_arguments
 from workers.coordinator.state_store import StateStore
@@ -140,7 +140,7 @@ class RayGroups:
                 key_by_call[coordinator.report.remote(fence=fence)] = key
                 coordinators[key] = coordinator
             else:
-                has_nodes = key in existing and list_reserved_nodes(group_key(*key))
+                has_nodes = key in existing and list_held_nodes(group_key(*key))
                 views[key] = GroupView(GroupPresence.SILENT if has_nodes else GroupPresence.ABSENT)
         done: list[ray.ObjectRef] = []
         if key_by_call:
@@ -223,7 +223,7 @@ class RayGroups:
         # An existing coordinator may have released some nodes, which we must not reserve again.
         if _find_coordinator(spec.key) is not None:
             return
-        _call_for_each_node(partial(reserve_node, spec), spec.nodes)
+        _call_for_each_node(partial(hold_node, spec), spec.nodes)
         # The coordinator runs on the head, outlives this driver, and restarts after each crash.
         # ``split_arguments`` keeps its arguments out of Ray's object store.
         make_remote(Coordinator).options(
@@ -252,7 +252,7 @@ class RayGroups:
             if coordinator is None:
                 return
             for place in assignment.nodes:
-                reserve_node(spec, place)
+                hold_node(spec, place)
             with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
                 call = coordinator.assign.remote(
                     assignment=assignment, secrets=secrets, fence=fence
@@ -327,7 +327,7 @@ class RayGroups:
         does it. Return whether Ray has confirmed within 5 s that nothing is left.
         """
         coordinator = _find_coordinator(key)
-        places = list_reserved_nodes(key)
+        places = list_held_nodes(key)
         # If this try fails, the next one finds no reservations, but must still sweep these nodes.
         self._reserved_node_ids.setdefault(key, set()).update(place.node_id for place in places)
         has_cleaned_up = False
@@ -344,7 +344,7 @@ class RayGroups:
             if (
                 _find_coordinator(key) is None
                 and not _list_agents(key)
-                and not list_reserved_nodes(key)
+                and not list_held_nodes(key)
             ):
                 StateStore(key).delete()
                 self._orphans.removed(key)

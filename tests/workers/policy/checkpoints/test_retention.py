@@ -59,7 +59,7 @@ def test_the_one_that_the_nodes_read_stays() -> None:
 
 
 def test_older_ones_make_room_when_storage_is_full() -> None:
-    group = TRAINS.with_stored(checkpoints=(committed(20),))
+    group = TRAINS.with_inventory(checkpoints=(committed(20),))
     seen = idle(task_results=(TaskFailed(SaveCheckpoint(GENERATION, 40), "DISK_FULL", is_full=True),))
     for older, expected in ((1, (VerifyCheckpoint(found(20).url),)), (0, (VerifyCheckpoint(found(20).url),)), (0, ())):
         group, tasks = apply_task_results(group, seen, NOW)

@@ -51,7 +51,9 @@ def tried(cause: str, group: Group = TRAINS, count: int = 1) -> Group:
         pytest.param(TRAINS, NAN, "non_finite", id="weights"),
         pytest.param(TRAINS, FRESH, "Training", id="the script may still restore them"),
         pytest.param(TRAINS, PASSED, "Training", id="it has"),
-        pytest.param(TRAINS.with_stored(checkpoints=(committed(20), replace(RUINED, finite=False))), PASSED, "Training", id="after a save"),
+        pytest.param(
+            TRAINS.with_inventory(checkpoints=(committed(20), replace(RUINED, finite=False))), PASSED, "Training", id="after a save"
+        ),
         pytest.param(TRAINS, replace(FRESH, step_seconds=7), "non_finite", id="slow steps"),
         pytest.param(tried("non_finite"), replace(FRESH, step_seconds=7), "Training", id="time alone ends no job"),
         pytest.param(tried("non_finite", count=2), FRESH, "NonFinite", id="hangs have cut both waits short"),
@@ -64,10 +66,10 @@ def tried(cause: str, group: Group = TRAINS, count: int = 1) -> Group:
         pytest.param(tried("non_finite"), rank(1, nan_step=500, step=600), "non_finite", id="much later"),
         pytest.param(TRAINS, rank(1, **METRICS), "Training", id="only metrics"),
         pytest.param(TRAINS, replace(RAISED, **METRICS), "non_finite", id="the script fails on them"),
-        pytest.param(TRAINS.with_stored(checkpoints=(committed(20), RUINED)), rank(1), "non_finite", id="only the checkpoint shows it"),
-        pytest.param(TRAINS.with_stored(checkpoints=(committed(20), RUINED)), rank(1, finite_step=40), "Training", id="a buffer"),
-        pytest.param(TRAINS.with_stored(checkpoints=(RUINED,)), rank(1), "Training", id="it was always there"),
-        pytest.param(TRAINS.with_stored(checkpoints=(replace(RUINED, finite=False),)), rank(1), "non_finite", id="metrics agree"),
+        pytest.param(TRAINS.with_inventory(checkpoints=(committed(20), RUINED)), rank(1), "non_finite", id="only the checkpoint shows it"),
+        pytest.param(TRAINS.with_inventory(checkpoints=(committed(20), RUINED)), rank(1, finite_step=40), "Training", id="a buffer"),
+        pytest.param(TRAINS.with_inventory(checkpoints=(RUINED,)), rank(1), "Training", id="it was always there"),
+        pytest.param(TRAINS.with_inventory(checkpoints=(replace(RUINED, finite=False),)), rank(1), "non_finite", id="metrics agree"),
     ],
 )
 def test_nan(before: Group, report: RankReport, reason: str) -> None:
