@@ -69,6 +69,7 @@ from workers.policy.recovery.completion import check_completion
 from workers.policy.recovery.node_replacement import (
     await_active_nodes,
     blame_unusable_nodes,
+    can_train_on,
     must_save_first,
 )
 from workers.policy.recovery.node_shutdowns import must_save_now
@@ -333,6 +334,8 @@ def _save(group: Group, state: Saving, observation: GroupObservation, now: float
     if state.ending is not None and not state.ending.save:
         ending = replace(state.ending, ended_at=state.ending.ended_at or find_end_time(group, now))
         return await_files(group, observation, now) or group.enter(Ended(now, ending))
+    if state.ending is None and can_train_on(group, now):  # the reason for this save is gone
+        return Stop(group)
     is_wanted = needs_save(group, observation)
     result = save_final_checkpoint(group, state, observation, now) if is_wanted else SaveOver()
     if isinstance(result, SaveInProgress):

@@ -252,7 +252,11 @@ def _assign_nodes(
         place.index: nodes[place.node_id].wish for place in attempt.nodes if place.node_id in nodes
     }
     draining = frozenset(index for index, wish in wishes.items() if wish is Wish.DRAINING)
-    faults = {place.index: sick[place.node_id] for place in attempt.nodes if place.node_id in sick}
+    faults = {
+        place.index: _weigh_fault(sick[place.node_id], attempt)
+        for place in attempt.nodes
+        if place.node_id in sick
+    }
     cordoned_spares = {index for index in report.idle if wishes.get(index) is Wish.CORDONED}
     former_reserves = report.reserves - {place.index for place in attempt.nodes + attempt.reserves}
     return Assignment(
@@ -262,6 +266,11 @@ def _assign_nodes(
         sick=faults,
         recalled=former_reserves | cordoned_spares,
     )
+
+
+def _weigh_fault(fault: NodeFault, attempt: Attempt) -> NodeFault:
+    """Let a job without GPUs leave a broken GPU in good order, unless that is a drill."""
+    return fault if attempt.gpus_per_node or fault.drill else replace(fault, is_fatal=False)
 
 
 def _acknowledged_assignment(report: NodeReport) -> Assignment:

@@ -189,3 +189,53 @@ def test_a_job_avoids_a_node_whose_gpu_keeps_failing_without_an_xid(run: Run) ->
     training_on_gpus(run)
     run.cluster.flaws["node1"] = "dead gpu"
     assert recovers(run)
+
+
+def test_a_job_without_gpus_trains_on_beside_a_dead_gpu() -> None:
+    run = calm_run(1)
+    run.watch_health()
+    training(run)
+    run.monitors.xid("node0")
+    run.wait(SOON_S)
+    assert (job(run).state, len(starts(run))) == (JobState.RUNNING, 1)
+
+
+@with_nodes(2)
+def test_an_unrelated_hang_restarts_beside_a_mild_fault(run: Run) -> None:
+    group = training_on_gpus(run)
+    run.monitors.port_down("node1")
+    run.wait(20)
+    group.ranks[0].hung = True
+    assert recovers(run, within_s=HOUR)
+
+
+@with_nodes(8)
+def test_a_job_that_breaks_each_node_is_suspended(run: Run) -> None:
+    training_on_gpus(run, nodes=1)
+    for _ in range(3):
+        gpu_dies(run, lineup(run)[0])
+        trains_again(run)
+    gpu_dies(run, lineup(run)[0])
+    until(run, lambda: job(run).state is JobState.SUSPENDED)
+    assert job(run).reason == "NeedsAction"
+
+
+@with_nodes(3)
+def test_a_late_replacement_does_not_wait_for_the_save(run: Run) -> None:
+    run.cluster.down.add("node2")
+    training_on_gpus(run)
+    run.cluster.storage.write_s = SLOWEST_S
+    gpu_dies(run, "node1")
+    run.wait(30)
+    run.cluster.down.clear()
+    assert recovers(run, within_s=SOON_S)
+
+
+@with_nodes(2)
+def test_a_stuck_process_that_ends_needs_no_server(run: Run) -> None:
+    group = training_on_gpus(run)
+    group.silent_until = run.clock.now() + HOUR
+    group.rank_gets_stuck(1, until=run.clock.now() + 60)
+    group.ranks[0].end(run.clock.now(), signal=signal.SIGKILL)
+    step = best_step(run)
+    assert run.wait(300, lambda: best_step(run) > step + 1)

@@ -383,8 +383,9 @@ def _apply_failed_save(group: Group, task: SaveCheckpoint, failed: TaskFailed, n
     falls back to an older step if a snapshot is unusable, and is repeated if an agent has died.
     """
     text = f"step {task.step}: {failed.problem}"
-    group = _with_checkpointing(group, failed=(task.generation, task.step))
     # ``unwanted``: the generation ended first. ``unusable``: a snapshot was damaged or gone.
+    if not failed.unwanted:
+        group = _with_checkpointing(group, failed=(task.generation, task.step))
     if not (failed.unwanted or failed.unusable):
         failures = group.checkpointing.failures + 1
         group = _with_checkpointing(

@@ -25,7 +25,7 @@ from workers.contract.messages import (
 )
 from workers.contract.protection import ProtectionState
 from workers.policy.model.actions import CoordinatorAction
-from workers.policy.model.causes import OUTAGE_CAUSES
+from workers.policy.model.causes import OUTAGE_CAUSES, FailureCause
 from workers.policy.model.checkpoint_actions import CheckpointState
 from workers.policy.model.group_state import (
     CheckpointInventory,
@@ -135,17 +135,21 @@ class Group:
     def broken_nodes(self) -> list[NodePlace]:
         """The active nodes that still respond, but on which no rank may start.
 
-        Their fault is fatal, or may be what has just stopped the ranks.
+        Their fault is fatal, or it explains a GPU error there, or an outage that a restart has not
+        ended.
         """
         faults = self.membership.fault_by_index
         if not faults:
             return []
         incident = self.recovery.incident if self.recovery else None
+        generation = self.generation.number
 
         def is_broken(place: NodePlace) -> bool:
             if faults[place.index].is_fatal or incident is None:
                 return faults[place.index].is_fatal
-            return incident.blamed_node == place.node_id or incident.cause in OUTAGE_CAUSES
+            is_blamed = incident.blamed_node == place.node_id
+            has_lasted = incident.cause in OUTAGE_CAUSES and incident.generation < generation
+            return has_lasted or (is_blamed and incident.cause == FailureCause.HARDWARE)
 
         responding = faults.keys() - self.membership.lost
         return [each for each in self.spec.nodes if each.index in responding and is_broken(each)]

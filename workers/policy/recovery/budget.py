@@ -37,6 +37,9 @@ LONGEST_PAUSE_S = 180.0
 # At least this many crashes or hangs without a new step, if they differ in rank or place.
 CRASH_BUDGET = 20
 LONGEST_HANGING_S = 2 * 3600.0  # without a new step; then the job is suspended
+FAULT_SIGNATURE = "fault "  # begins that of a failure on a node with a known fault
+MAX_FAULTY_NODES = 3  # under one job in FAULTY_NODES_S; more suggest that the job breaks them
+FAULTY_NODES_S = 3600.0
 KEPT_FAILURES = 100  # of each budget, beyond those that it may still count
 BACK_OFF_S = 1.0  # delay after the first repeated failure; doubles with each further one
 BACK_OFF_LONGEST_S = 60.0
@@ -165,7 +168,7 @@ def charge_failure(
     if verdict.kind in (FailureClass.USER, FailureClass.OUT_OF_MEMORY):  # a refusal ends the job
         return charged, _check_budget(charged, verdict)
     # A crash that continues in a new attempt ends the job too.
-    crash_refusal = _blame_script(charged, verdict)
+    crash_refusal = _judge_faulty_nodes(charged, now) or _blame_script(charged, verdict)
     if crash_refusal is not None:
         return charged, crash_refusal
     refusal = _check_budget(charged, verdict)
@@ -362,6 +365,23 @@ def _knows_progress(group: Group, verdict: FailureVerdict) -> bool:
     if group.expects_steps or BUDGET_BY_CLASS[verdict.kind].applies_without_steps:
         return True
     return verdict.cause == FailureCause.HANG
+
+
+def _judge_faulty_nodes(group: Group, now: float) -> RestartRefusal | None:
+    """Return a refusal that suspends a job before it takes one node after another out of service.
+
+    A workload can trigger a fatal bug of the driver. ``group`` includes the new failure.
+    """
+    real = [each for each in group.history.failures if not each.is_drill]
+    recent = [each.signature for each in real if now - each.at <= FAULTY_NODES_S]
+    nodes = {signature for signature in recent if signature.startswith(FAULT_SIGNATURE)}
+    if len(nodes) <= MAX_FAULTY_NODES or group.history.failures[-1].signature not in nodes:
+        return None
+    text = (
+        f"{len(nodes)} nodes have had faults under this job within an hour, so it may cause them. "
+        "Check the driver, and `keepstep node list`"
+    )
+    return RestartRefusal(Reason.NEEDS_ACTION, text, Outcome.STOPPED)
 
 
 def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:

@@ -10,13 +10,16 @@ from dataclasses import replace
 
 from workers.contract.health import NodeFault
 from workers.contract.messages import FailureClass, NodePlace
+from workers.contract.names import short_id
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.actions import ReadHealth
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group, GroupDecision, wait
 from workers.policy.model.observation import GroupObservation
+from workers.policy.recovery.budget import FAULT_SIGNATURE
 
-STUCK_S = 15.0  # a healthy process may need this long to free its memory after SIGKILL
+STUCK_S = 40.0  # a healthy process may need this long to free its memory after SIGKILL
+STUCK = NodeFault("a process survives SIGKILL; reboot it", is_fatal=True)
 
 
 def await_health(
@@ -35,22 +38,28 @@ def await_health(
 
 
 def add_own_faults(group: Group, observation: GroupObservation) -> GroupObservation:
-    """Amend the server's assignment by the newest health reading, and by stuck processes."""
+    """Amend the server's assignment by fatal faults that were just read, and by stuck processes.
+
+    Other faults are left to the server, which may have a reason to ignore them.
+    """
     assignment = observation.assignment or group.membership.assignment
-    faults = dict(assignment.sick)
+    # Without a word from the server, this is our own last result. Its processes may have ended.
+    were_stuck = {index for index, fault in assignment.sick.items() if fault == STUCK}
+    faults = {index: fault for index, fault in assignment.sick.items() if fault != STUCK}
     if observation.health and observation.health.generation == group.generation.number:
-        faults |= observation.health.faults
+        found = observation.health.faults
+        faults |= {index: fault for index, fault in found.items() if fault.is_fatal}
     for agent in observation.agents:
         status = agent.status
         known = faults.get(agent.index)
         # A process also hangs in the kernel while its storage does, and no other node would help.
         is_stuck = status and status.stuck_s > STUCK_S and not status.storage.read_problem
         if is_stuck and not (known and known.is_fatal):
-            faults[agent.index] = NodeFault("a process survives SIGKILL; reboot it", is_fatal=True)
+            faults[agent.index] = STUCK
     if faults == assignment.sick:
         return observation
-    amended = replace(assignment, sick=faults, draining=assignment.draining.union(faults))
-    return replace(observation, assignment=amended)
+    draining = (assignment.draining - were_stuck).union(faults)
+    return replace(observation, assignment=replace(assignment, sick=faults, draining=draining))
 
 
 def judge_fatal_fault(
@@ -73,7 +82,7 @@ def blame_fault(
         FailureCause.HARDWARE,
         rank=None,
         evidence=text,
-        signature=f"hardware {place.index}",
+        signature=FAULT_SIGNATURE + short_id(place.node_id),
         at=symptom.at if symptom else now,
         node=place.node_id,
         drill=group.membership.fault_by_index[place.index].drill,
@@ -81,8 +90,14 @@ def blame_fault(
     blamed = group.report_of(symptom.rank) if symptom else None
     if symptom is None or blamed is None or blamed.node_index != place.index:
         return verdict
-    drill = symptom.drill or verdict.drill
-    return replace(symptom, kind=verdict.kind, cause=verdict.cause, advice=text, drill=drill)
+    return replace(
+        symptom,
+        kind=verdict.kind,
+        cause=verdict.cause,
+        signature=verdict.signature,
+        advice=text,
+        drill=symptom.drill or verdict.drill,
+    )
 
 
 def describe_faults(group: Group, places: Iterable[NodePlace]) -> list[str]:

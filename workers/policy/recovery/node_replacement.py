@@ -118,6 +118,12 @@ def must_save_first(group: Group, observation: GroupObservation, now: float) -> 
     return is_worth_saving(group, observation)
 
 
+def can_train_on(group: Group, now: float) -> bool:
+    """Return whether the group has enough working nodes for its size, and may keep them."""
+    chosen = choose_active_nodes(group, now) or ()
+    return len(chosen) >= len(group.spec.nodes) and not group.membership.should_vacate
+
+
 def await_active_nodes(
     group: Group, observation: GroupObservation, now: float
 ) -> Transition | None:

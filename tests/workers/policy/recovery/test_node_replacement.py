@@ -242,16 +242,22 @@ def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_not_a_success()
 
 
 @pytest.mark.parametrize(
-    ("membership", "blamed", "ago_s", "state"),
+    ("membership", "blamed", "cause", "generation", "state"),
     [
-        (SICK, "n1", 1, Gathering),
-        (DRAIN, "n1", 1, Restoring),
-        (SICK, "n0", 1, Restoring),
-        (SICK, "n1", 901, Gathering),
+        (SICK, "n1", "hardware", GENERATION, Gathering),
+        (DRAIN, "n1", "hardware", GENERATION, Restoring),
+        (SICK, "n0", "hardware", GENERATION, Restoring),
+        (SICK, "n1", "signal", GENERATION, Restoring),
+        (SICK, "n0", "hang", GENERATION, Restoring),
+        pytest.param(SICK, "n0", "hang", GENERATION - 1, Gathering, id="the restart has hung too"),
     ],
 )
-def test_ranks_do_not_restart_on_a_sick_node_that_failed(membership: dict[str, Any], blamed: str, ago_s: float, state: type[State]) -> None:
-    before = trained(Stopping(NOW - 10), (), membership, recovery=recovery(decided_at=NOW - ago_s, blamed_node=blamed))
+def test_ranks_do_not_restart_on_a_sick_node_that_failed(
+    membership: dict[str, Any], blamed: str, cause: str, generation: int, state: type[State]
+) -> None:
+    failed = recovery(blamed_node=blamed)
+    failed = replace(failed, incident=replace(failed.incident, cause=cause, generation=generation))
+    before = trained(Stopping(NOW - 10), (), membership, recovery=failed)
     assert type(decide_group(before, look(status(0), status(1)), NOW).group.state) is state
 
 
