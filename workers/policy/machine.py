@@ -263,11 +263,12 @@ def _interrupt_ranks(
     group: Group, observation: GroupObservation, ranks: Ranks, now: float
 ) -> Transition | None:
     """Handle what cannot wait for the next step, or for a checkpoint that is being written."""
-    if group.end_request and any(rank.ended_at is None for rank in ranks):
-        text = f"sent SIGTERM to all ranks; SIGKILL follows after {group.end_request.grace_s:.0f} s"
+    request = group.end_request
+    if request and any(rank.ended_at is None for rank in ranks):
+        text = f"sent SIGTERM to all ranks; SIGKILL follows after {request.grace_s:.0f} s"
         group = group.with_event(now, EventReason.ENDING, text).enter(Pausing(now))
         terminate = TerminateRanks(group.generation.number)  # even without a grace period
-        return GroupDecision(group, (terminate,), "GraceRunning", now + group.end_request.grace_s)
+        return GroupDecision(group, (terminate,), "GraceRunning", now + request.grace_s)
     if must_save_now(group, observation, now):  # a node is about to shut down
         return Stop(group)
     # ``check_nodes`` stops the ranks for a lost node and for a fatal fault, such as an XID.
