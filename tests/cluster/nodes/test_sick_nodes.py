@@ -64,7 +64,7 @@ def test_xid_79_drains_a_node_although_the_server_keeps_dying(site: Server, rece
     job.let_finish()
     assert (job.wait()["state"], job.get()["attempt"]) == ("SUCCEEDED", 1)
     (incident,) = job.items("incidents")
-    assert (incident["cause"], "XID 79" in incident["message"], incident["recovery_seconds"] > 0) == ("sick_node", True, True)
+    assert (incident["cause"], "XID 79" in incident["message"], incident["recovery_seconds"] > 0) == ("hardware", True, True)
     assert incident["drill"] == "recorded_device"
     steps = job.noted(0)
     assert set(steps) == set(range(1, max(steps) + 1))

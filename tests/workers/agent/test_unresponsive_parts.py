@@ -106,8 +106,6 @@ def test_an_agent_that_answers_and_never_ends_its_ranks_is_given_up(ending: Endi
     seen = look(status(0), status(1, rank(1), stopped=False))
     assert decide_group(before, seen, NOW + STOP_LIMIT_S).group.state == before.state
     after = decide_group(before, seen, NOW + STOP_LIMIT_S + 1).group
-    if ending is None:  # the new ending has its own limit
-        after = decide_group(after, seen, NOW + 2 * (STOP_LIMIT_S + 1)).group
     assert isinstance(after.state, Ended)
     assert (after.state.ending.outcome, after.state.ending.reason) == (outcome, reason)
 
