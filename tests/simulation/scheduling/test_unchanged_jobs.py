@@ -50,7 +50,7 @@ def disturb(world: ClusterView, dice: Random, now: float) -> dict[str, Any]:
     assert view.report.nodes is not None
     reports: list[dict[str, Any]] = [
         {"message": "evaluating"}, {"phase": GroupPhase.RECOVERING}, {"waits_for_storage": True}, {"version": 0},
-        {"nodes": replace(view.report.nodes, draining=frozenset({0}))},
+        {"nodes": replace(view.report.nodes, draining=frozenset({0}))}, {"nodes": replace(view.report.nodes, reserves=frozenset({9}))},
     ]  # fmt: skip
     choices: list[dict[str, Any]] = [
         {"experiments": {SET: job(id=SET, desired=DesiredJobState.SUSPEND)}},
@@ -121,6 +121,6 @@ def test_queued_suspended_and_awaiting_jobs_are_not_decided_again() -> None:
 
 
 def test_the_shortcut_for_grants_knows_all_their_fields() -> None:
-    known = {"nodes", "draining", "sick", "recalled", "vacate", "unwanted", "revision", "end"}
+    known = {"nodes", "reserves", "draining", "sick", "recalled", "vacate", "unwanted", "revision", "end"}
     advice = "teach the new field to grants._is_undisturbed and to disturb(), or most jobs will never get it"
     assert {field.name for field in fields(Assignment)} == known, advice
