@@ -1,4 +1,4 @@
-"""Kill a rank, an agent and a node of a job in each framework, at random moments, and compare the weights with an undisturbed run.
+"""Fail a rank, an agent, a GPU and a node of a job in each framework, at random moments, and compare the weights with an undisturbed run.
 
 ``python benchmarks/frameworks.py [--only jax orbax] [--steps 600]``. A framework's own way gets an ideal supervisor, which starts new
 processes for all ranks at the moment of the kill. The rows are in framework_cases.py. A node dies only once a free one is ready to
@@ -30,7 +30,7 @@ from systems.system import end_in_order, environment, free_port, wait_for
 
 from keepstep import Client
 
-FAULTS = ("rank", "agent", "node")
+FAULTS = ("rank", "agent", "gpu", "node")
 LIMIT_S = 600.0
 EVERY = 100  # steps between checkpoints, here and in the scripts
 SETTLE_STEPS = 10  # before each kill
@@ -126,16 +126,24 @@ class RunningJob:
             self.free_node.await_ready()
             set_pace(SLEEP_S)
 
-    def kill(self, fault: str, step: int) -> Recovery:
-        self.await_step(step)
-        if fault == "node":
-            self.await_free_node()
-        self.await_step(self.best_step() + SETTLE_STEPS)
-        ranks = [rank for rank in self.client.ranks(self.id) if rank["ended_at"] is None and self.victim in (None, rank["rank"])]
-        processes, killed_at = processes_of(fault, random.choice(ranks)), time.time()
+    def inject(self, fault: str, rank: Any) -> float:
+        """Return the Unix time of the fault. That of a GPU is a drill."""
+        processes = [] if fault == "gpu" else processes_of(fault, rank)
+        injected_at = time.time()
+        if fault == "gpu":
+            self.client.drill(self.id, "gpu", rank["rank"])
         for process in processes:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
+        return injected_at
+
+    def kill(self, fault: str, step: int) -> Recovery:
+        self.await_step(step)
+        if fault in ("gpu", "node"):
+            self.await_free_node()
+        self.await_step(self.best_step() + SETTLE_STEPS)
+        ranks = [rank for rank in self.client.ranks(self.id) if rank["ended_at"] is None and self.victim in (None, rank["rank"])]
+        killed_at = self.inject(fault, random.choice(ranks))
         at, incident = wait_for(lambda: self.recoveries(killed_at) or self.pause(), LIMIT_S, "the recovery")[0]
         phases_s = {phase: ms / 1000 for phase, ms in incident["phases_ms"].items()}
         noticed_at = at - incident["recovery_seconds"] + phases_s.get("detect", 0.0)

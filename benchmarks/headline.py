@@ -27,12 +27,12 @@ import overhead
 import recovery
 import scale
 from framework_cases import CASES
-from headline_report import PHASES, STACKS, Samples, draw_chart, format_phases, format_table
+from headline_report import GPU_STACK, PHASES, STACKS, Samples, draw_chart, format_phases, format_table
 from limits import measure_limits
 from systems import SYSTEMS
 from systems.system import end_in_order
 
-STEPS_PER_ROUND = 70  # of a stack: enough for two kills, and for the wait for a free node
+STEPS_PER_ROUND = 90  # of a stack: enough for three faults, and for the waits for a free node
 OVERHEAD_STEP_MS = 200
 WATCH_S = 20.0  # for each round of undisturbed steps, and of idle nodes
 
@@ -47,10 +47,10 @@ def collect_phases(fault: str, recoveries: Sequence[Mapping[str, float]]) -> Sam
 
 
 def measure_stack(name: str, rounds: int) -> Samples:
-    """Kill ranks and nodes of a real stack. Then kill it halfway between two of its own checkpoints."""
+    """Fail ranks, nodes and GPUs of a real stack. Then kill it halfway between two of its own checkpoints."""
     case, own = CASES[name], CASES[f"{name}_checkpoints"]
     steps = (rounds + 1) * STEPS_PER_ROUND
-    kills = [("rank", 1)] * (rounds + 1) + [("node", 1)] * rounds
+    kills = [("rank", 1)] * (rounds + 1) + [("node", 1)] * rounds + [("gpu", 1)] * (rounds if name == GPU_STACK else 0)
     halfway = frameworks.EVERY * 3 // 2 - rounds // 2  # each recovery adds a step
     with frameworks.pacing():
         with frameworks.cluster(nodes=2) as state_dir:
@@ -59,12 +59,13 @@ def measure_stack(name: str, rounds: int) -> Samples:
         relaunches, _ = frameworks.with_relaunches(own, 2 * frameworks.EVERY, [("rank", halfway)] * rounds, finish=False)
     if frameworks.read_weights(case, output) != frameworks.read_weights(case, undisturbed):
         raise WeightsDiffer
-    ranks, nodes = recoveries[1 : rounds + 1], recoveries[rounds + 1 :]
+    ranks, nodes, gpus = ([each for each in recoveries[1:] if each.fault == fault] for fault in ("rank", "node", "gpu"))
     return {
         **collect_phases("rank", [each.phases_s for each in ranks]),
         **collect_phases("node", [each.phases_s for each in nodes]),
         "rank": [each.seconds for each in ranks],
         "node": [each.seconds for each in nodes],
+        "gpu": [each.seconds for each in gpus],
         "node_after_notice": [each.seconds - each.notice_s for each in nodes],
         "lost_steps": [each.lost for each in recoveries],
         "own_checkpoints": [each.seconds for each in relaunches],

@@ -42,6 +42,12 @@ def spoil_node(kind: str, system: System, victim: Step) -> None:
     (system.progress.folder / f"{kind}-host-{victim.host}").unlink()
 
 
+def kill_gpu(system: System, victim: Step) -> None:
+    """Log a fatal XID, and wait until the job has left that host."""
+    system.log_xid(victim.host)
+    wait_until(lambda: all(system.progress.read(rank)[-1].host != victim.host for rank in range(RANKS)), BAD_NODE_S)
+
+
 def cut_power(system: System, victim: Step) -> None:
     system.hosts.power_off(victim.host)
     time.sleep(LINK_DOWN_S)
@@ -125,6 +131,7 @@ FAULTS: dict[str, Callable[[System, Step], None]] = {
     **{kind: partial(order, kind) for kind in ("gpu_error", "failed_read", "out_of_memory")},
     **{kind: partial(corrupt, kind) for kind in ("nan", "flipped_bit")},
     **{kind: partial(spoil_node, kind) for kind in ("slow_node", "failing_node")},
+    "dead_gpu": kill_gpu,
     "power_loss": cut_power,
     "link_down": lambda system, victim: cut_links(system, (victim.host,), LINK_DOWN_S),
     "switch_down": lambda system, _: cut_links(system, HOSTS, SWITCH_DOWN_S),

@@ -25,7 +25,7 @@ SYMPTOMS = {
 OTHER_SYMPTOMS = {"Hardware Failure": "power_loss", "Software Failure": "killed_agent", "Other Failure": "killed_agent"}  # by level
 OUTAGES = (
     *("failed_read", "storage_errors", "killed_head", "cleaned_shm", "switch_down", "out_of_memory", "killed_services", "nan"),
-    *("storage_unmounted", "flipped_bit", "cleaned_tmp", "failing_node", "killed_control", "full_memory", "slow_node"),
+    *("storage_unmounted", "flipped_bit", "cleaned_tmp", "failing_node", "killed_control", "full_memory", "slow_node", "dead_gpu"),
 )
 
 

@@ -64,6 +64,10 @@ class System(ABC):
     def kill_agent(self, host: int) -> None:
         self.kill_units(host, self.worker_unit)
 
+    def log_xid(self, host: int) -> None:
+        """The peers read no XIDs, so they only see the rank fail."""
+        (self.progress.folder / f"gpu_error-host-{host}").touch()
+
     def kill_control(self) -> None:
         self.kill_units(HEAD, *self.control_units)
 
@@ -129,6 +133,10 @@ class KeepStep(System):
 
     def kill_agent(self, host: int) -> None:
         self._kill_actors(host, "Agent")
+
+    def log_xid(self, host: int) -> None:
+        rank = next(rank for rank in range(RANKS) if self.progress.read(rank)[-1].host == host)
+        self._server.post(f"/jobs/{self._job.id}/drills", {"fault": "gpu", "rank": rank}).raise_for_status()
 
     def kill_control(self) -> None:
         self.hosts.run(HEAD, f"systemctl kill --kill-who=main --signal=KILL {self.head_unit} || true")  # Ray's head stays

@@ -139,7 +139,8 @@ class FreeNode:
 
 
 def repair(client: Client) -> None:
-    """Wait until the server has restarted the killed node. Clear its history, or KeepStep would cordon it as flapping."""
+    """Wait until a killed node is back, and a drill is over. Clear their history, or KeepStep would cordon a node as flapping."""
+    wait_for(lambda: all(node["status"] not in ("draining", "drained") for node in client.nodes()), START_LIMIT_S, "the end of the drill")
     wait_for(lambda: all(node["state"] == "READY" for node in client.nodes()), START_LIMIT_S, "the return of the node")
     for node in client.nodes():
         client.clear_node(node["name"], "the benchmark killed it")
