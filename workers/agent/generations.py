@@ -136,8 +136,7 @@ class GenerationController:
         # Orders may arrive out of order. The ``stamp`` is the version of the coordinator's state.
         if order.stamp > self._adoption.stamp:
             self._adoption = order
-        # Rank 0 may move to another node, which compares the new losses with the stored ones. So
-        # store our metrics now.
+        # Rank 0 may move to another node, and this agent may soon be removed.
         self._parts.recorder.flush_soon()
         async with self._lock:
             # ``lineup`` has the indexes of the active nodes, and ``newcomers`` describes those that

@@ -159,7 +159,7 @@ def write_share(
     # If the ranks have digests of this step, the coordinator compares the replicas by those
     # instead.
     has_digests = all(_has_digest(shm, rank, generation, step) for rank in ranks)
-    # If the replicas differ, each rank saves its whole one in its own part, under the key REPLICA.
+    # In declared local SGD, each rank saves its whole replica in its own part, under REPLICA.
     # That needs the newest format, in whichever stage it happened.
     has_separate_replicas = any(REPLICA in json.dumps(tree.skeleton) for tree in own_trees)
     return NodeShare(

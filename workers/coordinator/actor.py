@@ -227,6 +227,7 @@ class Coordinator:
         except Exception as error:
             _log.exception("the rules failed, so the attempt ends")
             decision, unsaved = self.core.fall_back(error, self.clock.now())
+        _log.debug("%s: %s", type(self.group.state).__name__, decision.reason)
         # A generation that has just ended must commit no more checkpoints, even while we save.
         self.checkpoints.committer.spec = self.group.spec
         self.checkpoints.committer.committing_generation = committing_generation(self.group)

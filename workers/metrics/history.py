@@ -82,16 +82,11 @@ class SegmentStore:
     All methods raise the errors of storage, and may hang with it.
 
     Empty ``names`` select all metrics.
-
-    ``before``: (attempt, generation). Read the history as it was when that generation began.
     """
 
-    def __init__(
-        self, storage_url: str, before: tuple[int, int] | None = None, is_last_rank: bool = False
-    ) -> None:
+    def __init__(self, storage_url: str, is_last_rank: bool = False) -> None:
         folder = open_folder(storage_url).child("metrics")
         self._folder = folder.child("last") if is_last_rank else folder
-        self._before = before
 
     def write(
         self, attempt: int, generation: int, first_step: int, metrics: Mapping[str, SeriesArray]
@@ -156,17 +151,8 @@ class SegmentStore:
         return _read_with_retries(read)
 
     def _list_segments(self) -> list[StoredFile]:
-        """Return the segments in order, as far as they were written before ``before``."""
         segments = [file for file in self._folder.files() if _NAME.fullmatch(file.name)]
-        segments.sort(key=_parse_name)
-        if self._before is None:
-            return segments
-        earlier = []
-        for file in segments:
-            key = _parse_name(file)
-            if (key.attempt, key.generation) < self._before:
-                earlier.append(file)
-        return earlier
+        return sorted(segments, key=_parse_name)
 
     def _downsample(
         self, spans: Sequence[_SegmentSpan], names: Collection[str], points: int, total: int

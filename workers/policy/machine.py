@@ -1,13 +1,13 @@
 """PURE: the state machine of a group. No other file enters a state.
 
-Each state has one function here. That function returns one of three things:
+``_decide_once`` picks the function of the current state. That function returns one of three things:
 
 - ``group.enter(...)``: the next state, which gets its own decision at once.
 - ``Stop``: the next state is ``Stopping``. With an ``Ending``, the attempt ends.
-- ``GroupDecision``: the group stays, and repeats these actions until it sees their effect.
+- ``GroupDecision``: actions to repeat until the group sees their effect.
 
-Rules from other files return the last two, or a changed group in the same state, or None if they
-have no objection. So ``a or b`` means that ``b`` applies only if ``a`` is satisfied.
+A rule from another file returns ``Stop``, a ``GroupDecision``, a corrected group that is decided
+again in the same state, or None. So in ``a or b``, ``b`` applies only if ``a`` has nothing to do.
 
 Invariants
 1. A generation, which is one start of all ranks, begins only when all nodes are fenced: no earlier
@@ -15,9 +15,10 @@ Invariants
 2. A node that is lost, stuck or has a fatal fault is replaced, and no rank starts there. That ends
    the attempt only if it has never trained, or no other node comes.
 3. Ranks restore the newest complete step in memory, or else the newest valid checkpoint.
-4. Each ending saves the newest valid state first, unless the server forbids it or our rules crash.
-5. Only the script or its spec fails a job. After any other trouble the attempt is at most LOST, and
-   the server starts another one from storage.
+4. Each ending saves the newest valid state first, unless the server forbids it, the attempt was
+   refused, or our rules crash.
+5. Only the script or its spec fails a job. After any other trouble the attempt is LOST, and the
+   server starts another one from storage. Only trouble that needs a person suspends the job.
 """
 
 from __future__ import annotations
@@ -169,7 +170,7 @@ def _gather(group: Group, observation: GroupObservation, now: float) -> Transiti
     """Wait until enough nodes can start ranks. A wait that passes its limit loses the attempt.
 
     If no node is free to replace a broken one, the group saves once, and comes back here. It then
-    shrinks if it may. Otherwise it soon loses the attempt, which frees that node for its repair.
+    shrinks if it may. Otherwise it loses the attempt after a minute, and so frees that node.
     """
     if must_vacate(group):  # the group is preempted, or its nodes go away
         return group.enter(Saving(now))
@@ -312,7 +313,8 @@ def _await_exit(
 def _stop(group: Group, state: Stopping, observation: GroupObservation, now: float) -> Transition:
     """Kill the ranks. A save needs only the reachable nodes fenced, but a restart needs all.
 
-    A process that survives SIGKILL runs no more code, so it counts as ended.
+    A process that survives SIGKILL runs no more code, so it counts as ended. It makes its node
+    stuck, which ``Gathering`` replaces. Only an agent that confirms nothing loses the attempt.
     """
     if state.ending is not None or must_vacate(group):
         if readiness.have_reachable_nodes_stopped(group, observation, now):

@@ -251,10 +251,7 @@ def report_lost_state(
     instead = "its start"
     if restore.source is Source.STORAGE:
         instead = f"the checkpoint of step {restore.step}"
-    why = (
-        "That state was lost or damaged together with its parity or its copy on other nodes, "
-        "or it was not protected yet"
-    )
+    why = "That state was lost or damaged together with its parity, or it was not protected yet"
     if any(have_common_parity(parts.parity, set(ranks)) for parts in locations.values()):
         why = (
             "Two nodes of one parity group were lost or damaged at once, "

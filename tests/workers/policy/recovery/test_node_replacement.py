@@ -47,7 +47,7 @@ from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.model.states import Ended, Gathering, Need, Pausing, Restoring, State, Stopping, Training
 
 PLACES = [NodePlace(index, f"n{index}") for index in range(6)]
-INBOXES = [PeerAddress(f"10.0.0.{index}", 7000, "token") for index in range(2)]
+ADDRESSES = [PeerAddress(f"10.0.0.{index}", 7000, "token") for index in range(2)]
 SPARE = AgentObservation(2, status(2))
 GONE = AgentObservation(1, status(1, rank(1)), NOW - 1, died=True, node_lost=True, ranks_ended_by=NOW)
 
@@ -58,12 +58,12 @@ def trained(state: State, spares: tuple[int, ...] = (2,), membership: dict[str, 
 
 
 def witness(silent_s: float, index: int = 0, **changes: Any) -> AgentObservation:
-    broken = (BrokenLink(INBOXES[1 - index], silent_s),)
-    return AgentObservation(index, status(index, peer_address=INBOXES[index], broken_links=broken, **changes), heard_at=NOW)
+    broken = (BrokenLink(ADDRESSES[1 - index], silent_s),)
+    return AgentObservation(index, status(index, peer_address=ADDRESSES[index], broken_links=broken, **changes), heard_at=NOW)
 
 
 def unheard(**changes: Any) -> AgentObservation:
-    return AgentObservation(1, status(1, rank(1), **{"peer_address": INBOXES[1], "network_s": 2.5} | changes), heard_at=NOW - 3)
+    return AgentObservation(1, status(1, rank(1), **{"peer_address": ADDRESSES[1], "network_s": 2.5} | changes), heard_at=NOW - 3)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def unheard(**changes: Any) -> AgentObservation:
         pytest.param((witness(3.5), unheard(network_s=20.0)), {1: False}, id="its own limit counts"),
         pytest.param((witness(9), unheard(generation=GENERATION - 1)), {1: False}, id="a launch may be on its way"),
         pytest.param((witness(9), replace(unheard(), died=True)), {}, id="only its agent died"),
-        pytest.param((witness(9), unheard(peer_address=replace(INBOXES[1], port=1))), {}, id="a link to its previous agent"),
+        pytest.param((witness(9), unheard(peer_address=replace(ADDRESSES[1], port=1))), {}, id="a link to its previous agent"),
         pytest.param((replace(witness(9), heard_at=NOW - 5), unheard()), {}, id="the witness is silent too"),
         pytest.param((status(0), replace(GONE, ranks_ended_by=NOW + 1)), {1: False}, id="Ray's report proves nothing"),
         pytest.param((status(0), GONE), {1: True}, id="until enough time has passed"),
@@ -145,7 +145,7 @@ def test_a_kill_that_was_the_first_sign_of_a_lost_node_becomes_one_incident() ->
 
 
 def test_a_broken_link_between_responding_nodes_names_both_and_blames_none() -> None:
-    seen = look(witness(3, severed_link=BrokenLink(INBOXES[1], 2.6)), witness(3, 1))
+    seen = look(witness(3, severed_link=BrokenLink(ADDRESSES[1], 2.6)), witness(3, 1))
     failed = decide_group(trained(Training(NOW - 10), ()), seen, NOW).group
     (incident,) = failed.history.incidents
     assert (incident.cause, incident.blamed_node) == ("network", None)
