@@ -71,6 +71,15 @@ def test_no_rank_starts_on_a_dead_gpu(run: Run) -> None:
     assert [start.nodes for start in starts(run)[1:]] == [["node0", "node2"]]
 
 
+def test_no_rank_starts_on_a_dead_gpu_whose_xid_comes_late(run: Run) -> None:
+    training_on_gpus(run, spare_nodes=1)
+    run.cluster.flaws["node1"] = "dead gpu"
+    run.wait(6)
+    run.monitors.xid("node1")
+    trains_again(run)
+    assert [start.nodes for start in starts(run)[1:]] == [["node0", "node2"]]
+
+
 def test_a_dead_gpu_is_one_incident_that_names_node_and_xid(run: Run) -> None:
     training_on_gpus(run, spare_nodes=1)
     gpu_dies(run, "node1")

@@ -19,6 +19,7 @@ from workers.policy.model.observation import GroupObservation
 from workers.policy.recovery.budget import FAULT_SIGNATURE
 
 STUCK_S = 40.0  # a healthy process may need this long to free its memory after SIGKILL
+LATE_FAULT_S = 10.0  # after a GPU's error, a monitor may need this long to find its fault
 STUCK = NodeFault("a process survives SIGKILL; reboot it", is_fatal=True)
 
 
@@ -27,12 +28,18 @@ def await_health(
 ) -> GroupDecision | None:
     """Put off the verdict on a failure that a GPU may have caused, until the monitors have looked.
 
-    A broken GPU causes all kinds of errors, also in the ranks of other nodes.
+    A broken GPU causes all kinds of errors, also in the ranks of other nodes. If the error itself
+    names the hardware, they keep looking for LATE_FAULT_S. An XID may follow the error, and a
+    driver that has lost a GPU answers slowly.
     """
     uses_gpus = group.spec.resources.gpus_per_node > 0
-    may_be_gpu = verdict.cause == FailureCause.HARDWARE or (uses_gpus and not verdict.from_outside)
+    is_hardware = verdict.cause == FailureCause.HARDWARE
+    if not is_hardware and (verdict.from_outside or not uses_gpus):
+        return None
     generation = group.generation.number
-    if not may_be_gpu or (observation.health and observation.health.generation == generation):
+    has_looked = observation.health is not None and observation.health.generation == generation
+    is_unexplained = is_hardware and not group.membership.fault_by_index
+    if has_looked and not (is_unexplained and now - verdict.at < LATE_FAULT_S):
         return None
     return wait(group, now, "ReadingHealth", ReadHealth(generation))
 
