@@ -75,6 +75,7 @@ from keepstep.rank.reporting.errors import describe_crash, report_crash, write_e
 from keepstep.system.process_tree import (
     adopt_orphans,
     list_children,
+    list_descendants,
     read_process_state,
     send_signal,
 )
@@ -352,6 +353,9 @@ class Launcher:
                         kept.add(pid)
             remaining = [pid for pid in list_children() if pid not in kept]
             if not remaining or time.monotonic() > deadline:
+                for pid in remaining:  # a stuck process never hands its children over
+                    for descendant in list_descendants(pid):
+                        send_signal(descendant, signal.SIGKILL)
                 # Report the end of the ranks that had got SIGTERM, which ``reap`` leaves open.
                 if self.terminations:
                     self.advance_terminations()

@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import psutil
 import pytest
 
 from keepstep.protocol.report import Source
+from keepstep.system.process_tree import list_descendants
 from tests.freezer import Freezer
 from tests.workers.local_agents import led, led_spec
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.orders import LaunchRanks
+from workers.policy.model.actions import TerminateRanks
 
 
 @pytest.mark.slow
@@ -47,5 +50,46 @@ def test_a_node_with_a_stuck_rank_offers_its_snapshots_and_launches_only_once_it
             await group.until(lambda: group.steps() > step, look=False)
             (report,) = agent.ranks.reports()
             assert (report.generation, report.restored) == (1, step)
+
+    asyncio.run(run())
+
+
+IN_OWN_SESSION = """
+import subprocess, time
+subprocess.Popen(["sleep", "600"], start_new_session=True)
+time.sleep(600)
+"""
+
+
+@pytest.mark.slow
+def test_the_child_of_a_stuck_rank_ends_before_its_node_counts_as_stopped(tmp_path: Path, freezer: Freezer) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path), IN_OWN_SESSION) as group:
+            (agent,) = group.agents
+            await group.launch()
+            await group.until(lambda: agent.ranks.pids() and list_descendants(agent.ranks.pids()[0]), look=False)
+            rank = psutil.Process(agent.ranks.pids()[0])
+            (child,) = rank.children()
+            await group.until(lambda: child.name() == "sleep", look=False)
+            freezer.freeze(rank.pid)
+            await group.stop()
+            try:
+                await group.until(lambda: child.status() == psutil.STATUS_ZOMBIE, within=5, look=False)
+            finally:
+                freezer.thaw()
+
+    asyncio.run(run())
+
+
+@pytest.mark.slow
+def test_a_late_order_to_terminate_spares_the_next_generation(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with led(led_spec(tmp_path)) as group:
+            await group.launch()
+            await group.launch()
+            await group.until(lambda: group.steps() >= 1, look=False)
+            await group.call(TerminateRanks(0))
+            step = group.steps()
+            await group.until(lambda: group.steps() > step + 20, look=False)
 
     asyncio.run(run())
