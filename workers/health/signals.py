@@ -27,7 +27,8 @@ def _declare_values(numbers: str = "", texts: str = "", flags: str = "") -> dict
 
 SIGNALS = {
     "host": _declare_values(
-        "cpu_percent cpu_steal_percent memory_percent stuck_seconds", "stuck_process"
+        "cpu_percent cpu_steal_percent memory_percent stuck_seconds killed_seconds",
+        "stuck_process killed_process",
     ),
     "link": _declare_values(
         "up errors outages went_down errors_per_minute outages_per_minute", "kind"

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.system.process_tree import list_children
+from tests.freezer import Freezer
 from workers.health.child_client import IsolatedProbe, ProbeProcess
 from workers.health.probes.host import HostProbe
 from workers.health.probes.kernel_log import parse_kmsg
@@ -54,7 +55,19 @@ def write(root: Path, files: dict[str, str]) -> None:
 
 
 def waiting(pid: int, switches: int, parent: int = 1) -> dict[str, str]:
-    return {f"proc/{pid}/status": f"Name:\tdd\nState:\tD (disk sleep)\nPid:\t{pid}\nPPid:\t{parent}\nvoluntary_ctxt_switches:\t{switches}"}
+    fields = f"Pid:\t{pid}\nPPid:\t{parent}\nShdPnd:\t0000000000000000\nvoluntary_ctxt_switches:\t{switches}"
+    return {f"proc/{pid}/status": f"Name:\tdd\nState:\tD (disk sleep)\n{fields}"}
+
+
+def test_a_real_process_that_survives_sigkill(freezer: Freezer) -> None:
+    with subprocess.Popen(["sleep", "60"]) as process:
+        freezer.freeze(process.pid)
+        process.kill()
+        probe = HostProbe()
+        probe(now=0)
+        host = probe(now=60)["host"][""]
+        freezer.thaw()
+    assert (host["killed_process"], host["killed_seconds"]) == (f"sleep (pid {process.pid})", 60)
 
 
 def test_the_host(tmp_path: Path) -> None:
@@ -68,6 +81,7 @@ def test_the_host(tmp_path: Path) -> None:
     assert probe(now=300) == {
         "host": {
             "": {"memory_percent": 75, "cpu_percent": 80, "cpu_steal_percent": 10, "stuck_seconds": 300, "stuck_process": "dd (pid 7)"}
+            | {"killed_seconds": 0, "killed_process": ""}
         },
         "link": {"eth0": {"kind": "ethernet", "up": 0}, "mlx5_0 port 1": {"kind": "infiniband", "up": 1, "outages": 2}},
     }

@@ -10,10 +10,20 @@ import os
 import time
 from contextlib import suppress
 from glob import glob
+from typing import NamedTuple
 
 SCAN_INTERVAL_S = 60.0  # reading all processes at every poll would cost more than everything else
 KTHREADD = "2"  # some of the kernel's own threads always wait in state D
+SIGKILL_BIT = 1 << 8  # in the mask of pending signals
 HostValues = dict[str, object]
+
+
+class _Wait(NamedTuple):
+    """A process in state D. Once it has run, its context ``switches`` differ."""
+
+    process: str
+    switches: str
+    is_killed: bool
 
 
 class HostProbe:
@@ -25,9 +35,7 @@ class HostProbe:
     def __init__(self, root: str = "") -> None:
         self._root = root
         self._cpu_ticks = [0] * 8
-        # When we first saw each process in state D. The key is its name and its count of context
-        # switches, so a process that has run in between counts as a new one.
-        self._waiting_since: dict[tuple[str, str], float] = {}
+        self._waiting_since: dict[_Wait, float] = {}  # when we first saw each
         self._scanned_at = -SCAN_INTERVAL_S
 
     def __call__(self, now: float | None = None) -> dict[str, dict[str, HostValues]]:
@@ -58,21 +66,25 @@ class HostProbe:
     def _find_stuck_process(self, now: float) -> HostValues:
         """Find the process that has waited longest in the kernel without running once.
 
-        One that does much I/O runs in between.
+        Also find the one that has done so despite SIGKILL. One that does much I/O runs in between.
         """
         if now - self._scanned_at >= SCAN_INTERVAL_S:
             self._waiting_since = {
                 key: self._waiting_since.get(key, now) for key in self._list_waiting_processes()
             }
             self._scanned_at = now
-        since, process = min(
-            ((since, process) for (process, _switches), since in self._waiting_since.items()),
-            default=(self._scanned_at, ""),
-        )
-        return {"stuck_seconds": round(self._scanned_at - since), "stuck_process": process}
+        values: HostValues = {}
+        killed = {key: since for key, since in self._waiting_since.items() if key.is_killed}
+        for name, waiting_since in (("stuck", self._waiting_since), ("killed", killed)):
+            since, process = min(
+                ((since, key.process) for key, since in waiting_since.items()),
+                default=(self._scanned_at, ""),
+            )
+            values[f"{name}_seconds"] = round(self._scanned_at - since)
+            values[f"{name}_process"] = process
+        return values
 
-    def _list_waiting_processes(self) -> list[tuple[str, str]]:
-        """Return the name and the count of context switches of each process in state D."""
+    def _list_waiting_processes(self) -> list[_Wait]:
         waiting = []
         for path in glob(f"{self._root}/proc/[0-9]*/status"):
             with suppress(OSError, KeyError):
@@ -82,7 +94,8 @@ class HostProbe:
                 # Leave out the kernel's own threads, some of which always wait in state D.
                 if status["PPid"] != KTHREADD:
                     process = f"{status['Name']} (pid {status['Pid']})"
-                    waiting.append((process, status["voluntary_ctxt_switches"]))
+                    is_killed = bool(int(status["ShdPnd"], 16) & SIGKILL_BIT)
+                    waiting.append(_Wait(process, status["voluntary_ctxt_switches"], is_killed))
         return waiting
 
     def _read_links(self) -> dict[str, HostValues]:
