@@ -23,6 +23,7 @@ def upgrade() -> None:
     _merge_verification_steps()
     _migrate_targets()
     op.add_column("nodes", sa.Column("drill_at", sa.Double()))
+    op.add_column("nodes", sa.Column("drilled_job", sa.Text))
 
 
 def _migrate_targets() -> None:

@@ -25,6 +25,7 @@ from workers.policy.machine import decide_group
 from workers.policy.model.group import Group
 from workers.policy.model.observation import HealthReading
 from workers.policy.model.states import Training
+from workers.policy.recovery.node_faults import LATE_FAULT_S
 
 RECORDED = Path(__file__).parent / "recorded"
 HARDWARE, NETWORK = ("infrastructure", "hardware"), ("infrastructure", "network")
@@ -162,7 +163,7 @@ def fail_on_node_1(before: Group, faults: dict[int, NodeFault]) -> Group:
     generation = before.generation.number + 1
     ranks = [rank(0, generation=generation), ended(1, 1, error=error("RuntimeError", ECC), generation=generation)]
     seen = look(*(status(each.rank, each, generation=generation) for each in ranks), health=HealthReading(generation, faults))
-    return decide_group(change_group(before, state=Training(NOW - 10), generation=generation), seen, NOW).group
+    return decide_group(change_group(before, state=Training(NOW - 10), generation=generation), seen, NOW + LATE_FAULT_S).group
 
 
 def test_a_job_leaves_a_node_that_fails_again_although_its_monitor_finds_nothing() -> None:

@@ -19,6 +19,7 @@ from workers.contract.health import (
     find_node_fault,
 )
 from workers.health.config_files import load_config
+from workers.health.gpu_drill import play_gpu_drill
 
 _shipped = cache(load_config)
 
@@ -40,6 +41,9 @@ class SimMonitors:
 
     def xid(self, node: str, message: str = "GPU 0 had a fatal hardware error (XID 48).") -> None:
         self._raise(node, "XidFatal", "GPU 0", message)
+
+    def play_drill(self, node: str) -> None:
+        (self.faults[node],) = play_gpu_drill(self._cluster.clock.now(), _shipped().rules)
 
     def port_down(self, node: str) -> None:
         self._raise(node, "InfinibandDown", "mlx5_0", "mlx5_0 is down.")

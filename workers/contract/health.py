@@ -66,12 +66,14 @@ class NodeFault:
     """Why jobs must leave a node.
 
     ``is_fatal``: its ranks stop at once, and none starts there. Otherwise they train on until
-    another node is ready. ``drill``: the drill that only plays this fault.
+    another node is ready. ``drill``: the drill that only plays this fault. ``drilled_job``: the id
+    of the job for which the drill ``gpu`` plays it.
     """
 
     text: str
     is_fatal: bool = False
     drill: str | None = None
+    drilled_job: str | None = None
 
 
 def find_node_fault(conditions: Iterable[Condition]) -> NodeFault | None:

@@ -190,6 +190,8 @@ class Failure:
     step: int | None
     is_drill: bool = False
     is_excused: bool = False  # a kill or a likely outage, which says nothing about the script
+    # For a fault of the hardware: short ids of the nodes that it has hit, or of the first few.
+    nodes: Annotated[tuple[ShortText, ...], ValueLimits(10)] = ()
 
 
 @dataclass(frozen=True)

@@ -362,6 +362,7 @@ NODES = Table(
     # The newest sample; it is not part of the record and does not change the version.
     _text("usage", null=True),
     _instant("drill_at", null=True),
+    _text("drilled_job", null=True),
 )
 
 

@@ -27,6 +27,7 @@ from orchestrator.core.model.states import AttemptState, JobState
 from workers.contract.messages import (
     TERM_NUMBERS,
     Failure,
+    FollowUp,
     GroupEvent,
     GroupPhase,
     GroupReport,
@@ -39,6 +40,7 @@ from workers.policy.diagnosis.incidents import (
     resume_outage,
     with_lost_steps,
 )
+from workers.policy.model.causes import OUTAGE_CAUSES, FailureCause
 from workers.policy.model.group import KEPT_INCIDENTS
 from workers.policy.recovery.budget import trim_failures
 
@@ -72,6 +74,7 @@ def apply_report(decision: JobDecision, report: GroupReport) -> None:
         decision.set_attempt_state(AttemptState.ACTIVE)
     if report.version <= decision.attempt.report_version and report.outcome is None:
         return
+    report = _merge_continued_outage(decision, report)
     new_events = [event for event in report.events if event.seq > decision.attempt.events_seen]
     # The next calls compare the report with the old state, which ``_record_progress`` overwrites.
     _record_news(decision, report, new_events)
@@ -97,6 +100,47 @@ def apply_report(decision: JobDecision, report: GroupReport) -> None:
     # React to a resume that gave other results, and to saves that are overdue.
     pause_if_differs(decision, report)
     watch_saving(decision, report, new_events)
+
+
+def _merge_continued_outage(decision: JobDecision, report: GroupReport) -> GroupReport:
+    """Return the report without the incidents that only continue an earlier attempt's outage.
+
+    One outage is one incident. So the first one stays open, and says if the job stops for good.
+    """
+    intake = decision.attempt.intake
+    known = {incident.key for incident in decision.job.open_incidents}
+    earlier = [each for each in decision.job.open_incidents if each.attempt < report.attempt]
+    continued = set(intake.continued)
+    for incident in report.incidents:
+        if (
+            not earlier
+            or incident.key in known
+            or not _is_same_outage(earlier[-1], incident, report)
+        ):
+            continue
+        continued.add(incident.generation)
+        if incident.action is FollowUp.STOP:
+            last = replace(
+                earlier[-1], action=incident.action, action_reason=incident.action_reason
+            )
+            decision.record(incidents=(last,))
+            still_open = merge_open_incidents(decision.job.open_incidents, (last,))
+            decision.update_job(open_incidents=still_open)
+    if not continued:
+        return report
+    decision.update_attempt(
+        intake=replace(intake, continued=tuple(sorted(continued)[:KEPT_INCIDENTS]))
+    )
+    own = tuple(each for each in report.incidents if each.generation not in continued)
+    return replace(report, incidents=own)
+
+
+def _is_same_outage(first: Incident, later: Incident, report: GroupReport) -> bool:
+    """Return whether the same GPU or the network has stopped a new attempt before any new step."""
+    has_trained = report.started_at is not None and report.started_at <= later.at
+    is_other_gpu = later.cause == FailureCause.HARDWARE and later.blamed_node != first.blamed_node
+    is_alike = first.cause in OUTAGE_CAUSES and later.cause in OUTAGE_CAUSES
+    return is_alike and not has_trained and not is_other_gpu
 
 
 def _record_progress(decision: JobDecision, report: GroupReport) -> None:

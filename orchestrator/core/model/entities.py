@@ -246,6 +246,8 @@ class ReportIntake:
     problems: tuple[str, ...] = ()  # each has had its event
     # Recovered, but the verification of their resume has not ended.
     awaiting_verdict: tuple[Incident, ...] = ()
+    # Failed generations whose incidents only continue the outage of an earlier attempt.
+    continued: tuple[int, ...] = ()
     all_ranks_ended: bool = False  # see ``GroupReport``
 
 

@@ -30,7 +30,7 @@ from orchestrator.core.nodes.records import NodeRecord
 from orchestrator.core.nodes.shared_storage import StorageProof, awaits_proof
 from orchestrator.core.nodes.suspects import FLAPS, barred_projects
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
-from workers.contract.health import find_node_fault
+from workers.contract.health import GPU_DRILL, find_node_fault
 
 NOT_SHARED = "left out, because the storage is not shared there, see `keepstep node list`"
 
@@ -76,7 +76,8 @@ def apply_cordons(
             in_check.add(node.id)
         is_drained_by_us = record.automatic and record.automatic.wish is Wish.DRAINING
         if is_drained_by_us and (fault := find_node_fault(record.faults)):
-            sick[node.id] = fault
+            is_drill = fault.drill == GPU_DRILL
+            sick[node.id] = replace(fault, drilled_job=record.drilled_job) if is_drill else fault
         if record.cordon:
             node = replace(node, wish=record.wish, deadline=record.deadline)
         if record.lacks_storage:

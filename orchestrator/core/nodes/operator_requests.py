@@ -121,7 +121,7 @@ def start_drill(change: NodeChange, job_id: str) -> None:
             "drill_not_possible",
             f"node {change.record.name} already plays a GPU fault; wait until that drill has ended",
         )
-    change.set(drill_at=change.now)
+    change.set(drill_at=change.now, drilled_job=job_id)
     change.log(NodeReason.DRILL_STARTED, f"its monitor plays a fatal GPU fault for {job_id}")
 
 

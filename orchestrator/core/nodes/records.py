@@ -228,6 +228,7 @@ class NodeRecord:
     storage_tried: tuple[str, ...] = ()
     unavailable_checks: tuple[str, ...] = ()  # see ``HealthReport``
     drill_at: float | None = None  # since when its monitor should play the drill ``gpu``
+    drilled_job: str | None = None  # id of the job that the newest such drill was for
 
     @property
     def workers(self) -> tuple[Node, ...]:

@@ -269,8 +269,11 @@ def _assign_nodes(
 
 
 def _weigh_fault(fault: NodeFault, attempt: Attempt) -> NodeFault:
-    """Let a job without GPUs leave a broken GPU in good order, unless that is a drill."""
-    return fault if attempt.gpus_per_node or fault.drill else replace(fault, is_fatal=False)
+    """Let a job leave in good order if it has no GPUs, or if the fault is another job's drill."""
+    is_hit = bool(attempt.gpus_per_node or fault.drill)
+    if fault.drilled_job is not None:
+        is_hit = fault.drilled_job == attempt.job_id
+    return fault if is_hit else replace(fault, is_fatal=False)
 
 
 def _acknowledged_assignment(report: NodeReport) -> Assignment:

@@ -7,6 +7,10 @@ import signal
 import pytest
 
 from orchestrator.core.model.states import JobState
+from orchestrator.core.nodes.operator_requests import start_drill
+from orchestrator.core.nodes.plan import NodePlan
+from orchestrator.core.nodes.records import NodeChange
+from tests.simulation.agents import BUG
 from tests.simulation.driver import Run
 from tests.simulation.group import SimGroup
 from tests.simulation.scenarios import (
@@ -158,11 +162,17 @@ def test_a_sick_node_is_drained_only_when_it_is_safe_to_reboot(run: Run) -> None
     assert stored_step(run) == best_step(run)
 
 
-def test_hangs_without_a_step_are_one_incident_of_the_attempt(run: Run) -> None:
+@pytest.mark.parametrize("flaw", ["no fabric", "dead port"], ids=["ranks hang", "ranks raise"])
+def test_an_outage_that_outlasts_attempts_is_one_incident(run: Run, flaw: str) -> None:
     training_on_gpus(run)
-    fabric_fails(run)
-    run.wait(HOUR, lambda: len(starts(run)) > 2, stride_s=20)
-    assert (len(starts(run)), len(incidents(run))) == (3, 1)
+    run.cluster.flaws |= dict.fromkeys(run.cluster.node_ids, flaw)
+    began_at, step = run.clock.now(), best_step(run) + 1
+    assert run.wait(2 * HOUR, lambda: job(run).attempt > 2, stride_s=20)
+    run.cluster.flaws.clear()
+    lasted_s = run.clock.now() - began_at
+    until(run, lambda: (job(run).step or 0) > step + 5, HOUR)
+    (incident,) = incidents(run)
+    assert incident.recovery_seconds > lasted_s - 60
 
 
 def test_a_job_outlasts_an_hour_without_the_gpu_network(run: Run) -> None:
@@ -184,6 +194,7 @@ def test_two_hours_without_a_step_suspend_the_job(run: Run, flaw: str) -> None:
     assert job(run).state is JobState.SUSPENDED
     assert held_nodes(run) == []
     assert stored_step(run) >= best_step(run) - 1
+    assert [incident.action for incident in incidents(run)] == ["stop"]
 
 
 def test_a_node_that_crashes_follow_gets_a_check(run: Run) -> None:
@@ -198,6 +209,38 @@ def test_a_job_avoids_a_node_whose_gpu_keeps_failing_without_an_xid(run: Run) ->
     training_on_gpus(run)
     run.cluster.flaws["node1"] = "dead gpu"
     assert recovers(run)
+
+
+@with_nodes(2)
+def test_a_dead_gpu_without_an_xid_does_not_fail_the_script_in_a_later_attempt(run: Run) -> None:
+    training_on_gpus(run)
+    run.cluster.flaws["node1"] = "dead gpu"
+    until(run, lambda: incidents(run))
+    run.cluster.flaws["node1"] = "no data"  # an ordinary exception
+    until(run, lambda: job(run).attempt > 2 or job(run).state.final, HOUR)
+    run.cluster.flaws.clear()
+    assert recovers(run, within_s=HOUR)
+
+
+@with_nodes(2)
+def test_an_unrelated_error_restarts_beside_a_mild_fault(run: Run) -> None:
+    group = training_on_gpus(run)
+    run.monitors.port_down("node1")
+    run.wait(20)
+    group.agents[1].ranks[0].end(run.clock.now(), exit_code=1, error=BUG)
+    assert recovers(run)
+
+
+def test_another_jobs_drill_is_only_a_drain() -> None:
+    run = calm_run(1)
+    training_on_gpus(run, nodes=1)
+    run.monitors.play_drill("node0")
+    change = NodeChange(run.store.nodes.records()["node0"], run.clock.now())
+    start_drill(change, "another job")
+    run.store.nodes.save(NodePlan([change]), None)
+    run.wait(SOON_S)
+    assert run.store.nodes.records()["node0"].cordon.is_drill
+    assert (job(run).state, len(starts(run))) == (JobState.RUNNING, 1)
 
 
 def test_a_job_without_gpus_trains_on_beside_a_dead_gpu() -> None:
@@ -225,6 +268,18 @@ def test_a_job_that_breaks_each_node_is_suspended(run: Run) -> None:
         gpu_dies(run, lineup(run)[0])
         trains_again(run)
     gpu_dies(run, lineup(run)[0])
+    until(run, lambda: job(run).state is JobState.SUSPENDED)
+    assert job(run).reason == "NeedsAction"
+
+
+@with_nodes(12)
+def test_a_job_that_breaks_all_its_nodes_at_once_gets_one_more_try(run: Run) -> None:
+    training_on_gpus(run, nodes=4)
+    for node in lineup(run):
+        gpu_dies(run, node)
+    trains_again(run)
+    for node in lineup(run):
+        gpu_dies(run, node)
     until(run, lambda: job(run).state is JobState.SUSPENDED)
     assert job(run).reason == "NeedsAction"
 

@@ -24,8 +24,9 @@ from keepstep.protocol.report import RankPhase
 from keepstep.reasons import Reason
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Failure, FailureClass, Outcome, RankReport
+from workers.contract.names import short_id
 from workers.policy.diagnosis.verdict import FailureVerdict, is_secondary_failure
-from workers.policy.model.causes import FailureCause
+from workers.policy.model.causes import OUTAGE_CAUSES, FailureCause
 from workers.policy.model.group import Group
 
 OUT_OF_MEMORY_BUDGET = 3
@@ -53,6 +54,11 @@ USER_REASONS = {FailureCause.INCOMPLETE: Reason.INCOMPLETE}
 FINAL_REASONS = {
     FailureCause.LOW_PROTECTION: Reason.PROTECTION_TOO_LOW,
     FailureCause.INTERNAL_ERROR: Reason.INTERNAL_ERROR,
+}
+STALLS: dict[str, str] = {
+    FailureCause.HANG: "hung",
+    FailureCause.NETWORK: "lost its network",
+    FailureCause.HARDWARE: "had a GPU error",
 }
 RESTARTS_FORBIDDEN = "restart.enabled is false, so the script does not start again"
 
@@ -171,7 +177,7 @@ def charge_failure(
     crash_refusal = _judge_faulty_nodes(charged, now) or _blame_script(charged, verdict)
     if crash_refusal is not None:
         return charged, crash_refusal
-    refusal = _check_budget(charged, verdict)
+    refusal = _judge_failing_gpu(group, verdict) or _check_budget(charged, verdict)
     if refusal is None:
         return charged, None
     # The infrastructure may be to blame, so end only this attempt.
@@ -191,12 +197,44 @@ def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[
         group.progress.reached_step,
         is_drill=verdict.drill is not None,
         is_excused=verdict.from_outside or _may_be_outage(group, verdict),
+        nodes=_list_hit_nodes(group, verdict),
     )
     blamed = group.report_of(verdict.rank)
     is_error = verdict.kind == FailureClass.USER and verdict.cause in ERRORS
     if not is_error or blamed is None or blamed.serves:
         return failure, 0
     return failure, _choose_pause(group, blamed, now)
+
+
+def _list_hit_nodes(group: Group, verdict: FailureVerdict) -> tuple[str, ...]:
+    if verdict.cause != FailureCause.HARDWARE:
+        return ()
+    blamed = group.report_of(verdict.rank)
+    node_ids = [blamed.node_id if blamed else verdict.node]
+    node_ids += [place.node_id for place in group.broken_nodes]
+    return tuple(dict.fromkeys(map(short_id, filter(None, node_ids))))[: MAX_FAULTY_NODES + 1]
+
+
+def has_gpu_just_failed(group: Group, node_id: str) -> bool:
+    """Return whether the node has had a GPU error that no monitor explains, and no step since."""
+    step = group.progress.reached_step
+    if step is None and group.recovery is None:
+        return False
+    return any(
+        short_id(node_id) in failure.nodes and not failure.signature.startswith(FAULT_SIGNATURE)
+        for failure in _list_failures_since_progress(group.history.failures, step)
+    )
+
+
+def _judge_failing_gpu(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:
+    """Return a refusal if such a node fails again. ``group`` does not have the new failure yet."""
+    blamed = group.report_of(verdict.rank)
+    is_unexplained = not verdict.signature.startswith(FAULT_SIGNATURE)
+    is_gpu_error = verdict.cause == FailureCause.HARDWARE and is_unexplained
+    if blamed is None or not is_gpu_error or not has_gpu_just_failed(group, blamed.node_id):
+        return None
+    text = f"node {blamed.place.label} keeps failing, so the job needs other nodes"
+    return RestartRefusal(Reason.CANNOT_START, text)
 
 
 def _choose_pause(group: Group, blamed: RankReport, now: float) -> int:
@@ -372,14 +410,20 @@ def _judge_faulty_nodes(group: Group, now: float) -> RestartRefusal | None:
 
     A workload can trigger a fatal bug of the driver. ``group`` includes the new failure.
     """
-    real = [each for each in group.history.failures if not each.is_drill]
-    recent = [each.signature for each in real if now - each.at <= FAULTY_NODES_S]
-    nodes = {signature for signature in recent if signature.startswith(FAULT_SIGNATURE)}
-    if len(nodes) <= MAX_FAULTY_NODES or group.history.failures[-1].signature not in nodes:
+    faults = [
+        each
+        for each in group.history.failures
+        if each.signature.startswith(FAULT_SIGNATURE) and not each.is_drill
+    ]
+    recent = [each for each in faults if now - each.at <= FAULTY_NODES_S]
+    nodes = {node for each in recent for node in each.nodes}
+    # One failure alone may be that of a switch or a power supply.
+    has_repeated = len(recent) > 1 and recent[-1] is group.history.failures[-1]
+    if len(nodes) <= MAX_FAULTY_NODES or not has_repeated:
         return None
     text = (
-        f"{len(nodes)} nodes have had faults under this job within an hour, so it may cause them. "
-        "Check the driver, and `keepstep node list`"
+        f"over {MAX_FAULTY_NODES} nodes have had faults under this job within an hour, so it may "
+        "cause them. Check the driver, and `keepstep node list`"
     )
     return RestartRefusal(Reason.NEEDS_ACTION, text, Outcome.STOPPED)
 
@@ -390,8 +434,9 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
     The server gives the next attempt other nodes if it can. So a crash that continues there is
     probably the script's. ``group`` includes the new failure.
     """
-    if verdict.cause == FailureCause.NETWORK and verdict.drill is None:
-        step = group.progress.reached_step
+    step = group.progress.reached_step
+    # Without steps, the job may have worked well between such errors.
+    if verdict.cause in (FailureCause.NETWORK, FailureCause.HARDWARE) and step is not None:
         return _judge_stalls(group, _list_failures_since_progress(group.history.failures, step))
     if verdict.cause not in CRASHES or group.history.failures[-1].is_excused:
         return None
@@ -400,7 +445,7 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
         for failure in group.history.failures
         if not (failure.is_drill or failure.is_excused)
     )
-    recent = _list_failures_since_progress(failures, group.progress.reached_step)
+    recent = _list_failures_since_progress(failures, step)
     if verdict.cause == FailureCause.HANG:
         return _judge_stalls(group, recent)
     # An attempt ends at ``max_same_failures`` equal failures. So one more shows a new attempt.
@@ -426,19 +471,18 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
 
 
 def _judge_stalls(group: Group, failures: Sequence[Failure]) -> RestartRefusal | None:
-    """Return a refusal that suspends a job that keeps hanging or losing its network, else None.
+    """Return a refusal that suspends a job that keeps stalling, else None.
 
     ``failures`` are those without a new step. A deadlock of the script looks like an outage of the
     GPU network, so only time decides.
     """
-    stalls = [each for each in failures if each.cause in (FailureCause.HANG, FailureCause.NETWORK)]
+    stalls = [each for each in failures if each.cause in OUTAGE_CAUSES and not each.is_drill]
     has_repeated = len(stalls) > BUDGET_BY_CLASS[FailureClass.UNKNOWN].max_same_failures
     if not has_repeated or stalls[-1].at - stalls[0].at < LONGEST_HANGING_S:
         return None
-    what = "hung" if stalls[-1].cause == FailureCause.HANG else "lost its network"
     text = (
-        f"the job has {what} {len(stalls)} times in over 2 hours without a new step. "
-        f"Check the GPU network, and `keepstep incidents {group.spec.job_id}`"
+        f"the job has {STALLS[stalls[-1].cause]} {len(stalls)} times in over 2 hours without a new "
+        f"step. Check the GPUs and their network, and `keepstep incidents {group.spec.job_id}`"
     )
     return RestartRefusal(Reason.NEEDS_ACTION, text, Outcome.STOPPED)
 

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.reasons import Reason
-from workers.contract.messages import FailureClass, NodePlace, RankReport
+from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis.incidents import correct_by_survivors, mark_training
 from workers.policy.diagnosis.protection import judge_protection
 from workers.policy.diagnosis.rank_progress import can_unstage, find_training_start
@@ -26,6 +25,7 @@ from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group, GroupDecision, Stop
 from workers.policy.model.observation import AGENT_LOST_S, GroupObservation
 from workers.policy.preemption import end_undersized_group, has_started_small
+from workers.policy.recovery.budget import has_gpu_just_failed
 from workers.policy.recovery.hang_check import check_hang
 from workers.policy.recovery.node_faults import await_health, blame_fault, judge_fatal_fault
 from workers.policy.recovery.on_failure import (
@@ -34,7 +34,6 @@ from workers.policy.recovery.on_failure import (
     handle_failure,
     judge_launcher_crash,
     launch_timeout_verdict,
-    lose_with_incident,
 )
 from workers.policy.recovery.script_checkpoints import blame_checkpoint
 from workers.policy.recovery.serving_ranks import list_needed_serving_ranks
@@ -148,11 +147,14 @@ def _handle_rank_failure(group: Group, now: float, verdict: FailureVerdict) -> S
     place = blamed.place if blamed else None
     if place is not None and place.index in group.membership.fault_by_index:
         if verdict.kind in BY_THE_CODE or verdict.cause == FailureCause.HARDWARE:
-            return handle_failure(group, now, blame_fault(group, place, now, verdict))
+            fault = blame_fault(group, place, now, verdict)
+            # The fault may be unrelated, so the node breaks only if a restart there fails too.
+            if verdict.cause != FailureCause.HARDWARE and group.recovery is None:
+                fault = replace(fault, cause=FailureCause.SICK_NODE)
+            return handle_failure(group, now, fault)
     # A monitor misses some faults. Ranks that restart on such a GPU fail with all kinds of errors.
-    elif place is not None and _has_failed_again(group, place, verdict):
-        text = f"node {place.label} keeps failing, so the job needs other nodes: {verdict.evidence}"
-        return lose_with_incident(group, now, verdict, place.node_id, Reason.CANNOT_START, text)
+    elif place and verdict.kind in BY_THE_CODE and has_gpu_just_failed(group, place.node_id):
+        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=FailureCause.HARDWARE)
     if verdict.kind not in BY_THE_SCRIPT:
         return handle_failure(group, now, verdict)
     if has_started_small(group):  # the script may not allow that
@@ -173,12 +175,3 @@ def _handle_rank_failure(group: Group, now: float, verdict: FailureVerdict) -> S
             evidence=evidence,
         )
     return handle_failure(group, now, verdict)
-
-
-def _has_failed_again(group: Group, place: NodePlace, verdict: FailureVerdict) -> bool:
-    """Return whether a node's GPU has failed, and the restart there too, without a new step."""
-    is_hardware = verdict.cause == FailureCause.HARDWARE
-    if group.recovery is None or not (is_hardware or verdict.kind in BY_THE_CODE):
-        return False
-    incident = group.recovery.incident
-    return incident.cause == FailureCause.HARDWARE and incident.blamed_node == place.node_id

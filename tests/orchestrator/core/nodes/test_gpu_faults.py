@@ -118,7 +118,7 @@ def drilled(size: int = 3) -> Fleet:
 
 def test_the_drill_is_a_fatal_xid_that_needs_no_repair() -> None:
     fleet = drilled()
-    assert sick(fleet) == {"n0": NodeFault("GPU 0 stopped working, and needs a reboot (XID 79) (drill)", is_fatal=True, drill="gpu")}
+    assert sick(fleet) == {"n0": NodeFault("GPU 0 stopped working, and needs a reboot (XID 79) (drill)", True, "gpu", fleet.n0.drilled_job)}
     assert not fleet.n0.needs_repair
     assert fleet.advice.remedy is None
 

@@ -33,15 +33,18 @@ from tests.workers.make import (
 )
 from workers.contract.assignment import Assignment
 from workers.contract.health import NodeFault
-from workers.contract.messages import NodePlace, Outcome, RankReport
+from workers.contract.messages import FailureClass, NodePlace, Outcome, RankReport
+from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.machine import decide_group
 from workers.policy.model.actions import ReadHealth
+from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import CheckpointSaved, CheckpointVerified, SaveCheckpoint, TaskFailed, VerifyCheckpoint
 from workers.policy.model.group import Group, GroupDecision
 from workers.policy.model.membership import SpareNode
 from workers.policy.model.observation import AgentObservation, HealthReading
 from workers.policy.model.states import Ended, Gathering, Saving, Stopping, Training
-from workers.policy.recovery.node_faults import STUCK_S
+from workers.policy.recovery.budget import charge_failure
+from workers.policy.recovery.node_faults import LATE_FAULT_S, STUCK_S
 from workers.policy.recovery.node_replacement import BROKEN_S
 from workers.policy.recovery.node_shutdowns import GRANT_S
 
@@ -70,6 +73,16 @@ def test_a_failure_that_a_gpu_may_have_caused_waits_for_the_health(before: Group
     assert decision.group.history.incidents == ()
 
 
+def test_a_job_without_steps_may_lose_its_network_now_and_then() -> None:
+    plain = TRAINS.with_progress(reports_steps=False, best_step=None)
+    for hours in range(0, 20, 4):
+        at = NOW + hours * 3600
+        plain, refusal = charge_failure(
+            plain, at, FailureVerdict(FailureClass.INFRASTRUCTURE, FailureCause.NETWORK, None, "", "network", at)
+        )
+        assert refusal is None
+
+
 def test_a_kill_from_outside_does_not_wait_for_the_health() -> None:
     assert explained(decide_group(ON_GPUS, ranks_seen(rank(0), KILLED), NOW)) == (Stopping, STOP, "signal")
 
@@ -94,13 +107,14 @@ def test_a_fatal_fault_stops_the_ranks_at_once_and_is_one_incident() -> None:
 
 def fail_twice(first: RankReport, second: RankReport, **changes: Any) -> Group:
     """The monitors find nothing. ``changes``: what the ranks report after the restart."""
+    first = replace(first, ended_at=NOW - LATE_FAULT_S)
     stopping = decide_group(ON_GPUS, ranks_seen(rank(0), first, health=HealthReading(GENERATION)), NOW).group
     launching = decide_group(stopping, look(*LEFT_40), NOW + 5).group
     assert launching.restore == MEMORY_40
     fields = {"generation": NEXT, "step": None, "step_at": None, "new_step_at": None} | changes
     reports = (rank(0, **fields), replace(second, ended_at=NOW + 6, **fields))
     seen = look(*(status(report.rank, report, generation=NEXT) for report in reports), health=HealthReading(NEXT))
-    return decide_group(launching, seen, NOW + 6).group
+    return decide_group(launching, seen, NOW + 6 + LATE_FAULT_S).group
 
 
 @pytest.mark.parametrize("second", [ECC, RAISED])
@@ -114,7 +128,7 @@ def test_a_second_failure_of_a_gpu_without_a_known_fault_loses_the_attempt(secon
 def test_an_outage_is_one_incident_until_ranks_make_a_step(first_step_at: float | None, count: int) -> None:
     history = fail_twice(NCCL, NCCL, first_step_at=first_step_at).history
     assert [incident.cause for incident in history.incidents] == ["network"] * count
-    assert history.incidents[0].at == NCCL.ended_at
+    assert history.incidents[0].at == NOW - LATE_FAULT_S
     assert len(history.failures) == 2
 
 

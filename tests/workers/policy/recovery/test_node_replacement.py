@@ -312,7 +312,7 @@ def test_a_job_grows_only_if_it_can_take_a_snapshot(texts: list[str], events: li
     assert said(decide_group(before, look(status(0, rank(0), notes=notes), inactive_agents=(SPARE,)), NOW)) == events
 
 
-@pytest.mark.parametrize(("membership", "outcome", "cause"), [(SICK, None, "hardware"), (DRAIN, Outcome.FAILED, "exception")])
+@pytest.mark.parametrize(("membership", "outcome", "cause"), [(SICK, None, "sick_node"), (DRAIN, Outcome.FAILED, "exception")])
 def test_an_error_on_a_sick_node_does_not_fail_the_job(membership: dict[str, Any], outcome: Outcome | None, cause: str) -> None:
     after = decide_group(trained(Training(NOW - 10), (), membership), look(status(0, rank(0)), status(1, RAISED)), NOW).group
     assert (ends(after), after.history.incidents[-1].cause) == (outcome, cause)
