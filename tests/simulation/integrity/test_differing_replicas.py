@@ -16,6 +16,7 @@ from tests.simulation.scenarios import (
     stored_step,
     training,
     until,
+    with_nodes,
 )
 from tests.simulation.scenarios import run as run  # a fixture
 
@@ -38,6 +39,14 @@ def test_the_job_leaves_the_node_of_an_outlier(run: Run) -> None:
     assert run.wait(300, lambda: "node1" not in lineup(run))
 
 
+@pytest.mark.parametrize("spare_nodes", [0, 1], ids=["a reserve", "a spare"])
+def test_the_rollback_starts_without_the_node_of_an_outlier(run: Run, spare_nodes: int) -> None:
+    training(run, nodes=3, spare_nodes=spare_nodes).bit_flips(1)
+    until(run, lambda: len(starts(run)) == 2)
+    assert "node1" not in starts(run)[1].nodes
+
+
+@with_nodes(3)
 def test_replicas_that_differ_again_suspend_the_job(run: Run) -> None:
     group = training(run, nodes=3)
     group.bit_flips(1)

@@ -30,6 +30,7 @@ from workers.policy.integrity.rollback import (
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import DifferenceNamed, NameDifference
 from workers.policy.model.group import Group, GroupDecision, Stop, wait
+from workers.policy.model.membership import GRANT_S
 from workers.policy.model.observation import GroupObservation, list_state_holders
 from workers.policy.model.replica_state import ReplicaDifference
 from workers.policy.model.states import Gathering, Stopping
@@ -200,6 +201,8 @@ def repair_replicas(group: Group, now: float) -> GroupDecision | Stop | None:
     )
     good_step = difference.step - 1
     if not has_tried_rollback(group, FailureCause.REPLICAS_DIFFER, difference.step):
+        if difference.outlier is not None:  # let the server exchange its node before the restart
+            group = group.with_history(not_before=now + GRANT_S)
         return roll_back(group, now, verdict, good_step, difference.step)
     why = DIFFER_AGAIN.format(nodes=_name_suspects(group, difference))
     group = abandon_states(group, verdict.cause, good_step, difference.step)

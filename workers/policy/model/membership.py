@@ -11,6 +11,8 @@ from workers.contract.messages import (
     Vacate,
 )
 
+GRANT_S = 4.0  # for the server to grant other nodes
+
 
 @dataclass(frozen=True)
 class SpareNode:

@@ -27,10 +27,10 @@ from workers.policy.membership.active_nodes import (
 from workers.policy.membership.lost_nodes import FILES_LOST, find_lost_nodes
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group, GroupDecision, Stop, Transition
+from workers.policy.model.membership import GRANT_S
 from workers.policy.model.observation import GroupObservation
 from workers.policy.model.states import Need
 from workers.policy.recovery.node_faults import blame_fault, describe_faults
-from workers.policy.recovery.node_shutdowns import GRANT_S
 from workers.policy.recovery.on_failure import (
     handle_failure,
     handle_unready_nodes,

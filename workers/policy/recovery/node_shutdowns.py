@@ -18,6 +18,7 @@ from workers.contract.assignment import Assignment
 from workers.contract.messages import Vacate
 from workers.policy.membership.active_nodes import list_allowed_sizes
 from workers.policy.model.group import Group
+from workers.policy.model.membership import GRANT_S
 from workers.policy.model.observation import (
     GroupObservation,
     NodeShutdown,
@@ -26,7 +27,6 @@ from workers.policy.model.observation import (
 )
 from workers.policy.model.states import Ended
 
-GRANT_S = 4.0  # for the server to grant other nodes
 MOVE_S = 60.0  # for those to get ready
 MARGIN_S = 10.0  # besides two saves
 RETRY_S = 15.0  # of training between two tries to save
