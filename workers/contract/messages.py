@@ -371,6 +371,8 @@ class Incident:
     def message(self) -> str:
         """The incident in one line."""
         follow_up = ": ".join(filter(None, (FOLLOW_UPS[self.action], self.action_reason)))
+        if self.action == FollowUp.REPLACE and not self.action_reason:  # none has come yet
+            follow_up = "the job needs another node"
         kind = "cause unclear" if self.kind == FailureClass.UNKNOWN else self.kind
         return "; ".join(filter(None, (f"{kind}: {self.evidence}", self.hint, follow_up)))
 

@@ -34,7 +34,7 @@ def advise_on_recovery(incident: Incident) -> str:
     advice = []
     if "stop" in slow_phases and incident.action is FollowUp.REPLACE:
         advice.append(
-            f"Getting another node ready took {slow_phases['stop']}. "
+            f"Finding another node and getting it ready took {slow_phases['stop']}. "
             "A spare (resources.spare_nodes) imports the libraries in advance."
         )
     if "load" in slow_phases:

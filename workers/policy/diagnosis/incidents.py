@@ -212,7 +212,12 @@ def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
     """
     # The open incidents are read from the history below, so it must have the current one.
     if group.recovery is not None:
-        group = put_incident(group, group.recovery.incident)
+        incident = group.recovery.incident
+        # After a monitor's fault, the ranks have trained on until they were stopped.
+        if incident.cause == FailureCause.HARDWARE and incident.blamed_rank is None:
+            last_step = max(incident.last_step or 0, _find_last_step(group) or 0)
+            incident = replace(incident, last_step=last_step or incident.last_step)
+        group = put_incident(group, incident)
     # ``first_restore`` is where this attempt took over from earlier ones. Until the attempt trains,
     # a newly chosen state replaces it, unless a failure in this attempt has caused the new choice.
     if group.has_never_trained and (group.first_restore is None or group.recovery is None):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from workers.contract.messages import FailureClass, GroupPhase
 from workers.policy.model.group import Group
+from workers.policy.model.membership import BROKEN_S
 from workers.policy.model.states import (
     Ended,
     Gathering,
@@ -81,8 +82,10 @@ def _describe_state(group: Group) -> str:
         case Gathering(need=Need.BACKOFF):
             return _describe_delay(group)
         case Gathering(need=Need.NODES) if not group.membership.spares:
-            limit_s = group.spec.timeouts.replace_s
-            return f"waiting for a free node, at most timeouts.replace_s = {limit_s:g} s"
+            limit = f"timeouts.replace_s = {group.spec.timeouts.replace_s:g} s"
+            if group.broken_nodes:
+                limit = f"{BROKEN_S:g} s"
+            return f"waiting for a free node. After {limit}, the job goes back to the queue"
         case Gathering(need=Need.LAUNCHERS) if group.preparing:
             return group.preparing
     return describe_activity(group) or "waiting for ranks to save and exit after SIGTERM"

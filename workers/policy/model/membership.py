@@ -12,6 +12,8 @@ from workers.contract.messages import (
 )
 
 GRANT_S = 4.0  # for the server to grant other nodes
+# Once its state is in storage, a job frees a broken node after this long, for the repair.
+BROKEN_S = 60.0
 
 
 @dataclass(frozen=True)

@@ -27,7 +27,7 @@ from workers.policy.membership.active_nodes import (
 from workers.policy.membership.lost_nodes import FILES_LOST, find_lost_nodes
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group, GroupDecision, Stop, Transition
-from workers.policy.model.membership import GRANT_S
+from workers.policy.model.membership import BROKEN_S, GRANT_S
 from workers.policy.model.observation import GroupObservation
 from workers.policy.model.states import Need
 from workers.policy.recovery.node_faults import blame_fault, describe_faults
@@ -38,9 +38,6 @@ from workers.policy.recovery.on_failure import (
     lost_node_verdict,
 )
 from workers.policy.recovery.readiness import measure_wait_s, wait_for
-
-# Once its state is in storage, a job frees a broken node after this long, for the repair.
-BROKEN_S = 60.0
 
 
 def blame_unusable_nodes(

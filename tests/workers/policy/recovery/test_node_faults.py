@@ -40,12 +40,11 @@ from workers.policy.model.actions import ReadHealth
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import CheckpointSaved, CheckpointVerified, SaveCheckpoint, TaskFailed, VerifyCheckpoint
 from workers.policy.model.group import Group, GroupDecision
-from workers.policy.model.membership import GRANT_S, SpareNode
+from workers.policy.model.membership import BROKEN_S, GRANT_S, SpareNode
 from workers.policy.model.observation import AgentObservation, HealthReading
 from workers.policy.model.states import Ended, Gathering, Saving, Stopping, Training
 from workers.policy.recovery.budget import charge_failure
 from workers.policy.recovery.node_faults import LATE_FAULT_S, STUCK_S
-from workers.policy.recovery.node_replacement import BROKEN_S
 
 XID = NodeFault("GPU 0 stopped working (XID 79)", is_fatal=True)
 BROKEN = Assignment(draining=frozenset({1}), sick={1: XID})
