@@ -52,7 +52,9 @@ _log = logging.getLogger(__name__)
 # How often the cluster's GPUs are counted, and how often the counts are saved.
 COUNT_INTERVAL_S = 1.0
 SAVE_INTERVAL_S = 60.0
-REPORTS_REUSE_S = 0.5  # passes that follow each other faster reuse the monitors' reports
+# Passes that follow each other faster reuse the monitors' reports. Reading many takes longer.
+REUSE_S_PER_NODE = 0.001
+LONGEST_REUSE_S = 0.5
 # An incident is read again for this long, because its blame may move to a node that turns out to be
 # lost.
 INCIDENT_SETTLES_S = 120.0
@@ -145,7 +147,8 @@ class NodePass:
         has_new_incident = bool(incidents) and incidents[-1][0] != self._newest_incident_id
         if has_new_incident:
             self._newest_incident_id = incidents[-1][0]
-        if has_new_incident or abs(now - self._reports_at) >= REPORTS_REUSE_S:
+        reuse_s = min(LONGEST_REUSE_S, REUSE_S_PER_NODE * len(nodes))
+        if has_new_incident or abs(now - self._reports_at) >= reuse_s:
             self._read_reports({**records, **renamed}, now)
         check_results, reports_after_clear = self._collect_results(records)
         # The regular reports may be older than a clear, and still show its condition.

@@ -34,6 +34,7 @@ from workers.contract.health import (
     CheckStatus,
     HealthReport,
     MonitorOrders,
+    find_node_fault,
 )
 from workers.contract.names import monitor_name, monitor_namespace
 from workers.health import machine_reports, storage_proof
@@ -160,10 +161,14 @@ class RayMonitors:
     ``here``: the whole cluster runs on this machine, so its head needs no monitor of its own.
 
     ``listing`` returns Ray's list of nodes and its time; each reconciler pass renews that list.
+    ``wake`` starts such a pass. It is called when a node has a new reason for jobs to leave it.
     """
 
-    def __init__(self, listing: Callable[[], RayNodeListing], here: bool) -> None:
+    def __init__(
+        self, listing: Callable[[], RayNodeListing], wake: Callable[[], None], here: bool
+    ) -> None:
         self._listing = listing
+        self._wake = wake
         self._here = here
         self._settings: MonitorSettings | None = None
         self._nodes: dict[str, MonitoredNode] = {}  # by id, oldest first; replaced, never changed
@@ -501,9 +506,13 @@ class RayMonitors:
         """Store an answer's report, unless its monitor was replaced or we have a newer answer."""
         with self._lock:
             # A late answer to a poll must not bring back conditions that ``clear`` has ended.
-            if node.actor is actor and answer.number > node.answer_number:
-                node.answer_number = answer.number
-                node.report = answer.report
+            if node.actor is not actor or answer.number <= node.answer_number:
+                return
+            had_fault = node.report and find_node_fault(node.report.conditions)
+            node.answer_number = answer.number
+            node.report = answer.report
+        if not had_fault and find_node_fault(answer.report.conditions):
+            self._wake()
 
     def _end_monitor(self, node: MonitoredNode) -> None:
         """End a monitor. If its node is still watched, the next one starts after a delay."""

@@ -45,7 +45,7 @@ class _ResponseSender:
             self._server.send((number, succeeded, value))
 
     def wake(self) -> None:
-        """Report that a group has news."""
+        """Report that a group or a monitor has news."""
         self.send(0, succeeded=True, value=None)
 
 
@@ -88,7 +88,7 @@ def _start_adapters(cluster: ClusterAddress, responses: _ResponseSender) -> RayA
     is_local = bool(cluster.here)
     groups = RayGroups(responses.wake, cluster.namespace, here=is_local)
     nodes = RayNodes(SteadyClock())
-    monitors = RayMonitors(lambda: nodes.listing, here=is_local)
+    monitors = RayMonitors(lambda: nodes.listing, responses.wake, here=is_local)
     return RayAdapters(groups, nodes, monitors, partial(_list_nodes_or_exit, nodes))
 
 
