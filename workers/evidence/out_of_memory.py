@@ -1,9 +1,8 @@
-"""Detect out-of-memory kills through the kernel's counters for a rank's cgroup and for the whole
-machine.
+"""Detect out-of-memory kills through the kernel's counter for a rank's cgroup.
 
-We read the counters while the rank runs and compare them after it ends, so earlier kills never
-count. The cgroup's counter is proof. The machine's counter includes all kills, so it is weaker
-evidence, and the message says so.
+We read the counter while the rank runs and compare it after it ends, so earlier kills never count.
+Only if no cgroup is visible, the machine's counter serves. That one includes the kills in other
+jobs, so it is weak evidence, and the message says so.
 """
 
 from __future__ import annotations
@@ -23,20 +22,19 @@ _NO_LIMIT = 1 << 60  # cgroup v1 reports "no limit" as a very large number
 
 @dataclass(frozen=True)
 class MemoryWatch:
-    """Kill counters taken while the rank ran.
+    """The kill counter, taken while the rank ran.
 
     ``folder``: its memory cgroup, None if it has no visible one.
     """
 
     folder: Path | None
     kills: int
-    machine_kills: int
     # /proc/PID/cgroup, from which ``folder`` follows.
     membership: bytes = field(default=b"", compare=False)
 
 
 def watch_memory(pid: int, earlier: MemoryWatch | None) -> MemoryWatch | None:
-    """Return the baseline of the kill counters for a running process.
+    """Return the baseline of the kill counter for a running process.
 
     The baseline stays ``earlier`` while the process is in the same memory cgroup, and once it
     exits.
@@ -51,9 +49,7 @@ def watch_memory(pid: int, earlier: MemoryWatch | None) -> MemoryWatch | None:
         return earlier
     if earlier is not None and earlier.folder == folder:
         return replace(earlier, membership=membership)
-    # The process is new, or has moved to another cgroup. The machine's baseline stays in that case.
-    machine_kills = earlier.machine_kills if earlier is not None else _read_machine_kills()
-    return MemoryWatch(folder, _read_cgroup_kills(folder), machine_kills, membership)
+    return MemoryWatch(folder, _count_kills(folder), membership)
 
 
 def _read_membership(pid: int) -> bytes:
@@ -80,22 +76,18 @@ def find_oom_evidence(before: MemoryWatch | None) -> str | None:
 
     The evidence is part of a sentence for the user.
     """
-    if before is None:
+    if before is None or _count_kills(before.folder) <= before.kills:
         return None
-    if before.folder is not None and _read_cgroup_kills(before.folder) > before.kills:
-        limit = memory_limit(before.folder)
-        limit_text = (
-            f"its memory limit is {limit / 2**20:.0f} MiB"
-            if limit is not None
-            else "it has no memory limit"
-        )
-        return (
-            f"the kernel killed a process in its cgroup {before.folder} for lack of memory; "
-            f"{limit_text}"
-        )
-    if _read_machine_kills() > before.machine_kills:
-        return "the kernel killed a process on this machine for lack of memory at that time"
-    return None
+    if before.folder is None:
+        return "the kernel killed a process on this machine for lack of memory while the rank ran"
+    limit = memory_limit(before.folder)
+    limit_text = (
+        "it has no memory limit"
+        if limit is None
+        else f"its memory limit is {limit / 2**20:.0f} MiB"
+    )
+    kill = f"the kernel killed a process in its cgroup {before.folder} for lack of memory"
+    return f"{kill}; {limit_text}"
 
 
 def memory_limit(folder: Path) -> int | None:
@@ -109,13 +101,9 @@ def memory_limit(folder: Path) -> int | None:
     return min((limit for limit in limits if limit < _NO_LIMIT), default=None)
 
 
-def _read_cgroup_kills(folder: Path | None) -> int:
-    """Return how many processes the kernel has killed in a memory cgroup; 0 without a cgroup."""
+def _count_kills(folder: Path | None) -> int:
+    """Return how many processes the kernel has killed in a cgroup, or else on the machine."""
     if folder is None:
-        return 0
+        return read_counter(VMSTAT, "oom_kill")
     counter_files = ("memory.events", "memory.oom_control")  # of cgroup v2 and v1
     return max(read_counter(folder / name, "oom_kill") for name in counter_files)
-
-
-def _read_machine_kills() -> int:
-    return read_counter(VMSTAT, "oom_kill")

@@ -21,7 +21,7 @@ from tests.workers.local_ranks import ranked
 from workers.contract.agent_messages import LaunchOrder, RankStacks, RestoreOrder
 from workers.contract.messages import FailureClass
 from workers.evidence.liveness import cpu_seconds
-from workers.evidence.out_of_memory import watch_memory
+from workers.evidence.out_of_memory import MemoryWatch, find_oom_evidence, watch_memory
 from workers.evidence.stacks import take_stacks
 from workers.policy.diagnosis.hang_proof import GroupSilence, judge_hang
 from workers.policy.diagnosis.verdict import FailureVerdict, judge_failure
@@ -57,12 +57,6 @@ def small_cgroup() -> Iterator[Path]:
         folder.rmdir()
 
 
-@pytest.fixture(autouse=True)
-def _alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """What the kernel kills for other tests at the same time does not count."""
-    monkeypatch.setattr("workers.evidence.out_of_memory.VMSTAT", tmp_path / "vmstat")
-
-
 def verdict_of(reports: object) -> FailureVerdict:
     found = judge_failure(tuple(reports))  # type: ignore[arg-type]
     assert found is not None
@@ -81,6 +75,15 @@ def test_an_oom_kill_is_distinguished_from_other_kills(tmp_path: Path, small_cgr
     verdict = asyncio.run(run())
     assert (verdict.kind, verdict.cause, verdict.rank, verdict.signal) == (FailureClass.OUT_OF_MEMORY, "oom_killed", 0, signal.SIGKILL)
     assert "its memory limit is 120 MiB" in verdict.evidence
+
+
+@pytest.mark.parametrize("has_cgroup", [True, False])
+def test_other_kills_on_the_machine_count_only_without_a_cgroup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_cgroup: bool) -> None:
+    monkeypatch.setattr("workers.evidence.out_of_memory.VMSTAT", tmp_path / "vmstat")
+    (tmp_path / "vmstat").write_text("oom_kill 1\n")
+    (tmp_path / "memory.events").write_text("oom_kill 0\n")
+    evidence = find_oom_evidence(MemoryWatch(tmp_path if has_cgroup else None, kills=0))
+    assert (evidence is None) == has_cgroup
 
 
 def test_a_process_that_has_ended_is_still_counted_where_it_lived(small_cgroup: Path) -> None:
@@ -335,8 +338,7 @@ def drilled(home: Path, fault: str, **changes: object) -> tuple[str, FailureVerd
 
 
 @pytest.mark.slow
-def test_the_oom_drill_is_a_true_kill_by_the_kernel(tmp_path: Path, small_cgroup: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.evidence.out_of_memory.VMSTAT", Path("/proc/vmstat"))  # the kill may come before the new cgroup was seen
+def test_the_oom_drill_is_a_true_kill_by_the_kernel(tmp_path: Path, small_cgroup: Path) -> None:
     said, verdict = drilled(tmp_path, "oom")
     assert "allocates memory in a cgroup of 64 MiB" in said
     assert (verdict.kind, verdict.cause, verdict.signal, verdict.drill) == (FailureClass.OUT_OF_MEMORY, "oom_killed", 9, "oom")

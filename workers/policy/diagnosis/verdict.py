@@ -350,13 +350,14 @@ def _judge_signal(rank: RankReport) -> FailureVerdict:
     cause = FailureCause.SIGNAL
     signature = f"signal {name}{rank_suffix}"
     detail = f", sent by drill {rank.drill}" if rank.drill else ""
-    # ``oom_killed`` says that the kernel has killed some process for memory, but not which. If the
-    # drill "kill" has ended this rank, the kernel's victim was another process.
-    if rank.signal == signals.SIGKILL and rank.oom_killed is not None and rank.drill != "kill":
+    # ``oom_killed`` says that the kernel has killed some process for memory, but not which. After
+    # a drill, we know better.
+    is_for_memory = rank.drill == "oom" or (rank.oom_killed is not None and rank.drill != "kill")
+    if rank.signal == signals.SIGKILL and is_for_memory:
         kind = FailureClass.OUT_OF_MEMORY
         cause = FailureCause.OOM_KILLED
         signature = "oom_killed"
-        detail = f": {rank.oom_killed}"
+        detail = f": {rank.oom_killed or 'it ran out of memory'}"
         if rank.drill:
             detail += f" (drill {rank.drill})"
     evidence = f"rank {rank.rank} was killed by {name}{detail}"

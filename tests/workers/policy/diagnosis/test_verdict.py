@@ -123,7 +123,7 @@ def raised(type: str, message: str = "") -> RankReport:
         ),
         pytest.param([ended(1, 1, tail="x\nBroken pipe\n")], UNKNOWN, "exit_code", 1, "exit code 1 rank 1", id="consequence in the tail"),
         pytest.param([ended(1, -9, oom_killed="counted")], MEMORY, "oom_killed", 1, "oom_killed", id="the kernel killed it for memory"),
-        pytest.param([ended(1, -9, oom_killed="counted", drill="oom")], MEMORY, "oom_killed", 1, "oom_killed", id="by a drill of that"),
+        pytest.param([ended(1, -9, drill="oom")], MEMORY, "oom_killed", 1, "oom_killed", id="by a drill of that"),
         pytest.param(
             [ended(1, -9, oom_killed="counted", drill="kill")],
             INFRASTRUCTURE,
