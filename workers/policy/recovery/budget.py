@@ -38,6 +38,7 @@ LONGEST_PAUSE_S = 180.0
 # At least this many crashes or hangs without a new step, if they differ in rank or place.
 CRASH_BUDGET = 20
 LONGEST_HANGING_S = 2 * 3600.0  # without a new step; then the job is suspended
+SERIES_GAP_S = 3600.0  # longer than a pause between attempts plus the timeout of a collective
 FAULT_SIGNATURE = "fault "  # begins that of a failure on a node with a known fault
 MAX_FAULTY_NODES = 3  # under one job in FAULTY_NODES_S; more suggest that the job breaks them
 FAULTY_NODES_S = 3600.0
@@ -435,8 +436,9 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
     probably the script's. ``group`` includes the new failure.
     """
     step = group.progress.reached_step
-    # Without steps, the job may have worked well between such errors.
-    if verdict.cause in (FailureCause.NETWORK, FailureCause.HARDWARE) and step is not None:
+    if verdict.cause in (FailureCause.NETWORK, FailureCause.HARDWARE):
+        if step is None:  # the job may have worked well between errors that are far apart
+            return _judge_stalls(group, _list_last_series(group.history.failures))
         return _judge_stalls(group, _list_failures_since_progress(group.history.failures, step))
     if verdict.cause not in CRASHES or group.history.failures[-1].is_excused:
         return None
@@ -468,6 +470,13 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
             Reason.NO_PROGRESS, f"such a failure occurred {similar_count} times without a new step"
         )
     return None
+
+
+def _list_last_series(failures: Sequence[Failure]) -> Sequence[Failure]:
+    """Return the failures since the last gap of over SERIES_GAP_S."""
+    gaps_s = [later.at - earlier.at for earlier, later in pairwise(failures)]
+    starts = [index for index, gap_s in enumerate(gaps_s, 1) if gap_s > SERIES_GAP_S]
+    return failures[max(starts, default=0) :]
 
 
 def _judge_stalls(group: Group, failures: Sequence[Failure]) -> RestartRefusal | None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from keepstep.reasons import Reason
 from tests.workers.make import (
     GENERATION,
     KILLED,
@@ -71,14 +72,14 @@ def test_a_failure_that_a_gpu_may_have_caused_waits_for_the_health(before: Group
     assert decision.group.history.incidents == ()
 
 
-def test_a_job_without_steps_may_lose_its_network_now_and_then() -> None:
+@pytest.mark.parametrize(("gap_s", "is_suspended"), [(4 * 3600, False), (2400, True)], ids=["now and then", "at each start"])
+def test_a_job_without_steps_is_suspended_only_if_its_network_keeps_failing(gap_s: int, is_suspended: bool) -> None:
     plain = TRAINS.with_progress(reports_steps=False, best_step=None)
-    for hours in range(0, 20, 4):
-        at = NOW + hours * 3600
-        plain, refusal = charge_failure(
-            plain, at, FailureVerdict(FailureClass.INFRASTRUCTURE, FailureCause.NETWORK, None, "", "network", at)
-        )
-        assert refusal is None
+    for number in range(5):
+        at = NOW + number * gap_s
+        verdict = FailureVerdict(FailureClass.INFRASTRUCTURE, FailureCause.NETWORK, None, "", "network", at)
+        plain, refusal = charge_failure(plain, at, verdict)
+    assert (refusal and refusal.reason) == (Reason.NEEDS_ACTION if is_suspended else None)
 
 
 def test_a_kill_from_outside_does_not_wait_for_the_health() -> None:
