@@ -84,11 +84,6 @@ def settle_vacate(group: Group, problem: str | None, now: float) -> tuple[Group,
     return group, Ending(Outcome.STOPPED, Reason.PREEMPTED, vacate.why, save=False)
 
 
-def has_started_small(group: Group) -> bool:
-    """Return whether the attempt lacks nodes, and the script has not shown that it allows that."""
-    return group.has_never_trained and len(group.spec.nodes) < group.spec.resources.nodes
-
-
 def end_undersized_group(group: Group, why: str) -> Stop:
     """End an attempt that has started on too few nodes for its script.
 

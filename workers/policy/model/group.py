@@ -291,10 +291,21 @@ class Group:
     def may_hold_state(self) -> bool:
         """Whether the nodes' memory may hold snapshots that are worth a final checkpoint.
 
-        During a rollback, they are not.
+        During a rollback, they are not. Nor are those of too few ranks for the script.
         """
         has_launched = self.generation.number >= self.spec.first_generation
-        return self.progress.reports_steps and has_launched and not self.is_rolling_back
+        is_useless = self.is_rolling_back or self.is_too_small
+        return self.progress.reports_steps and has_launched and not is_useless
+
+    @property
+    def has_started_small(self) -> bool:
+        """Whether the attempt lacks nodes, and has not trained yet."""
+        return self.has_never_trained and len(self.spec.nodes) < self.spec.resources.nodes
+
+    @property
+    def is_too_small(self) -> bool:
+        """Whether the attempt has started small, and a rank has not said that it allows that."""
+        return self.has_started_small and not all(rank.elastic for rank in self.ranks)
 
     @property
     def has_never_trained(self) -> bool:

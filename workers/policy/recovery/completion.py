@@ -21,7 +21,7 @@ from workers.policy.model.observation import (
     find_storage_problem,
     list_lost_agents,
 )
-from workers.policy.preemption import end_undersized_group, has_started_small
+from workers.policy.preemption import end_undersized_group
 from workers.policy.recovery.on_failure import handle_failure
 
 FILES_S = 60.0  # for nodes to report which of ``success.files`` exist
@@ -33,7 +33,7 @@ def check_completion(
     """End the attempt of a script that has finished. Return None while it runs."""
     all_exited = len(ranks) == group.spec.world_size and all(rank.exit_code == 0 for rank in ranks)
     # On fewer nodes than requested, the script must allow that by the time it trains or exits.
-    if has_started_small(group) and not all(rank.elastic for rank in ranks):
+    if group.is_too_small:
         is_training = (find_training_start(group, ranks, now) or math.inf) <= now
         if all_exited or is_training:
             why = "its script does not allow that; see `elastic` in `run.restore`"

@@ -24,7 +24,7 @@ from workers.policy.model.actions import CoordinatorAction, UnstageCheckpoints
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group, GroupDecision, Stop
 from workers.policy.model.observation import AGENT_LOST_S, GroupObservation
-from workers.policy.preemption import end_undersized_group, has_started_small
+from workers.policy.preemption import end_undersized_group
 from workers.policy.recovery.budget import has_gpu_just_failed
 from workers.policy.recovery.hang_check import check_hang
 from workers.policy.recovery.node_faults import await_health, blame_fault, judge_fatal_fault
@@ -157,7 +157,7 @@ def _handle_rank_failure(group: Group, now: float, verdict: FailureVerdict) -> S
         verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=FailureCause.HARDWARE)
     if verdict.kind not in BY_THE_SCRIPT:
         return handle_failure(group, now, verdict)
-    if has_started_small(group):  # the script may not allow that
+    if group.has_started_small:  # the script may not allow that
         return end_undersized_group(group, f"its script failed: {verdict.evidence}")
     size = len(group.spec.nodes)
     has_just_resized = group.membership.last_trained_size not in (None, size)
