@@ -146,9 +146,8 @@ def _is_changing_nodes(group: Group) -> bool:
     membership = group.membership
     is_fetching = isinstance(group.state, Launching) and group.restore and group.restore.pending
     has_replacement = membership.lost and membership.spares
-    return group.ending is None and bool(
-        is_fetching or membership.has_just_changed or has_replacement
-    )
+    lacks_state = membership.has_just_changed and not (group.is_training and group.is_stepping)
+    return group.ending is None and bool(is_fetching or lacks_state or has_replacement)
 
 
 def _is_change_stalled(group: Group, now: float) -> bool:
@@ -156,8 +155,8 @@ def _is_change_stalled(group: Group, now: float) -> bool:
     outage = group.state.storage_wait
     if outage is not None and now - outage.since > SHORT_OUTAGE_S:
         return True
-    membership = group.membership
-    return bool(membership.lost) and not membership.spares and not choose_active_nodes(group, now)
+    expects_node = any(spare.warming_since is not None for spare in group.membership.spares)
+    return bool(group.membership.lost) and not expects_node and not choose_active_nodes(group, now)
 
 
 def end_idle_group(group: Group, now: float) -> Stop:
