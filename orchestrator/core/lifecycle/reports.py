@@ -395,9 +395,9 @@ def _recount_loss_while_leaving(decision: JobDecision, report: GroupReport) -> N
     restore = report.first_restore
     if loss and restore and loss.attempt < report.attempt:
         # If an earlier attempt has left an incident open, that one counts the steps.
-        if not any(incident.attempt < report.attempt for incident in decision.job.open_incidents):
-            recounted = with_lost_steps(loss, restore.step, restore.source)
-            decision.record(incidents=(recounted,))
+        is_counted = any(each.attempt < report.attempt for each in decision.job.open_incidents)
+        recounted = with_lost_steps(loss, restore.step, restore.source)
+        decision.record(incidents=(replace(recounted, lost_steps=0) if is_counted else recounted,))
         decision.update_job(turn=replace(decision.job.turn, loss_while_leaving=None))
 
 
