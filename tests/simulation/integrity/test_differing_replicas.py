@@ -47,6 +47,12 @@ def test_the_rollback_starts_without_the_node_of_an_outlier(run: Run, spare_node
 
 
 @with_nodes(3)
+def test_the_wait_for_another_node_is_explained(run: Run) -> None:
+    training(run, nodes=3).bit_flips(1)
+    assert run.wait(300, lambda: "the one whose replica differed" in job(run).message)
+
+
+@with_nodes(3)
 def test_replicas_that_differ_again_suspend_the_job(run: Run) -> None:
     group = training(run, nodes=3)
     group.bit_flips(1)

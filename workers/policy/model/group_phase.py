@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from workers.contract.messages import FailureClass, GroupPhase
+from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group
 from workers.policy.model.membership import BROKEN_S
 from workers.policy.model.states import (
@@ -93,15 +94,17 @@ def _describe_state(group: Group) -> str:
 
 def _describe_start(group: Group) -> str:
     """Return the message for ranks that run, but have made no new step yet."""
-    if group.is_stepping and group.restore is not None and group.progress.best_step is not None:
-        return f"repeating steps {group.restore.step + 1} to {group.progress.best_step}"
+    best_step = group.progress.best_step or 0
+    if group.is_stepping and group.restore is not None and group.restore.step < best_step:
+        return f"repeating steps {group.restore.step + 1} to {best_step}"
     return "waiting for the first new step"
 
 
 def _describe_delay(group: Group) -> str:
     """Return the message for a group that waits before its next start."""
     failures = group.history.failures
-    # A start is delayed for one of two reasons: a repeated failure, or an error of the script.
+    if group.recovery and group.recovery.incident.cause == FailureCause.REPLICAS_DIFFER:
+        return "looking for a node to replace the one whose replica differed"
     if group.history.not_before is None or not failures or failures[-1].kind != FailureClass.USER:
         return "the same failure occurred again without a new step, so the next start is delayed"
     pause_s = group.history.not_before - failures[-1].at
