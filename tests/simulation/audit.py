@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from keepstep.reasons import Reason
 from orchestrator.adapters.db.repositories.ledger import SqlLedger
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.ledger.booking import BILLED_STATES, SHORTFALL_S, UNWATCHED_START_S
@@ -77,7 +78,8 @@ class Audit:
             return sum(self._sheets[key].values()), now - placed_at + slack
         lead_in = group.made_at - placed_at
         least = 0.0 if slack else min(lead_in, UNWATCHED_START_S)
-        if group.over_at is not None and attempt.ended_at == group.report.ended_at and not attempt.meter.was_overruled:
+        has_reported_end = attempt.ended_at == group.report.ended_at and attempt.reason != Reason.GROUP_LOST
+        if group.over_at is not None and has_reported_end and not attempt.meter.was_overruled:
             return least + (group.over_at - group.made_at), lead_in + slack + (group.over_at - group.made_at)
         return least + min(self._reported[key], (group.over_at or now) - group.made_at), now - placed_at + slack
 

@@ -19,6 +19,8 @@ from tests.simulation.clock import Crash, Dice
 from tests.simulation.storage import Storage
 from workers.contract.messages import Incident
 
+KEPT_FAILURES = 100  # a longer history may drop its oldest
+
 
 class Violation(BaseException):
     """A broken rule, named at the start of the message. Not an Exception, so the loop cannot mistake it for one job's failure."""
@@ -126,9 +128,8 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
         or after.attempt < before.attempt
     ):
         raise Violation("best step, generation and attempt only grow")
-    if not {(f.at, f.signature) for f in before.failures} <= {
-        (f.at, f.signature) for f in after.failures
-    }:  # no run is as long as its window
+    forgotten = {(f.at, f.signature) for f in before.failures} - {(f.at, f.signature) for f in after.failures}
+    if forgotten and len(after.failures) < KEPT_FAILURES:  # no run is as long as the window of the budgets
         raise Violation("budgets survive: a failure was forgotten")
     move = after.turn.node_history.move
     crash_count = sum(not failure.signature.startswith("signal SIGKILL") for failure in after.failures)

@@ -67,7 +67,8 @@ class SimGroup:
             agent = SimAgent(p.index, p.node_id, self._launched, self.storage, ready_at, made_at, network_s, self.elastic)
             agent.is_reserve = is_reserve
             agent = self.everyone.setdefault(p.index, agent)
-            self._check("a reserve that has ended gets no placement group", is_reserve or not (agent.is_reserve and agent.released))
+            is_harmless = is_reserve or self.grace_s is not None  # the removal of an ending group frees what a late call holds
+            self._check("a reserve that has ended gets no placement group", is_harmless or not (agent.is_reserve and agent.released))
             agent.is_reserve &= is_reserve
 
     @property
