@@ -43,9 +43,9 @@ def spoil_node(kind: str, system: System, victim: Step) -> None:
 
 
 def kill_gpu(system: System, victim: Step) -> None:
-    """Log a fatal XID, and wait until the job has left that host."""
+    """Log a fatal XID, and wait until the job trains again, on that host or another."""
     system.log_xid(victim.host)
-    wait_until(lambda: all(system.progress.read(rank)[-1].host != victim.host for rank in range(RANKS)), BAD_NODE_S)
+    system.progress.await_new_steps(3 * CHECKPOINT_EVERY, BAD_NODE_S)
 
 
 def cut_power(system: System, victim: Step) -> None:

@@ -152,6 +152,25 @@ def test_without_a_free_node_the_job_saves_at_once(nodes: int) -> None:
     assert stored_step(run) == best_step(run)
 
 
+@with_nodes(2)
+def test_without_a_free_node_the_job_says_what_it_waits_for(run: Run) -> None:
+    training_on_gpus(run)
+    gpu_dies(run, "node1")
+    assert run.wait(SOON_S, lambda: "waiting for a free node" in job(run).message)
+    assert incidents(run)[0].message.endswith("the job needs another node")
+
+
+def test_steps_that_follow_an_xid_count_as_lost(run: Run) -> None:
+    group = training_on_gpus(run, spare_nodes=1)
+    group.orders = "late"
+    run.monitors.xid("node1")
+    until(run, lambda: not any(agent.living for agent in group.agents))
+    for agent in group.agents:
+        agent.loses_memory()
+    trains_again(run)
+    assert incidents(run)[0].lost_steps == lost_steps(run)
+
+
 @pytest.mark.exhaustive
 @with_nodes(1)
 def test_a_sick_node_is_drained_only_when_it_is_safe_to_reboot(run: Run) -> None:

@@ -265,3 +265,8 @@ def test_a_gpu_is_compared_only_with_itself(node: Node) -> None:
     node.poll(pod(PCI[0], nvlinks=12))
     assert node.poll(pod(PCI[1], nvlinks=0), times=10) == {}
     assert node.poll(pod(PCI[0], nvlinks=0), times=10) == {"NvlinkDown": "drain"}
+
+
+@pytest.mark.parametrize(("seconds", "actions"), [(0, {}), (60, {"UnkillableProcess": "cordon"})])
+def test_a_process_that_survives_sigkill_cordons_its_node(node: Node, seconds: int, actions: dict[str, str]) -> None:
+    assert node.poll({"host": {"": {"killed_seconds": seconds, "killed_process": "python (pid 7)"}}}, times=3) == actions

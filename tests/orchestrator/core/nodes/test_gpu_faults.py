@@ -108,17 +108,20 @@ def test_no_reboot_is_advised_while_a_job_holds_the_node() -> None:
     assert fleet.advice.remedy.startswith("Reboot the node.")
 
 
+DRILLED_JOB = "job-1"
+
+
 def drilled(size: int = 3) -> Fleet:
     fleet = Fleet(size)
     fleet.busy.add("n0")
-    fleet.ask(start_drill)
+    fleet.ask(lambda change, _reason: start_drill(change, DRILLED_JOB))
     fleet.report(*PLAYED)
     return fleet
 
 
 def test_the_drill_is_a_fatal_xid_that_needs_no_repair() -> None:
     fleet = drilled()
-    assert sick(fleet) == {"n0": NodeFault("GPU 0 stopped working, and needs a reboot (XID 79) (drill)", True, "gpu", fleet.n0.drilled_job)}
+    assert sick(fleet) == {"n0": NodeFault("GPU 0 stopped working, and needs a reboot (XID 79) (drill)", True, "gpu", DRILLED_JOB)}
     assert not fleet.n0.needs_repair
     assert fleet.advice.remedy is None
 

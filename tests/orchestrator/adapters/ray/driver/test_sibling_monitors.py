@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.adapters.ray.driver.monitors import NAME_SHARED, MonitoredNode, pass_on_faults, report_machine
+from orchestrator.adapters.ray.driver.monitors import NAME_SHARED, MonitoredNode, RayMonitors, pass_on_faults, report_machine
 from tests.orchestrator.core.nodes.fleet import FAILED, PASSED, UNKNOWN
 from workers.contract.health import GpuUsage, HealthReport, Usage
 from workers.health.config_files import load_config
 from workers.health.machine_reports import add_conditions, merge_checks, merge_usage
-from workers.health.monitor import list_all_conditions
+from workers.health.monitor import Answer, list_all_conditions
 from workers.health.monitor_state import MonitorState, dump_monitor_state, load_monitor_state
 from workers.health.tracking import ConditionOnset, HealthState
 
@@ -56,3 +56,12 @@ def test_the_first_gpus_of_two_pods_are_not_the_same() -> None:
         for pci in "ab"
     )
     assert set(load_monitor_state(add_conditions(own, [other])).real.onsets) == {(FAULT, "GPU 0"), (FAULT, "GPU at b")}
+
+
+def test_only_a_new_fault_wakes_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RayMonitors, "_run", lambda self: None)
+    node, wakes = worker("a"), []
+    monitors = RayMonitors(list, lambda: wakes.append(node.answer_number), here=True)
+    for number, is_sick in enumerate([False, True, True]):
+        monitors._accept_answer(node, node.actor, Answer(number, 0, worker("a", is_sick).report))
+    assert wakes == [1]
