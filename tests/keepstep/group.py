@@ -81,6 +81,7 @@ class Group:
                 subprocess.Popen(
                     [sys.executable, str(PROGRAMS / program), *args],
                     env=mine | env, cwd=self.shm, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+                    start_new_session=True,  # or the rank would take pytest for the job's shell script
                 )
             )  # fmt: skip
 

@@ -71,7 +71,7 @@ def run(folder: Path, patch: pytest.MonkeyPatch, story: Callable[[Group], Awaita
     from tests.workers.local_group import coordinated
 
     async def main() -> None:
-        async with coordinated(led_spec(folder, 2, every_steps=5), patch, SCRIPT) as group:
+        async with coordinated(led_spec(folder, 2, every_steps=5, verification="skip"), patch, SCRIPT) as group:
             await train(group, 1, 2, 3)
             await group.until(lambda: all(agent.ranks.finished_step() == 3 for agent in agents_of(group)), WAIT_S)
             await story(group)

@@ -32,7 +32,7 @@ def test_the_move_shows_whether_node_or_rank_has_the_flaw(run: Run, nodes: int, 
     assert [name for name, record in records.items() if record.suspicion] == [name for name in records if name == where]
     assert not any(record.cordon for record in records.values())
     assert (len(group.everyone), len(group.reserved)) == (nodes + 1, nodes)
-    assert lost_steps(run) == 0
+    assert lost_steps(run) == (flaw == "crash")  # the step that verifies the first resume
     assert messages(run, 0, "WorkSkipped") == []
 
 

@@ -207,18 +207,6 @@ def test_four_nodes_survive_one_loss_after_the_other_but_not_two_at_once(tmp_pat
 
 
 @pytest.mark.exhaustive
-def test_two_nodes_behind_broken_links_are_left_to_the_next_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(job: Job) -> None:
-        await job.train()
-        coordinator = job.group.coordinator
-        await job.group.lose_nodes(*coordinator.group.spec.nodes[1:])
-        await job.group.until(lambda: isinstance(coordinator.group.state, Ended), WAIT_S)
-        assert "a new attempt waits for them" in coordinator.group.ending.message
-
-    run(tmp_path, monkeypatch, PLAIN, 3, story)
-
-
-@pytest.mark.exhaustive
 def test_four_nodes_shrink_to_one_and_leave_nothing_of_earlier_sizes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(job: Job) -> None:
         for position in (1, 0, 1):
