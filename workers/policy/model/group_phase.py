@@ -39,7 +39,7 @@ def _find_phase(group: Group) -> GroupPhase:
     is_vacating = isinstance(state, Stopping | Saving) and group.membership.should_vacate
     if group.ending or is_vacating or (group.end_request and not group.is_training):
         return GroupPhase.ENDING
-    if group.is_training and group.generation.has_progressed:
+    if group.is_training and group.generation.has_progressed and not group.membership.lost:
         return GroupPhase.RUNNING
     if group.recovery is not None or not group.has_never_trained:
         return GroupPhase.RECOVERING
