@@ -52,7 +52,7 @@ POLL_S = 2.5  # an agent whose heartbeat is this late is missing
 RAY_TIMEOUT_S = 2.0  # for Ray to report on a node
 ORDER_S = 60.0
 CLOSE_S = 15.0  # for the agent of a retired node to clean up
-CLOSE_RESERVE_S = 2.0  # the same for a reserve when the group ends
+CLOSE_RESERVE_S = 2.0  # the same for a reserve when the group ends. Its cleanup gets as long again
 RETURN_CHECK_S = 15.0  # between checks whether a lost machine is back
 
 
@@ -370,14 +370,14 @@ class AgentPool:
 
     # ending
 
-    async def release(self, place: NodePlace) -> None:
+    async def release(self, place: NodePlace, close_s: float = CLOSE_S) -> None:
         """Clean up a node that has left the job, and free its resources.
 
         If its agent fails to clean up, we try without the agent. That raises an error while the
         node is cut off, so the node does not count as released, and is not granted again yet.
         """
         try:
-            await asyncio.wait_for(self.call_one(place.index, CloseAgent()), CLOSE_S)
+            await asyncio.wait_for(self.call_one(place.index, CloseAgent()), close_s)
             is_clean = True
         except Exception:
             is_clean = False
@@ -408,10 +408,12 @@ class AgentPool:
                     return
 
     async def close_reserves(self) -> None:
-        """Give the reserves a moment to clean up, and then forget them. The server kills them."""
+        """Release the reserves, as far as that is quick. The search for orphans does the rest."""
         closing = (
-            asyncio.wait_for(self.call_one(index, CloseAgent()), CLOSE_RESERVE_S)
-            for index in self.reserves & self._agents.keys()
+            asyncio.wait_for(
+                self.release(self._places[index], CLOSE_RESERVE_S), 2 * CLOSE_RESERVE_S
+            )
+            for index in self.reserves - self.released
         )
         await asyncio.gather(*closing, return_exceptions=True)
         for index in self.reserves:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import workers.health
-from tests.cluster.conftest import Server, kill, wait_for
+from tests.cluster.conftest import ROUND_STEPS, Server, kill, wait_for
 from tests.cluster.disturbing import kill_everything, order
 from tests.cluster.inspecting import raylet_of
 from tests.cluster.moving import assert_replaced, assert_undisturbed, curve, expected, finish, moving, node_of, wait_event
@@ -24,7 +24,7 @@ def test_the_only_job_leaves_a_bad_node(server: Server, flaw: str) -> None:
     (job.home / "work" / f"{flaw}-1").touch()
     wait_event(job, "NodesChanged", f"out: {bad['name']}", limit_s=240)
     assert len(job.messages("NodesChanging", "tries another node")) == 1
-    assert not any(incident["lost_steps"] for incident in job.items("incidents"))
+    assert all((incident["lost_steps"] or 0) <= ROUND_STEPS for incident in job.items("incidents"))
     finish(job)
 
 

@@ -34,13 +34,16 @@ async def await_status(group: Group, reserve: Actor) -> None:
     await group.until(lambda: group.coordinator.agents.observations[FREE.index].status.version >= version)
 
 
-def test_a_group_closes_without_its_silent_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(agents, "CLOSE_RESERVE_S", 0.1)
+def test_a_group_that_closes_cleans_up_after_its_silent_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(agents, "CLOSE_RESERVE_S", 1.0)
+    cleaned: list[NodePlace] = []
 
     async def run() -> None:
         async with coordinated(led_spec(tmp_path), monkeypatch) as group:
             (await add_reserve(group)).answers.clear()
+            monkeypatch.setattr(agents, "clean_up_machine", lambda key, place: not cleaned.append(place))
             assert await asyncio.wait_for(group.coordinator.close(1), agents.CLOSE_S)
+            assert cleaned == [FREE]
 
     asyncio.run(run())
 
