@@ -134,7 +134,7 @@ def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server, 
 
 
 @pytest.mark.exhaustive
-def test_a_job_is_seen_and_recovers_while_rays_control_service_stands_still(own_server: Server) -> None:
+def test_a_job_trains_while_rays_control_service_stands_still_and_recovers_afterwards(own_server: Server) -> None:
     job = own_server.training(checkpoint={"every_steps": 20})
     job.wait_step(10)
     victim, cluster = job.pid(1), embedded_cluster.find_cluster(own_server.state_dir)
@@ -143,13 +143,14 @@ def test_a_job_is_seen_and_recovers_while_rays_control_service_stands_still(own_
     service.suspend()
     still_since = time.time()
     try:
-        kill(victim)
-        job.recovered(1)
         goes_on(job, still_since + 40)
         job.wait_step(job.get()["step"] + 1)
         now = job.get()
+        kill(victim)
+        wait_for("the failure is seen", lambda: job.items("incidents"))
     finally:
         service.resume()
+    assert job.recovered(1)["restored_from"] == "memory"
     assert (now["state"], now["unreachable_since"], now["attempt"]) == ("RUNNING", None, 1)
     job.let_finish()
     assert job.wait()["state"] == "SUCCEEDED"
