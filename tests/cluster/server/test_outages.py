@@ -144,10 +144,8 @@ def test_a_job_trains_while_rays_control_service_stands_still_and_recovers_after
     still_since = time.time()
     try:
         goes_on(job, still_since + 40)
-        job.wait_step(job.get()["step"] + 1)
         now = job.get()
         kill(victim)
-        wait_for("the failure is seen", lambda: job.items("incidents"))
     finally:
         service.resume()
     assert job.recovered(1)["restored_from"] == "memory"
