@@ -21,7 +21,7 @@ from workers.contract.messages import Outcome, RankReport
 from workers.contract.timesheet import Bucket, Timesheet
 from workers.policy.model.group import Group
 from workers.policy.model.group_state import TimeAccount
-from workers.policy.model.states import Ended, Launching, Pausing, Saving, Training
+from workers.policy.model.states import Ended, Launching, Pausing, Saving, Terminating, Training
 
 BUCKET_BY_PHASE = {
     RankPhase.COMPILE: Bucket.FIRST_STEP,
@@ -62,7 +62,7 @@ def update_time_account(group: Group, now: float) -> Group:
 def _book_training(group: Group, account: TimeAccount, now: float) -> TimeAccount:
     """Settle a generation's finished steps, and the pauses that no step will report."""
     account = _book_steps(group, account, now)
-    is_ending = isinstance(group.state, Pausing) and group.end_request is not None
+    is_ending = isinstance(group.state, Pausing | Terminating) and group.end_request is not None
     # After SIGTERM, no step may follow that would report the time of an evaluation.
     if is_ending and any(rank.phase is RankPhase.EVAL for rank in group.ranks):
         account = _settle(account, group.state.since, now, {Bucket.BETWEEN_STEPS: 1.0})
@@ -195,7 +195,7 @@ def _book_unmeasured(group: Group, account: TimeAccount, now: float) -> TimeAcco
     """
     ranks = group.ranks
     generation = group.ranks[0].generation
-    has_ranks = isinstance(group.state, Launching | Training | Pausing)
+    has_ranks = isinstance(group.state, Launching | Training | Pausing | Terminating)
     if has_ranks and generation == group.generation.number:
         return account
     # If the script is known to report steps, a generation without any may be a failed start. We
@@ -344,7 +344,7 @@ def _guess_pending_bucket(group: Group, account: TimeAccount) -> Bucket:
             return Bucket.FIRST_STEP
         return gap_bucket
     if not group.is_training:
-        is_ending = group.ending or isinstance(group.state, Pausing | Saving)
+        is_ending = group.ending or isinstance(group.state, Pausing | Terminating | Saving)
         return Bucket.ENDING if is_ending else Bucket.MOVING
     if group.runs_later_stage:
         return Bucket.UNMEASURED

@@ -32,7 +32,7 @@ from workers.policy.bookkeeping import add_background_work, record_news
 from workers.policy.checkpoints.final_checkpoint import (
     SaveInProgress,
     SaveOver,
-    give_up_saving,
+    mark_save_as_tried,
     save_final_checkpoint,
 )
 from workers.policy.diagnosis.rank_progress import mark_ended_if_raised
@@ -61,6 +61,7 @@ from workers.policy.model.states import (
     Restoring,
     Saving,
     Stopping,
+    Terminating,
     Training,
 )
 from workers.policy.preemption import must_vacate, settle_vacate
@@ -120,7 +121,8 @@ def abort_group(group: Group, error: Exception, now: float) -> Group:
     """End the attempt from any state, because ``decide_group`` has raised ``error``.
 
     The rules cannot be trusted to stop or save. So the server removes the ranks, and starts another
-    attempt from the newest checkpoint.
+    attempt from the newest checkpoint. An earlier ending stands, unless it is a success whose final
+    state is not stored yet.
     """
     if isinstance(group.state, Ended):
         return group
@@ -144,7 +146,8 @@ def _decide_once(group: Group, observation: GroupObservation, now: float) -> Tra
     if result is not None:
         return result
     # Only ranks that train get SIGTERM and a grace period before they end on request.
-    if group.end_request and not group.ending and not isinstance(group.state, Training | Pausing):
+    has_ranks = isinstance(group.state, Training | Pausing | Terminating)
+    if group.end_request and not group.ending and not has_ranks:
         return end_idle_group(group, now)
     match group.state:
         case Gathering():
@@ -155,10 +158,10 @@ def _decide_once(group: Group, observation: GroupObservation, now: float) -> Tra
             return _launch(group, observation, now)
         case Training():
             return _train(group, observation, now)
-        case Pausing(step=None) as state:
-            return _await_exit(group, state, observation, now)
         case Pausing() as state:
             return _await_pause(group, state, observation, now)
+        case Terminating() as state:
+            return _await_exit(group, state, observation, now)
         case Stopping() as state:
             return _stop(group, state, observation, now)
         case state:
@@ -227,7 +230,10 @@ def _launch(group: Group, observation: GroupObservation, now: float) -> Transiti
 
 
 def _train(group: Group, observation: GroupObservation, now: float) -> Transition:
-    """Watch the ranks. Pause them if better nodes are ready, or the group must give up nodes."""
+    """Watch the ranks. Pause them if better nodes are ready, or the group must give up nodes.
+
+    Ranks without snapshots cannot pause, so they go to ``Terminating`` instead.
+    """
     ranks = _list_ranks(group, observation, now)
     if result := _interrupt_ranks(group, observation, ranks, now):
         return result
@@ -236,15 +242,14 @@ def _train(group: Group, observation: GroupObservation, now: float) -> Transitio
     result = _watch_ranks(group, observation, ranks, now)
     if isinstance(result, Stop):
         return result
-    group, pausing = plan_move(result.group, observation, ranks, now)
-    return replace(result, group=group) if pausing is None else group.enter(pausing)
+    group, move = plan_move(result.group, observation, ranks, now)
+    return replace(result, group=group) if move is None else group.enter(move)
 
 
 def _await_pause(
     group: Group, state: Pausing, observation: GroupObservation, now: float
 ) -> Transition:
     """Let the ranks train up to the pause. That needs no deadline, because a hang stops them."""
-    assert state.step is not None
     ranks = _list_ranks(group, observation, now)
     if result := _interrupt_ranks(group, observation, ranks, now):
         return result
@@ -267,7 +272,7 @@ def _interrupt_ranks(
     request = group.end_request
     if request and any(rank.ended_at is None for rank in ranks):
         text = f"sent SIGTERM to all ranks; SIGKILL follows after {request.grace_s:.0f} s"
-        group = group.with_event(now, EventReason.ENDING, text).enter(Pausing(now))
+        group = group.with_event(now, EventReason.ENDING, text).enter(Terminating(now))
         terminate = TerminateRanks(group.generation.number)  # even without a grace period
         return GroupDecision(group, (terminate,), "GraceRunning", now + request.grace_s)
     if must_save_now(group, observation, now):  # a node is about to shut down
@@ -294,7 +299,7 @@ def _watch_ranks(
 
 
 def _await_exit(
-    group: Group, state: Pausing, observation: GroupObservation, now: float
+    group: Group, state: Terminating, observation: GroupObservation, now: float
 ) -> Transition:
     """Give the ranks their grace period after SIGTERM. How they exit is no failure."""
     ranks = _list_ranks(group, observation, now)
@@ -332,7 +337,8 @@ def _save(group: Group, state: Saving, observation: GroupObservation, now: float
     """Write the newest state to storage. Then end the attempt, or let it train on.
 
     With an ending, such as a suspend, the group waits out an outage of storage, unless the job is
-    canceled. Without one, it ends only if it must vacate, and the save has worked.
+    canceled. Without one, it ends only if it must vacate, and the save has worked. Otherwise, as
+    when it has saved because no node is free, it returns to ``Gathering`` through ``Stopping``.
     """
     if state.ending is not None and not state.ending.save:
         ending = replace(state.ending, ended_at=state.ending.ended_at or find_end_time(group, now))
@@ -346,7 +352,7 @@ def _save(group: Group, state: Saving, observation: GroupObservation, now: float
     settle = settle_vacate if state.ending is None else settle_ending
     group, settled = settle(group, result.problem, now)
     if settled is None:
-        return Stop(give_up_saving(group, observation))
+        return Stop(mark_save_as_tried(group, observation))
     return group.enter(Saving(now, settled))  # ``settled.save`` is False: only files are left
 
 

@@ -13,7 +13,7 @@ from workers.contract.messages import FailureClass, FollowUp, Incident, RankRepo
 from workers.policy.accounting import build_timesheet, update_time_account
 from workers.policy.endings import ON_REQUEST
 from workers.policy.model.group import new_group
-from workers.policy.model.states import Ended, Pausing, Stopping, Training
+from workers.policy.model.states import Ended, Stopping, Terminating, Training
 
 
 class Story:
@@ -145,7 +145,7 @@ def test_counted_steps_that_may_be_repeated_are_unmeasured(loaded: int, expected
 
 def test_an_evaluation_that_a_suspension_cuts_short(story: Story) -> None:
     story.ranks(11, phase=RankPhase.EVAL)
-    story.at(100, state=Pausing(100), end_request=END)
+    story.at(100, state=Terminating(100), end_request=END)
     assert story.end(130) == START | {"between_steps": 90, "ending": 30}
 
 

@@ -64,7 +64,7 @@ from workers.policy.model.group import Group
 from workers.policy.model.group_phase import describe_phase
 from workers.policy.model.group_state import EndRequest
 from workers.policy.model.observation import AGENT_RETURN_S, AgentObservation, GroupObservation
-from workers.policy.model.states import Ended, Ending, Gathering, Launching, Need, Pausing, Restoring, Saving, State, Stopping, Training
+from workers.policy.model.states import Ended, Ending, Gathering, Launching, Need, Restoring, Saving, State, Stopping, Terminating, Training
 from workers.policy.recovery.readiness import STOP_LIMIT_S
 
 GONE = replace(DIED, missing_since=LATE)
@@ -124,9 +124,9 @@ def test_finishing(seen: GroupObservation, since: float, state: type[State], act
 @pytest.mark.parametrize(
     ("seen", "state", "actions", "reason"),
     [
-        (ranks_seen(rank(0), rank(1), end_request=END), Pausing, TERMINATE, "GraceRunning"),
-        (ranks_seen(ended(0), rank(1), end_request=END), Pausing, TERMINATE, "GraceRunning"),
-        (ranks_seen(rank(0), RAISED, end_request=END), Pausing, TERMINATE, "GraceRunning"),
+        (ranks_seen(rank(0), rank(1), end_request=END), Terminating, TERMINATE, "GraceRunning"),
+        (ranks_seen(ended(0), rank(1), end_request=END), Terminating, TERMINATE, "GraceRunning"),
+        (ranks_seen(rank(0), RAISED, end_request=END), Terminating, TERMINATE, "GraceRunning"),
         (ranks_seen(ended(0), ended(1), end_request=END), Stopping, STOP, "Completed"),
     ],
 )
@@ -141,7 +141,7 @@ def test_end_of_a_group_that_trains(seen: GroupObservation, state: type[State], 
             ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True)),
             NOW - 1,
             30,
-            Pausing,
+            Terminating,
             TERMINATE,
             "GraceRunning",
             NOW + 1,
@@ -150,7 +150,7 @@ def test_end_of_a_group_that_trains(seen: GroupObservation, state: type[State], 
             ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True)),
             NOW - 1,
             1.5,
-            Pausing,
+            Terminating,
             TERMINATE,
             "GraceRunning",
             NOW + 0.5,
@@ -159,7 +159,7 @@ def test_end_of_a_group_that_trains(seen: GroupObservation, state: type[State], 
             ranks_seen(ended(0, -15, signaled_by_us=True), rank(1, signaled_by_us=True)),
             NOW - 1,
             30,
-            Pausing,
+            Terminating,
             TERMINATE,
             "GraceRunning",
             NOW + 1,
@@ -187,17 +187,17 @@ def test_end_of_a_group_that_trains(seen: GroupObservation, state: type[State], 
 def test_grace(
     seen: GroupObservation, since: float, grace_s: float, state: type[State], actions: Any, reason: str, look_again_at: float
 ) -> None:
-    decision = decide_group(group(Pausing(since), end_request=EndRequest(since, grace_s)), seen, NOW)
+    decision = decide_group(group(Terminating(since), end_request=EndRequest(since, grace_s)), seen, NOW)
     assert (*short(decision), decision.look_again_at) == (state, actions, reason, look_again_at)
     assert ends(decision.group) == (Outcome.STOPPED if state is Stopping else None)
     killed = ["sent SIGKILL" in e.message for e in decision.group.event_log.events if e.reason == "Ending" and "grace period" in e.message]
     by_themselves = all(r.ended_at is not None for a in seen.agents if a.status for r in a.status.ranks)
-    assert killed == ([] if state is Pausing else [not by_themselves])
+    assert killed == ([] if state is Terminating else [not by_themselves])
 
 
 @pytest.mark.parametrize(("code", "remark"), [(-9, "died of signal 9"), (3, "exited with code 3"), (-15, None), (0, None)])
 def test_the_end_of_the_grace_names_a_rank_that_crashed(code: int, remark: str | None) -> None:
-    decision = decide_group(group(Pausing(NOW - 30), end_request=EndRequest(NOW - 30, 30)), ranks_seen(rank(0), ended(1, code)), NOW)
+    decision = decide_group(group(Terminating(NOW - 30), end_request=EndRequest(NOW - 30, 30)), ranks_seen(rank(0), ended(1, code)), NOW)
     (message,) = (event.message for event in decision.group.event_log.events if "grace period" in event.message)
     assert message.endswith(f"rank 1, which had {remark}" if remark else "sent SIGKILL")
 
@@ -219,14 +219,14 @@ AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
     ("before", "seen", "state", "actions", "reason"),
     [
         pytest.param(
-            group(Pausing(NOW - 31)),
+            group(Terminating(NOW - 31)),
             ranks_seen(rank(0), rank(1)),
             Stopping,
             STOP,
             "StoppingRanks",
             id="grace",
         ),
-        pytest.param(group(Pausing(NOW - 10)), ranks_seen(*BOTH_ENDED), Stopping, STOP, "StoppingRanks", id="all ended"),
+        pytest.param(group(Terminating(NOW - 10)), ranks_seen(*BOTH_ENDED), Stopping, STOP, "StoppingRanks", id="all ended"),
         pytest.param(
             group(Stopping(NOW - 10), recovery=recovery()),
             look(*LEFT_40),
@@ -408,7 +408,7 @@ MEMORY = RestoreOrder(Source.MEMORY, 40)
         (group(Stopping(NOW - 10), recovery=recovery()), look(status(0), STUCK)),
         (group(Stopping(NOW - 10), recovery=recovery()), idle(catalog=(found(30),))),
         (group(Saving(NOW - 10, SUCCESS)), look(*LEFT_40)),
-        (group(Pausing(NOW - 10), end_request=END), ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True))),
+        (group(Terminating(NOW - 10), end_request=END), ranks_seen(rank(0, signaled_by_us=True), rank(1, signaled_by_us=True))),
         (CLOSES, ranks_seen(rank(0), RAISED)),
         (CLOSES, idle()),
     ],
@@ -448,12 +448,12 @@ def test_a_node_that_does_not_stop_loses_the_attempt_and_does_not_hide_the_outco
 
 def test_grace_lasts_while_an_agent_is_not_heard() -> None:
     seen = look(status(0, ended(0, -15, signaled_by_us=True)), AgentObservation(1, None, NOW - 1))
-    assert type(decide_group(group(Pausing(NOW - 1), end_request=END), seen, NOW).group.state) is Pausing
+    assert type(decide_group(group(Terminating(NOW - 1), end_request=END), seen, NOW).group.state) is Terminating
 
 
 def test_a_rank_that_is_not_heard_has_not_exited_within_the_grace_period() -> None:
     seen = look(status(0, ended(0, -15, signaled_by_us=True)), AgentObservation(1, None, NOW - 1))
-    after = decide_group(group(Pausing(NOW - 31), end_request=END), seen, NOW).group
+    after = decide_group(group(Terminating(NOW - 31), end_request=END), seen, NOW).group
     assert after.event_log.events[0].message.endswith("sent SIGKILL")
 
 

@@ -29,7 +29,7 @@ from workers.contract.messages import FailureClass, Origin, Outcome, RankReport
 from workers.policy.endings import SUCCESS
 from workers.policy.machine import decide_group
 from workers.policy.model.observation import GroupObservation
-from workers.policy.model.states import Pausing, Saving, Training
+from workers.policy.model.states import Saving, Terminating, Training
 
 TRAINS = group(Training(NOW - 10), has_progressed=True, started_at=NOW - 15)
 LEFT_ALL = (ended(0), ended(1))
@@ -140,7 +140,7 @@ DONE = {"phase": RankPhase.DONE}
     ],
 )
 def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...], unsaved: str | None) -> None:
-    before = group(Pausing(NOW - 31), end_request=END, reports_steps=ranks[0].reports_steps)
+    before = group(Terminating(NOW - 31), end_request=END, reports_steps=ranks[0].reports_steps)
     after = decide_group(before, ranks_seen(*ranks), NOW)
     messages = [e.message for e in after.group.event_log.events if e.reason == "Ending" and e.rank is not None]
     assert after.group.ending.outcome == Outcome.STOPPED
@@ -150,7 +150,7 @@ def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...]
 
 
 def test_a_grace_period_without_a_save_names_the_checkpoint_of_an_earlier_attempt() -> None:
-    before = group(Pausing(NOW - 31), end_request=END, given=spec(committed_step=30))
+    before = group(Terminating(NOW - 31), end_request=END, given=spec(committed_step=30))
     after = decide_group(before, ranks_seen(rank(0), rank(1)), NOW).group
     assert after.event_log.events[-1].message.endswith("the newest checkpoint has step 30")
 

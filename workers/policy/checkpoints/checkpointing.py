@@ -47,7 +47,7 @@ from workers.policy.model.checkpoint_actions import (
 )
 from workers.policy.model.group import KEPT_RECORDS, Group
 from workers.policy.model.observation import GroupObservation
-from workers.policy.model.states import Pausing, Saving, Stopping, Training
+from workers.policy.model.states import Pausing, Saving, Stopping, Terminating, Training
 
 RECENT_RECORDS = 20  # stay even if their checkpoints are removed
 LAST_TRIES = 3  # for the final checkpoint, because the write itself may be what kills an agent
@@ -64,7 +64,7 @@ def committing_generation(group: Group) -> int | None:
         case Stopping(ending=ending) | Saving(ending=ending):
             may_commit = ending is None or ending.save
         case state:
-            may_commit = isinstance(state, Training | Pausing)
+            may_commit = isinstance(state, Training | Pausing | Terminating)
     return group.generation.number if may_commit else None
 
 

@@ -68,8 +68,8 @@ def is_worth_saving(group: Group, observation: GroupObservation) -> bool:
     return step is not None and not has_tried_saving(group, step)
 
 
-def give_up_saving(group: Group, observation: GroupObservation) -> Group:
-    """Record that a step which is still only in memory has had its save."""
+def mark_save_as_tried(group: Group, observation: GroupObservation) -> Group:
+    """Keep a step that is still only in memory from being saved again and again."""
     step = find_unsaved_step(group, observation)
     if step is None:
         return group

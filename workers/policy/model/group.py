@@ -48,6 +48,7 @@ from workers.policy.model.states import (
     State,
     Stopping,
     StorageWait,
+    Terminating,
     Training,
 )
 
@@ -112,7 +113,7 @@ class Group:
     @property
     def is_training(self) -> bool:
         """Whether ranks run, and were not told to end for good."""
-        is_moving = isinstance(self.state, Pausing) and self.end_request is None
+        is_moving = isinstance(self.state, Pausing | Terminating) and self.end_request is None
         return is_moving or isinstance(self.state, Training)
 
     @property

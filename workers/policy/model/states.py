@@ -80,14 +80,19 @@ class Training(State):
 
 @dataclass(frozen=True)
 class Pausing(State):
-    """Ranks stop in good order: after ``step``, or on SIGTERM if that is None.
+    """Ranks train up to ``step``, take its snapshot, and wait.
 
     ``save``: write a checkpoint first. A job that shrinks gives its nodes away before it knows that
     it can train without them.
     """
 
-    step: int | None = None
+    step: int
     save: bool = False
+
+
+@dataclass(frozen=True)
+class Terminating(State):
+    """Ranks have got SIGTERM, and may save and exit within their grace period."""
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import CheckpointTask
 from workers.policy.model.group import Group, Stop
 from workers.policy.model.observation import GroupObservation
-from workers.policy.model.states import Pausing
+from workers.policy.model.states import Pausing, Terminating
 from workers.policy.preemption import (
     AT_RUNG,
     is_at_rung,
@@ -31,8 +31,8 @@ PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has 
 
 def plan_move(
     group: Group, observation: GroupObservation, ranks: tuple[RankReport, ...], now: float
-) -> tuple[Group, Pausing | None]:
-    """Return how the ranks should pause, or None if they should train on.
+) -> tuple[Group, Pausing | Terminating | None]:
+    """Return the state in which the ranks stop, or None if they should train on.
 
     Ranks without snapshots get SIGTERM, so that their script can save.
     """
@@ -49,7 +49,7 @@ def plan_move(
     how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
     group = group.with_event(now, EventReason.NODES_CHANGING, f"{_explain_move(group)}, so {how}")
     is_shrinking = 0 < len(chosen) < len(group.spec.nodes)
-    return group, Pausing(now, step, save=is_shrinking)
+    return group, Terminating(now) if step is None else Pausing(now, step, save=is_shrinking)
 
 
 def _explain_move(group: Group) -> str:

@@ -34,7 +34,7 @@ from workers.policy.machine import decide_group
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import SaveCheckpoint
 from workers.policy.model.group import Group
-from workers.policy.model.states import Pausing, Saving, State, Training
+from workers.policy.model.states import Saving, State, Terminating, Training
 
 RUINED, NAN = replace(committed(40), ruined=True), rank(1, nan_step=38, step=138)
 FRESH, PASSED = rank(1, nan_step=38, step=137), rank(1, nan_step=38, finite_step=41, step=500)
@@ -92,7 +92,7 @@ def test_a_job_may_allow_nan() -> None:
 
 
 def test_nan_during_a_suspend_is_not_saved() -> None:
-    before = replace(TRAINS.enter(Pausing(NOW)), end_request=replace(END, save=True))
+    before = replace(TRAINS.enter(Terminating(NOW)), end_request=replace(END, save=True))
     decision = decide_group(before, ranks_seen(ended(0), ended(1, nan_step=40)), NOW)
     assert (why(decision), decision.group.is_rolling_back) == ("Stopped", True)
 

@@ -44,7 +44,7 @@ from workers.policy.model.group import Group
 from workers.policy.model.group_state import EndRequest
 from workers.policy.model.membership import SpareNode
 from workers.policy.model.observation import AgentObservation, GroupObservation
-from workers.policy.model.states import Ended, Gathering, Need, Pausing, Restoring, State, Stopping, Training
+from workers.policy.model.states import Ended, Gathering, Need, Pausing, Restoring, State, Stopping, Terminating, Training
 
 PLACES = [NodePlace(index, f"n{index}") for index in range(6)]
 ADDRESSES = [PeerAddress(f"10.0.0.{index}", 7000, "token") for index in range(2)]
@@ -232,7 +232,7 @@ def test_a_crash_on_a_sick_node_names_the_fault_once_the_node_is_replaced() -> N
 def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_not_a_success() -> None:
     before = trained(Training(NOW - 10), membership=DRAIN, reports_steps=False)
     asked = decide_group(before, look(status(0, silent(0)), status(1, silent(1)), inactive_agents=(SPARE,)), NOW)
-    assert (asked.actions, asked.group.state) == (TERMINATE, Pausing(NOW))
+    assert (asked.actions, asked.group.state) == (TERMINATE, Terminating(NOW))
     exited = [status(index, ended(index, signaled_by_us=True), stopped=False) for index in (0, 1)]
     assert explained(decide_group(asked.group, look(*exited, inactive_agents=(SPARE,)), NOW + 1)) == (
         Stopping,
@@ -333,7 +333,11 @@ def test_an_unwanted_node(spares: tuple[int, ...], changes: dict[str, Any], doub
         *(status(n, rank(n, **changes)) for n in range(2)), inactive_agents=(SPARE,) * len(spares), assignment=Assignment(unwanted=0)
     )
     after = decide_group(before, seen, NOW).group
-    assert (isinstance(after.state, Pausing), build_node_report(after).missing, build_node_report(after).wanted) == (moves, 0, wanted)
+    assert (isinstance(after.state, Pausing | Terminating), build_node_report(after).missing, build_node_report(after).wanted) == (
+        moves,
+        0,
+        wanted,
+    )
     assert choose_active_nodes(after, NOW) == (PLACES[2 if spares else 0], PLACES[1])  # a restart takes the spare in any case
 
 

@@ -29,7 +29,7 @@ from tests.workers.make import (
 from workers.contract.messages import Outcome, RankReport
 from workers.policy.machine import decide_group
 from workers.policy.model.group import Group, GroupDecision
-from workers.policy.model.states import Pausing, State, Stopping, Training
+from workers.policy.model.states import State, Stopping, Terminating, Training
 
 ROLES = ("chief", "worker", "worker", "ps")
 ALL = "restart_in_place"
@@ -86,7 +86,7 @@ WAITS = rank(0, step_at=NOW - 10)
         (TRAINS, [serving(1, ended_at=NOW, exit_code=0)], Stopping, [("early_exit", 1, "stop")], Outcome.FAILED),
         (training(steps=40), [ended(0)], Stopping, [], Outcome.SUCCEEDED),
         (TRAINS, [ended(0), killed(1)], Stopping, [], Outcome.SUCCEEDED),
-        (replace(TRAINS, end_request=END), [killed(1)], Pausing, [], None),
+        (replace(TRAINS, end_request=END), [killed(1)], Terminating, [], None),
         (EXAMINED, [WAITS], Training, [], None),
         (EXAMINED, [serving(1, os_state="T")], Training, [], None),
         (EXAMINED, [WAITS, serving(1, os_state="T")], Stopping, [("hang", 1, ALL)], None),
