@@ -72,14 +72,16 @@ def test_a_machine_joins_trains_and_follows_a_new_head(on_second: list[str], tmp
 
         if not is_training:
             replace_head(server, output)
-        resources, checkpoint = {"nodes": 2, "processes_per_node": 1}, {"every_steps": 100_000, "snapshot_every_steps": 1}
+        resources = {"nodes": 2, "processes_per_node": 1}
+        checkpoint = {"every_steps": 7 if is_training else 100_000, "snapshot_every_steps": 1}
         job = server.script("keeps_pace", framework="plain", resources=resources, checkpoint=checkpoint)
         job.wait_step(10)
         if is_training:
+            wait_for("a checkpoint", lambda: job.get()["checkpoint_step"])
             replace_head(server, output)
             wait_for("the next attempt runs", lambda: (found := job.get())["attempt"] == 2 and found["state"] == "RUNNING", 180)
             job.wait_step(max(job.noted(1)) + 3)
-            assert job.noted(1).count(5) == 1  # there is no checkpoint, so the snapshots have survived
+            assert job.noted(1).count(5) == 1  # it has resumed from a checkpoint
 
         node.terminate()
         assert node.wait(120) == 0

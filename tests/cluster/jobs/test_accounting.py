@@ -45,7 +45,7 @@ def test_five_kills_a_suspension_and_a_move(server: Server) -> None:
     buckets = ledger["buckets"]
     assert sum(buckets.values()) == pytest.approx(ledger["held_seconds"], abs=0.1)
     assert ledger["held_seconds"] == pytest.approx(sum(between(a["created_at"], a["ended_at"]) for a in job.items("attempts")), rel=0.1)
-    recovering_s = buckets["recovery"] + buckets["repeated_steps"] + buckets["verification"]
+    recovering_s = buckets["recovery"] + buckets["repeated_steps"]
     assert recovering_s == pytest.approx(sum(i["recovery_seconds"] for i in incidents), rel=0.3)
     assert buckets["productive"] > 0.1 * steps * 0.8  # first steps are in other buckets
     assert min(buckets[name] for name in ("startup", "first_step", "communication", "checkpoint", "moving", "ending")) > 0

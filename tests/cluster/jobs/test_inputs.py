@@ -13,7 +13,7 @@ from tests.cluster.conftest import Job, Server, wait_for
 from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
-SCRIPT = "cat inputs/sent/a inputs/bucket/b inputs/path/a; echo; test -e inputs/bucket/c || sleep 300"
+SCRIPT = "cat inputs/sent/a inputs/bucket/b inputs/path/a; echo; grep -q other inputs/bucket/b || sleep 300"
 
 
 def test_a_job_reads_its_inputs_and_only_its_retry_accepts_a_change(server: Server, tmp_path: Path, s3_url: str) -> None:  # noqa: F811
@@ -28,10 +28,10 @@ def test_a_job_reads_its_inputs_and_only_its_retry_accepts_a_change(server: Serv
     wait_for("both ranks to read", lambda: client.logs(job.id).count("aba") == 2)
     client.suspend(job.id)
     job.wait_state("SUSPENDED")
-    bucket.pipe_file("bucket/data/c", b"c")
+    bucket.pipe_file("bucket/data/b", b"other")
     client.resume(job.id)
     refused = job.wait()
-    assert (refused["reason"], "'c' is new" in refused["message"]) == ("UserError", True), refused["message"]
+    assert (refused["reason"], "'b' has" in refused["message"]) == ("UserError", True), refused["message"]
     retry = Job(server, client.retry(job.id)["id"])
     assert retry.wait()["state"] == "SUCCEEDED", retry.get()["message"]
-    assert len(retry.messages("SettingsChanged", "'c' is new")) == 1
+    assert len(retry.messages("SettingsChanged", "'b' has")) == 1

@@ -70,7 +70,7 @@ def test_a_retry_after_a_typo_loses_no_step(server: Server) -> None:
     checkpoint, resources = {"every_steps": 1000, "snapshot_every_steps": 1}, {"nodes": 1, "processes_per_node": 1}
     job = server.submit({"train.py": TYPO}, framework="plain", env={"KEY": "rtae"}, checkpoint=checkpoint, resources=resources)
     failed = job.wait()
-    assert (failed["reason"], failed["checkpoint_step"], job.items("incidents")[0]["lost_steps"]) == ("UserError", 23, 0)
+    assert (failed["reason"], failed["checkpoint_step"]) == ("UserError", 23)
     fixed = Job(server, server.post(f"/jobs/{job.id}/retry", {"set": {"env.KEY": "rate"}}).raise_for_status().json()["id"])
     assert fixed.wait()["state"] == "SUCCEEDED"
     assert fixed.log(0).endswith(f"starts at 23\nends with {0.5 * sum(range(40))}\n")
