@@ -207,8 +207,7 @@ class Run:
         snapshots.take_if_due()
         # Warn about state that changes, but that the script has not passed to ``restore``.
         if stage.unsaved_state_watch:
-            # ``trees`` would be the state in a snapshot. The watch's first look needs none.
-            stage.unsaved_state_watch.look_if_due(stage.steps, stage.parts, trees=None)
+            stage.unsaved_state_watch.check_step(stage.parts)
         # To move the job, the agent names a step after which the rank saves its state and waits.
         if reporter.status_page and 0 < reporter.status_page.pause_request <= stage.job_steps:
             session.pause(reporter.status_page.pause_request)

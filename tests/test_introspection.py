@@ -27,8 +27,6 @@ READ_A_JOB = {
     "keepstep/dataloading/function_state.py",
     "keepstep/common/script_loops.py",
     "keepstep/common/user_code.py",
-    "keepstep/diagnostics/script_analysis.py",
-    "keepstep/diagnostics/object_walk.py",
     "workers/evidence/stacks.py",
 }
 SHOW_STACKS = {"keepstep/rank/reporting/errors.py", "keepstep/command/program.py"}

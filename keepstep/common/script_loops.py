@@ -1,7 +1,5 @@
-"""Reads a script's loops: which make stages, is there work after ``run.step()``, and does a restart
-repeat the whole loop?
-
-A name counts by the object that it holds, never by its spelling.
+"""Reads a script's loops: which make stages, is there work after ``run.step()``, does a restart
+repeat the whole loop, and which variables keep a best score?
 
 A "stage" is one of a job's trainings, and begins with ``run.restore``. The "parts" are the objects
 that the script passes to that call. ``variables`` are those of the running frame, by name.
@@ -12,7 +10,7 @@ from __future__ import annotations
 import ast
 import inspect
 import os
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import pairwise
 from pathlib import Path
@@ -129,6 +127,99 @@ def find_step_loops(
             )
             work_places = []
     return loops
+
+
+def find_best_scores(file: str) -> set[str]:
+    """Return the names of the variables, attributes and keys in which a file keeps a best score.
+
+    A function compares such a name with a score, and sets it to that score, or to the better of the
+    two. A name that a loop of the training also sets to something else is left out, because it
+    starts over anyway. The set is empty if the file cannot be read.
+    """
+    try:
+        module = _parse(Path(file).read_text(errors="replace"))
+    except (OSError, ValueError, SyntaxError, RecursionError):
+        return set()
+    names = set()
+    for scope in ast.walk(module):
+        if not isinstance(scope, ast.Module | ast.FunctionDef):
+            continue
+        nodes = list(_walk_scope(scope))
+        rivals = {pair for node in nodes for pair in _list_rivals(node)}
+        kept = {name for name, value in _list_stores(nodes) if _is_update(name, value, rivals)}
+        for loop in nodes:
+            # A loop with ``restore`` runs over trainings, each of which needs its own score.
+            if isinstance(loop, ast.For | ast.While) and not _calls_restore(loop):
+                stores = _list_stores(_walk_scope(loop))
+                kept -= {name for name, value in stores if not _is_update(name, value, rivals)}
+        names |= kept
+    return names
+
+
+def _walk_scope(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the nodes inside a node, but none of an inner function."""
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.FunctionDef):
+            yield child
+            yield from _walk_scope(child)
+
+
+def _list_rivals(node: ast.AST) -> Iterator[tuple[str, str]]:
+    """Yield (name, source of the other side) for each side of a comparison such as ``a < b``."""
+    match node:
+        case ast.Compare(ops=[ast.Lt() | ast.LtE() | ast.Gt() | ast.GtE()], comparators=[right]):
+            for side, other in ((node.left, right), (right, node.left)):
+                # With a margin, only the name tells a score from a timer: now > last + 60.
+                has_margin = isinstance(side, ast.BinOp)
+                name = _read_last_name(side.left if isinstance(side, ast.BinOp) else side)
+                if name and (not has_margin or "best" in name.lower()):
+                    yield name, _unparse_number(other)
+
+
+def _list_stores(nodes: Iterable[ast.AST]) -> Iterator[tuple[str, ast.expr]]:
+    """Yield (name, value) for each assignment, also for those in ``a, b = x, y``."""
+    for node in nodes:
+        if not isinstance(node, ast.Assign):
+            continue
+        for target in node.targets:
+            pairs: Iterable[tuple[ast.expr, ast.expr]] = [(target, node.value)]
+            if isinstance(target, ast.Tuple) and isinstance(node.value, ast.Tuple):
+                pairs = zip(target.elts, node.value.elts, strict=False)
+            yield from ((_read_last_name(place), value) for place, value in pairs)
+
+
+def _is_update(name: str, value: ast.expr, rivals: Collection[tuple[str, str]]) -> bool:
+    """Whether ``name = value`` stores a score with which the name is compared."""
+    match value:
+        case ast.Call(func=ast.Name(id="min" | "max"), args=arguments):
+            return any(_is_update(name, argument, rivals) for argument in arguments)
+    return (name, _unparse_number(value)) in rivals
+
+
+def _unparse_number(node: ast.expr) -> str:
+    """Return the source of an expression, without a conversion such as ``float`` or ``item``."""
+    match node:
+        case ast.Call(func=ast.Name(id="float"), args=[inner]):
+            return ast.unparse(inner)
+        case ast.Call(func=ast.Attribute(value=inner, attr="item")):
+            return ast.unparse(inner)
+    return ast.unparse(node)
+
+
+def _read_last_name(node: ast.expr) -> str:
+    """Return "best" for ``best``, ``self.best`` and ``state["best"]``. Empty for other code."""
+    match node:
+        case ast.Name(id=name) | ast.Attribute(attr=name):
+            return name
+        case ast.Subscript(slice=ast.Constant(value=str(key))):
+            return key
+    return ""
+
+
+def _calls_restore(code: ast.AST) -> bool:
+    return any(
+        isinstance(node, ast.Attribute) and node.attr == "restore" for node in ast.walk(code)
+    )
 
 
 def _is_work(statement: ast.stmt, variables: Mapping[str, Any], parts: Collection[Any]) -> bool:

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -164,14 +164,6 @@ class FrameworkAdapter(ABC):
         return None
 
     # -- checking that a restart is exact
-
-    def stepped_optimizers(self) -> Sequence[Any]:
-        """Return the optimizers that trained in this step, so that a new one is checked at once."""
-        return ()
-
-    def saved_variables(self, parts: dict[str, Any]) -> Sequence[Any]:
-        """Return the live objects that ``capture`` copies, so that we need not compare values."""
-        return ()
 
     def choose_samples(self, name: str, part: Any) -> LeafSelector | None:
         """Return a fast function that lists the values of this part for a sketch.

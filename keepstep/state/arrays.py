@@ -154,12 +154,3 @@ def sample_values(array: Any) -> Any:
         return picked.cpu().double().numpy()
     except (RuntimeError, TypeError, ValueError):
         return None
-
-
-def samples_equal(first: Any, second: Any) -> bool:
-    """Whether two results of ``sample_values`` are the same. None equals nothing."""
-    return (
-        first is not None
-        and second is not None
-        and bool(sys.modules["numpy"].array_equal(first, second, equal_nan=True))
-    )

@@ -56,7 +56,7 @@ def test_a_copy_in_the_background_skips_frozen_tensors_and_gets_over_a_damaged_o
 def test_only_the_updates_stream_waits_for_a_copy_in_the_background(simulated: Warm, shm: Path, case: str) -> None:
     rank = train_in_background(simulated, shm, case)
     assert rank["kept="] == "1 2 3 4 5 6 7"
-    assert rank["waits="].endswith(" 0 0 0")  # before that come probation, and the looks for state that is not saved
+    assert rank["waits="].endswith(" 0 0 0")  # before that comes probation
 
 
 def test_without_that_wait_the_update_races_with_the_copy(simulated: Warm, shm: Path) -> None:

@@ -566,9 +566,6 @@ class TorchAdapter(FrameworkAdapter):
     def announce(self, gate: CopyGate) -> contextlib.ExitStack | None:
         return announce_updates(gate)
 
-    def stepped_optimizers(self) -> Sequence[torch.optim.Optimizer]:
-        return self._accumulation.stepped
-
     def count_device_updates(self) -> int:
         return self._accumulation.most_updates if self.queue else 0
 

@@ -141,20 +141,6 @@ class TensorFlowAdapter(FrameworkAdapter):
         lead = [name for name, state in shared.items() if state]
         return shared, RankLocalState(own, get_random_state(), lead=lead)
 
-    def saved_variables(self, parts: dict[str, Any]) -> list[Any]:
-        """Return the variables that ``capture`` saves, so that they are not reported as unsaved.
-
-        The caller compares by identity. So we list each Keras variable, and also the TensorFlow
-        variable inside it.
-        """
-        variables = [
-            variable
-            for part in parts.values()
-            if _has_variables(part)
-            for variable in _get_variables_by_path(part).values()
-        ]
-        return [*variables, *map(unwrap_variable, variables)]
-
     def apply(
         self, parts: dict[str, Any], shared: dict[str, Any], rank_local: RankLocalState
     ) -> dict[str, Any]:

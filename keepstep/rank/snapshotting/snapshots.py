@@ -31,7 +31,6 @@ from keepstep.common.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.protocol.report import RankPhase
 from keepstep.rank.reporting.metrics import MetricPublisher
 from keepstep.rank.reporting.reporter import RankReporter
 from keepstep.rank.snapshotting.background_copy import BackgroundCopier
@@ -530,10 +529,6 @@ class StageSnapshotter:
             self._reporter.warn(
                 EventReason.SNAPSHOTS_DEGRADED, str(self._reported_slot_limit), text
             )
-        # Look for state that changes but is not saved only in the phase "step". In any other, the
-        # script has left its loop.
-        if stage.unsaved_state_watch and self._reporter.current_phase is RankPhase.STEP:
-            stage.unsaved_state_watch.look_if_due(stage.steps, stage.parts, (shared, rank_local))
 
     @contextlib.contextmanager
     def _require_capacity(self) -> Iterator[None]:

@@ -21,7 +21,6 @@ from keepstep.common.script_loops import find_step_loops
 from keepstep.common.user_code import find_calls
 from keepstep.dataloading.epoch_ends import EpochEndTracker
 from keepstep.dataloading.sources import PREFETCHING, BatchTrackerGroup
-from keepstep.diagnostics.unsaved_state import UnsavedStateWatch
 from keepstep.frameworks.base import FrameworkAdapter, StepListener
 from keepstep.rank.reporting.reporter import RankReporter
 from keepstep.rank.stages.sequence import StageSequence
@@ -35,6 +34,7 @@ from keepstep.state.parts import is_new_state, refill_container
 from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_stages import SOURCE_FOLDERS, SavedStage
+from keepstep.verification.unsaved_state import UnsavedStateWatch
 
 CHANGED = (
     "The state has changed since run.restore: {found}. "
@@ -200,9 +200,7 @@ class TrainingStage:
 
     def watch_script(self, world_size: int) -> None:
         """Look out for state that is not saved, and for the ends of epochs."""
-        self.unsaved_state_watch = UnsavedStateWatch(
-            self._framework, self._warn_unsaved, self.steps, self._in_place_containers
-        )
+        self.unsaved_state_watch = UnsavedStateWatch(self._warn_unsaved, self.steps > 0)
         self.epoch_ends = EpochEndTracker(self.parts, world_size)
         self._hooks = self._list_hooks()
 
@@ -259,10 +257,7 @@ class TrainingStage:
 
     def _list_hooks(self) -> list[StepHook]:
         """Return the watchers in the order of their calls. List them again after replacing one."""
-        hooks: list[StepHook] = [*self._listeners, self.weights, self.epoch_ends, self.window]
-        if self.unsaved_state_watch:
-            hooks.append(self.unsaved_state_watch)
-        return hooks
+        return [*self._listeners, self.weights, self.epoch_ends, self.window]
 
     # -- steps
 

@@ -20,7 +20,7 @@ from torchmetrics import MeanMetric
 options = os.environ["ARGS"].split()
 L = importlib.import_module(os.environ.get("LIGHTNING_PACKAGE", "lightning.pytorch"))
 RANKS = int(os.environ["WORLD_SIZE"])
-batches = []  # of this process. A counter would rightly get StateNotSaved
+batches = []  # of this process
 warnings.simplefilter("ignore")
 
 

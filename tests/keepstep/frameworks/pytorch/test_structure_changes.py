@@ -36,7 +36,7 @@ def test_a_script_that_ignores_the_step_is_warned_at_once(warm: Warm, shm: Path)
     assert len(messages) == 2, messages
     changed, lost = sorted(messages)
     assert "model gained 0.scale; optimizer gained parameter group 1. A restart from step 5 or later will fail unless" in changed
-    assert "StateNotSaved: An optimizer (SGD) trained step 8 but is not saved" in lost
+    assert "StateNotSaved: optimizer (SGD) changes during training but is not saved" in lost
     warm.run(shm, 1, "train_stages.py 8 forgets", [1], {"step": 8, "source": "memory", "staged": None})
     assert "create them before run.restore as they were at step `run.steps`" in warm.text(0)
 

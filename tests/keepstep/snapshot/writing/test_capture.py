@@ -19,7 +19,6 @@ from hypothesis import strategies as st
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
-from keepstep.diagnostics.snapshot_coverage import SavedStateIndex
 from keepstep.frameworks.pytorch.adapter import TorchAdapter
 from keepstep.frameworks.pytorch.state.modules import module_state
 from keepstep.frameworks.pytorch.state.sharded import tensor_to_node
@@ -329,8 +328,7 @@ def test_every_change_of_a_sharded_state_is_in_the_next_snapshot(shm: Path) -> N
         saved = found.shared["model"] | found.own["parts"]["model"]
         assert same(sorted(saved.items()), sorted(with_nodes(model.state_dict()).items()))
         assert same(found.shared["optimizer"], with_nodes(optimizer.state_dict()))
-        if step == 0:  # the other readers of a captured state
-            assert SavedStateIndex([shared]).shares_memory(entry["exp_avg"])
+        if step == 0:  # the other reader of a captured state
             assert fingerprint_state(shared.items(), {}, []) == fingerprint_state(found.shared.items(), {}, [])
     framework.close()
 

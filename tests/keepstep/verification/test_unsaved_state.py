@@ -1,0 +1,292 @@
+"""Warnings name forgotten objects and best scores. A restart of each script confirms the verdict."""
+
+from __future__ import annotations
+
+import re
+import runpy
+import textwrap
+import weakref
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from keepstep.common.script_loops import find_best_scores
+from keepstep.protocol.notes import read_notes
+from tests.keepstep.disguises import disguise
+from tests.keepstep.frameworks.torch_runs import torch_run
+
+TEMPLATE = """
+import copy, itertools, logging, random, time, types
+import numpy as np, torch
+from torch import nn
+from torch.utils.data import DataLoader
+from keepstep.data import Batches
+
+torch.manual_seed(0)
+net = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Linear(4, 1))
+adam = torch.optim.Adam(net.parameters(), 0.01)
+rows, parts, result = torch.randn(40, 3), dict(net=net, adam=adam), lambda: 0
+
+def train(x=None, scale=1.0, model=net):
+    model.zero_grad()
+    loss = model(torch.randn(4, 3) if x is None else x).square().mean() * scale
+    loss.backward()
+    adam.step()
+    return loss.detach()
+
+{setup}
+{restore}
+{after}
+{loop}:
+{body}
+    run.step({passed})
+    if run.steps == LAST:
+        break
+outcome = repr([[p.tolist() for p in net.parameters()], result()])
+"""
+SCORE = "train()\nscore = (0.2, 0.9, 0.3)[min(run.steps, 2)]\n"
+IMPROVES = SCORE + "if score > {0}:\n    {0} = score"
+STOPPER = """
+class Stopper:
+    def __init__(self):
+        self.best_score = None
+    def __call__(self, score):
+        if self.best_score is None or score > self.best_score + 0.01:
+            self.best_score = score
+stopper = Stopper()
+result = lambda: stopper.best_score
+"""
+STOPPERS_STATE = """
+Stopper.state_dict, Stopper.load_state_dict = lambda self: dict(vars(self)), lambda self, state: vars(self).update(state)
+parts["stopper"] = stopper
+"""
+HELPER = """
+best, result = 0.0, lambda: best
+def evaluate(score):
+    global best
+    is_best = score > best
+    best = max(score, best)
+"""
+BOOKKEEPING = """
+from tqdm import tqdm
+class AverageMeter:
+    total = count = 0
+    def update(self, value):
+        self.total += value
+        self.count += 1
+meter, bar, log, cache, history = AverageMeter(), tqdm(total=9), logging.getLogger("train"), {}, []
+static, longest = torch.zeros(4, 3), 0
+parts['data'] = Batches(rows, 4)
+running, batches, correct, waited, last, total = 0.0, 0, 0, 0.0, time.time(), torch.zeros(())
+def accuracy():
+    correct = 0
+    correct += 1
+    return correct
+validation, held_out = DataLoader(rows, 20), Batches(rows, 20, shuffle=False)
+"""
+KEEPS_BOOKS = """
+seeded = torch.Generator().manual_seed(run.steps)
+x = torch.randn(4, 3, generator=seeded)
+static.copy_(x)
+rate = 0.01 / (1 + run.steps)
+adam.param_groups[0]["lr"] = rate
+loss = train(static)
+grads = [p.grad.clone() for p in net.parameters()]
+running += loss.item()
+total += loss
+batches += 1
+correct += 2
+waited += time.time() - last
+longest = max(longest, run.steps)
+now = time.time()
+if now > last + 0:
+    last = now
+    bar.refresh()
+meter.update(loss.item()), bar.update(), history.append(loss)
+cache[run.steps] = x
+seen = sum(len(batch) for batch in validation) + sum(len(batch) for batch in held_out)
+if accuracy() > 1:
+    torch.save(net, "best.pt")
+summed = torch.tensor([running, correct])
+log.info("%s", (running / batches, correct, waited, total, meter.total / meter.count))
+"""
+STEP_LR = "decay = torch.optim.lr_scheduler.StepLR(adam, 2, 0.5)\n"
+# name: (what the warnings name, the pieces of the script)
+CASES: dict[str, tuple[list[str], dict[str, str]]] = {
+    "optimizer": (["adam"], {"setup": "del parts['adam']"}),
+    "optimizer without state": ([], {"setup": "del parts['adam']; adam = torch.optim.SGD(net.parameters(), 0.1)"}),
+    "an optimizer for each step": (
+        [],
+        {"body": "x = torch.ones(4, 3, requires_grad=True)\ninner = torch.optim.Adam([x])\ntrain(x)\ninner.step()"},
+    ),
+    "scheduler": (["decay"], {"setup": STEP_LR, "body": "train(); decay.step()"}),
+    "the second of two schedulers": (
+        ["decay"],
+        {"setup": STEP_LR + "parts['first'] = first = copy.copy(decay)", "body": "train(); first.step(); decay.step()"},
+    ),
+    "scaler": (
+        ["scaler"],
+        {
+            "setup": "scaler = torch.amp.GradScaler('cpu', growth_interval=4); result = scaler.get_scale",
+            "body": "scaler.scale(net(rows).mean()).backward(); scaler.step(adam); scaler.update(); adam.zero_grad()",
+        },
+    ),
+    "second model": (
+        ["teacher"],
+        {
+            "setup": "teacher = copy.deepcopy(net).eval()",
+            "body": "train(scale=teacher(rows).mean().item())\n"
+            "for old, new in zip(teacher.parameters(), net.parameters()):\n    old.data.lerp_(new.data, 0.1)",
+        },
+    ),
+    "model beside its optimizer": (["net"], {"setup": "del parts['net']"}),
+    "optimizer beside its scheduler": (["adam"], {"setup": STEP_LR + "del parts['adam']; parts['decay'] = decay"}),
+    "a frozen model": ([], {"setup": "teacher = copy.deepcopy(net)", "body": "train(); teacher.train(run.steps % 2 == 0)"}),
+    "a wrapper and a layer of a part": ([], {"setup": "wrapper, head = nn.Sequential(net), net[2]", "body": "train(model=wrapper)"}),
+    "attribute of the script's object": (
+        ["own.decay"],
+        {"setup": "class Own: pass\nown = Own(); own." + STEP_LR, "body": "train(); own.decay.step()"},
+    ),
+    "item of a list": (["decays[0]"], {"setup": STEP_LR + "decays = [decay]; del decay", "body": "train(); decays[0].step()"}),
+    "Python's generator": (["draw"], {"setup": "draw = random.Random(1)", "body": "train(scale=draw.random())"}),
+    "torch's generator": (["draw"], {"setup": "draw = torch.Generator()", "body": "train(torch.randn(4, 3, generator=draw))"}),
+    "generator": (["draw"], {"setup": "draw = np.random.default_rng(1)", "body": "train(scale=draw.random())"}),
+    "saved generators": (
+        [],
+        {"setup": "parts['draw'] = draw = random.Random(1); main = torch.default_generator", "body": "train(scale=draw.random())"},
+    ),
+    "best score": (["record"], {"setup": "record = 0.0; result = lambda: record", "body": IMPROVES.format("record")}),
+    "best score in a tensor": (
+        ["best"],
+        {"setup": "best = 0.0; result = lambda: best", "body": SCORE + "score = torch.tensor(score)\nif score > best:\n    best = score"},
+    ),
+    "best score in a helper": (["best"], {"setup": HELPER, "body": SCORE + "evaluate(score)"}),
+    "best score in an object": (["stopper.best_score"], {"setup": STOPPER, "body": SCORE + "stopper(score)"}),
+    "best score beside a plateau schedule": (
+        ["best"],
+        {
+            "setup": HELPER + "parts['plateau'] = plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(adam, 'max')",
+            "body": SCORE + "evaluate(score); plateau.step(score)",
+        },
+    ),
+    "best score that is restored but not passed": (
+        ["best"],
+        {"setup": HELPER + "parts['best'] = best", "after": "best = found.best", "body": SCORE + "evaluate(score)"},
+    ),
+    "best score that is passed": (
+        [],
+        {"setup": HELPER + "parts['best'] = best", "after": "best = found.best", "body": SCORE + "evaluate(score)", "passed": "best=best"},
+    ),
+    "best score in a part": ([], {"setup": STOPPER + STOPPERS_STATE, "body": SCORE + "stopper(score)"}),
+    "best score in a saved dict": (
+        [],
+        {"setup": "parts['state'] = state = {'best': 0.0}; result = lambda: state", "body": IMPROVES.format("state['best']")},
+    ),
+    "a maximum from before the training": (
+        [],
+        {"setup": "widest = 0\nfor row in rows:\n    if len(row) > widest:\n        widest = len(row)"},
+    ),
+    "a plain loop before this stage": (
+        [],
+        {"setup": "probe = nn.Linear(3, 1); early = torch.optim.Adam(probe.parameters()); probe(rows).sum().backward(); early.step()"},
+    ),
+    "forgotten Batches": (["data"], {"setup": "data = Batches(rows, 4); stream = data.forever()", "body": "train(next(stream))"}),
+    "saved Batches": (
+        [],
+        {"setup": "parts['data'] = data = Batches(40, 4); loader = data.loader(rows)", "loop": "for x in loader", "body": "train(x)"},
+    ),
+    "bookkeeping": ([], {"setup": BOOKKEEPING, "body": KEEPS_BOOKS}),
+}
+FAST = ("optimizer", "second model", "best score", "best score that is passed", "bookkeeping")
+NAMED = re.compile(r"^The best score (\S+) |^(\S+) \(\w+\) changes")
+
+
+def execute(shm: Path, script: Path, last: int, restored: int | None = None) -> str:
+    outcome: str = runpy.run_path(str(script), {"run": torch_run(shm, restored), "LAST": last}, "__main__")["outcome"]
+    return outcome
+
+
+def written(folder: Path, **pieces: str) -> Path:
+    pieces = {"setup": "", "after": "", "loop": "while True", "body": "train()", "passed": ""} | pieces
+    pieces.setdefault("restore", "found = run.restore(**parts)")
+    (folder / "train.py").write_text(TEMPLATE.format(**pieces | {"body": textwrap.indent(pieces["body"], "    ")}))
+    return folder / "train.py"
+
+
+def named(shm: Path) -> list[str]:
+    return sorted("".join(NAMED.findall(text)[0]) for _, _, text in read_notes(shm, ()).values())
+
+
+@pytest.mark.parametrize("case", [case if case in FAST else pytest.param(case, marks=pytest.mark.exhaustive) for case in CASES])
+def test_a_warning_comes_exactly_if_a_restart_differs(shm: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], case: str) -> None:
+    expected, pieces = CASES[case]
+    script = written(tmp_path, **pieces)
+    execute(shm, script, 3)
+    assert named(shm) == expected
+    assert (execute(shm, script, 5, restored=3) == execute(shm, script, 5)) == (not expected)
+    assert named(shm) == expected
+    assert "Stopped looking" not in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", FAST)
+def test_names_and_installation_change_no_warning(shm: Path, tmp_path: Path, case: str) -> None:
+    expected, pieces = CASES[case]
+    script = written(tmp_path, **pieces)
+    script.write_text(script.read_text().replace("run.", "job.").replace("torch.manual_seed(0)", "job = run; torch.manual_seed(0)"))
+    runpy.run_path(str(disguise(script, tmp_path)), {"run": torch_run(shm), "LAST": 3}, "__main__")
+    assert len(named(shm)) == len(expected)
+
+
+def test_a_warning_gives_the_remedy_by_the_second_step(shm: Path, tmp_path: Path) -> None:
+    execute(shm, written(tmp_path, **CASES["best score"][1]), 2)
+    ((_, _, text),) = read_notes(shm, ()).values()
+    assert "`record = run.restore(best=record, ...).best`" in text
+
+
+def test_the_cost_does_not_grow_with_the_data_or_the_steps(shm: Path, tmp_path: Path) -> None:
+    script = """
+visits = []
+class Counted(list):
+    def __getitem__(self, index):
+        visits.append(run.steps)
+corpus = Counted(range(50_000))
+result = lambda: (len(visits) < 1000, sorted(set(visits)))
+"""
+    path = written(tmp_path, setup=script, body="pass")
+    assert execute(shm, path, 20).endswith("(True, [1, 2, 4, 8, 16])]")
+    assert execute(shm, path, 22, restored=20).endswith("(True, [22])]")  # not in the first step
+
+
+def test_an_object_that_cannot_be_read_does_not_end_training(shm: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    execute(shm, written(tmp_path, setup="net2 = nn.Linear(1, 1); net2.parameters = None"), 4)
+    assert capsys.readouterr().err.count("Stopped looking") == 1
+
+
+def test_a_check_keeps_no_tensor_alive(shm: Path) -> None:
+    run = torch_run(shm)
+    run.restore()
+    logits: Any = torch.ones(3)
+    reference = weakref.ref(logits)
+    run.step()
+    del logits
+    assert reference() is None
+
+
+@pytest.mark.parametrize(
+    ("body", "names"),
+    [
+        ("if losses['val'] < lowest or always: lowest = losses['val']", {"lowest"}),
+        ("if loss < self.low: self.low, waited = loss.item(), 0", {"low"}),
+        ("if loss < best - 1e-4: best = float(loss)", {"best"}),
+        ("if now > last + 60: last = now", set()),
+        ("peak = max(peak, memory)", set()),
+        ("best = 0\n    for score in scores:\n        if score > best: best = score", set()),
+        ("best = 0\n    run.restore()\n    for score in scores:\n        if score > best: best = score", {"best"}),
+    ],
+)
+def test_which_names_keep_a_best_score(tmp_path: Path, body: str, names: set[str]) -> None:
+    (tmp_path / "train.py").write_text(f"while True:\n    {body}")
+    assert find_best_scores(str(tmp_path / "train.py")) == names
