@@ -9,11 +9,11 @@ from keepstep.patches.patch import LibraryPatch
 SKIP_BATCHES = LibraryPatch(
     "torch.skip_batches",
     "start a DataLoader in the middle of an epoch",
-    {"DataLoader": "__iter__ batch_sampler dataset collate_fn worker_init_fn"},
+    {"DataLoader": "__iter__ _iterator batch_sampler dataset collate_fn worker_init_fn"},
 )
 WORKER_SEEDS = LibraryPatch(
     "torch.worker_seeds",
-    "seed persistent loader workers alike after a restart",
+    "keep persistent loader workers from drawing their seed again after a restart",
     {"DataLoader": "_get_iterator"},
 )
 STATEFUL_LOADER = LibraryPatch(

@@ -21,6 +21,8 @@ RESUME_EXACTLY = [
     ("with_trainer.py plain", 12),
     ("with_trainer.py accumulation", 9),
     ("with_trainer.py best_model", 9),
+    ("with_trainer.py persistent_workers", 12),
+    ("with_lightning.py persistent_workers", 14),
     ("with_lightning.py weight_averaging", 14),
     ("with_lightning.py early_stopping", 14),
     ("with_lightning.py callback_attribute", 14),
@@ -83,10 +85,3 @@ def test_a_killed_script_with_its_own_prefetcher_is_exact_or_gets_a_warning(rank
     result = rank.train(command, kill_at=14)
 
     assert result.weights == rank.train_bare(command) or "ResumeDiffers" in result.warnings
-
-
-@pytest.mark.xfail(raises=AssertionError, reason="KeepStep changes the random numbers of a Trainer with persistent workers")
-def test_an_undisturbed_trainer_with_persistent_workers_has_the_weights_of_a_bare_run(rank: SingleRank) -> None:
-    command = "with_trainer.py persistent_workers"
-
-    assert rank.train(command).weights == rank.train_bare(command)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from torch.utils.data import DataLoader
 
 from keepstep.common.progress import PROGRESS
-from keepstep.frameworks.pytorch.loaders.replay import isolate_worker_seeds, suppress_loaders
+from keepstep.frameworks.pytorch.loaders.replay import suppress_loaders
 from keepstep.frameworks.pytorch.state.deepspeed import has_open_window
 from keepstep.frameworks.pytorch.state.structure_changes import optimizer_structure
 from keepstep.frameworks.pytorch.wrappers import is_deepspeed_engine
@@ -231,7 +231,7 @@ class SnapshotFit(TrainerStage):
         self._configured_schedulers = list(trainer.lr_scheduler_configs)
 
     def _run_fit_loop(self, run: Callable[[], None]) -> None:
-        with isolate_worker_seeds():
+        with self.data.count_worker_starts():
             run()
 
     def _find_parts(self) -> dict[str, Any]:

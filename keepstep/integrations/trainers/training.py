@@ -197,7 +197,8 @@ class TrainerStage:
         if self.run._session.stage.steps:
             return None
         attributes = AttributeTracker(name_by_class(self.owners()), parts={}, warn=lambda *_: None)
-        result = method(*args, **options)
+        with self.data.count_worker_starts():
+            result = method(*args, **options)
         self._first_validation = attributes, attributes.state_dict()
         return result
 

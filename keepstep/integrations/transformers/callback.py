@@ -27,7 +27,6 @@ from transformers.trainer_callback import ExportableState
 
 from keepstep.common.progress import PROGRESS
 from keepstep.frameworks.pytorch.adapter import check_torch
-from keepstep.frameworks.pytorch.loaders.replay import isolate_worker_seeds
 from keepstep.frameworks.pytorch.wrappers import unwrap_module
 from keepstep.integrations.trainers.auto_callback import has_script_restored, is_left_to_script
 from keepstep.integrations.trainers.support import TrainerPatches, Unsupported
@@ -297,7 +296,7 @@ class _TransformersStage(TrainerStage):
         # ``data.taken`` counts the batches read in this epoch. It starts above 0 if the Trainer has
         # loaded its own checkpoint from the middle of an epoch. A restore overwrites it.
         self.data.taken = self._loop.position.batches
-        self._until_train_returns.enter_context(isolate_worker_seeds())
+        self._until_train_returns.enter_context(self.data.count_worker_starts())
         self.restore(self._save_progress, self._load_progress, **self._find_parts(), **self._parts)
         # An earlier training of this job may have its best checkpoint in the same folder. Copy that
         # before we overwrite it, because a restart loads it again.

@@ -11,6 +11,12 @@ def make_samples():
     return [{"inputs": row} for row in torch.randn(40, 8, generator=torch.Generator().manual_seed(0))]
 
 
+def collate_with_noise(samples):
+    """Stands for augmentation, which draws random numbers in a loader's workers."""
+    inputs = torch.stack([sample["inputs"] for sample in samples])
+    return {"inputs": inputs + torch.randn_like(inputs)}
+
+
 class Network(nn.Module):
     def __init__(self):
         super().__init__()

@@ -7,7 +7,7 @@ import lightning
 import torch
 import witness
 from lightning.pytorch.callbacks import EarlyStopping, StochasticWeightAveraging
-from network import Network, make_samples
+from network import Network, collate_with_noise, make_samples
 from torch.utils.data import DataLoader
 
 
@@ -44,15 +44,20 @@ class KeepHighest(lightning.Callback):
             torch.save(list(module.parameters()), "highest.pt")
 
 
-def fit(module, **settings):
+def fit(module, loading=None, **settings):
     """Train for up to 4 epochs of 5 steps, and return the weights."""
     trainer = lightning.Trainer(max_epochs=4, logger=False, enable_checkpointing=False, enable_progress_bar=False, **settings)
-    trainer.fit(module, DataLoader(make_samples(), 8 // trainer.num_nodes, shuffle=True), DataLoader(make_samples(), 20))
+    training = DataLoader(make_samples(), 8 // trainer.num_nodes, shuffle=True, **loading or {})
+    trainer.fit(module, training, DataLoader(make_samples(), 20, **loading or {}))
     return list(module.parameters())
 
 
 def ddp():
     return fit(Module(), strategy="ddp", devices=1, num_nodes=int(os.environ["WORLD_SIZE"]))
+
+
+def persistent_workers():
+    return fit(Module(), {"num_workers": 2, "persistent_workers": True, "collate_fn": collate_with_noise})
 
 
 def weight_averaging():

@@ -19,7 +19,6 @@ from keepstep.dataloading.sources import DISPATCHER
 from keepstep.frameworks.pytorch.loaders.replay import (
     DataPosition,
     RunContext,
-    isolate_worker_seeds,
 )
 from keepstep.patches.data import PREPARED_LOADER
 from keepstep.state.arrays import isinstance_by_name
@@ -90,9 +89,7 @@ class PreparedPosition(LoaderPosition):
             if self._has_native_state
             else position.batches(self, [self._loader], self._loader.iteration)
         )
-        # The first batch starts the workers. Persistent ones draw their seed only once per process,
-        # so that draw must not move the restored generators.
-        with isolate_worker_seeds():
+        with position.count_worker_starts():  # the first batch starts the workers
             first = iter(list(islice(batches, 1)))
         self._loaded_state = None
         for batch in chain(first, batches):

@@ -15,7 +15,6 @@ which rank 0 reads for all ranks.
 
 from __future__ import annotations
 
-import random
 import sys
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -25,7 +24,6 @@ from functools import partial
 from itertools import islice
 from typing import Any, Protocol
 
-import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -39,6 +37,7 @@ from keepstep.frameworks.pytorch.loaders.seeker import (
     find_persistent_dataset,
     has_position,
 )
+from keepstep.frameworks.pytorch.loaders.worker_randomness import WorkerStarts, WorkerStates
 from keepstep.patches.data import PREPARED_LOADER, SKIP_BATCHES, STATEFUL_LOADER, WORKER_SEEDS
 from keepstep.patches.patch import LibraryPatch, limit_to_thread
 from keepstep.reasons import EventReason
@@ -56,6 +55,8 @@ from keepstep.state.pickle_guard import restrict_pickle
 # A restart loads this many used batches again: one to start the loader, one that fetches ahead,
 # and the last one that was used.
 RELOADED_BATCHES = 3
+# In 0.3, no start of persistent workers drew from the loader's generator.
+_STARTS_IN_0_3 = {"training": 1, "other": 1}
 SAMPLED_VALUES = 32  # values of each tensor that stand for a batch
 # Attributes that may lead to random generators.
 GENERATOR_HOLDERS = (
@@ -100,7 +101,9 @@ class DataPosition:
         self._checks_order = checks_order
         self.taken = 0
         self.skipped = 0  # batches that the sampler leaves out in this epoch
-        self.seed: list[int] = []  # for this epoch's batches in worker processes
+        self.worker_states = WorkerStates()
+        self._worker_starts = WorkerStarts()
+        self._loader_ids: set[int] = set()  # of the training loaders, without accelerate's wrappers
         self._run = run
         self._generators: dict[str, Any] = {}  # those that the loaders hold, by path
         self._restored_generator_states: dict[str, Any] = {}  # until we know the loaders
@@ -128,7 +131,7 @@ class DataPosition:
         }
         self._set_generators(self._restored_generator_states)
         self._restored_generator_states = {}
-        self.seed = [torch.initial_seed(), self._run.rank, epoch]
+        self._loader_ids = {id(getattr(loader, "base_dataloader", loader)) for loader in loaders}
         resumes_midway = self.taken and self._rng_states
         if not resumes_midway:
             # A new epoch begins. No batch has been read, so all three random states are equal.
@@ -149,8 +152,23 @@ class DataPosition:
             # Keep the state before the epoch, and shift those before the last two batches.
             self._rng_states[1:] = [self._rng_states[2], before_batch]
             self._advance_anchor()  # drops the anchors that no snapshot needs
+            self.worker_states.settle(self.taken - RELOADED_BATCHES)
             yield batch
             before_batch = self._get_rng_state()
+
+    def count_worker_starts(self) -> AbstractContextManager[Any]:
+        """Return a context in which we count each start of persistent workers in this thread.
+
+        After a restart, a start that is repeated there leaves the random generators alone.
+        """
+
+        def get_iterator(original: Any, loader: DataLoader[Any]) -> Any:
+            if not loader.persistent_workers:
+                return original(loader)
+            kind = "training" if id(loader) in self._loader_ids else "other"
+            return self._worker_starts.start(kind, original, loader)
+
+        return _patched_loaders(WORKER_SEEDS, _get_iterator=limit_to_thread(get_iterator))
 
     def _warn_about_unsafe_loaders(self, loaders: Sequence[Any]) -> None:
         """Warn about data that is not a DataLoader, or whose order a restart cannot repeat."""
@@ -216,9 +234,9 @@ class DataPosition:
 
         - With several loaders, or one of an unknown kind, we skip nothing. The replay reads all
           used batches.
-        - If a sampler decides the batches, we wrap it to leave out the used indices. It also seeds
-          the workers for each batch.
-        - Otherwise the seeker skips them. Then nothing seeds persistent workers, so we warn.
+        - If a sampler decides the batches, we wrap it to leave out the used indices. We also save
+          the random states of the workers.
+        - Otherwise the seeker skips them. Then we lack those of persistent workers, so we warn.
         """
         outer = loaders[0]  # it may be a wrapper from accelerate
         loader = outer.base_dataloader if _is_known_wrapper(outer) else outer
@@ -240,16 +258,20 @@ class DataPosition:
                 )
             return self._seek_or_read_ahead(outer, loader) if can_skip else nullcontext()
 
-        # Our seeds reach a worker's global generators, but not those in its dataset or collator.
-        if loader.num_workers:
-            for path in _find_data_generator_paths(loaders):
-                warn_state_lost(
-                    self._run,
-                    f"each loader worker's copy of {path}",
-                    "If batches draw from it, use the global random generators instead",
-                )
         sampler = _ResumingSampler(loader.batch_sampler, self, for_workers=loader.num_workers > 0)
-        return SKIP_BATCHES.swap(loader, batch_sampler=sampler)
+        if not loader.num_workers:
+            return SKIP_BATCHES.swap(loader, batch_sampler=sampler)
+        # We save a worker's global generators, but not those in its dataset or collator.
+        for path in _find_data_generator_paths(loaders):
+            warn_state_lost(
+                self._run,
+                f"each loader worker's copy of {path}",
+                "If batches draw from it, use the global random generators instead",
+            )
+        self.worker_states.begin_pass(loader, is_new_epoch=not self.taken)
+        self.skipped = self.worker_states.round_down(self.skipped)
+        collator = self.worker_states.wrap_collator(loader.collate_fn)
+        return SKIP_BATCHES.swap(loader, batch_sampler=sampler, collate_fn=collator)
 
     def _seek_or_read_ahead(
         self, outer: Any, loader: DataLoader[Any]
@@ -318,6 +340,7 @@ class DataPosition:
         return (
             get_random_state()
             | {"torch": torch.get_rng_state(), "own": self._generator_states()}
+            | {"worker_starts": self._worker_starts.state_dict()}
             | device_random_state(self._run.device or CPU)
         )
 
@@ -326,6 +349,7 @@ class DataPosition:
         torch.set_rng_state(rng_state["torch"])
         set_device_random_state(self._run.device or CPU, rng_state)
         self._set_generators(rng_state["own"])
+        self._worker_starts.load_state_dict(rng_state.get("worker_starts", _STARTS_IN_0_3))
 
     def _generator_states(self) -> dict[str, Any]:
         return {path: get_part_state(generator) for path, generator in self._generators.items()}
@@ -350,8 +374,11 @@ class DataPosition:
             dataset_state = self._dataset_state_at_epoch_start
         else:  # between epochs, the next one starts from the current state
             dataset_state = copy_dataset_state(self._persistent_dataset)
+        workers = self.worker_states
         return {
             "taken": taken,
+            "workers": workers.settle(taken - RELOADED_BATCHES) if taken else workers.read_newest(),
+            "worker_starts": self._worker_starts.state_dict(),
             # The random states that a replay needs, and then the loaders' own generators now.
             # Before the first pass, we only have their restored states.
             "marks": list(self._rng_states),
@@ -376,6 +403,8 @@ class DataPosition:
         self._rng_states = state["marks"]
         self._restored_generator_states = state["own"]
         self._expected_checksum = state["checksum"]
+        self.worker_states.restore(state.get("workers", {}))
+        self._worker_starts.load_state_dict(state.get("worker_starts", _STARTS_IN_0_3))
         # This restore may load imported state, or a snapshot that still carries ``import_mark``.
         self._is_imported = SOURCES.is_imported or "imported" in state
         self._seeker = LoaderSeeker(state.get("anchor"), self._is_imported)
@@ -436,7 +465,7 @@ def _has_indices(loader: DataLoader[Any]) -> bool:
 class _ResumingSampler:
     """Wraps a batch sampler, and leaves out the batches that ``position`` skips.
 
-    ``for_workers``: each batch also seeds the worker process that loads it.
+    ``for_workers``: each batch also gets a label for the worker process that loads it.
     """
 
     def __init__(self, sampler: Any, position: DataPosition, for_workers: bool) -> None:
@@ -451,42 +480,11 @@ class _ResumingSampler:
         return len(self._sampler)
 
     def __iter__(self) -> Iterator[Any]:
-        return (
-            self._iter_seeded()
-            if self._for_workers
-            else islice(self._sampler, self._position.skipped, None)
-        )
-
-    def _iter_seeded(self) -> Iterator[_SeededIndices]:
-        """Yield the remaining batches of indices, each with its seed.
-
-        As a generator, this starts the sampler only at the first batch. That matters because torch
-        calls ``iter`` twice for new workers, and once for reused ones.
-        """
-        for number, indices in islice(enumerate(self._sampler), self._position.skipped, None):
-            yield _SeededIndices(indices, [*self._position.seed, number])
-
-
-class _SeededIndices:
-    """Sample indices that seed the worker process which unpickles them.
-
-    So a batch does not depend on those that we skip.
-    """
-
-    def __init__(self, indices: Any, seed: list[int]) -> None:
-        self._arguments = indices, seed
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _seed_worker, self._arguments
-
-
-def _seed_worker(indices: Any, seed: list[int]) -> Any:
-    """Seed the global generators when a worker unpickles ``_SeededIndices``. Return the indices."""
-    python_seed, numpy_seed, torch_seed = np.random.SeedSequence(seed).generate_state(3).tolist()
-    random.seed(python_seed)
-    np.random.seed(numpy_seed)
-    torch.default_generator.manual_seed(torch_seed)
-    return indices
+        skipped = self._position.skipped
+        batches = islice(self._sampler, skipped, None)
+        if self._for_workers:
+            return self._position.worker_states.label_indices(batches, skipped)
+        return batches
 
 
 @contextmanager
@@ -512,26 +510,6 @@ def suppress_loaders() -> AbstractContextManager[Any]:
         return iter(())
 
     return _patched_loaders(SKIP_BATCHES, __iter__=limit_to_thread(iterate_nothing))
-
-
-def isolate_worker_seeds() -> AbstractContextManager[Any]:
-    """Return a context in which loaders with persistent workers draw from a separate generator.
-
-    Such a loader draws its workers' seed once per process, so a restart would draw once too often.
-
-    The separate generator has the same initial seed as the one that the loader would use.
-    """
-
-    def get_iterator(original: Any, loader: DataLoader[Any]) -> Any:
-        if not loader.persistent_workers:
-            return original(loader)
-        generator = torch.Generator().manual_seed(
-            (loader.generator or torch.default_generator).initial_seed()
-        )
-        with WORKER_SEEDS.swap(loader, generator=generator):
-            return original(loader)
-
-    return _patched_loaders(WORKER_SEEDS, _get_iterator=limit_to_thread(get_iterator))
 
 
 def warn_state_lost(run: RunContext, lost: str, remedy: str) -> None:

@@ -8,12 +8,13 @@ from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from keepstep.frameworks.plain import PlainAdapter
-from keepstep.frameworks.pytorch.loaders.replay import DataPosition, isolate_worker_seeds, suppress_loaders
+from keepstep.frameworks.pytorch.loaders.replay import DataPosition, suppress_loaders
 from keepstep.protocol.rank_config import read_environment
 from keepstep.run import Run
 
@@ -37,8 +38,24 @@ class LazyCollator:
         return torch.tensor(vars(self).setdefault("rng", random.Random(1)).random())
 
 
+class Augmented:
+    def __len__(self) -> int:
+        return 11
+
+    def __getitem__(self, index: int) -> torch.Tensor:
+        return torch.tensor([index, random.random(), np.random.rand(), torch.rand(()).item()])
+
+
+def augmented() -> DataLoader[Any]:
+    return DataLoader(Augmented(), shuffle=True, num_workers=2)  # type: ignore[arg-type]
+
+
+def augmented_persistently() -> DataLoader[Any]:
+    return DataLoader(Augmented(), shuffle=True, num_workers=2, persistent_workers=True)  # type: ignore[arg-type]
+
+
 def eager() -> DataLoader[Any]:
-    return DataLoader(ROWS, batch_sampler=EagerSampler(), **PERSISTENT)
+    return DataLoader(ROWS, batch_sampler=EagerSampler(), num_workers=1)
 
 
 def masked(**options: Any) -> DataLoader[Any]:
@@ -57,12 +74,29 @@ def read(loader: DataLoader[Any], saved: Any = None) -> dict[tuple[int, int], tu
         first, state, generator = saved
         position.load_state_dict(state)
         torch.set_rng_state(generator)
-    with isolate_worker_seeds():
+    with position.count_worker_starts():
         for epoch in range(first, 3):
             for batch in position.batches(loader, [loader], epoch):
                 found[epoch, position.taken] = repr(batch), (epoch, deepcopy(position.state_dict()), torch.get_rng_state())
             position.taken = 0
     return found
+
+
+@pytest.mark.parametrize("make", [eager, augmented, augmented_persistently])
+def test_an_undisturbed_loader_gives_the_batches_of_a_bare_one(make: Callable[[], Any]) -> None:
+    torch.manual_seed(1)
+    loader = make()
+    bare = [repr(batch) for _ in range(3) for batch in loader]
+    assert [batch for batch, _ in read(make()).values()] == bare
+
+
+@pytest.mark.parametrize("make", [augmented, augmented_persistently])
+@pytest.mark.parametrize("kill", [(0, 1), (0, 8), (1, 2), (1, 11)])
+def test_workers_draw_the_same_numbers_after_two_restarts(make: Callable[[], Any], kill: tuple[int, int]) -> None:
+    straight = read(make())
+    (_, second_kill), *_ = read(make(), straight[kill][1]).values()
+    resumed = read(make(), second_kill)
+    assert [batch for batch, _ in resumed.values()] == [batch for place, (batch, _) in straight.items() if place > kill][1:]
 
 
 @pytest.mark.exhaustive
@@ -93,6 +127,7 @@ def test_the_loaders_of_other_threads_work_as_they_do_alone() -> None:
         torch.manual_seed(0)
         return [len(list(DataLoader(ROWS, **PERSISTENT))), torch.rand(()).item()]
 
-    alone = read()
-    with suppress_loaders(), isolate_worker_seeds(), ThreadPoolExecutor(1) as pool:
+    alone, position = read(), DataPosition(Run(read_environment(), PlainAdapter()))
+    position.load_state_dict(position.state_dict() | {"worker_starts": {"other": 1}})
+    with suppress_loaders(), position.count_worker_starts(), ThreadPoolExecutor(1) as pool:
         assert pool.submit(read).result() == alone
