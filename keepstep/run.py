@@ -246,8 +246,8 @@ class TrialRun(Run):
         self._pause_after = trial.pauses[generation] if generation < len(trial.pauses) else None
         self._has_paused = False
         # Seed the random generators and set the precision, so that trials can be compared. Skip
-        # that in a trial with fingerprints, which tests whether the script resumes exactly: seeding
-        # again after a restart would hide that the script sets no seed.
+        # that in a trial with fingerprints, which tests whether the script resumes exactly: a real
+        # job gets no seed at this point.
         if not trial.fingerprints:
             prepare_comparison(trial, may_seed)
 

@@ -92,6 +92,7 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     program = parse_python(command)
     # Give KeepStep's hooks for libraries to each interpreter that this rank starts.
     sitecustomize.export_hooks()
+    os.environ[sitecustomize.RANK_PID_VARIABLE] = str(os.getpid())
     # ``report_error`` needs these, perhaps in a new interpreter. "secret" and "doubtful" (possibly
     # secret) name the environment variables whose values it masks.
     error_context = json.dumps(
@@ -110,7 +111,7 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
         return _exec_command(command, error_file)
     if cold:
         return _exec_command(cold_command(program, error_context), error_file)
-    _prepare_interpreter(order.generation)
+    _prepare_interpreter()
     environment = dict(os.environ)
     _watch_imports(config, order.rank, cold_command(program, error_context), environment)
     return run_program(program, lambda error: report_error(error, error_context, environment))
@@ -126,7 +127,7 @@ def _report_setup_error(error: OSError, error_file: Path) -> None:
         write_error(error_file, report)
 
 
-def _prepare_interpreter(generation: int) -> None:
+def _prepare_interpreter() -> None:
     """Prepare the launcher's forked interpreter for the user's program."""
     install_drill_handlers()  # for faults that a user injects on purpose
     set_library_ranks()  # the preloaded libraries were imported without a rank
@@ -135,10 +136,8 @@ def _prepare_interpreter(generation: int) -> None:
     if "triton" in sys.modules:
         atexit.register(gc.unfreeze)
     sitecustomize.install_hooks()
-    _draw_seeds()  # or all forks would share the launcher's random numbers
-    # A trial is a short run in a study. It begins with the seed that the study has chosen, but
-    # restarts like any job.
-    if "KEEPSTEP_TRIAL" in os.environ and generation == 0:
+    # A trial is a short run in a study. Its seed also goes to TensorFlow, through Keras.
+    if "KEEPSTEP_TRIAL" in os.environ:
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])
 
 
@@ -193,17 +192,6 @@ def reset_signals() -> None:
     # signal, so it blocks it, and each rank unblocks it.
     signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT,))
     signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-def _draw_seeds() -> None:
-    """Give this rank its own random numbers, as a new interpreter would.
-
-    Python does that for its own generator after a fork.
-    """
-    if "numpy" in sys.modules:
-        sys.modules["numpy"].random.seed()
-    if "torch" in sys.modules:
-        sys.modules["torch"].default_generator.seed()
 
 
 def _redirect_output(log: int) -> None:

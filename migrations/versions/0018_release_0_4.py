@@ -24,6 +24,7 @@ def upgrade() -> None:
     _migrate_targets()
     op.add_column("nodes", sa.Column("drill_at", sa.Double()))
     op.add_column("nodes", sa.Column("drilled_job", sa.Text))
+    op.add_column("jobs", sa.Column("first_job_id", sa.Text))
 
 
 def _migrate_targets() -> None:

@@ -420,6 +420,7 @@ class ExperimentLoop:
             created_at=now,
             parent=retried_job.id if retried_job else None,
             origin=origin,
+            first_job_id=retried_job.pass_on_seed(start.spec, origin) if retried_job else None,
             project=job.project,
             user=job.user,
             # An input that names an earlier sweep comes from that sweep's best member, its winner.

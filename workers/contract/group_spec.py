@@ -187,6 +187,7 @@ class GroupSpec:
     runtime: RuntimeSpec | None = None  # None: the node's own
     inputs: tuple[InputSpec, ...] = ()
     parent_url: str | None = None  # folder of the job that this one retries
+    first_job_id: str | None = None  # the job that began this training, if it was another one
     names_storage: bool = False  # the job has set ``checkpoint.storage``
     owns_folder: bool = False  # the job has claimed its folder; see ``workers.storage.owner``
     unix_user: UnixUser | None = None  # None: the user of Ray

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import zlib
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from keepstep.accelerators.vendors import NUMBERING
 from keepstep.common.validation.env_expansion import VariableExpansion
 from keepstep.frameworks.gpu_presence import encode_gpu_assignment
 from keepstep.frameworks.registry import FRAMEWORKS, find_strategy
+from keepstep.frameworks.site.sitecustomize import SEED_VARIABLE
 from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.rank_config import TORCHRUN_VARIABLE, RankConfig, RankPosition, RestoreConfig
 from keepstep.protocol.report import Source
@@ -137,6 +139,7 @@ def rank_environment(
     env = config.variables() | {
         "KEEPSTEP_NODE_RANK": str(position),
         "KEEPSTEP_CHECKPOINT_DIR": saved,
+        SEED_VARIABLE: str(_derive_seed(spec, rank)),
     }
     # This folder caches compiled functions. GPUs tune their kernels together, and may deadlock if
     # only some nodes find a function there. So a GPU job gets it only if all nodes share it.
@@ -181,6 +184,13 @@ def expand_for_rank(
 def exec_environment(rank_variables: Mapping[str, str]) -> dict[str, str]:
     """Return the variables of a rank that a command beside it gets."""
     return {name: value for name, value in rank_variables.items() if name not in _RANK_ONLY}
+
+
+def _derive_seed(spec: GroupSpec, rank: int) -> int:
+    """Return the rank's seed of 32 bits, which is the same at each start."""
+    if spec.trial:
+        return spec.trial.seed
+    return zlib.crc32(f"{spec.first_job_id or spec.job_id} {rank}".encode())
 
 
 def _rank_config(

@@ -18,6 +18,12 @@ FOLDER = os.path.dirname(os.path.abspath(__file__))
 CALLBACKS_VARIABLE = "KEEPSTEP_CALLBACKS"  # "0": no trainer gets KeepStep's callback unasked
 FOLDER_VARIABLE = "KEEPSTEP_SITE"
 PYTHON_VARIABLE = "KEEPSTEP_PYTHON"  # the job's own interpreter
+SEED_VARIABLE = "KEEPSTEP_SEED"
+# Only the rank's own process gets the seed, so that the runs of a shell loop differ.
+RANK_PID_VARIABLE = "KEEPSTEP_RANK_PID"
+# The function that seeds each module's global generator. Keras takes its seeds from ``random``.
+# TensorFlow gets no global seed, because each epoch of some pipelines would then be the same.
+SEED_FUNCTIONS = {"random": "seed", "numpy.random": "seed", "torch": "manual_seed"}
 # For a .pth file, with which an interpreter finds this file even if a script has replaced
 # PYTHONPATH.
 PATH_LINE = (
@@ -104,6 +110,7 @@ HOOKS = {
         "keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN
     ),
 }
+_WATCHED = {**SEED_FUNCTIONS, **HOOKS}
 _OLDEST_PYTHON = (3, 10)
 _STEP_DOWN = """import sys
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
@@ -112,12 +119,12 @@ step_down(ProtectionReport(ProtectionLevel.NONE, *sys.argv[1:]))"""
 
 
 def install_hooks() -> None:
-    """Hook the libraries that are loaded now, and the others after their import."""
+    """Hook and seed the libraries that are loaded now, and the others after their import."""
     atexit.register(_report_crash)
-    loaded = [name for name in HOOKS if sys.modules.get(name)]
+    loaded = [name for name in _WATCHED if sys.modules.get(name)]
     sys.meta_path.insert(0, _LibraryFinder())
     for name in loaded:
-        _run_hook(HOOKS[name], sys.modules[name])
+        _prepare_library(name, sys.modules[name])
 
 
 def export_hooks() -> None:
@@ -125,6 +132,17 @@ def export_hooks() -> None:
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (FOLDER, os.environ.get("PYTHONPATH"))))
     os.environ[FOLDER_VARIABLE] = FOLDER
     os.environ[PYTHON_VARIABLE] = sys.executable
+
+
+def _prepare_library(name: str, library: "Any") -> None:
+    """Seed an imported library, so that each start of the rank draws alike, and run its hook."""
+    is_rank = os.environ.get(RANK_PID_VARIABLE) == str(os.getpid())
+    if name in SEED_FUNCTIONS and is_rank and SEED_VARIABLE in os.environ:
+        set_seed = getattr(library, SEED_FUNCTIONS[name], None)
+        if set_seed:  # it may be the script's own module of that name
+            set_seed(int(os.environ[SEED_VARIABLE]))
+    if name in HOOKS:
+        _run_hook(HOOKS[name], library)
 
 
 def _run_hook(hook: LibraryHook, library: "Any") -> None:
@@ -191,22 +209,22 @@ class _HookingLoader(SourceFileLoader):
 
     def exec_module(self, module: "Any") -> None:
         super().exec_module(module)
-        _run_hook(HOOKS[self.name], module)
+        _prepare_library(self.name, module)
 
 
 class _LibraryFinder:
-    """Gives each module in HOOKS a ``_HookingLoader``. Python's other finders still locate it."""
+    """Gives each watched module a ``_HookingLoader``. Python's other finders still locate it."""
 
     is_searching = False  # our own search asks all finders, and so this one again
 
     def find_spec(
         self, name: str, path: object = None, target: object = None
     ) -> "ModuleSpec | None":
-        """Return the spec of a library in HOOKS, with a loader that runs its hook after the import.
+        """Return the spec of a watched library, with a loader that runs its hook after the import.
 
         Return None for any other module, which leaves it to Python's other finders.
         """
-        if name not in HOOKS or self.is_searching or name in sys.modules:
+        if name not in _WATCHED or self.is_searching or name in sys.modules:
             return None
         from importlib.util import find_spec
 

@@ -113,6 +113,7 @@ _FIXED_COLUMNS = (
     "version",
     "parent",
     "origin",
+    "first_job_id",
     "deleting_at",
     "project",
     "user",

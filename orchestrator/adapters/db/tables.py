@@ -147,6 +147,7 @@ JOBS = Table(
     _json_with_default("protection", "{}"),
     _number("paused_attempt", null=True),
     Column("backlog", Text, nullable=False, server_default="{}", info={"json": True}),
+    _text("first_job_id", null=True),
     Index(None, "kind", "state"),
     Index(None, "member_of", "state", "created_at", "id", "name"),  # lists leave members out
     Index(None, "member_of", "ended_at", "id"),

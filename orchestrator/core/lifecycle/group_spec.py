@@ -110,6 +110,7 @@ def build_group_spec(job: Job, attempt: Attempt, layout: StorageLayout) -> Group
         prior_longest_pause=job.longest_pause,
         committed_step=job.stored_step or 0,
         origin=job.origin,
+        first_job_id=job.first_job_id,
         follows_failure=bool(job.open_incidents),
         roles=spec.roles.by_rank if spec.roles else (),
         runtime=None if spec.runtime is None else _convert_section(RuntimeSpec, spec.runtime),

@@ -141,6 +141,8 @@ class Job:
     resumed_at: float | None = None  # when it was last put back into the queue
     parent: str | None = None  # id of the job that it retries, which may be deleted by now
     origin: Origin | None = None  # the checkpoint that it started from
+    # For a retry that resumes: the job that began the training. Its id gives the ranks' seeds.
+    first_job_id: str | None = None
     deleting_at: float | None = None  # when the removal of its folder began
     attempt: int = 0
     generation: int = -1  # newest generation started, over all attempts
@@ -180,6 +182,11 @@ class Job:
     protection: ProtectionState = field(default_factory=ProtectionState)
     # The newest one that the reconciler has suspended, because a resume differed.
     paused_attempt: int | None = None
+
+    def pass_on_seed(self, spec: JobSpec, origin: Origin | None) -> str | None:
+        """Return ``first_job_id`` for a retry of this job. One that starts over gets new seeds."""
+        resumes = origin is not None or spec.restart.resume is not None
+        return (self.first_job_id or self.id) if resumes else None
 
     @property
     def kind(self) -> Literal["job", "sweep", "study"]:

@@ -196,6 +196,7 @@ class SubmissionService(ScopedService):
             self._validator.check_bundle(spec)
 
         job = new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen)
+        job = replace(job, first_job_id=parent.pass_on_seed(spec, origin))
         # Add the jobs that it waits for, its cost limit, and the state of a sweep or study.
         job = initialize_job(job, original=parent)
         # Keep what the parent has learned about the arguments that its script needs to resume.

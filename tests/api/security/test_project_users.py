@@ -99,6 +99,14 @@ def test_a_retry_does_not_look_for_its_original_in_a_new_storage(server: Running
     assert retry.parent_url == (f"{server.control.layout.jobs}/{first}" if steps else None)
 
 
+@pytest.mark.parametrize("steps", [[], [10]])
+def test_only_a_retry_that_resumes_keeps_the_seed(server: Running, steps: list[int]) -> None:
+    first = server.submit()["id"]
+    store_checkpoints(server, first, steps, 1)
+    second_retry = retry_job(server, retry_job(server, first, {}).job_id, {})
+    assert second_retry.first_job_id == (first if steps else None)
+
+
 def test_a_job_is_refused_when_no_uid_is_left(server: Running) -> None:
     assert choose_user(server, store_job(server, user="ann", project="a")).refusal is None
     assert "project_uids" in choose_user(server, store_job(server, user="ann", project="b")).refusal

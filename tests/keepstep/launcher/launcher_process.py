@@ -130,11 +130,11 @@ class Launched:
                 return message
         raise EOFError
 
-    def start(self, case: str = "") -> tuple[int, int]:
+    def start(self, case: str = "", **env: str) -> tuple[int, int]:
         """(number, pid) of a new rank."""
         number, self.next = self.next, self.next + 1
         log = os.open(self.log(number), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        order = StartRank(number, 5, {"CASE": case, "RANK": str(number)})
+        order = StartRank(number, 5, {"CASE": case, "RANK": str(number)} | env)
         socket.send_fds(self.link, [encode_message(order)], [log])
         os.close(log)
         forked = self.hear(Forked)
@@ -147,9 +147,9 @@ class Launched:
             if message.rank == number:
                 return message.code
 
-    def run(self, case: str = "") -> tuple[int, str]:
+    def run(self, case: str = "", **env: str) -> tuple[int, str]:
         """(exit code as of waitpid, what it printed)"""
-        number, _ = self.start(case)
+        number, _ = self.start(case, **env)
         code = self.ended(number)
         return code, self.log(number).read_text()
 

@@ -142,8 +142,16 @@ def test_a_single_rank_gets_the_variables_of_torchrun_only_with_ddp(strategy: st
     assert any(not name.startswith("KEEPSTEP_") for name in env) == gets
 
 
+def test_each_job_and_rank_has_its_own_seed_which_a_retry_keeps() -> None:
+    seed = of_rank()["KEEPSTEP_SEED"]
+    assert of_rank(local_rank=0)["KEEPSTEP_SEED"] != seed
+    assert of_rank(job_id="job-y")["KEEPSTEP_SEED"] != seed
+    assert of_rank(job_id="job-y", first_job_id="job-x")["KEEPSTEP_SEED"] == seed
+
+
 def test_keepstep_variables_of_a_rank() -> None:
     env = of_rank(every_steps=100, snapshot_every_steps=5, framework="plain", strategy=None)
+    assert env.pop("KEEPSTEP_SEED").isdigit()
     assert json.loads(env.pop("KEEPSTEP_TORCHRUN")).items() <= env.items()
     assert {name: value for name, value in env.items() if name.startswith("KEEPSTEP_")} == {
         "KEEPSTEP_MIN_PROTECTION": "none",

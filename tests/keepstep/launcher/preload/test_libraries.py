@@ -159,11 +159,19 @@ def test_an_unsafe_library_costs_only_its_own_import(
         assert reason in launcher.ready.left_to_ranks[name]
 
 
-@pytest.mark.exhaustive
-def test_each_rank_draws_its_own_random_numbers(launch: Callable[..., Launched]) -> None:
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [[], pytest.param(["-O"], marks=pytest.mark.exhaustive, id="cold start")])
+def test_a_rank_draws_the_numbers_of_its_seed(launch: Callable[..., Launched], flags: list[str]) -> None:
     code = "import random, numpy, torch; print(random.random(), numpy.random.rand(), torch.rand(1, dtype=float).item())"
-    launcher = launch(["python", "-c", code], framework="pytorch")
-    assert len({number for _ in range(2) for number in launcher.run()[1].split()}) == 6
+    launcher = launch(["python", *flags, "-c", code], framework="pytorch")
+    first, again, other = (launcher.run(KEEPSTEP_SEED=seed)[1].split() for seed in "112")
+    assert first == again
+    assert len({*first, *other}) == 6
+
+
+def test_the_runs_of_a_shell_loop_draw_different_numbers(launch: Callable[..., Launched]) -> None:
+    launcher = launch(["bash", "-c", f"for run in 1 2; do {sys.executable} -c 'import random; print(random.random())'; done"])
+    assert len(set(launcher.run(KEEPSTEP_SEED="1")[1].split())) == 2
 
 
 @pytest.mark.slow
