@@ -23,11 +23,23 @@ from workers.policy.model.observation import GroupObservation
 from workers.policy.model.states import Ended
 
 VERDICT_S = 30.0  # of new steps; a rank that has no verdict by then could not write it
-REMEDY = (
-    "Pass the missing state to run.restore: whatever one step leaves for the next, "
-    "including a batch that it has fetched ahead. "
-    "If the script is random by itself, set `restart.verification: skip`"
+# Each lists the causes of a resume that differs, the most frequent first.
+LOOP_REMEDY = (
+    "Check these causes in order. "
+    "1. A loader, optimizer, scheduler or counter is not saved: pass it to run.restore. "
+    "2. A prefetcher of yours holds batches: use keepstep.data.prefetch or set_prefetch_depth, "
+    "and draw random numbers in the loop, not in the prefetcher. "
+    "3. A generator such as default_rng() has no seed: give it one. "
+    "If the script reads live data, set `restart.verification: skip`"
 )
+TRAINER_REMEDY = (
+    "Check these causes in order. "
+    "1. The data is split or shuffled by a generator without a seed: give it one. "
+    "2. A dataset, sampler or collator has state that changes: use the global random generators. "
+    "3. A global variable or a closure has state that changes: make it a callback's attribute. "
+    "If the script reads live data, set `restart.verification: skip`"
+)
+_TRAINERS = ("lightning", "transformers")
 _BEST_FIRST = (
     Verification.EXACT,
     Verification.CLOSE,
@@ -186,8 +198,9 @@ def _record_verdict(group: Group, now: float, verification: Verification, detail
         return group.with_event(now, reason, detail, generation=resume.generation)
     if group.restore is not None:
         group = keep_good_checkpoint(group, group.restore.step)
+    remedy = TRAINER_REMEDY if group.spec.framework in _TRAINERS else LOOP_REMEDY
     return group.with_event(
-        now, EventReason.RESUME_DIFFERS, f"{detail}. {REMEDY}", generation=resume.generation
+        now, EventReason.RESUME_DIFFERS, f"{detail}. {remedy}", generation=resume.generation
     )
 
 

@@ -59,12 +59,12 @@ def test_the_restored_step(sketches: list[SketchHeader], changes: dict[str, Any]
     assert launch.restore.step == expected
 
 
-def judge(*answers: tuple[Verification, int | None] | None, trained_s: float = 1.0) -> GroupDecision:
+def judge(*answers: tuple[Verification, int | None] | None, trained_s: float = 1.0, **changes: Any) -> GroupDecision:
     agents = []
     for i, answer in enumerate(answers):
         verdict = answer and MergedVerdict(StepVerdict(GENERATION, *answer, "Why"), i, 1, int(answer[1] is not None))
         agents.append(status(i, rank(i, step=45, new_step_at=NOW - trained_s), verdict=verdict))
-    return decide_group(begin_resume(group(Training(NOW - 10), restore=REPEAT, recovery=recovery()), REPEAT), look(*agents), NOW)
+    return decide_group(begin_resume(group(Training(NOW - 10), restore=REPEAT, recovery=recovery(), **changes), REPEAT), look(*agents), NOW)
 
 
 @pytest.mark.parametrize(
@@ -85,6 +85,13 @@ def test_the_verdict_of_all_ranks(answers: list[Any], verification: Verification
 
 def test_ranks_that_never_answer_leave_the_resume_unverified() -> None:
     assert judge(None, None, trained_s=VERDICT_S + 1).group.history.incidents[0].verification is UNVERIFIED
+
+
+@pytest.mark.parametrize(("framework", "has_own_loop"), [("pytorch", True), ("lightning", False)])
+def test_only_a_hand_written_loop_is_told_to_call_restore(framework: str, has_own_loop: bool) -> None:
+    events = judge((DIFFERS, 40), None, given=spec(framework=framework)).group.event_log.events
+    (message,) = [event.message for event in events if event.reason == "ResumeDiffers"]
+    assert ("run.restore" in message) == has_own_loop
 
 
 def test_retention_keeps_the_last_checkpoint_before_a_resume_that_differs() -> None:
