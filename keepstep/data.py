@@ -16,7 +16,7 @@ import numpy as np
 
 from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.common.stopwatch import DATA_WAIT, STOPWATCH, timed
-from keepstep.dataloading.batch_tracker import READ_BEFORE_RESTORE_WARNING, BatchTracker
+from keepstep.dataloading.batch_tracker import READ_BEFORE_RESTORE_WARNING, BatchTracker, prefetch
 from keepstep.dataloading.sample_order import REPEATABLE_ATTRIBUTE
 from keepstep.dataloading.sources import ACCELERATE_LOADERS, BATCHES, LOADER, STATED_DEPTH_ATTRIBUTE
 from keepstep.protocol.rank_config import read_environment
@@ -26,14 +26,14 @@ from keepstep.state.tree import StateError, is_torch_tensor
 if TYPE_CHECKING:
     from keepstep.frameworks.pytorch.loaders.batches_loader import BatchesLoader
 
-__all__ = ["Batches", "mark_repeatable", "set_prefetch_depth", "timed"]
+__all__ = ["Batches", "mark_repeatable", "prefetch", "set_prefetch_depth", "timed"]
 
 
 def set_prefetch_depth(data: Any, depth: int) -> None:
     """State how many batches the training thread has fetched, but not used, at ``run.step``.
 
-    ``data`` is the ``Batches`` or the loader that you then pass to ``run.restore``. Batches in the
-    queue of another thread or in a loader's workers do not count. Raises ValueError.
+    ``data`` is the ``Batches`` or the loader that you then pass to ``run.restore``. Batches in
+    ``prefetch`` or in a loader's workers do not count. Raises ValueError.
     """
     if not isinstance_by_name(data, BATCHES, LOADER, *ACCELERATE_LOADERS):
         raise ValueError(
@@ -61,7 +61,7 @@ class Batches:
     samples. With a number, each batch is an int64 array of sample indices. ``rank`` and
     ``world_size`` default to the launcher's. Raises ValueError naming the argument.
 
-    The position counts the batches that training has used, not those that wait in a prefetcher.
+    The position counts the batches that training has used, not those that wait in ``prefetch``.
     After ``dataset``, it counts calls of ``run.step``.
 
     The first of two ranks gets the first half of each batch:

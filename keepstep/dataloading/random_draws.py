@@ -1,6 +1,4 @@
-"""Notices random numbers that are drawn for batches where no snapshot sees them: ahead of training,
-or in a loader's workers.
-"""
+"""Notices random numbers that a loader's workers draw, where no snapshot sees them."""
 
 from __future__ import annotations
 
@@ -16,17 +14,10 @@ from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.protocol.notes import leave_note
 from keepstep.reasons import EventReason
 
-_CONSEQUENCE = (
-    "Each sample is still used once, but unless you seed each one, "
-    "a restart augments it differently than an undisturbed run"
-)
-PREFETCHER_DRAWS_WARNING = (
-    "Batches of {name} are prepared with random numbers before training reaches them. "
-    f"{_CONSEQUENCE}. For an exact resume, augment in the training loop, "
-    "or use Batches.loader with num_workers"
-)
 WORKERS_DRAW_WARNING = (
-    f"The workers of {{name}} draw random numbers, which are not saved. {_CONSEQUENCE}. "
+    "The workers of {name} draw random numbers, which are not saved. "
+    "Each sample is still used once, but unless you seed each one, "
+    "a restart augments it differently than an undisturbed run. "
     "For an exact resume, use Batches.loader"
 )
 CHECKED_BATCHES_PER_WORKER = 8

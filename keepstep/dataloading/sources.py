@@ -2,8 +2,7 @@
 
 The parts are the objects that the script has passed to ``run.restore``. Sources are KeepStep's
 ``Batches``, torchdata's StatefulDataLoader (``LOADER``), and accelerate's loaders. A ``STREAM`` is
-a streaming dataset of Hugging Face ``datasets``. A tracker's "depth" is the number of batches that
-wait in a prefetcher at the end of a step. A ``feed`` is a tracker too.
+a streaming dataset of Hugging Face ``datasets``. A ``feed`` is a tracker too.
 
 A StatefulDataLoader only notes a loaded state, in ``next_iter_state``, and applies it when it
 creates its iterator. Its ``state_dict`` creates that iterator too, and then sets
@@ -40,12 +39,6 @@ if TYPE_CHECKING:
 PREFETCHING = "prefetching"
 # Attribute; see ``keepstep.data.set_prefetch_depth``.
 STATED_DEPTH_ATTRIBUTE = "keepstep_prefetch_depth"
-GUESSED_POSITION_WARNING = (
-    "When this state was saved, KeepStep could not tell which batch of {name} training had "
-    "reached. A few samples may now be skipped or repeated. "
-    "Except at the end of an epoch, you can avoid that: call keepstep.data.set_prefetch_depth, "
-    "and let a thread hand each batch over through a queue.Queue"
-)
 INEXACT_STREAM_WARNING = (
     "{name} saves the state_dict of a streaming dataset, which leaves out buffered samples, "
     "so a restart may skip or repeat some. "
@@ -74,8 +67,6 @@ class BatchTrackerGroup:
         self._warn = warn
         self.by_name: dict[str, BatchTracker] = {}
         self._loaders: dict[str, _LoaderStates] = {}
-        # Restored positions that are right only without a prefetcher.
-        self._names_with_guessed_position: set[str] = set()
         self._has_trainer = False  # a trainer's ``DataPosition`` is among the parts, and decides
 
     def follow(self, parts: Mapping[str, Any]) -> None:
@@ -100,7 +91,7 @@ class BatchTrackerGroup:
                 position.tracker.warn = partial(self.warn, part_name)
                 self.by_name[part_name] = position.tracker
                 # The script may have stated the depth, with ``set_prefetch_depth``.
-                position.tracker.depth.stated = vars(part).get(STATED_DEPTH_ATTRIBUTE)
+                position.tracker.depth = vars(part).get(STATED_DEPTH_ATTRIBUTE, 0)
                 continue
             # We can fix a stream's position only if it is directly inside a StatefulDataLoader.
             if isinstance_by_name(part, STREAM) or holds_inexact_stream(
@@ -129,9 +120,7 @@ class BatchTrackerGroup:
             tracker = self._loaders[name].tracker
         else:
             return
-        # A trainer's ``DataPosition`` decides the position, so we need not count the depth then.
-        default_depth = 0 if self._has_trainer else None
-        tracker.depth.stated = vars(source).get(STATED_DEPTH_ATTRIBUTE, default_depth)
+        tracker.depth = vars(source).get(STATED_DEPTH_ATTRIBUTE, 0)
         if tracker not in self.by_name.values():  # a source with several names keeps its first
             tracker.warn = warn
             self.by_name[name] = tracker
@@ -140,17 +129,10 @@ class BatchTrackerGroup:
         self._warn(text.format(name=name), text.format(name=name))
 
     def state(self) -> dict[str, Any]:
-        """Return what a restart should know about the position of each source.
-
-        "guessed" says that the position was only a guess. "ahead" is the prefetcher's depth.
-        "sizes" has the different numbers of batches that steps have used. Two of them are enough
-        to show that steps are uneven.
-        """
+        """Return what a restart should know about each source, apart from its position."""
         return {
             name: {
-                "guessed": tracker.is_guessed,
-                "ahead": tracker.depth.value,
-                "sizes": sorted(tracker.depth.batches_per_step)[:2],
+                "batches_per_step": tracker.batches_per_step,
                 "generator": self._get_generator_state_to_save(name),
             }
             for name, tracker in self.by_name.items()
@@ -172,29 +154,14 @@ class BatchTrackerGroup:
     def resume(self, state: Mapping[str, Any]) -> None:
         """Load the result of ``state`` from before the restart."""
         for name in state.keys() & self.by_name.keys():
-            depth = self.by_name[name].depth
-            depth.restored = state[name]["ahead"]
-            depth.batches_per_step = set(state[name].get("sizes", ()))
+            self.by_name[name].batches_per_step = state[name].get("batches_per_step", 1)
             if name in self._loaders:
                 self._loaders[name].restore_generator(state[name].get("generator"))
-            if state[name]["guessed"]:
-                self._names_with_guessed_position.add(name)
 
     def step_finished(self) -> None:
         """Update each tracker after a step, and give the warnings that had to wait for steps."""
-        used_trackers = [
-            tracker for tracker in self.by_name.values() if tracker.changed_since_step()
-        ]
         for name, tracker in self.by_name.items():
-            # A source is idle if the step has taken its batches from other sources.
-            tracker.step_finished(is_idle=bool(used_trackers) and tracker not in used_trackers)
-            # If the restored position was a guess, check it. But wait as long as further steps may
-            # still reveal the prefetcher's depth.
-            if name in self._names_with_guessed_position and not tracker.may_clear_up:
-                self._names_with_guessed_position.remove(name)
-                # The guess from before the restart was right only if there is no prefetcher.
-                if tracker.depth.value != 0:
-                    self.warn(name, GUESSED_POSITION_WARNING)
+            tracker.step_finished()
             # Warn only about training data: validation data, which is read in whole passes, may
             # have any order. A trainer's ``DataPosition`` checks the order itself.
             if tracker.order_warning and not (tracker.only_whole_passes or self._has_trainer):
@@ -203,10 +170,6 @@ class BatchTrackerGroup:
 
     def changed_since_step(self) -> bool:
         return any(tracker.is_inside_step() for tracker in self.by_name.values())
-
-    def may_clear_up(self) -> bool:
-        """Whether a snapshot should wait for a later step."""
-        return any(tracker.may_clear_up for tracker in self.by_name.values())
 
 
 def can_follow(part: Any) -> bool:
@@ -467,12 +430,12 @@ class _LoaderStates(LoaderPosition):
             raise
         # Remember the state before ``hand_out`` counts the batch, so that it is there when another
         # thread asks for that number.
-        if tracker.needs_history():
+        if tracker.may_lag:
             self._state_by_batch[tracker.handed_out + 1] = self._copy_state(iterator)
         unneeded_batches = [
             number
             for number in list(self._state_by_batch)
-            if number < tracker.oldest_needed or not tracker.needs_history()
+            if number < tracker.oldest_needed or not tracker.may_lag
         ]
         for number in unneeded_batches:
             del self._state_by_batch[number]

@@ -1,5 +1,5 @@
-"""Patches that follow the position in the training data: DataLoader, torchdata, accelerate,
-datasets, and the queues of prefetchers.
+"""Patches that follow the position in the training data: DataLoader, torchdata, accelerate and
+datasets.
 """
 
 from __future__ import annotations
@@ -53,11 +53,6 @@ STREAM_SHUFFLE = LibraryPatch(
         "BufferShuffledExamplesIterable": """ex_iterable buffer_size generator shift_rngs
             shuffle_data_sources shard_data_sources iter_arrow _init_state_dict _state_dict"""
     },
-)
-PREFETCH_QUEUES = LibraryPatch(
-    "queue.prefetching",
-    "see which batch a prefetching thread has handed over",
-    {"Queue": "_put _get", "Future": "set_result result"},
 )
 CACHE_NAMES = LibraryPatch(
     "datasets.cache_names",

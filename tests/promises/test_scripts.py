@@ -18,6 +18,7 @@ RESUME_EXACTLY = [
     ("own_loop.py plain", 14),
     ("own_loop.py accumulation", 14),
     ("own_loop.py loader_workers", 14),
+    ("own_loop.py prefetch", 14),
     ("with_trainer.py plain", 12),
     ("with_trainer.py accumulation", 9),
     ("with_trainer.py best_model", 9),

@@ -55,9 +55,6 @@ from keepstep.state.rank_local import RankLocalState
 from keepstep.state.tree import StateError, flatten_tree
 
 PIN_LEAD = 2  # steps before a checkpoint at which we begin to create its slot
-# A snapshot waits at most this many steps for the position in the data to become certain. Without a
-# limit, the prefetchers of several sources could take turns and delay it forever.
-MAX_POSITION_WAITS = 16
 INTERVAL = "interval"  # name of the attached state
 NO_SLOT = (
     "Step {step} is not saved, because all snapshot slots are in use. "
@@ -120,7 +117,6 @@ class StageSnapshotter:
         self.is_optional = False  # training goes on if not even the first one fits
         self.steps_down_on_error = False  # a trainer steps down if its state cannot be saved
         self._pin_overdue = False
-        self._position_waits = 0  # since the newest regular snapshot; see MAX_POSITION_WAITS
         self._undecided_step: int | None = None  # step whose interval decision has not arrived yet
         self._shape_changes = 0  # writer.shape_changes when the structure was last compared
         self._reported_slot_limit = SLOTS  # how many fit into memory
@@ -220,13 +216,9 @@ class StageSnapshotter:
         # In rounds, ranks may skip snapshots. So one stays due until the safe step has caught up.
         if not due and verdict is not None:
             due = is_behind(verdict, step, self.interval.every)
-        # In two cases, only pinned snapshots and the last one are taken. Ranks that do not wait for
-        # each other may be steps apart, so no step would be complete on all. And the position in
-        # the data may still be a guess that the next steps settle.
+        # Ranks that do not wait for each other may be steps apart, so no step would be complete on
+        # all. They take only pinned snapshots and the last one.
         if due and self._framework.ranks_may_drift(stage.parts):
-            due = False
-        if due and stage.feeds.may_clear_up() and self._position_waits < MAX_POSITION_WAITS:
-            self._position_waits += 1
             due = False
         if pin or is_stop_step or due:
             # With rounds, pin the last snapshot too. A pinned one may take the safe step's slot if
@@ -236,7 +228,6 @@ class StageSnapshotter:
     def _take_in_loop(self, pin: bool, is_last: bool) -> None:
         """Take a regular snapshot. Raises NoRoomForSnapshots, unless training may go on."""
         self.overdue = False
-        self._position_waits = 0
         # Ask before the snapshot, because the agent may free the restored checkpoint at any time.
         has_staged_checkpoint = self._has_staged_checkpoint()
         try:

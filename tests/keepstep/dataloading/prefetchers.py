@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import queue
-import threading
 from collections.abc import Iterator
 from typing import Any
+
+from keepstep.data import prefetch
 
 
 def moved(batch: Any) -> Any:
@@ -13,25 +13,8 @@ def moved(batch: Any) -> Any:
     return batch.double()
 
 
-def threaded(batches: Any, kind: Any = queue.Queue) -> Iterator[Any]:
-    ready, room, closed = kind(), threading.Semaphore(3), threading.Event()
-
-    def fill() -> None:
-        for batch in batches:
-            ready.put(moved(batch))
-            if room.acquire() and closed.is_set():
-                return
-        ready.put(None)
-
-    (thread := threading.Thread(target=fill, daemon=True)).start()
-    try:
-        while (batch := ready.get()) is not None:
-            room.release()
-            yield batch
-    finally:
-        closed.set()
-        room.release()
-        thread.join()
+def threaded(batches: Any) -> Iterator[Any]:
+    return prefetch(map(moved, batches), 3)
 
 
 def delayed(batches: Any) -> Iterator[Any]:

@@ -12,7 +12,7 @@ import pytest
 import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from keepstep.data import Batches
+from keepstep.data import Batches, set_prefetch_depth
 from keepstep.run import Run
 from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps
 from orchestrator.core.experiments.studies.resume import choose_pause_steps
@@ -108,6 +108,7 @@ def test_a_last_validation_does_not_cost_the_last_step(shm: Path) -> None:
 @pytest.mark.parametrize("wrap", [delayed, threaded])
 def test_the_end_of_an_epoch_is_found_behind_a_prefetcher(shm: Path, wrap: Any) -> None:
     run, data, saved = plain_run(shm), StatefulDataLoader(torch.arange(28.0), 4, shuffle=True), []
+    set_prefetch_depth(data, 1 if wrap is delayed else 0)
     run.restore(data=data)
     for _ in range(2):
         for _batch in wrap(data):

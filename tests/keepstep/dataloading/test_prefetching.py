@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import multiprocessing
-import queue
 import random
 import threading
 from collections import deque
@@ -20,7 +19,7 @@ import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import RandomSampler, StatefulDistributedSampler
 
-from keepstep.data import Batches, mark_repeatable, set_prefetch_depth
+from keepstep.data import Batches, mark_repeatable, prefetch, set_prefetch_depth
 from keepstep.frameworks.plain import PlainAdapter
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
@@ -40,15 +39,6 @@ Wrap = Callable[[Any], Iterator[Any]]
 def one_stage(alone: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Restarts in a loop of the test would otherwise count as stages."""
     monkeypatch.setenv("KEEPSTEP_STAGE", "training")
-
-
-def pooled(batches: Any) -> Iterator[Any]:
-    batches = iter(batches)
-    with ThreadPoolExecutor(1) as pool:
-        pending = deque(pool.submit(next, batches, None) for _ in range(2))
-        while (batch := pending.popleft().result()) is not None:
-            pending.append(pool.submit(next, batches, None))
-            yield batch
 
 
 def filled_first(batches: Any) -> Iterator[Any]:
@@ -108,8 +98,7 @@ def train(shm: Path, step: int, last: int, wrap: Wrap, way: str) -> dict[int, li
     if "stateful" in way:
         torch.manual_seed(3)
         data = StatefulDataLoader(ROWS, 4, shuffle=True, generator=torch.Generator().manual_seed(1) if "generator" in way else None)
-    if is_uncountable(wrap, way):
-        set_prefetch_depth(data, DEPTHS.get(wrap, 0))
+    set_prefetch_depth(data, DEPTHS.get(wrap, 0))
     run.restore(data=data)
     source = data.loader(ROWS) if "loader" in way else data
     batches = epochs(lambda: wrap(source)) if "per epoch" in way else wrap(epochs(lambda: source))
@@ -150,13 +139,8 @@ def threaded_and_delayed(batches: Any) -> Iterator[Any]:
     return delayed(threaded(batches))
 
 
-def is_uncountable(wrap: Wrap, way: str) -> bool:
-    """Whether the steps differ, or an epoch has too few of them."""
-    return wrap is filtered or "skips" in way or way == "accumulates, per epoch"
-
-
 DEPTHS = {filled_first: 2, delayed: 1, lined_up: 2, Preloader: 1, threaded_and_delayed: 1}
-WRAPS = [iter, threaded, pooled, filled_first, delayed, lined_up, Preloader, filtered, threaded_and_delayed]
+WRAPS = [iter, threaded, filled_first, delayed, lined_up, Preloader, filtered, threaded_and_delayed]
 WAYS = ["", "per epoch", "loader", "accumulates", "skips", "loader, per epoch", "stateful", "stateful, per epoch"]
 WAYS += ["accumulates, per epoch", "skips, per epoch", "stateful, accumulates, skips"]
 PAIRS = [(threaded, "stateful, accumulates, skips"), (delayed, "stateful, per epoch"), (lined_up, ""), (iter, "skips")]
@@ -164,11 +148,11 @@ PAIRS += [(iter, "stateful, generator, per epoch"), (lined_up, "stateful, genera
 PAIRS += zip(WRAPS, WAYS, strict=False)
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 @pytest.mark.parametrize(("wrap", "way"), PAIRS)
 def test_no_sample_is_skipped_or_repeated(shm: Path, wrap: Wrap, way: str) -> None:
     repeated = check_restarts(shm, wrap, way, [4, 6, 7, 10])
-    assert repeated <= 2 or wrap is not iter  # a snapshot waits at the end of an epoch, and maybe behind a prefetcher
+    assert repeated <= 2 or wrap is not iter  # a snapshot waits at the end of an epoch
 
 
 @pytest.mark.exhaustive
@@ -182,6 +166,7 @@ def test_all_ways_with_restarts_everywhere(shm: Path, wrap: Wrap, way: str, ever
 def test_a_loop_that_fetches_its_next_batch_before_the_step_ends(shm: Path) -> None:
     def fetching_early(step: int, last: int) -> list[Any]:
         run, data, trained = start(shm, step), Batches(40, 2), []
+        set_prefetch_depth(data, 1)
         run.restore(data=data)
         batches = data.forever()
         batch = next(batches)
@@ -194,100 +179,21 @@ def test_a_loop_that_fetches_its_next_batch_before_the_step_ends(shm: Path) -> N
     assert fetching_early(0, 3) + fetching_early(3, 4) + fetching_early(4, 6) == fetching_early(0, 6)
 
 
-def read_ahead(batches: Any) -> Iterator[Any]:
-    """Like ``threaded``, but the thread is far ahead before the first batch is used, so no timing matters."""
-    ready: queue.Queue[Any] = queue.Queue()
-    thread = threading.Thread(target=lambda: [ready.put(batch) for batch in itertools.islice(batches, 30)])
-    thread.start()
-    thread.join()
-    return iter(ready.get, None)
+def test_an_error_in_the_thread_reaches_the_loop() -> None:
+    batches = prefetch(1 // number for number in (1, 0))
+    assert next(batches) == 1
+    with pytest.raises(ZeroDivisionError):
+        next(batches)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_stated", [True, False], ids=["stated depth", "counted depth"])
-def test_the_smallest_step_so_far_skips_no_batch_at_the_end_of_an_epoch(shm: Path, is_stated: bool) -> None:
-    """After the fourth step, the epoch's last batch waits in the prefetcher."""
-    sizes = [3, 3, 3, 2, 3]
-
-    def samples(step: int, last: int) -> list[Any]:
-        rows = mark_repeatable(Rows(ROWS[:12]))  # without a length, the end of an epoch delays no snapshot
-        run, data, trained = start(shm, step), StatefulDataLoader(rows, 1), []
-        if is_stated:
-            set_prefetch_depth(data, 1)
-        run.restore(data=data)
-        batches = delayed(read_ahead(epochs(lambda: data)))
-        for size in sizes[step:last]:
-            trained += [batch.item() for batch in itertools.islice(batches, size)]
-            run.step()
-        return trained
-
-    before = samples(0, 4)
-    step = newest(shm)
-    assert before[: sum(sizes[:step])] + samples(step, 5) == [*range(12), 0, 1]
+def test_a_loop_that_ends_early_ends_the_thread() -> None:
+    next(prefetch(itertools.count(), 1))
+    assert "keepstep-prefetch" not in [thread.name for thread in threading.enumerate()]
 
 
-def test_steps_on_another_source_do_not_empty_a_prefetcher_in_silence(shm: Path) -> None:
-    def steps(step: int, names: str) -> None:
-        run, first, second = start(shm, step), Batches(5, 1), Batches(99, 1)
-        set_prefetch_depth(first, 2)
-        set_prefetch_depth(second, 0)
-        run.restore(first=first, second=second)
-        batches = {"1": lined_up(first), "2": iter(second)}
-        for name in names:
-            next(batches[name])
-            run.step()
-
-    steps(0, "1111" + "2" * 12)  # the prefetcher still holds the last batch
-    assert warnings(shm) == ""
-    steps(newest(shm), "2")
-    assert "could not tell which batch of first" in warnings(shm)
-
-
-def test_a_finished_source_delays_no_snapshot_while_another_one_trains(shm: Path) -> None:
-    run, first, second = start(shm, 0), Batches(14, 1), Batches(99, 1)
-    run.restore(first=first, second=second)
-    for batches, steps in ((Preloader(first), 7), (Preloader(second), 4)):
-        for _ in range(steps):
-            list(itertools.islice(batches, 2))
-            run.step()
-    assert (newest(shm), warnings(shm)) == (11, "")
-
-
-@pytest.mark.slow
-def test_prefetchers_that_take_turns_running_empty_do_not_prevent_snapshots(shm: Path) -> None:
-    def samples(step: int, last: int) -> list[Any]:
-        run, first, second, trained = start(shm, step), Batches(4, 1), Batches(4, 1), []
-        set_prefetch_depth(first, 2)
-        set_prefetch_depth(second, 2)
-        run.restore(first=first, second=second)
-        early, late = epochs(lambda: lined_up(first)), epochs(lambda: lined_up(second))
-        while run.steps < last:
-            trained.append((next(early).item(), next(late).item() if run.steps >= 2 else None))
-            run.step()
-        return trained
-
-    undisturbed = samples(0, 50)
-    step = newest(shm)
-    assert step > 2
-    assert samples(step, 50) == undisturbed[step:]
-
-
-def test_a_loop_that_reads_its_whole_epoch_ahead_is_reported(shm: Path) -> None:
-    run, data = start(shm, 0), Batches(STEPS, 1)
-    run.restore(data=data)
-    for _batch in list(data):
-        run.step()
-    assert "set_prefetch_depth" in warnings(shm)
-
-
-def test_a_stated_depth_that_keeps_snapshots_waiting_is_reported(shm: Path) -> None:
-    run, data = start(shm, 0), Batches(6, 1)
-    set_prefetch_depth(data, 2)
-    run.restore(data=data)
-    for _ in range(STEPS):
-        list(lined_up(data))
-        run.step()
-    assert "set_prefetch_depth" in warnings(shm)
+def test_prefetch_names_a_bad_count() -> None:
+    with pytest.raises(ValueError, match="count is 0"):
+        prefetch([], 0)
 
 
 def test_an_empty_loader_in_a_thread_delays_no_snapshot(shm: Path) -> None:
@@ -320,14 +226,12 @@ class Gated(torch.utils.data.Dataset[Any]):
 def test_a_batch_that_a_thread_is_still_reading_does_not_count_as_used(shm: Path, used: int) -> None:
     run, data = start(shm, 0), StatefulDataLoader(rows := Gated(used), 1)
     run.restore(data=data)
-    batches = epochs(lambda: data)
-    with ThreadPoolExecutor(1) as pool:
-        for fetch in [pool.submit(next, batches) for _ in range(used + 1)][:used]:
-            fetch.result()
-        assert rows.is_waiting.wait(30)
-        run.step()
-        state = data.state_dict()
-        rows.gate.set()
+    batches = prefetch(epochs(lambda: data)) if used else prefetch(itertools.chain([None], data))
+    list(itertools.islice(batches, used or 1))
+    assert rows.is_waiting.wait(30)
+    run.step()
+    state = data.state_dict()
+    rows.gate.set()
 
     resumed = StatefulDataLoader([0, 1], 1)
     resumed.load_state_dict(state)
@@ -357,37 +261,8 @@ def test_the_epoch_is_that_of_training(shm: Path) -> None:
     assert run.steps == 14
 
 
-def unseen(batches: Any) -> Iterator[Any]:
-    return threaded(batches, queue.SimpleQueue)
-
-
-def fetch_counts(shm: Path, step: int, counts: list[int]) -> int:
-    """Return the number of batches that count as used."""
-    run, data = start(shm, step), Batches(99, 1)
-    run.restore(data=data)
-    for count in counts:
-        list(itertools.islice(data, count))
-        run.step()
-    return data.state_dict()["sample"]
-
-
-@pytest.mark.parametrize(
-    ("counts", "used"),
-    [([1, 3, 0, 2], 6), ([4, 4, 5], 13), ([6, 4, 4], 12), ([2, 1, 3] * 4, None), ([2, *[1] * 12, 2], None), ([12, *[0] * 11], None)],
-)
-def test_the_counts_show_the_depth_or_the_script_is_asked(shm: Path, counts: list[int], used: int | None) -> None:
-    found = fetch_counts(shm, 0, counts)
-    assert (found, warnings(shm)) == (used, "") if used else "set_prefetch_depth(data, N)" in warnings(shm)
-
-
-def test_a_restart_shows_that_the_first_step_had_only_skipped_a_batch(shm: Path) -> None:
-    fetch_counts(shm, 0, [2, 1, 1])
-    fetch_counts(shm, 3, [1])
-    assert "set_prefetch_depth" in warnings(shm)
-
-
 @pytest.mark.parametrize("length", [6, 10])
-def test_short_last_steps_and_validations_are_no_prefetchers(shm: Path, length: int) -> None:
+def test_short_last_steps_and_validations_keep_the_position(shm: Path, length: int) -> None:
     run, data, held_out = start(shm, 0), Batches(length, 1), Batches(99, 1)
     run.restore(data=data, held_out=held_out)
     for _ in range(6):
@@ -399,13 +274,14 @@ def test_short_last_steps_and_validations_are_no_prefetchers(shm: Path, length: 
     assert warnings(shm) == ""
 
 
-@pytest.mark.slow
-def test_a_position_that_cannot_be_known_is_reported(shm: Path) -> None:
-    train(shm, 0, STEPS, unseen, "")
-    assert "cannot tell which batch of data training has reached" in warnings(shm)
-    assert "could not tell" not in warnings(shm)
-    train(shm, STEPS, 2 * STEPS, unseen, "")
-    assert "could not tell which batch of data" in warnings(shm)
+@pytest.mark.parametrize(("batches", "is_reported"), [(3, True), (99, False)], ids=["training", "validation"])
+def test_a_thread_of_the_script_is_reported(shm: Path, batches: int, is_reported: bool) -> None:
+    run, data = start(shm, 0), Batches(ROWS, 4)
+    run.restore(data=data)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(list, itertools.islice(data, batches)).result()
+    run.step()
+    assert ("keepstep.data.prefetch" in warnings(shm)) == is_reported
 
 
 @pytest.mark.parametrize("data", [Batches(ROWS, 4), StatefulDataLoader(ROWS, 4)])
@@ -437,31 +313,15 @@ class Noisy(torch.utils.data.Dataset[Any]):
         return ROWS[index] + self.draw()
 
 
-def jittered(batches: Any) -> Iterator[Any]:
-    return (batch + torch.rand(1) for batch in batches)
-
-
 @pytest.mark.filterwarnings("ignore:.*fork")
 @pytest.mark.parametrize(
-    ("draw", "workers", "wrap", "warning"),
-    [
-        (random.random, 0, iter, ""),
-        (float, 0, jittered, ""),
-        (float, 0, threaded, ""),
-        (float, 0, delayed, ""),
-        (float, 1, iter, ""),
-        (random.random, 0, threaded, "before training reaches them"),
-        (np.random.rand, 0, Preloader, "before training reaches them"),
-        (float, 0, lambda batches: lined_up(jittered(batches)), "before training reaches them"),
-        (float, 0, lambda batches: threaded(jittered(batches)), "before training reaches them"),
-        (np.random.rand, 1, iter, "The workers of data draw random numbers"),
-    ],
+    ("draw", "workers", "warning"), [(random.random, 0, ""), (float, 1, ""), (np.random.rand, 1, "The workers of data draw random numbers")]
 )
-def test_random_numbers_that_no_snapshot_sees_are_reported(shm: Path, draw: Any, workers: int, wrap: Wrap, warning: str) -> None:
+def test_random_numbers_that_no_snapshot_sees_are_reported(shm: Path, draw: Any, workers: int, warning: str) -> None:
     run, data = start(shm, 0), StatefulDataLoader(Noisy(draw), 4, shuffle=True, num_workers=workers)
     run.restore(data=data)
     assert data.collate_fn is torch.utils.data.default_collate
-    for _batch in itertools.islice(wrap(data), 4):
+    for _batch in itertools.islice(data, 4):
         torch.rand(1)  # dropout
         run.step()
     assert warning in warnings(shm) if warning else warnings(shm) == ""

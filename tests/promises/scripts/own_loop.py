@@ -9,7 +9,7 @@ import witness
 from network import Network, make_samples
 
 import keepstep
-from keepstep.data import Batches
+from keepstep.data import Batches, prefetch
 
 
 def read_ahead(batches):
@@ -39,6 +39,8 @@ if habit == "resets_rate":
 batches = data.loader(make_samples(), num_workers=2 if habit == "loader_workers" else 0).forever()
 if habit == "prefetch_thread":
     batches = read_ahead(batches)
+if habit == "prefetch":
+    batches = prefetch(batches)
 while run.steps < 20 and not run.should_stop:
     optimizer.zero_grad()
     for _ in range(2 if habit == "accumulation" else 1):

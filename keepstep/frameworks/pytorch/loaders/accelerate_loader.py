@@ -76,7 +76,7 @@ class PreparedPosition(LoaderPosition):
         position = self._position
         # Remember the state before the first batch of this pass.
         self._state_by_batch[tracker.handed_out] = self._current_state()
-        tracker.note_fetching_thread()
+        tracker.begin_fetch()
         # Unless this pass resumes, it begins a new epoch, even if the script left the last one
         # early.
         if not self._loaded_state:
@@ -100,7 +100,7 @@ class PreparedPosition(LoaderPosition):
                 for number, state in self._state_by_batch.items()
                 if number >= tracker.oldest_needed
             }
-            if tracker.needs_history():
+            if tracker.may_lag:
                 self._state_by_batch[tracker.handed_out + 1] = self._current_state()
             tracker.hand_out()
             yield batch
