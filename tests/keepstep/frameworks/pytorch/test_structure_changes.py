@@ -32,11 +32,8 @@ def test_a_script_that_asks_for_the_step_resumes_in_every_stage(warm: Warm, shm:
 @pytest.mark.slow
 def test_a_script_that_ignores_the_step_is_warned_at_once(warm: Warm, shm: Path) -> None:
     warm.run(shm, 1, "train_stages.py 8 forgets", [0])
-    messages = [f"{reason}: {text}" for _, reason, text in read_notes(shm, ()).values()]
-    assert len(messages) == 2, messages
-    changed, lost = sorted(messages)
+    ((_, _, changed),) = read_notes(shm, ()).values()
     assert "model gained 0.scale; optimizer gained parameter group 1. A restart from step 5 or later will fail unless" in changed
-    assert "StateNotSaved: optimizer (SGD) changes during training but is not saved" in lost
     warm.run(shm, 1, "train_stages.py 8 forgets", [1], {"step": 8, "source": "memory", "staged": None})
     assert "create them before run.restore as they were at step `run.steps`" in warm.text(0)
 
@@ -62,7 +59,7 @@ def test_an_unregistered_optimizer_is_reported_once(shm: Path, capsys: pytest.Ca
         model(torch.ones(1)).backward()
         optimizer.step()
         run.step()
-    assert capsys.readouterr().err.count("An optimizer (Adam) trained") == 1
+    assert capsys.readouterr().err.count("optimizer (Adam) changes") == 1
 
 
 def test_the_step_is_known_before_restore_and_counts_from_zero_without_it(shm: Path) -> None:
