@@ -98,7 +98,7 @@ class FrameworkAdapter(ABC):
 
         ``restore`` calls it before ``apply``, so that changed settings can win over saved ones.
         """
-        return PartHyperparameters(parts)
+        return PartHyperparameters()
 
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
         """Return what each part needs to load its saved state, such as tensor names and shapes.

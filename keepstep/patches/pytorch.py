@@ -89,8 +89,8 @@ SKIPPED_UPDATES = LibraryPatch(
 )
 SCHEDULERS = LibraryPatch(
     "torch.schedulers",
-    "apply changed settings to a restored schedule",
-    {"torch/optim/lr_scheduler.py": "_last_lr _step_count _schedulers"},
+    "apply a changed learning rate to a restored schedule",
+    {"torch/optim/lr_scheduler.py": "_last_lr _schedulers"},
 )
 UNSAVED_LOADERS = LibraryPatch(
     "torch.unsaved_loaders",

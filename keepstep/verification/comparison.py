@@ -282,6 +282,8 @@ def _describe_result(
         value += f", by {share * 100:.1f} % of its update"
     if result is Verification.UNVERIFIED:
         return f"differs in {value}. That may be rounding or a small fault"
+    if decisive.kind is ReadingKind.RATE:
+        value += ". If your script sets the rate right after run.restore, set it before instead"
     return f"had another result than before the restart. The first part that differs is {value}"
 
 

@@ -7,7 +7,6 @@ Other Optax optimizers keep their settings in functions, so the script's values 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from typing import Any
 
 import jax
@@ -17,7 +16,7 @@ from keepstep.frameworks.jax.arrays import array_to_node
 from keepstep.state.hyperparameters import (
     HyperparameterChange,
     PartHyperparameters,
-    format_value,
+    describe_rate_change,
     rescale_rate,
 )
 
@@ -35,7 +34,7 @@ class JaxHyperparameters(PartHyperparameters):
         leaves_of: Callable[[Any], dict[str, Any]],
         with_leaves: Callable[[str, Any, dict[str, Any]], Any],
     ) -> None:
-        super().__init__(parts)
+        super().__init__()
         self._leaves_of = leaves_of
         self._with_leaves = with_leaves
         # Note the script's own values now, before a restore replaces them with the saved ones.
@@ -84,14 +83,12 @@ class JaxHyperparameters(PartHyperparameters):
             nodes = {}
             for path in edited_paths:
                 leaf = restored_leaves[path]
+                before, after = old_values[path], new_values[path]
                 # Training may have changed the old value, as a schedule does. Keep that factor.
-                value = rescale_rate(old_values[path], new_values[path], _read_scalar(leaf))
-                change = HyperparameterChange(name + path, old_values[path], new_values[path])
+                value = rescale_rate(before, after, _read_scalar(leaf))
                 # Replace only the data, so that the array keeps its type and its sharding.
                 nodes[path] = array_to_node(leaf) | {"data": np.asarray(value, leaf.dtype)}
-                if value != change.new:
-                    change = replace(change, note=f"its schedule is now at {format_value(value)}")
-                changes.append(change)
+                changes.append(describe_rate_change(name + path, before, after, value))
             parts[name] = self._with_leaves(name, parts[name], nodes)
         return parts, changes
 

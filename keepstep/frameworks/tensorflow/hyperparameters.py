@@ -8,7 +8,6 @@ For the others, including schedules, the script's values count anyway, and we on
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -17,8 +16,8 @@ from keepstep.frameworks.tensorflow.keras_variables import replicas_of
 from keepstep.state.hyperparameters import (
     HyperparameterChange,
     PartHyperparameters,
+    describe_rate_change,
     find_changes,
-    format_value,
     rescale_rate,
     to_plain_value,
 )
@@ -36,7 +35,7 @@ class KerasHyperparameters(PartHyperparameters):
     """
 
     def __init__(self, parts: Mapping[str, Any], optimizer_of: Callable[[Any], Any]) -> None:
-        super().__init__(parts)
+        super().__init__()
         self._optimizer_of = optimizer_of
         self._optimizers: dict[str, keras.Optimizer] = {}
         self._records: dict[str, dict[str, Any]] = {}
@@ -86,10 +85,7 @@ class KerasHyperparameters(PartHyperparameters):
                     value = rescale_rate(change.old, change.new, _read_scalar(variables[key]))
                     for replica in replicas_of(variables[key]):
                         replica.assign(value)
-                    note = ""
-                    if value != change.new:
-                        note = f"its schedule is now at {format_value(value)}"
-                    change = replace(change, note=note)
+                    change = describe_rate_change(change.name, change.old, change.new, value)
                 changes.append(change)
         return parts, changes
 

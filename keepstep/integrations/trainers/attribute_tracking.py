@@ -129,7 +129,6 @@ class AttributeTracker:
         parts: Mapping[str, Any],
         warn: Callable[[EventReason, str, str], None],
     ) -> None:
-        self.attribute_owners = dict(owners)
         self._warn = warn
         self._known_objects = KnownObjects({**parts, **owners})
         # The allowlist limits what a restore may build. The packages that define the owners count

@@ -111,7 +111,7 @@ class TrainingStage:
         self._original_arrays = OriginalArrays({})
         self._structure: dict[str, dict[str, Any]] = {}  # result of FrameworkAdapter.structure
         self._listeners: list[StepListener] = []
-        self.settings = PartHyperparameters({})
+        self.settings = PartHyperparameters()
         self.weights = WeightsWatch({})
         self.unsaved_state_watch: UnsavedStateWatch | None = None
         self.feeds = BatchTrackerGroup(self._warn_unsaved)
@@ -184,9 +184,7 @@ class TrainingStage:
         if saved is not None:
             # In a search for hyperparameters, other settings may mean that we have loaded the state
             # of another trial.
-            self._stages.warn_if_doubtful(
-                saved, self.settings.changed_names or self.settings.redrawn_names
-            )
+            self._stages.warn_if_doubtful(saved, self.settings.changed_names)
         self._parts = parts
         # The job can resume with another number of ranks only if all its stages allow that.
         self.elastic = elastic and self._stages.others_are_elastic
@@ -217,11 +215,8 @@ class TrainingStage:
         # A script that has read ``run.steps`` early may compute its settings from the step. In the
         # same job, other settings are then no change by the user, so do not compare them.
         if not (self.script_read_steps_early and relocation.is_same_job):
-            self.settings.load(
-                saved_settings, not relocation.is_same_job, self.script_read_steps_early
-            )
-        with restrict_pickle(SOURCES.is_imported):  # schedulers load the saved settings
-            return self.settings.merge(parts)
+            self.settings.load(saved_settings, not relocation.is_same_job)
+        return self.settings.merge(parts)
 
     def _refill_containers(
         self, script_parts: dict[str, Any], restored: dict[str, Any]
@@ -287,10 +282,9 @@ class TrainingStage:
         self.stepped = True
         self._restored_attached = {}
         self._stages.first_step()
-        with restrict_pickle(SOURCES.is_imported):  # schedulers load their states again
-            events = self.settings.events()
-        for reason, text in events:
-            self._warn(reason, text, text)
+        changes = self.settings.finish()
+        if changes:
+            self._warn(EventReason.SETTINGS_CHANGED, changes, changes)
 
     def check_loops(self, generation: int) -> None:
         """Warn about loops that a restart gets wrong. Call it before the first ``count_step``."""

@@ -23,10 +23,8 @@ from torchdata import nodes
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.stateful_dataloader import _StatefulMultiProcessingDataLoaderIter as WorkerIterator
 
-from keepstep.frameworks.plain import PlainAdapter
 from keepstep.frameworks.pytorch.adapter import restore_torch_part
 from keepstep.frameworks.pytorch.loaders.replay import DataPosition
-from keepstep.frameworks.pytorch.state.hyperparameters import TorchHyperparameters
 from keepstep.integrations.trainers.attribute_tracking import FILES_KEY, AttributeTracker
 from keepstep.run import Run
 from keepstep.state.tree import StateError
@@ -243,27 +241,6 @@ def test_the_imported_state_of_an_unused_loader_stays_imported_after_a_restart(s
     resumed_run(shm, 2).restore(part=after)
     with refusing_payload():
         next(iter(after))
-
-
-class PicklingScheduler(torch.optim.lr_scheduler.StepLR):
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        if "pickle" in state:
-            pickle.loads(state["pickle"])
-        super().load_state_dict(state)
-
-
-def test_a_scheduler_unpickles_no_code_from_imported_settings(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def restore(run: Run, rate: float) -> None:
-        optimizer = torch.optim.SGD([torch.zeros(1)], rate)
-        run.restore(optimizer=optimizer, scheduler=PicklingScheduler(optimizer, 1))
-
-    monkeypatch.setattr(PlainAdapter, "settings", staticmethod(TorchHyperparameters))
-    author = plain_run(shm)
-    restore(author, 0.1)
-    author._session.stage.settings.optimizers()["optimizer"]["states"]["scheduler"]["pickle"] = pickle.dumps(Payload())
-    author.step()
-    restore(started_from(shm, 1), 0.2)
-    assert not os.listdir()
 
 
 class ScriptedPayload(torch.nn.Module):

@@ -181,13 +181,13 @@ def test_a_best_model_that_is_gone_is_named_unless_repeated_steps_replace_it(scr
 @pytest.mark.exhaustive
 @both
 def test_changed_settings_win(script: Script, library: str) -> None:
-    expected = script.run(f"{library} settings new_settings")[0]["settings="].split()
+    expected_rate, _ = script.run(f"{library} settings new_settings")[0]["settings="].split()
     script.run(f"{library} settings kill:3", code=-9)
-    found = replace(script, job="retry").run(f"{library} settings new_settings", after=3)[0]["settings="].split()
-    assert list(map(float, found)) == pytest.approx(list(map(float, expected)))
+    rate, patience = replace(script, job="retry").run(f"{library} settings new_settings", after=3)[0]["settings="].split()
+    assert float(rate) == pytest.approx(float(expected_rate))
     assert ".lr from 0.01 to 0.002" in script.warnings()
-    assert "patience from 100 to 50" in script.warnings()
-    assert "overwrote" not in script.warnings()
+    assert "not applied" not in script.warnings()
+    assert int(patience) == (100 if library == "lightning" else 50)  # only Lightning has it in a ``state_dict``
 
 
 @both

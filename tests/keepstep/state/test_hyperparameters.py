@@ -1,7 +1,8 @@
-"""A setting that the user changed wins and keeps its schedule. All others stay, bit for bit."""
+"""An optimizer's setting that the user changed wins, and the rate keeps its schedule. All others stay, bit for bit."""
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable
 from contextlib import closing
@@ -18,13 +19,15 @@ from keepstep.frameworks.pytorch.adapter import TorchAdapter
 from keepstep.frameworks.pytorch.state.hyperparameters import TorchHyperparameters
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
+from keepstep.state.tree import flatten_tree
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.group import alone
+from tests.keepstep.local_runs import read_verifications
 
 Make = Callable[[Any, int], list[Any]]  # takes the optimizer, and a length that the user may change
 SCHEDULES: dict[str, Make] = {
     "steps": lambda o, n: [lr.MultiStepLR(o, [n // 8, n // 2], 0.5)],
-    "cosine": lambda o, n: [lr.CosineAnnealingLR(o, n, eta_min=1e-3)],
+    "cosine": lambda o, n: [lr.CosineAnnealingLR(o, n)],
     "from zero": lambda o, n: [lr.LambdaLR(o, lambda step: step / n)],
     "one cycle": lambda o, n: [lr.OneCycleLR(o, [group["lr"] for group in o.param_groups], total_steps=n)],
     "restarts": lambda o, n: [lr.CosineAnnealingWarmRestarts(o, n // 8, 2)],
@@ -35,17 +38,6 @@ SCHEDULES: dict[str, Make] = {
 }
 
 
-class Average:
-    def __init__(self, decay: float) -> None:
-        self.decay, self.updates = decay, 0
-
-    def state_dict(self) -> dict[str, Any]:
-        return dict(vars(self))
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-
-
 def train(
     shm: Path,
     steps: range,
@@ -54,26 +46,25 @@ def train(
     rate: Any = 0.1,
     length: int = 16,
     kind: Any = torch.optim.AdamW,
-    decay: float = 0.9,
     prepare: Callable[[Any, Any], None] = lambda run, optimizer: None,
-    after_restore: Callable[[Any], None] = lambda optimizer: None,
+    after_restore: Callable[[list[Any]], None] = lambda schedulers: None,
     by_hand: Callable[[int, float], float] | None = None,
     **options: Any,
 ) -> list[tuple[float, ...]]:
     """Resume at the first of the steps. Return the settings of each update."""
     run, model, used = torch_run(shm, steps.start), torch.nn.Linear(1, 1), []
     optimizer = kind([{"params": [model.weight]}, {"params": [model.bias], "lr": 0.3}], lr=rate, **options)
-    schedulers, average = make(optimizer, length), Average(decay)
+    schedulers = make(optimizer, length)
     prepare(run, optimizer)
-    run.restore(model=model, optimizer=optimizer, average=average, **{f"scheduler{i}": each for i, each in enumerate(schedulers)})
-    after_restore(optimizer)
+    run.restore(model=model, optimizer=optimizer, **{f"scheduler{i}": each for i, each in enumerate(schedulers)})
+    after_restore(schedulers)
     for step in steps:
         first, second = optimizer.param_groups
         if by_hand:
             first["lr"] = by_hand(step, first["lr"])
         model(torch.ones(1)).backward()
         optimizer.step()
-        used.append((float(first["lr"]), float(second["lr"]), first["betas"][0], first["weight_decay"], average.decay))
+        used.append((float(first["lr"]), float(second["lr"]), first["betas"][0], first["weight_decay"]))
         for scheduler in schedulers:
             scheduler.step(*[1.0] * isinstance(scheduler, lr.ReduceLROnPlateau))
         run.step()
@@ -96,7 +87,7 @@ def approx(used: list[tuple[float, ...]]) -> list[Any]:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("change", [{}, {"rate": 0.02}, {"length": 24, "weight_decay": 0.5}], ids=str)
+@pytest.mark.parametrize("change", [{}, {"rate": 0.02}, {"weight_decay": 0.5}], ids=str)
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_training_continues_like_a_run_that_had_the_new_settings_from_the_start(
     shm: Path, retry: Callable[[], None], name: str, change: dict[str, Any]
@@ -108,67 +99,88 @@ def test_training_continues_like_a_run_that_had_the_new_settings_from_the_start(
     used = train(shm, range(5, 8), make, **change) + train(shm, range(8, 11), make, **change)
     assert used == (approx(expected[5:]) if change else expected[5:])
     assert len(events(shm)) == bool(change)
-    assert "overwrote" not in str(events(shm))
+    assert "not applied" not in str(events(shm))
     assert "rate" not in change or " from 0.1 to 0.02" in events(shm)[0]
-    assert "length" not in change or "optimizer.weight_decay from 0.01 to 0.5; scheduler0." in events(shm)[0]
+    assert "weight_decay" not in change or "optimizer.weight_decay from 0.01 to 0.5" in events(shm)[0]
 
 
 def test_the_event_names_each_setting_with_both_values(shm: Path, retry: Callable[[], None]) -> None:
     train(shm, range(3), SCHEDULES["steps"])
     retry()
-    (used,) = train(shm, range(3, 4), SCHEDULES["steps"], rate=0.04, length=24, decay=0.99, amsgrad=True)
-    assert used == (0.02, 0.15, 0.9, 0.01, 0.99)
+    (used,) = train(shm, range(3, 4), SCHEDULES["steps"], rate=0.04, weight_decay=0.5, amsgrad=True)
+    assert used == pytest.approx((0.02, 0.15, 0.9, 0.5))
     assert events(shm) == [
-        "SettingsChanged: Settings have changed since the restored state was saved: optimizer.amsgrad from False to True (not applied, "
-        "because the saved optimizer has no state for it); optimizer.lr from 0.1 to 0.04 (its schedule is now at 0.02); "
-        "scheduler0.milestones from [2, 8] to [3, 12]; average.decay from 0.9 to 0.99"
+        "SettingsChanged: Settings have changed since the restored state was saved: optimizer.lr from 0.1 to 0.04 (its schedule is now "
+        "at 0.02); optimizer.weight_decay from 0.01 to 0.5; optimizer.amsgrad from False to True (not applied, because the saved "
+        "optimizer has no state for it)"
     ]
 
 
-class Masking(Average):
-    def __init__(self, seed: int, lora_rank: int, restart_time: int) -> None:
-        self.seed = seed
-        self.lora_rank = lora_rank
-        self.restart_time = restart_time
-
-
-@pytest.mark.parametrize(("is_retry", "expected"), [(True, 2), (False, 1)])
-def test_only_a_retry_changes_arguments_whatever_their_names(shm: Path, retry: Callable[[], None], is_retry: bool, expected: int) -> None:
-    run = torch_run(shm, 0)
-    run.restore(masking=Masking(1, 1, 1))
-    run.step()
-    if is_retry:
-        retry()
-    run = torch_run(shm, 1)
-    masking = run.restore(masking=Masking(2, 2, 2)).masking
-    assert bool(run._session.stage.settings.changed_names) is is_retry
-    run.step()
-    assert set(vars(masking).values()) == {expected}
-    (event,) = events(shm)
-    assert event.count(" from 1 to 2") == 3
-    assert ("not applied" in event) is not is_retry
-
-
-class Ramp(Average):
-    """A scheduler by neither its name nor its base class."""
+class Ramp:
+    """A scheduler with another base class, like those of timm."""
 
     def __init__(self, optimizer: Any, length: int) -> None:
         self.optimizer = optimizer
-        self.rates = [step / length for step in range(8)]
+        self.base_values = [group.setdefault("initial_lr", group["lr"]) for group in optimizer.param_groups]
+        self.length = length
         self.updates = 0
 
     def state_dict(self) -> dict[str, Any]:
-        return {"rates": self.rates, "updates": self.updates}
+        return {key: value for key, value in vars(self).items() if key != "optimizer"}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
 
     def step(self) -> None:
         self.updates += 1
-        self.optimizer.param_groups[0]["lr"] = self.rates[self.updates]
+        self.optimizer.param_groups[0]["lr"] = self.base_values[0] * self.updates / self.length
 
 
-def test_a_scheduler_may_have_any_name(shm: Path, retry: Callable[[], None]) -> None:
-    train(shm, range(3), lambda o, n: [Ramp(o, n)])
+def ramp(optimizer: Any, length: int) -> list[Any]:
+    return [Ramp(optimizer, length)]
+
+
+@pytest.mark.parametrize(
+    ("make", "name"), [(SCHEDULES["cosine"], "T_max"), (SCHEDULES["sequential"], "schedulers.1.T_max"), (ramp, "length")]
+)
+def test_a_changed_scheduler_keeps_its_saved_settings_and_warns(shm: Path, retry: Callable[[], None], make: Make, name: str) -> None:
+    expected = train(shm, range(6), make)
+    train(shm, range(3), make)
     retry()
-    assert train(shm, range(3, 5), lambda o, n: [Ramp(o, n)], length=32)[-1][0] == 4 / 32
+    assert train(shm, range(3, 6), make, length=24) == expected[3:]
+    (event,) = events(shm)
+    assert f"scheduler0.{name} from 16 to 24 (not applied" in event
+
+
+def test_a_scheduler_takes_what_the_script_sets_after_the_restore(shm: Path, retry: Callable[[], None]) -> None:
+    train(shm, range(3), SCHEDULES["cosine"], length=4)
+    retry()
+    used = train(shm, range(3, 9), SCHEDULES["cosine"], length=8, after_restore=lambda schedulers: setattr(schedulers[0], "T_max", 8))
+    assert [each[0] > 1e-9 for each in used] == [True] * 5 + [False]
+
+
+# What release 0.3 has recorded for the optimizer of ``train``, without the settings that no test changes.
+RECORD_OF_0_3 = {
+    "arguments": {"average": {"decay": 0.9}},
+    "optimizers": {
+        "optimizer": {
+            "defaults": {"lr": 0.1},
+            "groups": [{"lr": 0.1, "initial_lr": 0.1}, {"lr": 0.3, "initial_lr": 0.3}],
+            "stepped": False,
+            "scheduled": False,
+            "states": {"scheduler0": {"gamma": 0.5, "base_lrs": [0.1, 0.3], "last_epoch": 0, "_last_lr": [0.1, 0.3]}},
+            "kinds": {"scheduler0": {"type": "MultiStepLR"}},
+        }
+    },
+}
+
+
+def test_a_new_rate_wins_over_a_state_of_0_3(shm: Path, retry: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(TorchHyperparameters, "state", lambda self: json.dumps(flatten_tree(RECORD_OF_0_3)[0]))
+        train(shm, range(3), SCHEDULES["steps"])
+    retry()
+    assert train(shm, range(3, 4), SCHEDULES["steps"], rate=0.04)[0][:2] == pytest.approx((0.02, 0.15))
 
 
 def halve(step: int, rate: float) -> float:
@@ -186,11 +198,11 @@ def has_trained(run: Any, optimizer: Any) -> None:
     "options",
     [
         {"by_hand": halve},
-        {"make": SCHEDULES["from zero"], "prepare": has_trained},
+        {"make": ramp},
         {"make": SCHEDULES["cosine"], "kind": lambda groups, lr: torch.optim.AdamW(groups, torch.tensor(lr), foreach=False)},
         {"make": SCHEDULES["cosine"], "kind": lambda groups, lr: ZeroRedundancyOptimizer(groups, torch.optim.AdamW, lr=lr)},
     ],
-    ids=["by hand", "own checkpoint", "tensor", "zero"],
+    ids=["by hand", "other base class", "tensor", "zero"],
 )
 def test_a_new_rate_in_other_scripts(shm: Path, options: dict[str, Any]) -> None:
     with closing(TorchAdapter.join(read_environment())):
@@ -208,16 +220,26 @@ def test_a_script_that_builds_its_optimizer_for_the_restored_step_changes_nothin
     assert not events(shm)
 
 
-@pytest.mark.parametrize(
-    ("options", "rate"), [({"make": SCHEDULES["steps"]}, 0.4), ({"make": SCHEDULES["steps"]}, 0.1), ({"by_hand": halve}, 0.4)]
-)
-def test_a_retry_reports_an_overwritten_rate(shm: Path, retry: Callable[[], None], options: dict[str, Any], rate: float) -> None:
-    train(shm, range(4), **options)
-    retry()
-    used = train(shm, range(4, 6), rate=rate, after_restore=lambda optimizer: optimizer.param_groups[0].update(lr=rate), **options)
-    assert [each[0] for each in used] == [rate, rate]
-    (event,) = events(shm)
-    assert f"optimizer.lr from {rate / 2} to {rate} (your script overwrote it after run.restore" in event
+def test_a_script_that_loads_its_own_checkpoint_changes_nothing(shm: Path) -> None:
+    def load_checkpoint(run: Any, optimizer: Any) -> None:
+        has_trained(run, optimizer)
+        optimizer.param_groups[0]["lr"] = 0.07
+
+    before = train(shm, range(4), by_hand=halve)
+    assert train(shm, range(4, 5), prepare=load_checkpoint) == before[-1:]
+    assert not events(shm)
+
+
+def test_verification_names_a_rate_that_is_set_after_the_restore(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def undo_schedule(schedulers: list[Any]) -> None:
+        schedulers[0].optimizer.param_groups[0]["lr"] = 0.1
+
+    monkeypatch.setenv("KEEPSTEP_STAGE", "training")
+    train(shm, range(5), SCHEDULES["steps"], after_restore=undo_schedule)
+    train(shm, range(4, 7), SCHEDULES["steps"], after_restore=undo_schedule)
+    (verdict,) = read_verifications(shm, 1)
+    assert verdict.startswith("differs")
+    assert "If your script sets the rate right after run.restore, set it before instead" in verdict
 
 
 def test_a_loop_may_set_its_rate_by_hand(shm: Path) -> None:
@@ -249,28 +271,6 @@ def test_a_retry_changes_the_rate_that_a_script_gives_a_used_optimizer(shm: Path
     train(shm, range(4), prepare=partial(second_stage, 0.5), by_hand=halve)
     retry()
     assert train(shm, range(4, 5), prepare=partial(second_stage, 0.125))[0][0] == 0.0625
-
-
-def test_a_retry_applies_the_value_that_a_restart_has_kept_out() -> None:
-    class Average:
-        def __init__(self, decay: float) -> None:
-            self.decay = decay
-
-        def state_dict(self) -> dict[str, float]:
-            return dict(vars(self))
-
-        def load_state_dict(self, state: dict[str, float]) -> None:
-            vars(self).update(state)
-
-    record = TorchHyperparameters({"average": Average(0.9)}).state()
-    for is_retry, expected in (False, 0.9), (True, 0.99):
-        parts = {"average": Average(0.99)}
-        settings = TorchHyperparameters(parts)
-        parts["average"].load_state_dict({"decay": 0.9})
-        settings.load(record, is_retry)
-        settings.merge(parts)
-        assert (parts["average"].decay, settings.redrawn_names) == (expected, ["average.decay"])
-        record = settings.state()
 
 
 def test_a_wrapper_may_lack_its_state_before_the_first_step() -> None:
