@@ -111,7 +111,7 @@ class Run:
         # its loop only between epochs must still see the stop there.
         if is_delayed and not stop.is_seen_by_script:
             return False
-        # Never stop inside an accumulation window whose gradients we cannot save.
+        # Never stop inside an accumulation window, because a snapshot holds no gradients.
         return stop.requested and not stage.window.steps and stop.is_due(stage.job_steps)
 
     @property
@@ -210,7 +210,7 @@ class Run:
             stage.unsaved_state_watch.check_step(stage.parts)
         # To move the job, the agent names a step after which the rank saves its state and waits.
         if reporter.status_page and 0 < reporter.status_page.pause_request <= stage.job_steps:
-            session.pause(reporter.status_page.pause_request)
+            session.pause()
         if reporter.tracer:
             reporter.tracer.step_finished()
         stage.last_step_ended_at = time.perf_counter()
@@ -286,7 +286,7 @@ class TrialRun(Run):
             # The rest of the script might publish a model that is barely trained.
             raise SystemExit(0)
         # The study disturbs the trial here to test its resume. Never pause inside an accumulation
-        # window whose gradients we cannot save.
+        # window.
         if self._pause_after is not None and step >= self._pause_after and not stage.window.steps:
             self._wait_for_signal()
 

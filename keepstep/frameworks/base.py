@@ -139,8 +139,8 @@ class FrameworkAdapter(ABC):
         """Return whether the state has changed since the last step. See ``StepListener``."""
         return False
 
-    def hides_gradients(self, parts: dict[str, Any]) -> bool:
-        """Return whether an accumulation window is open that ``capture`` cannot save.
+    def is_window_open(self, parts: dict[str, Any]) -> bool:
+        """Return whether an accumulation window is open, whose gradients ``capture`` would miss.
 
         Each ``step`` calls it. All ranks must give the same answer.
         """

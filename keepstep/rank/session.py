@@ -47,7 +47,6 @@ from keepstep.rank.stages.handover import release_checkpoints
 from keepstep.rank.stages.restore import FIXED_SHARDS, KEEPS_SIZE, find_indivisible_part
 from keepstep.rank.stages.sequence import StageSequence
 from keepstep.rank.stages.stage import TrainingStage
-from keepstep.rank.stages.window_watch import LONGEST_WINDOW
 from keepstep.rank.stop import StopHandler
 from keepstep.reasons import EventReason
 from keepstep.snapshot.writing.admission import NoRoomForSnapshots
@@ -413,7 +412,7 @@ class RankSession:
 
     # -- the last step
 
-    def pause(self, requested_step: int) -> None:
+    def pause(self) -> None:
         """Take a snapshot, and wait until KeepStep ends this process to move the job.
 
         Return at once if this step is not suitable for a snapshot, so that a later one pauses.
@@ -427,12 +426,6 @@ class RankSession:
             return
         if writer is not None:
             self.snapshots.wait_for_copy()
-            # The second item of a capture is the rank-local state.
-            has_open_window = bool(self.framework.capture(stage.parts)[1].window)
-            # In an open accumulation window, the gradients cannot be divided among another number
-            # of ranks. So train on until it closes, but not forever.
-            if has_open_window and stage.job_steps < requested_step + LONGEST_WINDOW:
-                return
             # Pin a snapshot of this step, which keeps it from being overwritten.
             if writer.newest_step < stage.job_steps:
                 self.snapshots.take(pin=True)

@@ -1,9 +1,8 @@
 """Puts restored values into the arrays that the script has built, because a CUDA graph or another
 variable may refer to them.
 
-That would be wrong for an array that training has replaced while something else still uses its
-memory, as after ``best = mean = zeros``. So each snapshot lists those, and a restore leaves them
-alone.
+Only an array that training changes in place gets its values that way. Each snapshot lists those
+that training has replaced, and a restore leaves them alone, because something else may use them.
 
 A *part* is an object that the script has passed to ``run.restore``. The *originals* are the arrays
 that it had then.
@@ -14,13 +13,13 @@ from __future__ import annotations
 import contextlib
 import sys
 import weakref
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any
 
 from keepstep.accelerators.torch_build import accelerator_type
-from keepstep.state.arrays import inner_tensors, isinstance_by_name, memory_span
+from keepstep.state.arrays import inner_tensors, isinstance_by_name
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import ReadBatch, SavedArray, replace_arrays
 from keepstep.state.sequences import is_named_tuple
@@ -139,16 +138,6 @@ def _subclass_settings(tensor: Any) -> Any:
     return settings
 
 
-class _OriginalArray(NamedTuple):
-    """An array that the script has built, and where it was in its part."""
-
-    path: TreePath
-    array: weakref.ref[Any]
-    # It lives as long as anything uses the array's memory. None if the array cannot stand in for
-    # another one, even if nothing else uses it.
-    memory: weakref.ref[Any] | None
-
-
 class OriginalArrays:
     """The arrays in the parts as the script has built them.
 
@@ -162,69 +151,21 @@ class OriginalArrays:
             for name, part in parts.items()
             if (arrays := list(_iter_restorable_arrays(part)))
         }
-        # Count the arrays that begin at each address, including weights and buffers. If two share
-        # memory, restoring one would overwrite the other.
-        users: Counter[Any] = Counter()
-        for arrays in self._arrays_by_part.values():
-            users.update(_memory_key(array) for _, array in arrays)
-        if self._arrays_by_part:
-            for part in parts.values():
-                users.update(map(_memory_key, _list_other_arrays(part)))
-
-        def remember(path: TreePath, array: Any) -> _OriginalArray:
-            is_only_user = users[_memory_key(array)] == 1
-            # Without ``memory``, a restore never fills this array once training has replaced it.
-            memory = _reference_memory(array) if is_only_user else None
-            return _OriginalArray(path, weakref.ref(array), memory)
-
-        self._originals_by_part = {
-            name: [remember(path, array) for path, array in arrays]
+        self._references_by_part = {
+            name: [(path, weakref.ref(array)) for path, array in arrays]
             for name, arrays in self._arrays_by_part.items()
         }
 
     def list_replaced(self, parts: Mapping[str, Any]) -> dict[str, list[str]]:
-        """Return the paths of the arrays that a restore must leave alone, by part.
-
-        Training has put other arrays in their places, and something may still use their memory.
-        """
+        """Return by part the paths at which training has put other values than the originals."""
         paths_by_part = {}
-        for name, originals in self._originals_by_part.items():
+        for name, references in self._references_by_part.items():
             contents = _view_as_tree(parts[name])
-            paths = []
-            for original in originals:
-                array = original.array()
-                # The original is still in its place, so training has not replaced it.
-                if array is not None and leaf_at(contents, original.path) is array:
-                    continue
-                # If nothing uses the replaced array's memory any more, a restore may safely fill
-                # it.
-                is_memory_freed = original.memory is not None and original.memory() is None
-                if not is_memory_freed:
-                    paths.append(format_path(original.path))
-            paths_by_part[name] = paths
-        return paths_by_part
-
-    def guess_replaced(
-        self, parts: Mapping[str, Any], in_place: Collection[str]
-    ) -> dict[str, list[str]]:
-        """Guess by part the paths of the arrays that training has replaced by others.
-
-        A restore must leave these alone, and needs the guess if its snapshot does not list them.
-        ``in_place`` names the trees that the script has never replaced. In any other tree, all
-        arrays count as replaced.
-        """
-        paths_by_part = {}
-        for name, arrays in self._arrays_by_part.items():
-            is_replaced_tree = is_tree(parts[name]) and name not in in_place
-            places_by_id = Counter(id(array) for _, array in arrays)
-            paths = []
-            for path, array in arrays:
-                # If one array is at several paths, training may have given each path its own array
-                # since. We assume that an optimizer's groups keep sharing theirs.
-                may_be_split = places_by_id[id(array)] > 1 and path[:1] != ("param_groups",)
-                if is_replaced_tree or may_be_split:
-                    paths.append(format_path(path))
-            paths_by_part[name] = paths
+            paths_by_part[name] = [
+                format_path(path)
+                for path, reference in references
+                if reference() is None or leaf_at(contents, path) is not reference()
+            ]
         return paths_by_part
 
     def put_back(self, parts: dict[str, Any], rank_local: RankLocalState | None) -> dict[str, Any]:
@@ -242,7 +183,7 @@ class OriginalArrays:
             # This view has the part's own containers, so setting a leaf changes the part.
             contents = _view_as_tree(parts[name])
             # The snapshot lists the originals that we must not overwrite.
-            replaced = set(rank_local.replaced[name])
+            replaced = set(rank_local.replaced.get(name, ()))
             for path, original in arrays:
                 restored = leaf_at(contents, path)
                 if restored is None:
@@ -348,58 +289,6 @@ def _attribute_leaves(fields: Mapping[str, Any]) -> Iterator[tuple[TreePath, Any
         if is_container and len(value) > MAX_VALUES_PER_ATTRIBUTE:
             continue
         yield from islice(iter_leaves(value, (key,)), MAX_VALUES_PER_ATTRIBUTE)
-
-
-def _list_other_arrays(part: Any) -> list[Any]:
-    """Return the further arrays into which the part's own ``load_state_dict`` may write.
-
-    These are a module's weights and buffers, and the arrays that another object has on the host.
-    """
-    if isinstance_by_name(part, "torch.nn.Module"):
-        arrays = [*part.parameters(), *part.buffers()]
-    elif hasattr(part, "load_state_dict") and not isinstance_by_name(part, "torch.optim.Optimizer"):
-        arrays = [
-            leaf
-            for _, leaf in _attribute_leaves(getattr(part, "__dict__", {}))
-            if isinstance_by_name(leaf, "numpy.ndarray") or (is_torch_tensor(leaf) and leaf.is_cpu)
-        ]
-    else:
-        return []
-    # A lazy parameter has no memory yet.
-    return [
-        array
-        for array in arrays
-        if not (is_torch_tensor(array) and sys.modules["torch"].nn.parameter.is_lazy(array))
-    ]
-
-
-def _memory_key(array: Any) -> tuple[str, int]:
-    """Return the array's (device, first address), or its id if those are unknown."""
-    span = memory_span(array)
-    if span is None:
-        return "", id(array)
-    device, start, _ = span
-    return device, start
-
-
-def _reference_memory(array: Any) -> weakref.ref[Any] | None:
-    """Return a weak reference that lives as long as anything uses the array's memory.
-
-    Once it is dead, a restore may fill the array even though training has replaced it. Return None,
-    which rules that out, unless it is an ordinary, contiguous array that owns its memory.
-    """
-    if not is_torch_tensor(array):
-        return weakref.ref(array) if array.flags.owndata else None
-    torch = sys.modules["torch"]
-    is_ordinary = (
-        type(array) is torch.Tensor
-        and array.layout is torch.strided
-        and not (array.requires_grad or array.is_inference())
-    )
-    # A view has a base, and a storage that cannot be resized belongs to NumPy.
-    if not is_ordinary or array._base is not None or not array.untyped_storage().resizable():
-        return None
-    return weakref.ref(array.untyped_storage()) if array.is_contiguous() else None
 
 
 def leaf_at(tree: Any, path: TreePath) -> Any:

@@ -21,7 +21,7 @@ class RankLocalState:
 
     parts: dict[str, Any] = field(default_factory=dict, metadata=REBUILT)
     random: dict[str, Any] = field(default_factory=dict, metadata=REBUILT)  # the global generators
-    # An open accumulation window.
+    # An open accumulation window. Only checkpoints of release 0.3 have one.
     window: dict[str, Any] = field(default_factory=dict, metadata=REFUSED)
     # The order of DDP's gradient buckets, by part.
     buckets: dict[str, Any] = field(default_factory=dict, metadata=DROPPED)
@@ -41,6 +41,8 @@ class RankLocalState:
     lora: dict[str, str] = field(default_factory=dict, metadata=DROPPED)
     # Replicas differ, so the own tree holds the shared state too.
     has_own_replica: bool = field(default=False, metadata=COPIED)
+    # The DDP modules that skip their next copy of rank 0's buffers.
+    unsynced: list[str] = field(default_factory=list, metadata=DROPPED)
     # The keys that a later version has added.
     unknown: dict[str, Any] = field(default_factory=dict, metadata=REFUSED)
 

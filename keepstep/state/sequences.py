@@ -1,40 +1,27 @@
-"""Converts deques, named tuples and long lists to nodes of a state tree, and back. PURE.
+"""Converts deques and named tuples to nodes of a state tree, and back. PURE.
 
-A replay buffer has far too many small arrays to save each on its own. So entries of the same form
-become columns, one array each.
-
-An entry's *form* is what it must share with others in a column: its type, and its shape, keys or
-length. A list with several forms becomes one *group* for each. A *node* is a dict with a tag such
-as COLUMNS or STACKED, and stands for the list.
+A *node* is a dict with a tag such as DEQUE, and stands for the value.
 """
 
 from __future__ import annotations
 
-import sys
-from collections import defaultdict, deque, namedtuple
-from collections.abc import Callable, Hashable, Iterator
-from contextlib import suppress
+from collections import deque, namedtuple
+from collections.abc import Callable, Iterator
 from functools import lru_cache
-from operator import attrgetter, itemgetter
 from typing import Any
 
 from keepstep.state.tree import MAPPINGS, MAX_DEPTH, SCALARS, StateError, is_array, is_torch_tensor
 
 DEQUE = "keepstep:deque"  # ``{DEQUE: its entries, "maxlen": a number or None}``
 NAMED = "keepstep:namedtuple"  # ``{NAMED: [module, class, *fields], "values": a list}``
-# Each of these stands for a list.
+# Each of these stands for a list. Only checkpoints of release 0.3 have them.
 STACKED = "keepstep:stacked"  # ``{STACKED: an array with one row for each entry}``
 NUMBERS = "keepstep:numbers"  # the same for numbers of Python
 # ``{COLUMNS: a container like each entry, with a list in each field, "padding": a list of that
 # length}``.
 COLUMNS = "keepstep:columns"
-GROUPS = "keepstep:groups"  # ``{GROUPS: one list for each form, "order": the group of each entry}``
+GROUPS = "keepstep:groups"  # ``{GROUPS: lists of similar entries, "order": each entry's list}``
 
-LONG_LIST = 1024  # entries
-SMALL_ARRAY = 4096  # bytes; stacking larger ones would cost much memory, and save little time
-MOST_FIELDS = 32
-MOST_GROUPS = 16
-_NUMBER_TYPES = {bool: "bool", int: "int64", float: "float64"}
 _TOO_DEEP = (
     f"state: a part is nested deeper than {MAX_DEPTH} levels, or contains itself. "
     "Save a flatter structure"
@@ -47,7 +34,7 @@ def identity(value: Any) -> Any:
 
 
 def pack_sequences(tree: Any, convert: NodeConverter = identity, depth: int = 0) -> Any:
-    """Return the tree with its deques, named tuples and long lists as nodes that can be saved.
+    """Return the tree with its deques and named tuples as nodes that can be saved.
 
     ``convert`` may turn other values into nodes. Raises StateError if the tree is too deep.
     """
@@ -58,105 +45,16 @@ def pack_sequences(tree: Any, convert: NodeConverter = identity, depth: int = 0)
     if depth > MAX_DEPTH:
         raise StateError(_TOO_DEEP)
     if kind is deque:
-        return {
-            DEQUE: pack_sequences(_to_columns(list(tree)), convert, depth + 1),
-            "maxlen": tree.maxlen,
-        }
+        return {DEQUE: pack_sequences(list(tree), convert, depth + 1), "maxlen": tree.maxlen}
     if is_named_tuple(tree):
         return {
             NAMED: [kind.__module__, kind.__name__, *kind._fields],
             "values": pack_sequences(list(tree), convert, depth + 1),
         }
-    if kind is list and len(tree) > LONG_LIST:
-        first = tree[0]
-        # Columns help only with many small values, so a list of large arrays stays as it is.
-        if not is_array(first, type(first)) or _is_stackable(first):
-            tree = _to_columns(tree)
     if not _is_container(tree):
         return convert(tree)
     tree = tree.copy() if isinstance(tree, dict) else tree  # a loader's thread may change it
     return _rebuild(tree, [pack_sequences(item, convert, depth + 1) for item in _values_of(tree)])
-
-
-def _to_columns(entries: list[Any], depth: int = 0) -> Any:
-    """Return a node for the list, or the list itself if its entries have too little in common.
-
-    Numbers and small arrays become one array. Containers become one column for each field, so a
-    list of (state, reward) pairs becomes a pair of columns.
-    """
-    import numpy as np
-
-    if depth > MAX_DEPTH:
-        raise StateError(_TOO_DEEP)
-    if not entries:
-        return entries
-    first = entries[0]
-    forms = _forms_of(entries)
-    if forms.count(forms[0]) < len(forms):  # they are not all alike
-        return _to_groups(entries, forms, depth)
-    if type(first) in _NUMBER_TYPES:
-        with suppress(OverflowError):  # an int may need more than 64 bits
-            return {NUMBERS: np.array(entries, _NUMBER_TYPES[type(first)])}
-    if _is_stackable(first) and is_torch_tensor(first):
-        with sys.modules["torch"].no_grad():
-            return {STACKED: sys.modules["torch"].stack(entries)}
-    if _is_stackable(first):
-        return {STACKED: np.array(entries, first.dtype)}
-    if _is_container(first) and 0 < len(first) <= MOST_FIELDS:
-        keys = first if isinstance(first, dict) else range(len(first))
-        columns = [_to_columns(list(map(itemgetter(key), entries)), depth + 1) for key in keys]
-        return {
-            COLUMNS: _rebuild(first, columns),
-            # One byte for each entry. It keeps a small forged file from unpacking into a huge list.
-            "padding": {NUMBERS: np.zeros(len(entries), bool)},
-        }
-    return entries
-
-
-def _forms_of(entries: list[Any]) -> list[Hashable]:
-    """Return the form of each entry: what entries must have in common to share a column."""
-    first = entries[0]
-    kinds: list[Hashable] = list(map(type, entries))
-    if len(set(kinds)) > 1:
-        return kinds
-    if is_torch_tensor(first):
-        return list(map(attrgetter("dtype", "shape", "device"), entries))
-    if is_array(first, type(first)):
-        return list(map(attrgetter("dtype", "shape"), entries))
-    if isinstance(first, dict):
-        return list(map(tuple, entries))  # their keys
-    return list(map(len, entries)) if _is_container(first) else kinds
-
-
-def _to_groups(entries: list[Any], forms: list[Hashable], depth: int) -> Any:
-    """Return a node with one list for each form, or the entries if they have too many forms."""
-    groups = defaultdict(list)
-    for form, entry in zip(forms, entries, strict=True):
-        groups[form].append(entry)
-    if len(groups) > MOST_GROUPS:
-        return entries
-    group_by_form = {form: number for number, form in enumerate(groups)}
-    return {
-        GROUPS: [_to_columns(group, depth + 1) for group in groups.values()],
-        "order": _to_columns([group_by_form[form] for form in forms]),
-    }
-
-
-def _is_stackable(value: Any) -> bool:
-    """Whether it is a small array that a stack gives back with the same type."""
-    if is_torch_tensor(value):
-        torch = sys.modules["torch"]
-        return (
-            type(value) is torch.Tensor
-            and value.layout is torch.strided
-            and 0 < value.nbytes <= SMALL_ARRAY
-        )
-    if not is_array(value, type(value)):
-        return False
-    # An array without dimensions would come back as a NumPy scalar.
-    return bool(
-        0 < value.nbytes <= SMALL_ARRAY and (value.ndim > 0 or sys.modules["numpy"].isscalar(value))
-    )
 
 
 def unpack_sequences(tree: Any, convert: NodeConverter = identity) -> Any:
@@ -204,7 +102,7 @@ def _unpack_node(node: dict[Any, Any], convert: NodeConverter) -> Any:
         padding = _require_list(node["padding"])
         rows = zip(padding, *columns, strict=True)
         return [_rebuild(node[COLUMNS], fields) for _, *fields in rows]
-    # One list for each form. "order" says from which of them each entry comes.
+    # "order" says from which of the lists each entry comes.
     if GROUPS in node:
         groups = [iter(_require_list(group)) for group in _require_list(node[GROUPS])]
         return [next(groups[number]) for number in _require_list(node["order"])]

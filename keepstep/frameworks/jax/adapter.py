@@ -45,7 +45,7 @@ from keepstep.state.arrays import NNX_CLASSES, is_array, isinstance_by_name
 from keepstep.state.parts import is_generator
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import load_tree
-from keepstep.state.sequences import DEQUE, LONG_LIST, pack_sequences, unpack_sequences
+from keepstep.state.sequences import DEQUE, pack_sequences, unpack_sequences
 from keepstep.state.tree import MAPPINGS, StateError, are_scalars, flatten_tree
 from keepstep.verification.selection import MAJOR_ARRAYS, choose_arrays, select_from_state
 from keepstep.verification.sketch import LeafSelector, ReadingKind, SelectedLeaves
@@ -65,6 +65,7 @@ COPIES_DIFFER = (
     "{other}. Use the same seed on all ranks, and join their batches with "
     "jax.make_array_from_process_local_data, as in docs/tutorial/jax.md"
 )
+LONG_LIST = 1024  # entries
 ROUNDING = 1e-3  # relative; two GPUs may compute the same value with different kernels
 
 

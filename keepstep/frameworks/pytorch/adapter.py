@@ -47,7 +47,8 @@ from keepstep.frameworks.pytorch.monitoring.profiler import record_trace
 from keepstep.frameworks.pytorch.monitoring.timing import TimingHooks
 from keepstep.frameworks.pytorch.state.accumulation import (
     AccumulationTracker,
-    ranks_may_drift,
+    list_unsynced,
+    restore_unsynced,
     restore_window,
 )
 from keepstep.frameworks.pytorch.state.ddp_buckets import BucketOrder, track_bucket_orders
@@ -234,7 +235,7 @@ class TorchAdapter(FrameworkAdapter):
         ]
         # This makes the next ``capture`` work out again which weights all ranks share.
         self._shared_weight_names = None
-        self._accumulation.begin(parts)
+        self._accumulation.begin(parts, self._engine_optimizer_names)
         # Pass the earlier trackers, so that they keep what they know about unchanged parts.
         self._requires_grad = RequiresGradTracker(parts, self._requires_grad)
         self._bucket_orders = track_bucket_orders(parts, self._bucket_orders)
@@ -311,8 +312,7 @@ class TorchAdapter(FrameworkAdapter):
         rank_state = RankLocalState(
             own,
             self._random_state(),
-            # The gradients that no update has used yet.
-            window=self._accumulation.state(parts),
+            unsynced=list_unsynced(parts),
             buckets=bucket_orders,
             # After a resize, all ranks take these modules from rank 0.
             lead=self._modules_with_broadcast_buffers,
@@ -463,7 +463,8 @@ class TorchAdapter(FrameworkAdapter):
         for name, order in rank_local.buckets.items():
             if name in self._bucket_orders:
                 self._bucket_orders[name].replay(order)
-        # Bring back the gradients of an unfinished accumulation.
+        self._accumulation.ignore_gradients()
+        restore_unsynced(parts, rank_local.unsynced)
         if rank_local.window:
             restore_window(parts, rank_local.window)
         self._requires_grad.apply(rank_local.requires_grad)
@@ -505,8 +506,8 @@ class TorchAdapter(FrameworkAdapter):
         )
         return choose_from_optimizer(part) if is_ordinary_optimizer else None
 
-    def hides_gradients(self, parts: dict[str, Any]) -> bool:
-        """Return whether gradients are accumulating in a place where we cannot save them."""
+    def is_window_open(self, parts: dict[str, Any]) -> bool:
+        """Return whether the last step has left gradients that no update has used yet."""
         # A script may accumulate by running several backward passes before it calls
         # ``engine.step``, and DeepSpeed does not count those passes. We recognize this case by two
         # signs: no ``engine.step`` has followed the newest pass, and no optimizer has updated the
@@ -515,7 +516,7 @@ class TorchAdapter(FrameworkAdapter):
             any(engine.awaits_step() for engine in self._engines.values())
             and not self._accumulation.stepped
         )
-        return engine_is_accumulating or self._accumulation.has_hidden_gradients(parts)
+        return engine_is_accumulating or self._accumulation.is_window_open(parts)
 
     def lost_changes(self) -> list[str]:
         return [engine.passes.warning for engine in self._engines.values() if engine.passes.warning]
@@ -589,7 +590,7 @@ class TorchAdapter(FrameworkAdapter):
 
     def ranks_may_drift(self, parts: dict[str, Any]) -> bool:
         """Return whether ranks may be several steps apart."""
-        return not self._is_only_rank and ranks_may_drift(parts)
+        return not self._is_only_rank and bool(list_unsynced(parts))
 
     def trace(
         self, folder: Path, stop: Callable[[], None]
@@ -683,7 +684,7 @@ def restore_torch_part(
         load_optimizer(part, state, frozenset(replaced))
         return part
     if is_tree(part):
-        # Deques, named tuples and long lists were saved in a packed form, so rebuild them.
+        # Deques and named tuples were saved in a packed form, so rebuild them.
         return unpack_sequences(
             restore_placement(state, places or {}, device, part, frozenset(replaced))
         )

@@ -46,7 +46,7 @@ CHANGED = (
 OPEN_WINDOW = "open_window"  # name of the attached state
 WINDOW_LOST = (
     "The earlier training ended inside an accumulation window, "
-    "whose gradients KeepStep could not save. The next update lacks them. "
+    "whose gradients KeepStep does not save. The next update lacks them. "
     "To extend a job exactly, let it end right after an update"
 )
 WORK_AFTER_STEP = (
@@ -130,7 +130,7 @@ class TrainingStage:
     def delays_snapshot(self) -> bool:
         """Whether a snapshot must wait, because a restart from the newest step would not be exact.
 
-        That is so at the end of an epoch, and inside an accumulation window that we cannot save.
+        That is so at the end of an epoch, and inside an accumulation window.
         """
         return self.epoch_ends.is_now or self.window.steps > 0
 
@@ -165,12 +165,6 @@ class TrainingStage:
             # A state from ``start_from`` may name files only in these folders. None: no limit.
             SOURCES.folders = saved.rank_local.attached.get(SOURCE_FOLDERS) if saved else None
             if saved is not None:
-                # ``put_back`` must leave alone the arrays that training had replaced by others.
-                # Guess them where the snapshot does not list them.
-                in_place = saved.rank_local.attached.get("in_place") or ()
-                saved.rank_local.replaced = (
-                    originals.guess_replaced(script_parts, in_place) | saved.rank_local.replaced
-                )
                 with restrict_pickle(SOURCES.is_imported):
                     parts = self._framework.apply(parts, saved.shared, saved.rank_local)
                 # A rank that is new after a resize needs its own random numbers.

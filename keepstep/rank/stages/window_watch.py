@@ -1,4 +1,4 @@
-"""Follows the gradient accumulation of an engine whose gradients KeepStep cannot save."""
+"""Follows gradient accumulation, because a snapshot holds no gradients."""
 
 from __future__ import annotations
 
@@ -7,18 +7,19 @@ from typing import Any
 
 from keepstep.frameworks.base import FrameworkAdapter
 
-LONGEST_WINDOW = 1024  # steps that we expect at most in an accumulation window
+LONGEST_WINDOW = 128  # steps that we expect at most in an accumulation window
 NEVER_CLOSES = (
-    f"The last {LONGEST_WINDOW} calls of run.step came inside an accumulation window, "
-    "whose gradients KeepStep cannot save. "
-    "So none of these steps is saved. Call run.step right after the update"
+    f"The last {LONGEST_WINDOW} calls of run.step came inside an accumulation window: "
+    "an optimizer had gradients that it had not used yet. So none of these steps is saved. "
+    "Call run.step right after the update. "
+    "If an optimizer will not use its gradients, call its zero_grad() before run.step"
 )
 
 
 class WindowWatch:
-    """Counts the ``steps`` of an open accumulation window whose gradients KeepStep cannot save.
+    """Counts the ``steps`` of an open accumulation window.
 
-    It also warns about other changes that the engine does not save. ``parts`` is the stage's own
+    It also warns about other changes that an engine does not save. ``parts`` is the stage's own
     dict, which changes in place. ``warn`` takes a key and a text.
     """
 
@@ -35,7 +36,7 @@ class WindowWatch:
 
         Also warn about changes to the weights that a snapshot would miss.
         """
-        is_open = self._parts and self._framework.hides_gradients(self._parts)
+        is_open = self._parts and self._framework.is_window_open(self._parts)
         self.steps = self.steps + 1 if is_open else 0
         if self.steps == LONGEST_WINDOW:
             self._warn("window", NEVER_CLOSES)

@@ -13,7 +13,7 @@ import torch
 import keepstep
 from keepstep.protocol.notes import read_notes
 from keepstep.state.elastic import trees_equal
-from keepstep.state.sequences import COLUMNS, DEQUE, NAMED, NUMBERS, STACKED, pack_sequences, unpack_sequences
+from keepstep.state.sequences import COLUMNS, DEQUE, GROUPS, NAMED, NUMBERS, STACKED, pack_sequences, unpack_sequences
 from keepstep.state.tree import StateError, flatten_tree, unflatten_tree
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import plain_run, resumed_run, store_checkpoint
@@ -73,9 +73,11 @@ def test_odd_entries_keep_their_types(entries: list[Any]) -> None:
     assert trees_equal(unpack_sequences(packed), deque(entries))
 
 
-@pytest.mark.parametrize("kind", [deque, list])
-def test_many_entries_need_few_arrays(kind: Any) -> None:
-    assert len(flatten_tree(pack_sequences(kind(map(move, range(1100)))))[1]) < 15
+def test_the_columns_of_0_3_become_entries() -> None:
+    columns = ({STACKED: np.arange(4).reshape(2, 2)}, {NUMBERS: np.array([0.5, 1.5])})
+    pairs = {COLUMNS: columns, "padding": {NUMBERS: np.zeros(2, bool)}}
+    saved = {DEQUE: {GROUPS: [pairs, [None]], "order": {NUMBERS: np.array([0, 1, 0])}}, "maxlen": 5}
+    assert trees_equal(unpack_sequences(saved), deque([(np.array([0, 1]), 0.5), None, (np.array([2, 3]), 1.5)], 5))
 
 
 def test_a_named_tuple_without_its_class_keeps_its_fields() -> None:

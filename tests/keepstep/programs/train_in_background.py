@@ -6,7 +6,6 @@ Arguments: how it trains, a change that it makes right after ``run.step``, and t
 import contextlib
 import ctypes
 import os
-import re
 import signal
 import sys
 import threading
@@ -176,9 +175,7 @@ def check():
         if header.complete and header.step in states:
             with open_slot(shm, run.rank, header.step) as slot:
                 saved = {
-                    path: bytes(data)
-                    for path, data in (slot.shared.arrays | slot.own.arrays).items()
-                    if not re.search("/(random|window)/", path) and data
+                    path: bytes(data) for path, data in (slot.shared.arrays | slot.own.arrays).items() if "/random/" not in path and data
                 }
             assert not [path for path, data in saved.items() if data not in states[header.step]], header.step
             assert header.large

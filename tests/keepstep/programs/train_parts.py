@@ -1,7 +1,8 @@
 """A training with all that a real script holds: a scaler, an EMA, accumulation windows, named generators, loaders with workers.
 
 ARGS: steps; how run.step is called (``window``: once per window of three micro-batches, ``micro``: once per micro-batch, ``adrift``: so
-too, and ranks wait for each other at the end of a window only); the loader (``batches``: under Batches, ``stateful``: torchdata's,
+too, and ranks wait for each other at the end of a window only, ``single``: no accumulation);
+the loader (``batches``: under Batches, ``stateful``: torchdata's,
 ``workers``: under Batches in two processes); then ``kill:<rank>:<step>``, when all ranks have reached that step. Prints
 ``step=N loss=X samples=[...]`` and at the end ``weights=<hash> random=<hash>``.
 """
@@ -27,7 +28,7 @@ from torch.utils.data import Dataset, Subset
 import keepstep
 
 STEPS, CALLS, LOADER, *FAULTS = os.environ["ARGS"].split()
-WINDOW = 3
+WINDOW = 1 if CALLS == "single" else 3
 
 
 class Noisy(Dataset[Any]):

@@ -12,6 +12,7 @@ import pytest
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
+from keepstep.snapshot.formats.slots import list_snapshots
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
 from tests.workers.replication.ports import listening
@@ -100,16 +101,10 @@ def test_without_consent_or_with_a_part_of_its_own_it_is_refused(warm: Warm, shm
 
 
 @pytest.mark.exhaustive
-def test_gradients_of_shards_in_an_open_window(warm: Warm, shm: Path, tmp_path: Path) -> None:
-    command = "train_sharded.py STEPS fsdp elastic window"
-    straight = warm.run(None, 2, command.replace("STEPS", "4"), [0, 0])
-    warm.run(shm, 2, command.replace("STEPS", "3"), [0, 0])
-    again = warm.run(shm, 2, command.replace("STEPS", "4"), [0, 0], {"step": 3, "source": "memory", "staged": None})
-    assert [output["step=4"] for output in again] == [output["step=4"] for output in straight]
-    warm.run(shm, 2, command.replace("STEPS", "3"), [0, 0])
-    folder, restore = staged(shm, store_checkpoint(shm, tmp_path, 3, 2), 1)
-    warm.run(folder, 1, command.replace("STEPS", "4"), [1], restore)
-    assert "step 3 of 2 ranks with 1: it was saved in the middle of an accumulation window, whose gradients" in warm.text(0)
+def test_a_snapshot_of_shards_waits_for_the_update(warm: Warm, shm: Path) -> None:
+    warm.run(shm, 2, "train_sharded.py 5 fsdp elastic window", [0, 0])
+    steps = {header.step for header in list_snapshots(shm, [0, 1], verify=False)}
+    assert steps - {2, 5} == {4}  # step 2 may still be there, and the end of the script saves step 5
 
 
 @pytest.mark.exhaustive

@@ -1,4 +1,4 @@
-"""A restore fills the arrays that the script has built, unless training has replaced them and something else still uses them."""
+"""A restore fills the arrays that the script has built, unless training has replaced them."""
 
 from __future__ import annotations
 
@@ -11,11 +11,8 @@ import torch
 
 from keepstep.data import Batches
 from keepstep.dataloading.random_draws import global_generator_states
-from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.keepstep.frameworks.torch_runs import torch_run
-from tests.keepstep.restored import read_snapshot
 
 # name: (setup, which must define ``state``; a step; the result)
 CASES = {
@@ -40,7 +37,7 @@ CASES = {
     ),
     "NumPy's memory": ("c = np.zeros(2); state = [torch.from_numpy(c)]", "state[0] = state[0] + 1", "c, state"),
     "a NumPy constant": ("c = np.zeros(2); state = [c]", "state[0] = state[0] + 1", "c, state"),
-    "a variable that follows its leaf": ("x = zeros(2); state = [x]", "state[0] = x = x + 1", "x"),
+    "replaced": ("state = [zeros(2)]", "state[0] = state[0] + 1", "state"),
     "a tuple": ("z = zeros(2); state = (z, 1)", "z += 1", "z"),
     "expanded": ("z = zeros(1); state = [z.expand(3)]", "z += 1", "z"),
     "expanded and replaced": ("state = [zeros(1).expand(3)]", "state[0] = state[0] + torch.arange(3)", "state"),
@@ -54,7 +51,7 @@ CASES = {
     "channels last": (
         "w = torch.arange(16.).view(2, 2, 2, 2).to(memory_format=torch.channels_last).requires_grad_()\n"
         "state, parts = [w], {'adam': torch.optim.Adam([w], 0.1, fused=True)}",
-        "w.square().sum().backward()\nif run.steps % 2 == 0: parts['adam'].step(); w.grad = None",
+        "w.square().sum().backward(); parts['adam'].step(); w.grad = None",
         "w.tolist()",
     ),
 }
@@ -88,14 +85,16 @@ def test_a_tree_that_contains_itself_is_refused(shm: Path) -> None:
         run.step()
 
 
-@pytest.mark.parametrize("case", ["a variable that follows its leaf", "both are replaced"])
-def test_a_snapshot_need_not_list_what_was_replaced(shm: Path, case: str) -> None:
-    undisturbed = outcome(shm, case, 3)
-    outcome(shm, case, 2)
-    saved = read_snapshot(shm, 0, [0], 2)
-    del saved.own["replaced"]
-    SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), 0).write(2, saved.shared, saved.own, pin=False)
-    assert outcome(shm, case, 3, restored=2) == undisturbed
+def test_only_an_array_that_stays_in_its_place_is_filled(shm: Path) -> None:
+    run, state = torch_run(shm), {"kept": torch.zeros(1), "replaced": torch.zeros(1)}
+    run.restore(state=state)
+    state["kept"] += 1
+    state["replaced"] = state["replaced"] + 2
+    run.step()
+    kept, replaced = torch.zeros(1), torch.zeros(1)
+    state = torch_run(shm, 1).restore(state={"kept": kept, "replaced": replaced}).state
+    assert state["kept"] is kept
+    assert (kept.item(), replaced.item(), state["replaced"].item()) == (1, 0, 2)
 
 
 def test_a_pytorch_without_torch_accelerator_works_on_cpus(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,28 +1,22 @@
-"""Saves the gradients of an unfinished accumulation window, if ``run.step`` is called in the middle
-of one.
+"""Tells whether ``run.step`` is called inside an accumulation window. Snapshots wait for its end.
 
 A gradient is used up once an optimizer with its parameter has stepped, or once a gradient scaler
-skipped that step because of an overflow. All other gradients belong to an open window and are
-saved. So a script that steps its optimizer before each ``run.step`` pays nothing. Under
-``no_sync``, DDP also skips the next copy of rank 0's buffers, so we save that too. Parameters are
-identified by their index in an optimizer.
-
-DeepSpeed, FSDP and accelerate may keep gradients or their count to themselves. Snapshots wait for
-the end of such a window.
+skipped that step because of an overflow. A window is open while an optimizer has any newer
+gradient. DeepSpeed, FSDP and accelerate may keep gradients or their count to themselves.
 """
 
 from __future__ import annotations
 
+import weakref
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler, OptState
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.nn import Module
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import (
     Optimizer,
     register_optimizer_step_post_hook,
@@ -35,7 +29,6 @@ from keepstep.frameworks.pytorch.state.sharded import (
     fit_layout,
     list_parameters,
     match_strides,
-    tensor_to_node,
 )
 from keepstep.frameworks.pytorch.state.unsharded import find_unreduced_params
 from keepstep.frameworks.pytorch.wrappers import (
@@ -51,17 +44,50 @@ from keepstep.state.in_place import write_in_place
 from keepstep.state.tree import StateError
 
 
+class _UsedGradients:
+    """The gradients that an update has left behind. Many scripts zero them only much later.
+
+    Gradients that a replayed CUDA graph writes look unchanged too. That suits us, because we do not
+    see the graph's updates either.
+    """
+
+    def __init__(self, optimizer: Optimizer, notes_weights: bool) -> None:
+        gradients = _list_gradients(optimizer)
+        self._first = weakref.ref(gradients[0]) if gradients else None
+        self._versions = [gradient._version for gradient in gradients]
+        weights = list_parameters(optimizer) if notes_weights else []
+        # A frozen weight may come from inference mode, and then has no version.
+        self._weight_versions = [each._version if each.requires_grad else 0 for each in weights]
+
+    def have_weights_changed(self, optimizer: Optimizer) -> bool:
+        """Return whether each weight with a gradient was written. Needs ``notes_weights``."""
+        pairs = zip(list_parameters(optimizer), self._weight_versions, strict=False)
+        return all(param._version != version for param, version in pairs if param.grad is not None)
+
+    def are_unchanged(self, optimizer: Optimizer) -> bool:
+        """Return whether the optimizer, which must have a gradient, has exactly these."""
+        gradients = _list_gradients(optimizer)
+        return (
+            self._first is not None
+            and self._first() is gradients[0]
+            and self._versions == [gradient._version for gradient in gradients]
+        )
+
+
 class AccumulationTracker:
     """Watches the steps of all optimizers from its creation on."""
 
     def __init__(self) -> None:
         self._step_started = False  # an optimizer started a step since the last run.step
+        self._has_seen_update = False  # an optimizer has run our hooks
         # The optimizers by id: since the last run.step, and between its last two calls.
         self._updated_in_current_step: dict[int, Optimizer] = {}
         self._updated_in_last_step: dict[int, Optimizer] = {}
         self._skipped_optimizer_ids: set[int] = set()  # a scaler may have skipped their update
         self._update_counts: Counter[int] = Counter()  # since the last run.step
         self.most_updates = 0  # of one optimizer in the last step
+        self._optimizers: list[Optimizer] = []  # the parts, except those of DeepSpeed
+        self._used_gradients: WeakKeyDictionary[Optimizer, _UsedGradients] = WeakKeyDictionary()
         self._scalers: list[GradScaler] = []
         # Each scaler's optimizer states after the last run.step.
         self._scaler_states: list[dict[int, Any]] = []
@@ -73,12 +99,20 @@ class AccumulationTracker:
         register_optimizer_step_pre_hook(self._on_step_start)
         register_optimizer_step_post_hook(self._on_step)
 
-    def begin(self, parts: dict[str, Any]) -> None:
+    def begin(self, parts: dict[str, Any], engine_optimizer_names: Collection[str] = ()) -> None:
         """Start recording optimizer updates for ``parts``, the objects whose state is saved.
 
         Find the gradient scalers among them, and the parts that may keep gradients to themselves.
         """
         self._is_recording = True
+        self._optimizers = [
+            part
+            for name, part in parts.items()
+            if isinstance(part, Optimizer) and name not in engine_optimizer_names
+        ]
+        for optimizer in self._optimizers:
+            if optimizer not in self._used_gradients:
+                self._mark_used(optimizer)
         self._names_that_may_hide_gradients = [
             name
             for name, part in parts.items()
@@ -96,7 +130,7 @@ class AccumulationTracker:
             for module in modules
             if isinstance(module, FSDPModule | FullyShardedDataParallel)
         )
-        # FullyShardedDataParallel accumulates in flat gradients, which we cannot save.
+        # FullyShardedDataParallel accumulates in flat gradients, which an optimizer may not show.
         self._has_flat_gradients = any(
             isinstance(module, FullyShardedDataParallel) for module in self._fsdp_modules
         )
@@ -110,6 +144,15 @@ class AccumulationTracker:
         for scaler in self._scalers:
             SKIPPED_UPDATES.check(GradScaler=scaler)
         self._scaler_states = [scaler._per_optimizer_states for scaler in self._scalers]
+
+    def ignore_gradients(self) -> None:
+        """Count the present gradients as used up, because a restore has written them."""
+        for optimizer in self._optimizers:
+            self._mark_used(optimizer)
+
+    def _mark_used(self, optimizer: Optimizer) -> None:
+        notes_weights = not self._has_seen_update
+        self._used_gradients[optimizer] = _UsedGradients(optimizer, notes_weights)
 
     def release_optimizers(self) -> None:
         """Drop all references to optimizers until the next ``begin``."""
@@ -128,6 +171,7 @@ class AccumulationTracker:
 
     def _on_step_start(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         self._step_started = True
+        self._has_seen_update = True
 
     def _on_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if self._is_recording:
@@ -153,14 +197,18 @@ class AccumulationTracker:
                     if state["stage"] is OptState.STEPPED
                 }
                 self._scaler_states[i] = scaler._per_optimizer_states
+        for optimizer in self._optimizers:
+            if not self._has_waiting_gradients(optimizer) or self._has_updated_unseen(optimizer):
+                self._mark_used(optimizer)
 
-    def has_hidden_gradients(self, parts: dict[str, Any]) -> bool:
-        """Return whether the last step has left a window open that ``state`` cannot save.
-
-        All ranks get the same answer.
-        """
-        if self._is_hidden_by_fsdp(parts):
+    def is_window_open(self, parts: dict[str, Any]) -> bool:
+        """Return whether the last step has left gradients that no update has used yet."""
+        if self._is_hidden_by_fsdp():
             return True
+        for optimizer in filter(self._has_waiting_gradients, self._optimizers):
+            # FSDP adds to a gradient's local shard, which leaves its version as it is.
+            if self._fsdp_modules or not self._used_gradients[optimizer].are_unchanged(optimizer):
+                return True
         for name in self._names_that_may_hide_gradients:
             part = unwrap_compiled(parts[name])
             if is_deepspeed_engine(part):
@@ -171,12 +219,11 @@ class AccumulationTracker:
                 return True
         return False
 
-    def _is_hidden_by_fsdp(self, parts: dict[str, Any]) -> bool:
+    def _is_hidden_by_fsdp(self) -> bool:
         """Return whether FSDP holds unused gradients somewhere else than in ``param.grad``."""
         if not self._fsdp_modules:
             return False
-        # We cannot save the flat gradients of FullyShardedDataParallel. So assume that a step
-        # without any update has left some.
+        # Assume that a step without any update has left flat gradients.
         has_used_gradients = self._updated_in_last_step or self._skipped_optimizer_ids
         if self._has_flat_gradients and not has_used_gradients:
             return True
@@ -184,42 +231,25 @@ class AccumulationTracker:
         # has not reduced to a shard yet.
         not_updated_ids = {
             id(param)
-            for part in parts.values()
-            if isinstance(part, Optimizer)
-            for _, param in self._iter_not_updated_parameters(part)
+            for optimizer in self._optimizers
+            for param in self._iter_not_updated_parameters(optimizer)
         }
         if not not_updated_ids:
             return False
         unreduced_params = find_unreduced_params(list(self._fsdp_modules))
         return any(id(param) in not_updated_ids for param in unreduced_params)
 
-    def state(self, parts: dict[str, Any]) -> dict[str, Any]:
-        """Return the open accumulation window, or {} if there is none. Raises StateError.
+    def _has_waiting_gradients(self, optimizer: Optimizer) -> bool:
+        return any(param.grad is not None for param in self._iter_not_updated_parameters(optimizer))
 
-        "gradients" has the unused gradients by optimizer and parameter index. "unsynced" names the
-        DDP modules whose last pass ran under ``no_sync``.
-        """
-        # We cannot save such a window. ``has_hidden_gradients`` makes snapshots wait for its end.
-        if self._is_hidden_by_fsdp(parts):
-            return {}
-        unsynced = [name for name, ddp in find_ddp_modules(parts).items() if _is_unsynced(ddp)]
-        gradients = {
-            name: unused_gradients
-            for name, part in parts.items()
-            if isinstance(part, Optimizer)
-            and (unused_gradients := self._capture_unused_gradients(part))
-        }
-        return {"gradients": gradients, "unsynced": unsynced} if gradients or unsynced else {}
+    def _has_updated_unseen(self, optimizer: Optimizer) -> bool:
+        """Return whether it has updated without running a hook, as in one compiled graph."""
+        if self._has_seen_update:
+            return False
+        return self._used_gradients[optimizer].have_weights_changed(optimizer)
 
-    def _capture_unused_gradients(self, optimizer: Optimizer) -> dict[int, Any]:
-        return {
-            index: tensor_to_node(param.grad)
-            for index, param in self._iter_not_updated_parameters(optimizer)
-            if param.grad is not None
-        }
-
-    def _iter_not_updated_parameters(self, optimizer: Optimizer) -> Iterator[tuple[int, Tensor]]:
-        """Yield (index, parameter) for those whose gradients the last step has not used up."""
+    def _iter_not_updated_parameters(self, optimizer: Optimizer) -> Iterator[Tensor]:
+        """Yield the parameters whose gradients the last step has not used up."""
         if id(optimizer) in self._updated_in_last_step:
             return
         # A gradient scaler that skips an update uses up the gradients too. It knows only the
@@ -236,26 +266,32 @@ class AccumulationTracker:
             for other in self._updated_in_last_step.values()
             for param in list_parameters(other)
         }
-        for index, param in enumerate(list_parameters(optimizer)):
-            if id(param) not in updated_ids:
-                yield index, param
+        yield from (param for param in list_parameters(optimizer) if id(param) not in updated_ids)
 
 
-def ranks_may_drift(parts: dict[str, Any]) -> bool:
-    """Whether ranks may be several steps apart, because the last backward pass did not wait for the
-    others.
-    """
-    return any(map(_is_unsynced, find_ddp_modules(parts).values()))
+def _list_gradients(optimizer: Optimizer) -> list[Tensor]:
+    return [param.grad for param in list_parameters(optimizer) if param.grad is not None]
+
+
+def list_unsynced(parts: dict[str, Any]) -> list[str]:
+    """Name the DDP modules whose last forward pass ran under ``no_sync`` or ``no_grad``."""
+    modules = find_ddp_modules(parts)
+    return [name for name, ddp in modules.items() if not ddp.require_forward_param_sync]
+
+
+def restore_unsynced(parts: dict[str, Any], names: Collection[str]) -> None:
+    """Make the modules from ``list_unsynced`` skip their next copy of rank 0's buffers."""
+    for name, ddp in find_ddp_modules(parts).items():
+        if name in names:
+            ddp.require_forward_param_sync = False
 
 
 def restore_window(parts: dict[str, Any], saved: dict[str, Any]) -> None:
-    """Continue with the window from ``AccumulationTracker.state``.
+    """Continue with an open window that release 0.3 has saved.
 
     Raises StateError if a parameter is missing or has another shape.
     """
-    # After a pass under ``no_sync``, DDP must skip its next copy of rank 0's buffers.
-    for name, ddp in find_ddp_modules(parts).items():
-        ddp.require_forward_param_sync = name not in saved["unsynced"]
+    restore_unsynced(parts, saved["unsynced"])
     for name, gradients in saved["gradients"].items():
         params = list_parameters(parts[name])
         for index, gradient in gradients.items():
@@ -274,8 +310,3 @@ def restore_window(parts: dict[str, Any], saved: dict[str, Any]) -> None:
             # it.
             if not write_in_place(param.grad, fitted):
                 param.grad = match_strides(param, fitted).to(param.device)
-
-
-def _is_unsynced(ddp: DistributedDataParallel) -> bool:
-    """Return whether the module's last forward pass ran under ``no_sync``."""
-    return not ddp.require_forward_param_sync

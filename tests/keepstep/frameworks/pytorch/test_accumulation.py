@@ -1,13 +1,22 @@
-"""Which gradients are state: those that no optimizer has used or was asked to use since the last step."""
+"""A window is open while an optimizer has gradients that it has not used or was not asked to use. Snapshots wait for its end."""
 
 from __future__ import annotations
 
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from torch.nn.parallel import DistributedDataParallel
 
+from keepstep.frameworks.pytorch.adapter import TorchAdapter
 from keepstep.frameworks.pytorch.state.accumulation import AccumulationTracker, restore_window
+from keepstep.protocol.rank_config import read_environment
+from keepstep.rank.stages.window_watch import LONGEST_WINDOW
+from keepstep.snapshot.formats.slots import list_snapshots
+from tests.keepstep.frameworks.torch_runs import torch_run
+from tests.keepstep.local_runs import note_texts
 
 
 class Script:
@@ -26,47 +35,105 @@ class Script:
     def backward(self) -> None:
         self.parts["scaler"].scale((self.first * self.second).sum()).backward()
 
-    def finished(self) -> dict[str, Any]:
-        """``run.step``: the parts with gradients in the state."""
+    def is_open_after_step(self) -> bool:
         self.windows.step_finished()
-        found: dict[str, Any] = self.windows.state(self.parts).get("gradients", {})
-        return found
+        return self.windows.is_window_open(self.parts)
+
+    def update(self, *names: str) -> None:
+        for name in names:
+            self.parts[name].step()
 
 
-def test_only_an_optimizer_that_did_not_step_has_gradients_to_keep() -> None:
+def test_a_window_is_open_until_each_optimizer_has_used_its_gradients() -> None:
     script = Script()
     script.backward()
-    assert script.finished().keys() == {"a", "b"}
+    assert script.is_open_after_step()
+    script.update("a")
+    assert script.is_open_after_step()
+    script.update("b")
+    assert not script.is_open_after_step()
+
+
+@pytest.mark.parametrize("set_to_none", [True, False])
+def test_used_gradients_open_no_window_but_the_next_ones_do(set_to_none: bool) -> None:
+    script = Script()
     script.backward()
-    script.parts["a"].step()
-    kept = script.finished()
-    assert kept.keys() == {"b"}
-    assert torch.equal(kept["b"][0], torch.full((2,), 8.0))
-    script.parts["b"].step()
-    assert script.finished().keys() == {"a"}  # whose old gradients the script may still add to
+    script.update("a", "b")
+    assert not script.is_open_after_step()
+    assert not script.is_open_after_step()
+    for name in ("a", "b"):
+        script.parts[name].zero_grad(set_to_none)
+    script.backward()
+    assert script.is_open_after_step()
+
+
+@pytest.mark.parametrize("runs_hooks", [False, True])
+def test_changed_weights_close_a_window_only_if_updates_run_no_hooks(runs_hooks: bool) -> None:
+    script = Script()
+    if runs_hooks:
+        script.update("a", "b")
+    script.is_open_after_step()
+    script.backward()
+    with torch.no_grad():
+        script.first.add_(1)
+        script.second.add_(1)
+    assert script.is_open_after_step() is runs_hooks
 
 
 def test_what_a_scaler_left_out_is_used() -> None:
     script = Script(scale=3e38)
-    script.backward()
-    for _ in range(2):
+    for _ in range(3):
         script.backward()
     for name in ("a", "b"):
         script.parts["scaler"].step(script.parts[name])
-    assert script.finished().keys() == {"a", "b"}  # asked, but the window ends with the scaler's update
+    assert script.is_open_after_step()  # asked, but the window ends with the scaler's update
     script.parts["scaler"].update()
     assert torch.equal(script.first, torch.ones(2))
-    assert script.finished() == {}
+    assert not script.is_open_after_step()
     script.backward()
-    assert script.finished().keys() == {"a", "b"}
+    assert script.is_open_after_step()
 
 
-def test_gradients_go_back_to_their_parameters() -> None:
-    script, other = Script(), Script()
-    script.backward()
-    saved = {"gradients": {name: {0: grads[0].clone()} for name, grads in script.finished().items()}, "unsynced": []}
-    restore_window(other.parts, saved)
-    assert torch.equal(other.first.grad, script.first.grad)
-    saved["gradients"]["a"][0] = torch.ones(3)
+def test_a_snapshot_waits_for_the_update(shm: Path) -> None:
+    run, script = torch_run(shm), Script()
+    run.restore(**script.parts)
+    while run.steps < 5:
+        script.backward()
+        if run.steps == 2:
+            script.update("a", "b")
+        run.step()
+    assert [header.step for header in list_snapshots(shm, [0], verify=False)] == [3]
+
+
+@pytest.mark.parametrize("zeroes", [False, True])
+def test_gradients_that_are_never_used_give_a_warning_whose_remedy_works(shm: Path, zeroes: bool) -> None:
+    run, script = torch_run(shm), Script()
+    run.restore(**script.parts)
+    while run.steps < LONGEST_WINDOW:
+        script.backward()
+        script.update("a")
+        if zeroes:
+            script.parts["b"].zero_grad()
+        run.step()
+    assert ("call its zero_grad() before run.step" in note_texts(shm, "StateNotSaved")) is not zeroes
+    assert bool(list_snapshots(shm, [0], verify=False)) is zeroes
+
+
+def test_ddp_still_skips_its_copy_of_the_buffers_after_an_evaluation(shm: Path) -> None:
+    with closing(TorchAdapter.join(read_environment())):
+        before, after = (DistributedDataParallel(torch.nn.Linear(1, 1)) for _ in range(2))
+        run = torch_run(shm)
+        run.restore(model=before)
+        with torch.no_grad():
+            before(torch.ones(1))
+        run.step()
+        torch_run(shm, 1).restore(model=after)
+    assert not after.require_forward_param_sync
+
+
+def test_the_gradients_in_a_checkpoint_of_0_3_go_back_to_their_parameters() -> None:
+    script = Script()
+    restore_window(script.parts, {"gradients": {"a": {0: torch.full((2,), 3.0)}}, "unsynced": []})
+    assert torch.equal(script.first.grad, torch.full((2,), 3.0))
     with pytest.raises(Exception, match="gradients do not fit into a: parameter 0 is missing or has another shape"):
-        restore_window(other.parts, saved)
+        restore_window(script.parts, {"gradients": {"a": {0: torch.ones(3)}}, "unsynced": []})
