@@ -79,7 +79,7 @@ def decide_protection(group: Group, now: float) -> ProtectionReport | None:
 
 
 def warn_if_started_over(group: Group, reached_step: int | None, now: float) -> Group:
-    """Warn at a generation's first step if the job had trained, and now shows no loaded state.
+    """Warn at a generation's first step if the job had trained, and may have lost that work.
 
     ``reached_step`` is how far the job had come before the ranks' newest reports.
     """
@@ -87,20 +87,19 @@ def warn_if_started_over(group: Group, reached_step: int | None, now: float) -> 
     if rank is None or group.generation.has_stepped:
         return group
     group = group.with_generation(has_stepped=True)
-    start_step = rank.loaded_step if rank.restored is None else rank.restored
-    report = group.protection.report
-    is_unprotected = report is not None and report.level is ProtectionLevel.NONE
-    has_started_over = is_unprotected if start_step is None else start_step == 0
-    if not reached_step or not has_started_over:
+    if not reached_step:
         return group
-    text = f"Generation {group.generation.number} started over"
-    if rank.restored is None:
-        text += ", unless the script has loaded its own weights. Check that it saves and loads them"
-    else:
-        text += (
-            f", so the job lost {format_steps(reached_step, None)}. "
+    report = group.protection.report
+    if rank.restored == 0:
+        text = (
+            f"Generation {group.generation.number} started over, "
+            f"so the job lost {format_steps(reached_step, None)}. "
             "To have a checkpoint sooner, lower `checkpoint.every_steps`"
         )
+    elif rank.restored is None and report and report.level is ProtectionLevel.NONE:
+        text = f"Generation {group.generation.number} may have started over. {ADD_RESUME}"
+    else:
+        return group
     return group.with_event(now, EventReason.STARTED_OVER, text)
 
 
