@@ -17,27 +17,6 @@ MLFLOW_RUN = LibraryPatch(
     {"MlflowClient": "create_run log_param log_batch"},
     optional=True,
 )
-WRITER_FOLDER = LibraryPatch(
-    "tensorboard.writer_folder",
-    "keep the folder of a SummaryWriter after a restart",
-    {"SummaryWriter": "__init__"},
-    optional=True,
-)
-TRAINER_FOLDER = LibraryPatch(
-    "transformers.tensorboard_folder",
-    "keep the Trainer's folder for TensorBoard after a restart",
-    {
-        "TensorBoardCallback": "on_train_begin",
-        "transformers/integrations/integration_utils.py": "logging_dir",
-    },
-    optional=True,
-)
-LOGGER_VERSION = LibraryPatch(
-    "lightning.tensorboard_version",
-    "keep the version of a TensorBoardLogger after a restart",
-    {"TensorBoardLogger": "_get_next_version"},
-    optional=True,
-)
 CSV_HISTORY = LibraryPatch(
     "lightning.csv_history",
     "keep the rows of a CSVLogger after a restart",

@@ -1,18 +1,13 @@
-"""A job is one run in the real clients of W&B (offline), MLflow (with a folder as its store) and TensorBoard."""
+"""A job is one run in the real clients of W&B (offline) and MLflow (with a folder as its store)."""
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 import wandb
 from mlflow import MlflowClient
-from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from keepstep.frameworks.site import sitecustomize
 from tests.keepstep.warm import Warm
 
 
@@ -41,18 +36,12 @@ def test_a_restart_continues_the_run(
     assert run.data.tags[f"keepstep.changed.{changed}"] != run.data.params[changed]
     assert len({value.step for value in MlflowClient().get_metric_history(run.info.run_id, "loss")}) == 6
 
-    (folder,) = {path.parent for path in tmp_path.rglob("events.out.tfevents.*")}
-    events = EventAccumulator(str(folder)).Reload()
-    assert len({value.step for value in events.Scalars("train/loss" if library == "transformers" else "loss")}) == 6
-
 
 @pytest.mark.parametrize(
     ("args", "patches"),
     [
-        ("plain broken", "wandb.run mlflow.run tensorboard.writer_folder"),
+        ("plain broken", "wandb.run mlflow.run"),
         ("plain broken_config", "wandb.config"),
-        ("transformers broken", "transformers.tensorboard_folder"),
-        ("lightning broken", "lightning.tensorboard_version"),
     ],
 )
 def test_training_goes_on_if_a_patch_breaks(warm_trainers: Warm, shm: Path, job: dict[str, str], args: str, patches: str) -> None:
@@ -62,9 +51,8 @@ def test_training_goes_on_if_a_patch_breaks(warm_trainers: Warm, shm: Path, job:
 
 def test_a_move_loses_no_value(warm_trainers: Warm, shm: Path, tmp_path: Path, job: dict[str, str]) -> None:
     warm_trainers.run(shm, 1, "train_tracked.py moved", [-9], MLFLOW_ASYNC_LOGGING_BUFFERING_SECONDS="4", **job)
-    (run,), (events,), (file,) = MlflowClient().search_runs(["0"]), tmp_path.glob("runs/*"), tmp_path.glob("wandb/offline-run-*/*.wandb")
+    (run,), (file,) = MlflowClient().search_runs(["0"]), tmp_path.glob("wandb/offline-run-*/*.wandb")
     assert len(MlflowClient().get_metric_history(run.info.run_id, "loss")) == 3
-    assert len(EventAccumulator(str(events)).Reload().Scalars("loss")) == 3
     if hasattr(wandb.Settings(), "x_transaction_log_flush_interval"):
         assert b"after_2" in file.read_bytes()
     else:
@@ -78,17 +66,3 @@ def test_runs_stay_apart_even_if_a_restart_skips_some(warm_trainers: Warm, shm: 
     assert after[0]["own="].split()[::2] == ["mine", "allow"]
     ids = [(old | new)[f"{name}="].split()[:2] for old, new in zip(before, after, strict=True) for name in "abc"]
     assert len({each for pair in ids for each in pair}) == 12
-
-
-def test_a_new_interpreter_reopens_the_folders_of_its_job(tmp_path: Path) -> None:
-    code = "import sys; sys.modules['torch'] = None; "
-    code += "from tensorboardX import SummaryWriter as W; print(W().logdir, W().logdir, W('own').logdir)"
-
-    def folders(job: str) -> list[str]:
-        env = os.environ | {"PYTHONPATH": sitecustomize.FOLDER, "KEEPSTEP_JOB_ID": job}
-        return subprocess.check_output([sys.executable, "-c", code], env=env, cwd=tmp_path, text=True).split()
-
-    first = folders("job")
-    assert len(set(first)) == 3
-    assert folders("job") == first
-    assert set(folders("retry")) & set(first) == {"own"}

@@ -82,32 +82,11 @@ HOOKS = {
     "mlflow.tracking.client": LibraryHook(
         "keepstep.integrations.trackers.mlflow:hook_mlflow", _SAME_RUN
     ),
-    "torch.utils.tensorboard.writer": LibraryHook(
-        "keepstep.integrations.trackers.tensorboard:hook_writer", _SAME_RUN
-    ),
-    "tensorboardX.writer": LibraryHook(
-        "keepstep.integrations.trackers.tensorboard:hook_writer", _SAME_RUN
-    ),
-    "transformers.integrations.integration_utils": LibraryHook(
-        "keepstep.integrations.trackers.tensorboard:hook_transformers", _SAME_RUN
-    ),
     "lightning.pytorch.loggers.csv_logs": LibraryHook(
         "keepstep.integrations.trackers.lightning_csv:hook_csv_logger", _SAME_RUN
     ),
     "pytorch_lightning.loggers.csv_logs": LibraryHook(
         "keepstep.integrations.trackers.lightning_csv:hook_csv_logger", _SAME_RUN
-    ),
-    "lightning.pytorch.loggers.tensorboard": LibraryHook(
-        "keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN
-    ),
-    "pytorch_lightning.loggers.tensorboard": LibraryHook(
-        "keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN
-    ),
-    "lightning.fabric.loggers.tensorboard": LibraryHook(
-        "keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN
-    ),
-    "lightning_fabric.loggers.tensorboard": LibraryHook(
-        "keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN
     ),
 }
 _WATCHED = {**SEED_FUNCTIONS, **HOOKS}

@@ -1,4 +1,4 @@
-"""Logs steps 1 to 6 to all three trackers, with no code for restarts. Arguments: the name of a function below, then options."""
+"""Logs steps 1 to 6 to both trackers, with no code for restarts. Arguments: the name of a function below, then options."""
 
 import os
 import signal
@@ -26,24 +26,18 @@ class Net(torch.nn.Linear):
 
 
 def plain(net):
-    import tensorboardX
-
     wandb.init(name=time.strftime("run-%Y-%m-%d_%H-%M-%S"))
     assert mlflow.log_param("process", os.getpid()) == os.getpid()
-    writer = tensorboardX.SummaryWriter()
     run.restore(model=net)
     for row in ROWS[run.steps :]:
         loss = net(**row)["loss"].item()
         wandb.log({"loss": loss})
         mlflow.log_metric("loss", loss, run.steps)
-        writer.add_scalar("loss", loss, run.steps)
         run.step()
-    writer.close()
 
 
 def moved(net):
     """It is asked to pause after step 3, and killed as soon as it does."""
-    import tensorboardX
 
     def kill():
         while status_page.read().phase != "paused":
@@ -51,14 +45,13 @@ def moved(net):
         os.kill(os.getpid(), signal.SIGKILL)
 
     wandb.init()
-    writer, status_page = tensorboardX.SummaryWriter(flush_secs=120), run._session.reporter.status_page
+    status_page = run._session.reporter.status_page
     run.restore(model=net)
     status_page.pause_request = 3
     threading.Thread(target=kill).start()
     while True:
         wandb.log({f"after_{run.steps}": 1})
         mlflow.log_metrics({"loss": 1}, run.steps, synchronous=False)
-        writer.add_scalar("loss", 1, run.steps)
         run.step()
 
 
@@ -80,7 +73,7 @@ def transformers(net):
     from keepstep.transformers import KeepStep
 
     options = {"use_cpu": True, "max_steps": 6, "logging_steps": 1, "save_strategy": "no", "disable_tqdm": True}
-    config = TrainingArguments("out", report_to=["wandb", "mlflow", "tensorboard"], run_name=f"at-{time.time()}", **options)
+    config = TrainingArguments("out", report_to=["wandb", "mlflow"], run_name=f"at-{time.time()}", **options)
     Trainer(net, config, train_dataset=ROWS, callbacks=[KeepStep()]).train()
 
 
@@ -100,7 +93,7 @@ def lightning(net):
     (module := Module()).net = net
     module.save_hyperparameters({"process": os.getpid()})
     store = os.environ["MLFLOW_TRACKING_URI"]
-    used = [loggers.TensorBoardLogger("out"), loggers.WandbLogger(), loggers.MLFlowLogger("Default", tracking_uri=store)]
+    used = [loggers.WandbLogger(), loggers.MLFlowLogger("Default", tracking_uri=store)]
     trainer = Trainer(max_steps=6, logger=used, log_every_n_steps=1, enable_checkpointing=False, callbacks=[KeepStep()])
     trainer.fit(module, torch.utils.data.DataLoader(ROWS))
 
