@@ -100,10 +100,7 @@ DROPOUT_MASKS = LibraryPatch(
 DATA_TIMING = LibraryPatch(
     "tensorflow.data_timing",
     "measure how long `fit` waits for data",
-    {
-        "Iterator": "__next__ get_next get_next_as_optional",
-        "tensorflow": "config.experimental.enable_op_determinism",
-    },
+    {"Iterator": "__next__ get_next get_next_as_optional"},
     optional=True,
 )
 PROFILER = LibraryPatch(

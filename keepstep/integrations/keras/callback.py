@@ -522,7 +522,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
     # -- steps
 
     def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
-        get_fetch_timer().batch_begins(self.model)
+        get_fetch_timer().batch_begins()
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
         """Count the batch as a step, unless it ends the epoch. End the fit if the job stops."""

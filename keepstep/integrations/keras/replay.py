@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any
 from keepstep.common.progress import PROGRESS
 from keepstep.frameworks.tensorflow.legacy_keras import DualKerasCallback
 from keepstep.integrations.keras.fit_input import FitInput
-from keepstep.integrations.keras.timing import get_fetch_timer
 from keepstep.patches.tensorflow import REPLAY
 
 if TYPE_CHECKING:
@@ -62,9 +61,7 @@ class ReplayCallback(DualKerasCallback):
         # Only a real step creates all variables. The restore that follows discards its update.
         if self._creates_variables:
             self._creates_variables = False
-            get_fetch_timer().batch_begins(self.model)
             self._logs = self._train(iterator)
-            get_fetch_timer().batch_ends()
         else:
             next(iterator)
         return self._logs

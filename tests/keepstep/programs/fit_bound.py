@@ -38,18 +38,15 @@ def dataset(steps, *args):
 with run.strategy.scope():
     slow = keras.layers.Lambda(lambda x: slowed(x, "compute", 0.2), output_shape=(2,))
     model = keras.Sequential([keras.Input((2,)), slow, keras.layers.Dense(2)])
-    model.compile("sgd", "mse", jit_compile=False)
+    model.compile("sgd", "mse", jit_compile=False, run_eagerly=True)  # before 3.16, Keras otherwise fetches in its graph
 run._session.stage.attach("slow", lambda: pause("checkpoint"))
 model.fit(dataset(7, "data"), callbacks=[KeepStep(run)], verbose=0)
 for bound in ("compute", "checkpoint", "data"):
     window = StepTimeWindow(start=status_page.read().times)
     validation = dataset(1, "compute", 1) if bound == "compute" else None
-    model.fit(dataset(22, "data"), validation_data=validation, callbacks=[KeepStep(run)], verbose=0)
+    # An eager step is slow, and prefetching would hide a short pause behind it.
+    model.fit(dataset(22, "data", 0.6), validation_data=validation, callbacks=[KeepStep(run)], verbose=0)
     print(f"bound={bound}", json.dumps(vars(window.moved_to(status_page.read().times).recent)))
-tf.random.set_seed(0)
-tf.config.experimental.enable_op_determinism()  # forbids the timestamps that the graph has by now
-model.fit(dataset(2, "data"), verbose=0)
-model.fit(dataset(2, "data"), callbacks=[KeepStep(run)], verbose=0)
 NodeFiles(shm).trace(0).rename(shm / "first-trace")
 NodeFiles(shm).trace(0).mkdir()
 status_page.trace_request = True

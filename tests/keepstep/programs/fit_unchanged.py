@@ -18,8 +18,6 @@ strategy = tf.distribute.get_strategy()
 if "mirrored" in options:
     tf.config.set_logical_device_configuration(tf.config.list_physical_devices("CPU")[0], [tf.config.LogicalDeviceConfiguration()] * 2)
     strategy = tf.distribute.MirroredStrategy(["CPU:0", "CPU:1"])
-if "broken_timing" in options:
-    del tf.config.experimental.enable_op_determinism
 keras.utils.set_random_seed(1)
 x = np.random.random((10, 2)).astype("float32")
 
