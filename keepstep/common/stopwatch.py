@@ -90,24 +90,6 @@ class StepStopwatch:
         if self._current_part is None:
             self._step_seconds_by_part[part] = self._step_seconds_by_part.get(part, 0.0) + seconds
 
-    def add_share(self, part: int, share: float) -> None:
-        """Count a share (0 to 1) of the current step's time so far as ``part``.
-
-        The share applies to the time without snapshots and phases, such as an evaluation. A part is
-        an index into the fields of ``StepTimes``, where those come last, from CHECKPOINT on.
-        """
-        snapshots_and_phases_s = sum(
-            seconds for other, seconds in self._step_seconds_by_part.items() if other >= CHECKPOINT
-        )
-        self.add(
-            part,
-            share * max(0.0, self._clock() - self._last_step_ended_at - snapshots_and_phases_s),
-        )
-
-    def leave_out_step(self) -> None:
-        """Treat the current step like the first one: its time does not count."""
-        self._training_thread = None
-
     def finish_step(self) -> list[float]:
         """Add the step that has just ended to the totals, and return them.
 

@@ -5,8 +5,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -14,7 +14,6 @@ from keepstep.state.hyperparameters import PartHyperparameters
 
 if TYPE_CHECKING:
     from keepstep.common.network.agreement import KeyValueStore
-    from keepstep.frameworks.exposed_communication import TraceEvent
     from keepstep.protocol.rank_config import RankConfig
     from keepstep.reasons import EventReason
     from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
@@ -35,7 +34,6 @@ class FrameworkAdapter(ABC):
     store: KeyValueStore | None = None
     queue: DeviceQueue | None = None  # set it if the host runs ahead of its device
     can_reapply = False  # it implements ``reapply``
-    may_profile = False  # a trial may call ``trace_operations`` in this rank
 
     # -- the group of ranks
 
@@ -204,25 +202,11 @@ class FrameworkAdapter(ABC):
         return None
 
     def communicates(self) -> bool:
-        """Return whether devices may train together, with collectives that only a profile shows.
+        """Return whether devices may train together, with collectives that we cannot time.
 
-        Every job asks after its first step. A trial then takes a profile with the methods below.
+        A rank that is alone asks after its first step.
         """
         return False
-
-    def trace_operations(
-        self, folder: Path, stop: Callable[[], None]
-    ) -> AbstractContextManager[object]:
-        """Like ``trace``, but with the least overhead. The trace's name ends in ".xplane.pb"."""
-        return nullcontext()
-
-    def step_mark(self) -> AbstractContextManager[object]:
-        """Add an event named STEP_MARK to the trace."""
-        return nullcontext()
-
-    def events(self, file: Path) -> Iterable[TraceEvent]:
-        """Read the marks and the operations from the trace."""
-        return ()
 
 
 class StepListener(Protocol):

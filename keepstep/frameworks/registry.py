@@ -101,10 +101,7 @@ FIT_CAVEAT = (
     "Ignore this if your script has that line, or its own loop"
 )
 ABORTED_BY_JAX = "JAX distributed service detected fatal errors"
-_MEASURE_IN_TRIAL = (
-    "Run `keepstep study preflight`, which measures it in a short trial. "
-    "If that cannot, run `keepstep profile`."
-)
+_USE_PROFILE = "Run `keepstep profile`, and look at the collectives."
 
 
 def tf_config_variables(
@@ -262,7 +259,7 @@ BASES = {
                 "Run `keepstep profile`, and look at IteratorGetNext. "
                 "In your own loop, wrap the dataset in keepstep.data.timed."
             ),
-            measure_communication=_MEASURE_IN_TRIAL,
+            measure_communication=_USE_PROFILE,
         ),
     ),
     "jax": FrameworkSpec(
@@ -294,7 +291,7 @@ BASES = {
             lost_peer=("Gloo context initialization failed",),
             lost_peer_aborts=(ABORTED_BY_JAX,),
         ),
-        advice=BottleneckAdvice(measure_communication=_MEASURE_IN_TRIAL),
+        advice=BottleneckAdvice(measure_communication=_USE_PROFILE),
     ),
     "plain": FrameworkSpec(
         strategies=(StrategySpec(None),), adapter="keepstep.frameworks.plain:PlainAdapter"

@@ -17,14 +17,13 @@ import sys
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import jax
 
 from keepstep.frameworks.base import AllReduce
-from keepstep.frameworks.exposed_communication import STEP_MARK, TraceEvent
 from keepstep.frameworks.jax import distributed as jax_group
 from keepstep.frameworks.jax import measurements
 from keepstep.frameworks.jax.arrays import (
@@ -75,7 +74,6 @@ class JaxAdapter(PlainAdapter):
     ``device`` and ``strategy`` are None, because the script creates its own mesh.
     """
 
-    may_profile = hasattr(jax.profiler, "ProfileData")  # older versions cannot read a profile
     to_node = staticmethod(to_node)
     from_node = staticmethod(from_node)
 
@@ -323,9 +321,9 @@ class JaxAdapter(PlainAdapter):
         return select
 
     @contextmanager
-    def trace(self, folder: Path, stop: Callable[[], None], **options: Any) -> Iterator[None]:
+    def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
         starts = [(jax.profiler, "start_trace"), (jax._src.profiler, "start_trace")]
-        with jax.profiler.trace(folder, **options), stop_before_profilers(PROFILER, stop, starts):
+        with jax.profiler.trace(folder), stop_before_profilers(PROFILER, stop, starts):
             yield
 
     def open_all_reduce(self) -> AllReduce:
@@ -348,17 +346,6 @@ class JaxAdapter(PlainAdapter):
         return bool(
             jax.process_count() > 1 or max(devices_per_array, default=jax.device_count()) > 1
         )
-
-    def trace_operations(
-        self, folder: Path, stop: Callable[[], None]
-    ) -> AbstractContextManager[object]:
-        return self.trace(folder, stop, profiler_options=measurements.make_profiler_options())
-
-    def step_mark(self) -> Any:
-        return jax.profiler.TraceAnnotation(STEP_MARK)
-
-    def events(self, file: Path) -> Iterator[TraceEvent]:
-        return measurements.read_trace_events(file)
 
 
 def _find_stale_parts(

@@ -1,11 +1,10 @@
-"""What a trial measures in JAX: the size of gradients, operations, and an all-reduce."""
+"""What a trial measures in JAX: the size of gradients, and an all-reduce."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import partial
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 import jax
@@ -13,7 +12,6 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from keepstep.frameworks.base import PreparedAllReduce
-from keepstep.frameworks.exposed_communication import GPU, HOST, STEP_MARK, STREAM, TraceEvent
 
 MOMENTS = ("nu", "trace")  # fields of Optax's states that have one array for each trained parameter
 PARAMETERS = ("params", "parameters")
@@ -64,38 +62,6 @@ def _get_moment(node: Any) -> Any:
 
 def _has_moment(node: Any) -> bool:
     return _get_moment(node) is not None
-
-
-def make_profiler_options() -> jax.profiler.ProfileOptions:
-    """Return options for the profiler. Tracing Python's calls would slow the steps down."""
-    options = jax.profiler.ProfileOptions()
-    options.python_tracer_level = 0
-    options.enable_hlo_proto = False
-    return options
-
-
-def read_trace_events(file: Path) -> Iterator[TraceEvent]:
-    """Yield the steps of a trace, and the operations of the devices that train.
-
-    In a trace, a plane is a device, and a line is one of its threads or streams. On GPUs we take
-    the kernels of all streams. On CPUs we take the host's XLA operations.
-    """
-    on_cpu = jax.default_backend() == "cpu"
-    for plane in jax.profiler.ProfileData.from_file(str(file)).planes:
-        for lane, line in enumerate(plane.lines):
-            has_kernels = plane.name.startswith(GPU) and line.name.startswith(STREAM)
-            for event in line.events:
-                if (
-                    has_kernels
-                    or event.name == STEP_MARK
-                    or (on_cpu and plane.name == HOST and _is_operation(event))
-                ):
-                    yield TraceEvent(plane.name, lane, event.name, event.start_ns, event.end_ns)
-
-
-def _is_operation(event: Any) -> bool:
-    """Return whether an event on the host is an XLA operation, rather than a C++ function."""
-    return "::" not in event.name and any(name == "hlo_op" for name, _ in event.stats)
 
 
 def prepare_all_reduce(values: np.ndarray[Any, Any]) -> PreparedAllReduce:

@@ -29,7 +29,6 @@ from tensorflow.python.ops import resource_variable_ops as resources
 
 from keepstep.common.network.store import open_store
 from keepstep.frameworks.base import AllReduce, FrameworkAdapter
-from keepstep.frameworks.exposed_communication import STEP_MARK, TraceEvent
 from keepstep.frameworks.gpu_presence import require_gpus
 from keepstep.frameworks.plain import refuse_unsupported_part
 from keepstep.frameworks.profilers import stop_before_profilers
@@ -80,7 +79,6 @@ class TensorFlowAdapter(FrameworkAdapter):
     """
 
     can_reapply = True
-    may_profile = True
     is_unasked = False  # KeepStep has added its callback itself, so the model may be unbuilt
     # Such a model gets its saved values only after a batch has created all variables.
     awaits_variables = False
@@ -106,9 +104,6 @@ class TensorFlowAdapter(FrameworkAdapter):
             # The ranks agree on snapshots through this key-value store.
             adapter.store = open_store(config)
             adapter.strategy = join_workers(config.position)
-            # Only rank 0 may profile. The other workers send it a request before each collective.
-            # TensorFlow 2.21's profiler uses that request's event after freeing it, and may crash.
-            adapter.may_profile = config.position.rank == 0
         # Otherwise we could not save the random state of tf_keras layers such as Dropout.
         legacy_keras.keep_seeds_in_variables()
         return adapter
@@ -290,8 +285,6 @@ class TensorFlowAdapter(FrameworkAdapter):
         ):
             yield
 
-    trace_operations = trace  # by default, TensorFlow does not trace Python's calls
-
     def open_all_reduce(self) -> AllReduce:
         return partial(measurements.prepare_all_reduce, self.strategy)
 
@@ -300,12 +293,6 @@ class TensorFlowAdapter(FrameworkAdapter):
 
     def communicates(self) -> bool:
         return getattr(self.strategy, "num_replicas_in_sync", 1) > 1
-
-    def step_mark(self) -> Any:
-        return tf.profiler.experimental.Trace(STEP_MARK)
-
-    def events(self, file: Path) -> Iterator[TraceEvent]:
-        return measurements.read_trace_events(file)
 
     def _restore_variables(self, name: str, part: Any, state: dict[str, Any]) -> None:
         """Assign the saved values, which ``state`` has by path, to the part's variables.

@@ -47,7 +47,6 @@ class RankReporter:
         self.tracer: StepTracer | None = None
         self.device_queue: DeviceQueue | None = None
         self.current_phase = RankPhase.START
-        self._step_times = STOPWATCH.finish_step
         self._phases_s = 0.0  # time in announced phases since the last step
         self._reported_restore = bool(self.earlier_status and self.earlier_status.restored_at)
         self._warned: set[tuple[EventReason, str]] = set()
@@ -76,16 +75,15 @@ class RankReporter:
                 )
             self.device_queue = framework.queue
             self.metrics = MetricPublisher(self.status_page, history, self.device_queue)
-            self.tracer = StepTracer(
-                framework, self.status_page, NodeFiles(shm).trace(position.rank)
-            )
-            if self._config.trial:
-                # Import it here, so that other jobs never load it.
-                from keepstep.rank.reporting.trial_tracer import TrialTracer
+            trace_folder = NodeFiles(shm).trace(position.rank)
+            if self._config.trial and position.rank == 0:
+                # Import these here, so that other jobs never load them.
+                from keepstep.rank.reporting.trial_facts import TrialFactsLogger, TrialTracer
 
-                tracer = TrialTracer(framework, self.status_page, self._config, parts, job_steps)
-                self.tracer = tracer
-                self._step_times = tracer.step_times
+                facts = TrialFactsLogger(framework, position.world_size, parts)
+                self.tracer = TrialTracer(framework, self.status_page, trace_folder, facts)
+            else:
+                self.tracer = StepTracer(framework, self.status_page, trace_folder)
         # Continue the step times of this rank's earlier process, if there was one.
         STOPWATCH.reset(self.earlier_status.times if self.earlier_status else None)
         PROGRESS.attach(self.status_page)
@@ -127,7 +125,7 @@ class RankReporter:
         elif self.metrics and self.device_queue:
             # This step has no metrics, but those of earlier steps may have come from the device.
             self.metrics.publish_arrived()
-        self.status_page.times(job_steps, self._step_times())
+        self.status_page.times(job_steps, STOPWATCH.finish_step())
         self.status_page.finish_step(job_steps, unix_time(), self._phases_s)
         self._phases_s = 0.0
 

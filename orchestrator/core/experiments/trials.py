@@ -286,8 +286,6 @@ def measure_timing(trial: TrialResult) -> TrialTiming:
     was_stopped = job.reason == Reason.RUN_TIMEOUT or job.is_at_target
     if trial.failure and not (was_stopped and times):
         raise UnusableTrialError(trial.failure)
-    # Prefer the ranks that measure their communication. In TensorFlow, only rank 0 does.
-    times = [rank_times for rank_times in times if rank_times.communication is not None] or times
     steps = [step for step in map(mean_step, times) if step]
     if not steps:
         raise UnusableTrialError(

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.frameworks.exposed_communication import STEP_MARK, TraceEvent, exposed_share
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.trial_facts import FACTS_MARK, read_facts
@@ -102,25 +101,7 @@ def test_the_examples_show_all_that_studies_need(
     start.write_text(f"import sys\nsys.path.insert(0, {str(EXAMPLE / folder)!r})\nimport train\ntrain.main()")
     times = trial(warm, shm, ranks, f"{start} --layers 1", 15, **variables)[0]
     assert times.data_wait
-    assert times.communication
+    assert bool(times.communication) == (launcher == "warm")  # only PyTorch shows it
     facts = read_facts(warm.text(0))
     assert facts.global_batch == 16
     assert 3 * (facts.gradient_bytes or 0) == pytest.approx(facts.state_bytes, rel=0.1)  # weights, and two moments
-
-
-@pytest.mark.parametrize(
-    ("operations", "share"),
-    [
-        ([("cpu", 1, "dot.1", 0, 100)], None),
-        ([("cpu", 1, "reduce_scatter_fusion", 0, 100), ("cpu", 1, "Gather", 0, 100)], None),
-        ([("cpu", 1, "all-reduce.1", 200, 300)], None),  # outside of the steps
-        ([("cpu", 1, "psum.3", 80, 300)], 0.2),
-        ([("cpu", 1, "CollectiveReduceV2", 0, 50), ("cpu", 2, "CollectiveReduceV2", 20, 60)], 0.6),
-        ([("cpu", 1, "all-gather", 0, 50), ("cpu", 2, "dot.1", 20, 90)], 0.2),  # computing hides the rest
-        ([("cpu", 1, "while.2", 0, 100), ("cpu", 1, "all-reduce.1", 10, 50)], 0.4),
-        ([("gpu0", 1, "ncclDevKernel_AllReduce", 0, 60), ("gpu1", 1, "gemm", 0, 40), ("gpu1", 2, "ncclDevKernel_AllReduce", 40, 60)], 0.4),
-    ],
-)
-def test_exposed_share(operations: list[tuple[str, int, str, int, int]], share: float | None) -> None:
-    steps = [TraceEvent("cpu", 0, STEP_MARK, 0, 30), TraceEvent("cpu", 0, STEP_MARK, 30, 100)]
-    assert exposed_share([*steps, *(TraceEvent(*each) for each in operations)]) == pytest.approx(share)
