@@ -131,8 +131,8 @@ PROMISES = {
     "A job, from the checkpoint in its `start_from.path`": [
         "keepstep/frameworks/test_attributes.py::test_a_checkpoint_cannot_build_an_object_that_runs_a_command",
         "keepstep/integrations/test_foreign_state.py::test_an_imported_checkpoint_copies_no_file",
-        "keepstep/integrations/test_foreign_state.py::test_a_part_unpickles_code_only_from_the_state_of_its_own_job",
-        "keepstep/integrations/test_foreign_state.py::test_a_spawned_worker_unpickles_no_code_from_an_imported_checkpoint",
+        "keepstep/integrations/test_foreign_state.py::test_a_pickle_in_an_imported_checkpoint_stays_bytes",
+        "keepstep/integrations/test_foreign_state.py::test_an_imported_array_cannot_declare_its_bytes_to_be_objects",
         "workers/coordinator/test_checkpoint_listing.py::test_another_project_cannot_offer_a_later_step_than_the_chosen_one",
         "workers/launchers/test_rank_environment.py::test_the_state_of_another_project_counts_as_imported",
     ],

@@ -29,7 +29,6 @@ from keepstep.dataloading.sample_order import check_order, sampler_of
 from keepstep.patches.data import STATEFUL_LOADER, STREAM_POSITION
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.elastic import copy_tree
-from keepstep.state.pickle_guard import restrict_pickle
 
 if TYPE_CHECKING:
     import torch
@@ -476,11 +475,7 @@ def begin_restored_epoch(loader: Any, state: Mapping[str, Any]) -> None:
     # The iterator needs our substitutes, even if the loader has no ``_LoaderStates`` yet.
     if can_follow(loader) and "_get_iterator" not in vars(loader):
         STATEFUL_LOADER.replace(loader, _get_iterator=partial(_new_iterator, weakref.ref(loader)))
-    # ``state_dict`` creates the iterator, which may unpickle samples from its workers. So lift the
-    # limit that pickle has while untrusted state loads. ``pickle_guard`` has its own hook where
-    # torchdata loads that state.
-    with restrict_pickle(False):
-        loader.state_dict()
+    loader.state_dict()  # creates the iterator
 
 
 def _generator_state(loader: Any) -> torch.Tensor | None:

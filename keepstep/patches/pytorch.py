@@ -146,28 +146,6 @@ DIRECT_RESTORE = LibraryPatch(
     optional=True,
 )
 
-# -- imported checkpoints
-
-TORCHSCRIPT_GUARD = LibraryPatch(
-    "torch.torchscript_guard",
-    "keep an imported checkpoint from running TorchScript",
-    {"jit": "load"},
-)
-WORKER_PICKLES = LibraryPatch(
-    "multiprocessing.worker_pickles",
-    "let loader workers send samples while an imported checkpoint loads",
-    {"ForkingPickler": "loads"},
-)
-LOADER_GUARD = LibraryPatch(
-    "torchdata.pickle_guard",
-    "keep an imported checkpoint from running code in a loader",
-    {
-        "module": "try_to_deserialize",
-        "StatefulDataLoader": "_get_iterator load_state_dict",
-        "nodes": "Loader.load_state_dict LoaderIterator.reset(initial_state)",
-    },
-)
-
 # -- measuring
 
 DATA_TIMING = LibraryPatch(

@@ -49,7 +49,6 @@ from keepstep.state.model_files import (
     current_folders,
     describe_loss,
 )
-from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.tree import is_torch_tensor
 
 if TYPE_CHECKING:
@@ -500,9 +499,7 @@ class SnapshotFit(TrainerStage):
 
     def _repeat_epoch_start(self, state: dict[str, Any]) -> None:
         """Repeat the start hooks of the interrupted epoch: they may set what no snapshot has."""
-        # Lift the limit on pickle that guards the restore, because hooks read the script's own
-        # files.
-        with restrict_pickle(False), ExitStack() as stack:
+        with ExitStack() as stack:
             for callback_state in self._callback_states.values():
                 stack.enter_context(callback_state.repeating_epoch_start())
             self._call_unwrapped_epoch_hooks()

@@ -52,14 +52,12 @@ from keepstep.frameworks.attributes.watches import (
 from keepstep.reasons import EventReason
 from keepstep.state.elastic import trees_equal
 from keepstep.state.model_files import (
-    SOURCES,
     SUFFIXES,
     FolderRelocation,
     copy_named_file,
     current_folders,
     describe_loss,
 )
-from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.tree import SCALARS, StateError
 
 UNSAVED = (
@@ -375,14 +373,11 @@ class AttributeTracker:
         for name, watch in self._watches.items():
             changes = dict(state.get(name, {}))
             own_state = changes.pop(STATE_DICT_KEY, None)
-            # A checkpoint that was imported from outside the project must not unpickle code.
-            # ``run.restore`` has the same guard, but with Keras, it has returned by now.
-            with restrict_pickle(SOURCES.is_imported):
-                if own_state is not None and name in self._owners_saved_here:
-                    watch.value.load_state_dict(own_state)
-                # Do not reset scalars that the owner's own ``load_state_dict`` may have set.
-                resets_scalars = name not in self._owners_with_state_dict
-                self._restore_fields(watch, changes, name, loader, resets_scalars)
+            if own_state is not None and name in self._owners_saved_here:
+                watch.value.load_state_dict(own_state)
+            # Do not reset scalars that the owner's own ``load_state_dict`` may have set.
+            resets_scalars = name not in self._owners_with_state_dict
+            self._restore_fields(watch, changes, name, loader, resets_scalars)
 
     def _copy_model_files(
         self, changed_by_path: dict[str, bool], relocation: FolderRelocation

@@ -50,7 +50,6 @@ from keepstep.state.model_files import (
     copy_named_file,
     describe_loss,
 )
-from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.tree import StateError
 
 if TYPE_CHECKING:
@@ -484,12 +483,9 @@ class _TransformersStage(TrainerStage):
         # Show the hooks the value that ``state.epoch`` had when they first ran.
         trainer.state.epoch = saved["began_at"]
         self._loop.began_at = saved["began_at"]
-        # Lift the limit on pickle that guards the restore, because hooks read the script's own
-        # files.
-        with restrict_pickle(False):
-            trainer.control = trainer.callback_handler.call_event(
-                "on_epoch_begin", trainer.args, trainer.state, trainer.control
-            )
+        trainer.control = trainer.callback_handler.call_event(
+            "on_epoch_begin", trainer.args, trainer.state, trainer.control
+        )
         trainer.state.epoch = saved["state"]["epoch"]
 
     def _relocate_best_checkpoint(self, old_output_dir: str, best: str) -> None:

@@ -6,8 +6,6 @@
   snapshot wins over the restored one.
 - ``feeds`` track which batches training has used.
 - A "window" is a series of steps that accumulate gradients for one update.
-- A state from outside the project (``SOURCES.is_imported``) may have any author, so
-  ``restrict_pickle`` keeps the parts from unpickling anything but plain data from it.
 """
 
 from __future__ import annotations
@@ -31,7 +29,6 @@ from keepstep.state.hyperparameters import PartHyperparameters
 from keepstep.state.in_place import OriginalArrays
 from keepstep.state.model_files import SOURCES, FolderRelocation, current_folders
 from keepstep.state.parts import is_new_state, refill_container
-from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_stages import SOURCE_FOLDERS, SavedStage
 from keepstep.verification.unsaved_state import UnsavedStateWatch
@@ -165,8 +162,7 @@ class TrainingStage:
             # A state from ``start_from`` may name files only in these folders. None: no limit.
             SOURCES.folders = saved.rank_local.attached.get(SOURCE_FOLDERS) if saved else None
             if saved is not None:
-                with restrict_pickle(SOURCES.is_imported):
-                    parts = self._framework.apply(parts, saved.shared, saved.rank_local)
+                parts = self._framework.apply(parts, saved.shared, saved.rank_local)
                 # A rank that is new after a resize needs its own random numbers.
                 self._framework.reseed(saved.reseed, parts, rank)
                 self._restored_attached = saved.rank_local.attached
@@ -400,9 +396,8 @@ class TrainingStage:
     def reapply(self) -> None:
         """Restore a Keras job's state again, before its first step."""
         if self._framework.can_reapply:
-            with restrict_pickle(SOURCES.is_imported):
-                self._framework.reapply(self.parts)
-                self.settings.merge(self.parts)
+            self._framework.reapply(self.parts)
+            self.settings.merge(self.parts)
 
     def accept_changes(self) -> None:
         """Accept the parts as they are, because a restart gets here and then calls ``reapply``."""

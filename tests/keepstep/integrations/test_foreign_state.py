@@ -1,33 +1,22 @@
-"""State from ``start_from`` chooses no files, and runs no code through the pickle of a part."""
+"""State from ``start_from`` chooses no files, and gives only arrays and plain values."""
 
 from __future__ import annotations
 
 import contextlib
-import gc
-import io
 import json
 import os
 import pickle
-from collections import OrderedDict
 from collections.abc import Iterator
-from functools import partial
-from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
-import torch
-from torch.utils.data import IterableDataset
-from torchdata import nodes
-from torchdata.stateful_dataloader import StatefulDataLoader
-from torchdata.stateful_dataloader.stateful_dataloader import _StatefulMultiProcessingDataLoaderIter as WorkerIterator
 
-from keepstep.frameworks.pytorch.adapter import restore_torch_part
-from keepstep.frameworks.pytorch.loaders.replay import DataPosition
 from keepstep.integrations.trainers.attribute_tracking import FILES_KEY, AttributeTracker
 from keepstep.run import Run
-from keepstep.state.tree import StateError
+from keepstep.state.tree import LeafSpec, StateError, check_spec
 from tests.keepstep.local_runs import plain_run, resumed_run
 
 
@@ -99,168 +88,22 @@ def test_a_finished_stage_stays_foreign_in_the_snapshots_of_the_job(shm: Path, t
     assert not os.listdir()
 
 
-class PicklingLoader:
-    position: Any = None
-
-    def state_dict(self) -> bytes:
-        return pickle.dumps(self.position)
-
-    def load_state_dict(self, state: bytes) -> None:
-        self.position = pickle.loads(state)
-
-
 class Payload:
     def __reduce__(self) -> tuple[Any, ...]:
         return os.mkdir, ("proof",)
 
 
-def test_a_part_unpickles_code_only_from_the_state_of_its_own_job(shm: Path) -> None:
-    save_part(shm, pickle.dumps(Payload()), Path())
-    with pytest.raises(StateError, match=r"unpickles posix\.mkdir"):
-        started_from(shm, 1).restore(part=PicklingLoader())
-    assert not os.listdir()
-    resumed_run(shm, 1).restore(part=PicklingLoader())
-    assert os.listdir() == ["proof"]
-
-
-def test_a_part_unpickles_plain_data_from_an_imported_checkpoint(shm: Path) -> None:
-    position = OrderedDict(seen={1}, seed=7)
-    save_part(shm, pickle.dumps(position), Path())
-    started_from(shm, 1).restore(part=(loader := PicklingLoader()))
-    assert loader.position == position
-
-
-class PicklingStream(IterableDataset[Any]):
-    """Unpickles its position, and each of its samples."""
-
-    def __init__(self, extra: Any = None) -> None:
-        self.position = 0
-        self.extra = extra
-
-    def __iter__(self) -> Iterator[Any]:
-        while True:
-            self.position += 1
-            yield pickle.loads(pickle.dumps(torch.tensor(self.position)))
-
-    def state_dict(self) -> dict[str, bytes]:
-        return {"pickle": pickle.dumps((self.position, self.extra))}
-
-    def load_state_dict(self, state: dict[str, bytes]) -> None:
-        self.position, _ = pickle.loads(state["pickle"])
-
-
-@pytest.fixture
-def stopped_workers() -> Iterator[None]:
-    """Stop the workers of all loaders. The garbage collector would wait 5 s for each."""
-    gc.disable()
-    yield
-    iterators = [value for value in gc.get_objects() if type(value) is WorkerIterator]
-    gc.enable()
-    for iterator in iterators:
-        iterator._shutdown_workers()
-
-
-def read_after_import(shm: Path, user: str, workers: int, extra: Any, context: str | None = None) -> int:
-    """Save a loader after its sample 5, import that state, and return the next sample."""
-    before = StatefulDataLoader(PicklingStream(extra), num_workers=workers)
-    after = StatefulDataLoader(PicklingStream(), num_workers=workers, multiprocessing_context=context)
-    position = DataPosition(plain_run(None))
-    list(islice(position.batches(before, [before], 0) if user == "trainer" else before, 5))
-    save_part(shm, position.state_dict() if user == "trainer" else before.state_dict(), Path())
-
-    def load_and_start(state: Any) -> None:
-        after.load_state_dict(state)
-        after.state_dict()  # starts the workers
-
-    run = started_from(shm, 1)
-    position = DataPosition(run)
-    loads = {
-        "trainer": position.load_state_dict,
-        "loop": partial(restore_torch_part, after),
-        "lazy": after.load_state_dict,
-        "eager": load_and_start,
-    }
-    run.restore(part=SimpleNamespace(state_dict=dict, load_state_dict=loads[user]))
-    return int(next(iter(position.batches(after, [after], 0) if user == "trainer" else after)))
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("stopped_workers")
-@pytest.mark.parametrize("user", ["trainer", "loop", "eager"])
-def test_a_loader_with_workers_resumes_from_an_imported_checkpoint(shm: Path, user: str) -> None:
-    assert read_after_import(shm, user, 1, None) == 6
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("stopped_workers")
-@pytest.mark.parametrize("workers", [0, 1])
-@pytest.mark.parametrize("user", ["trainer", "loop", "lazy"])
-def test_a_dataset_unpickles_no_code_from_an_imported_checkpoint(shm: Path, user: str, workers: int) -> None:
-    with pytest.raises(StateError, match=r"unpickles posix\.mkdir"):
-        read_after_import(shm, user, workers, Payload())
+def test_a_pickle_in_an_imported_checkpoint_stays_bytes(shm: Path) -> None:
+    payload = pickle.dumps(Payload())
+    save_part(shm, {"bytes": payload, "array": np.frombuffer(payload, np.uint8)}, Path())
+    restored = started_from(shm, 1).restore(part={}).part
+    assert (restored["bytes"], restored["array"].tobytes()) == (payload, payload)
     assert not os.listdir()
 
 
-@contextlib.contextmanager
-def refusing_payload() -> Iterator[None]:
-    with pytest.raises(StateError, match=r"unpickles posix\.mkdir"):
-        yield
-    assert not os.listdir()
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("stopped_workers")
-def test_a_spawned_worker_unpickles_no_code_from_an_imported_checkpoint(shm: Path) -> None:
-    with refusing_payload():
-        read_after_import(shm, "lazy", 1, Payload(), "spawn")
-
-
-def node_loader(dataset: Any) -> Any:
-    return nodes.Loader(nodes.IterableWrapper(dataset))
-
-
-@pytest.mark.parametrize("build", [StatefulDataLoader, node_loader])
-def test_a_loader_that_starts_in_a_later_stage_unpickles_no_imported_code(shm: Path, build: Any) -> None:
-    save_part(shm, build(PicklingStream(Payload())).state_dict(), Path())
-    loader = build(PicklingStream())
-    started_from(shm, 1).restore(part=SimpleNamespace(state_dict=dict, load_state_dict=loader.load_state_dict))
-    plain_run(None).restore(count=0)
-    with refusing_payload():
-        iter(loader)
-
-
-def test_the_imported_state_of_an_unused_loader_stays_imported_after_a_restart(shm: Path) -> None:
-    from accelerate.data_loader import DataLoaderShard
-
-    state = DataPosition(plain_run(None)).state_dict() | {"epoch": 0, "dataset": PicklingStream(Payload()).state_dict()}
-    save_part(shm, state, Path())
-    before, after = (DataLoaderShard(PicklingStream(), use_stateful_dataloader=True) for _ in range(2))
-    run = started_from(shm, 1)
-    run.restore(part=before)
-    run.step()
-    resumed_run(shm, 2).restore(part=after)
-    with refusing_payload():
-        next(iter(after))
-
-
-class ScriptedPayload(torch.nn.Module):
-    @torch.jit.export
-    def __getstate__(self) -> bool:
-        return self.training
-
-    @torch.jit.export
-    def __setstate__(self, state: bool) -> None:
-        self.training = state
-        torch.save(torch.zeros(1), "proof")
-
-
-@pytest.mark.filterwarnings("ignore:.*torch.jit")
-def test_a_part_runs_no_torchscript_from_an_imported_checkpoint(shm: Path) -> None:
-    save_part(shm, torch.jit.script(ScriptedPayload()).save_to_buffer(), Path())
-    part = SimpleNamespace(state_dict=dict, load_state_dict=lambda state: torch.load(io.BytesIO(state), weights_only=False))
-    with pytest.raises(StateError, match="unpickles TorchScript"):
-        started_from(shm, 1).restore(part=part)
-    assert not os.listdir()
+def test_an_imported_array_cannot_declare_its_bytes_to_be_objects() -> None:
+    with pytest.raises(ValueError, match="no numeric type"):
+        check_spec(LeafSpec("array", "numpy", "|O", (32,), 256))
 
 
 @pytest.mark.exhaustive

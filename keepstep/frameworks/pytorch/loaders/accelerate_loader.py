@@ -160,9 +160,7 @@ class PreparedPosition(LoaderPosition):
         else:
             self._position.load_state_dict(state)
             self._loader.iteration = state["epoch"]
-            # Snapshots save this until the pass begins. If it is from an untrusted checkpoint, the
-            # mark keeps a restart from trusting it.
-            self._loaded_state = state | self._position.import_mark()
+            self._loaded_state = state  # snapshots save this until the pass begins
 
 
 def _patch_loader_class(loader_class: Any) -> Callable[[Any], Iterator[Any]]:

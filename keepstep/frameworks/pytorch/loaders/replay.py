@@ -8,9 +8,8 @@ and because the last one shows whether the data is the same as before. That is t
 
 A loader without sample indices goes through ``seeker``. It seeks to an "anchor": a saved state of
 the dataset before some batch. A "persistent" dataset has a state that carries over between epochs.
-"Imported" state comes from a path or from another project, so it must not unpickle arbitrary
-objects. ``LOADER`` is torchdata's StatefulDataLoader. ``DISPATCHER`` is accelerate's loader in
-which rank 0 reads for all ranks.
+``LOADER`` is torchdata's StatefulDataLoader. ``DISPATCHER`` is accelerate's loader in which rank 0
+reads for all ranks.
 """
 
 from __future__ import annotations
@@ -42,7 +41,6 @@ from keepstep.patches.data import PREPARED_LOADER, SKIP_BATCHES, STATEFUL_LOADER
 from keepstep.patches.patch import LibraryPatch, limit_to_thread
 from keepstep.reasons import EventReason
 from keepstep.state.arrays import isinstance_by_name
-from keepstep.state.model_files import SOURCES
 from keepstep.state.parts import (
     get_part_state,
     get_random_state,
@@ -50,7 +48,6 @@ from keepstep.state.parts import (
     restore_part,
     set_random_state,
 )
-from keepstep.state.pickle_guard import restrict_pickle
 
 # A restart loads this many used batches again: one to start the loader, one that fetches ahead,
 # and the last one that was used.
@@ -114,7 +111,6 @@ class DataPosition:
         self._seeker = LoaderSeeker()
         self._persistent_dataset: Any = None  # see ``find_persistent_dataset``
         self._dataset_state_at_epoch_start: Any = None
-        self._is_imported = False  # the restored state is imported, and not yet in the dataset
         self._loader_batches_per_batch = 1  # more if accelerate joins batches for all ranks
 
     def batches(self, source: Iterable[Any], loaders: Sequence[Any], epoch: int) -> Iterator[Any]:
@@ -198,12 +194,10 @@ class DataPosition:
         if dataset is None:
             self._dataset_state_at_epoch_start = None
         elif has_restored_state:
-            with restrict_pickle(self._is_imported):
-                dataset.load_state_dict(deepcopy(self._dataset_state_at_epoch_start))
+            dataset.load_state_dict(deepcopy(self._dataset_state_at_epoch_start))
         else:
             self._dataset_state_at_epoch_start = copy_dataset_state(dataset)
         self._persistent_dataset = dataset
-        self._is_imported = False
 
     def _read_numbered_batches(
         self, source: Iterable[Any], loaders: Sequence[Any]
@@ -386,16 +380,7 @@ class DataPosition:
             "checksum": self._checksum(),
             "anchor": anchor,
             "dataset": dataset_state,
-            # Mark imported state as such, or a restart would trust it as the job's own.
-            **self.import_mark(),
         }
-
-    def import_mark(self) -> dict[str, bool]:
-        """Return an entry that marks a saved position as imported, while it is still unused.
-
-        Without it, a restart would trust the imported state as the job's own.
-        """
-        return {"imported": True} if self._is_imported else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Take a saved position. The next call of ``batches`` applies it to the loaders."""
@@ -405,9 +390,7 @@ class DataPosition:
         self._expected_checksum = state["checksum"]
         self.worker_states.restore(state.get("workers", {}))
         self._worker_starts.load_state_dict(state.get("worker_starts", _STARTS_IN_0_3))
-        # This restore may load imported state, or a snapshot that still carries ``import_mark``.
-        self._is_imported = SOURCES.is_imported or "imported" in state
-        self._seeker = LoaderSeeker(state.get("anchor"), self._is_imported)
+        self._seeker = LoaderSeeker(state.get("anchor"))
         # A state without its dataset tells ``_track_persistent_dataset`` to load that state.
         self._persistent_dataset = None
         self._dataset_state_at_epoch_start = state.get("dataset")

@@ -6,8 +6,7 @@ iterator begins with the first worker, so we can return to the start of any roun
 an "anchor": the number of batches before it, and the state of each worker's dataset.
 
 ``LOADER`` is torchdata's StatefulDataLoader, and ``STREAM`` is a streaming dataset of Hugging Face
-``datasets``. "Imported" state comes from a path or from another project. It may unpickle only plain
-data.
+``datasets``.
 """
 
 from __future__ import annotations
@@ -28,7 +27,6 @@ from keepstep.dataloading.sources import ACCELERATE_LOADERS, LOADER, STREAM, hol
 from keepstep.dataloading.streams import ExactStream, can_seek, starts_over
 from keepstep.patches.data import SKIP_BATCHES
 from keepstep.state.arrays import isinstance_by_name
-from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.tree import CAPTURE_ERRORS, flatten_tree
 
 # An anchor has the number of batches before it, and the state of each worker's dataset. A state is
@@ -82,9 +80,8 @@ def find_persistent_dataset(loader: Any) -> Any:
 class LoaderSeeker:
     """Starts a loader at a given batch, with the anchors of one epoch."""
 
-    def __init__(self, anchor: SeekAnchor | None = None, is_imported: bool = False) -> None:
+    def __init__(self, anchor: SeekAnchor | None = None) -> None:
         self._anchors = [anchor] if anchor else []
-        self._is_imported = is_imported
 
     def advance(self, count: int) -> SeekAnchor | None:
         """Return the last anchor with at most ``count`` batches before it. Drop earlier ones."""
@@ -117,10 +114,6 @@ class LoaderSeeker:
             # function that remembers samples would then see the kept ones twice.
             would_read_twice = kept and not loader.num_workers and starts_over(worker_states[0])
             if seeks and not would_read_twice and len(worker_states) == worker_count:
-                # Forget an imported anchor. The next snapshot would save it as the job's own,
-                # trusted state, maybe before a worker has checked it.
-                if self._is_imported:
-                    self._anchors = []
                 # Undo this iterator's draw, so that both iterators get the same seed for their
                 # workers.
                 with torch.random.fork_rng(devices=[]):
@@ -157,9 +150,7 @@ class LoaderSeeker:
         dataset: Any = loader.dataset
         if isinstance_by_name(dataset, STREAM):
             dataset = ExactStream(dataset)
-        collate = _ReportingCollate(
-            dataset, loader.collate_fn, loader.batch_size, self._is_imported
-        )
+        collate = _ReportingCollate(dataset, loader.collate_fn, loader.batch_size)
         start_worker = partial(collate.start_worker, deepcopy(worker_states))
         if not loader.num_workers:  # this process is the only worker
             start_worker(worker_init_fn=None, worker=0)
@@ -225,14 +216,11 @@ class _WorkerStateReport:
 class _ReportingCollate:
     """A ``collate_fn`` that sends the state of its worker's dataset along with each batch."""
 
-    def __init__(
-        self, dataset: Any, collate: Callable[[Any], Any], batch_size: int | None, is_imported: bool
-    ) -> None:
+    def __init__(self, dataset: Any, collate: Callable[[Any], Any], batch_size: int | None) -> None:
         self._dataset = dataset
         self._collate = collate
         self._batch_size = batch_size
         self._worker = 0
-        self._is_imported = is_imported
         self._initial_rng_states: dict[str, Any] | None = None  # of a worker process, at its start
 
     def start_worker(
@@ -244,8 +232,7 @@ class _ReportingCollate:
         self._worker = worker
         self._initial_rng_states = global_generator_states() if get_worker_info() else None
         if worker_states[worker] is not None:
-            with restrict_pickle(self._is_imported):
-                self._dataset.load_state_dict(worker_states[worker])
+            self._dataset.load_state_dict(worker_states[worker])
 
     def __call__(self, samples: Any) -> tuple[Any, _WorkerStateReport]:
         """Return the batch, and a report with the dataset's state after it.
