@@ -18,7 +18,6 @@ READS = re.compile(
 READ_A_JOB = {
     "keepstep/frameworks/attributes/allowlist.py",
     "keepstep/frameworks/attributes/kinds.py",
-    "keepstep/integrations/trainers/attribute_tracking.py",
     "keepstep/frameworks/attributes/values.py",
     "keepstep/common/exit_status.py",
     "keepstep/launcher/preload/import_order.py",

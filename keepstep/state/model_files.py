@@ -12,11 +12,9 @@ import os
 import shutil
 import uuid
 from collections.abc import Iterator, Sequence
-from itertools import islice
 from pathlib import Path
 
 SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".keras", ".h5", ".npz", ".pkl")
-SEARCHED_FOLDERS = 1000
 GONE = (
     "The model {path} was saved before the restart, but it is gone. "
     "If it is the best one, this job cannot export its best model. "
@@ -107,42 +105,6 @@ class FolderRelocation:
             if path.startswith(f"{old}/") and not path.startswith(f"{new}/"):
                 return new + path.removeprefix(old)
         return path
-
-    def copy_best_files(self) -> None:
-        """Copy the files and folders with "best" in their name to this process's folders.
-
-        Many scripts save their best model to such a file, and keep only its score in their state.
-        So the restored state does not name the file.
-        """
-        for old, _ in self._moves:
-            if not SOURCES.allows(old):
-                print(
-                    f"keepstep: This job gets no best model from {old!r}. "
-                    "That needs start_from.job in the same project",
-                    flush=True,
-                )
-                continue
-            for path in _find_best_files(old):
-                try:
-                    # Only a model file may replace an existing one. Any other could be the job's
-                    # code.
-                    copy_named_file(path, self.relocate_path(path), replace=path.endswith(SUFFIXES))
-                except OSError as error:  # the script may not need it
-                    print(f"keepstep: Cannot copy {path} to this job's folder: {error}", flush=True)
-
-
-def _find_best_files(top: str) -> Iterator[str]:
-    """Yield the files and folders below ``top`` with "best" in their name, unless hidden."""
-    for folder, folders, files in islice(os.walk(top), SEARCHED_FOLDERS):
-        yield from (
-            os.path.join(folder, name)
-            for name in (*folders, *files)
-            if "best" in name.lower() and not name.startswith(".")
-        )
-        # Do not descend into those that we have yielded, nor into hidden ones.
-        folders[:] = [
-            name for name in folders if "best" not in name.lower() and not name.startswith(".")
-        ]
 
 
 def copy_named_file(source: str, target: str, replace: bool = True) -> bool:

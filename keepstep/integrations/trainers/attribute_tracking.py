@@ -50,6 +50,7 @@ from keepstep.frameworks.attributes.watches import (
     WatchFactory,
 )
 from keepstep.reasons import EventReason
+from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.elastic import trees_equal
 from keepstep.state.model_files import (
     SUFFIXES,
@@ -82,6 +83,7 @@ FLAG_WITHHELD = (
 )
 STATE_DICT_KEY = "state_dict()"  # stands beside the attributes of an owner
 FILES_KEY = "files()"  # stands beside the owners
+_KERAS_SAVERS = ("keras.callbacks.ModelCheckpoint", "tf_keras.callbacks.ModelCheckpoint")
 # A larger attribute is left to its owner's state_dict, so that snapshots do not have it twice.
 MAX_DUPLICATED_VALUES = 65536
 _SET_BY_KERAS = frozenset({"params", "model", "_model", "progbar"})
@@ -148,6 +150,12 @@ class AttributeTracker:
             path
             for name in owners.keys() & self._watches.keys()
             for path in _constant_files(self._watches[name])
+        }
+        # Training overwrites these, so a copy may replace one that has come with the job's code.
+        self._output_paths = {
+            os.path.abspath(owner.filepath)
+            for owner in owners.values()
+            if isinstance_by_name(owner, *_KERAS_SAVERS)
         }
 
         stateful = {name: owner for name, owner in owners.items() if has_state_dict(owner)}
@@ -394,7 +402,8 @@ class AttributeTracker:
                     f"restore: the checkpoint names {path!r} as a model file, "
                     "so KeepStep did not write it. Use another one"
                 )
-            is_there = copy_named_file(path, relocation.relocate_path(path), replace=changed)
+            target = relocation.relocate_path(path)
+            is_there = copy_named_file(path, target, changed or target in self._output_paths)
             # After a plain restart, a missing file needs no warning if training chose its name.
             # A step after the snapshot may have replaced it with a newer file, and the job repeats
             # that step.
@@ -558,17 +567,8 @@ def _trainer_constants(owner: Any) -> frozenset[str]:
 
 
 def _constant_files(owner: FieldsWatch) -> Iterator[str]:
-    """Yield the names of model files in the attributes and in the code of an owner.
-
-    An example in code is ``torch.save(state, "best.pt")``.
-    """
-    values = list(owner.fields().values())
-    for base in type(owner.value).__mro__:
-        # Search the string constants of the user's methods, but not of those from libraries.
-        if package_of(base) not in (*TRAINERS, *KERAS, "torch"):
-            for method in filter(inspect.isfunction, vars(base).values()):
-                values += method.__code__.co_consts
-    for value in values:
+    """Yield the names of model files in the attributes of an owner."""
+    for value in owner.fields().values():
         if isinstance(value, str | os.PathLike) and str(value).endswith(SUFFIXES):
             yield str(value)
 

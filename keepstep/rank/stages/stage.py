@@ -193,14 +193,9 @@ class TrainingStage:
         self._hooks = self._list_hooks()
 
     def _adapt_to_script(self, parts: dict[str, Any]) -> dict[str, Any]:
-        """Give the restored parts the settings that the user has changed, and return the parts.
-
-        In a retry, the state was saved by a job with other folders. Then also copy the files with
-        "best" in their name from there, because many scripts keep only their best score as state.
-        """
+        """Give the restored parts the settings that the user has changed, and return the parts."""
         saved_folders = self.attach("location", partial(dict, current_folders()))
         relocation = FolderRelocation(saved_folders or current_folders())
-        relocation.copy_best_files()
         saved_settings = self.attach("settings", self.settings.state)
         # A script that has read ``run.steps`` early may compute its settings from the step. In the
         # same job, other settings are then no change by the user, so do not compare them.

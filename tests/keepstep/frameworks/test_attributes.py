@@ -25,7 +25,6 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from keepstep.integrations.trainers.attribute_tracking import AttributeTracker, name_by_class
-from keepstep.state.model_files import FolderRelocation, current_folders
 from keepstep.state.tree import flatten_tree, unflatten_tree
 
 
@@ -346,15 +345,14 @@ def test_a_retry_gets_copies_of_the_model_files_that_attributes_name(tmp_path: P
     before.top += [(0.5, str(tmp_path / "first/a.pt")), (0.7, "b.pt")]
     for name in ("kept.pt", "a.pt", "b.pt", "best.pth", "other.pt"):
         Path(name).write_text(name)
-    state, earlier = tracked.snapshot(), current_folders()
+    state = tracked.snapshot()
     Path("b.pt").unlink()
     monkeypatch.chdir(tmp_path / "retry")
     retry = Tracked(after := Callback(fixed="kept.pt", top=[]))
     retry.attributes.load_state_dict(state)
-    FolderRelocation(earlier).copy_best_files()
     assert after.top == [(0.5, str(tmp_path / "retry/a.pt")), (0.7, "b.pt")]
-    assert {path.read_text() for path in Path().glob("[a-z]*")} == {"kept.pt", "a.pt", "best.pth"}
-    Path("best.pth").write_text("better")
-    FolderRelocation(earlier).copy_best_files()  # as a finished stage does at every restart
-    assert Path("best.pth").read_text() == "better"
+    assert {path.read_text() for path in Path().glob("[a-z]*")} == {"kept.pt", "a.pt"}
+    Path("a.pt").write_text("better")
+    retry.attributes.load_state_dict(state)  # as a finished stage does at every restart
+    assert Path("a.pt").read_text() == "better"
     assert list(retry.warnings) == [str(tmp_path / "first/b.pt")]

@@ -58,11 +58,18 @@ def test_an_imported_checkpoint_copies_no_file(shm: Path, tmp_path: Path) -> Non
 def test_the_checkpoint_of_another_job_copies_only_files_of_that_job(shm: Path, tmp_path: Path) -> None:
     origin = tmp_path / "origin"
     (origin / "link.pt").symlink_to(tmp_path / "private/key.pt")
-    (origin / "best").mkdir()
-    (origin / "best/inner").symlink_to(tmp_path / "private")
-    save_part(shm, naming(origin, "kept.pt", "link.pt", "../private/key.pt"), origin)
+    (origin / "folder.pt").mkdir()
+    (origin / "folder.pt/inner").symlink_to(tmp_path / "private")
+    save_part(shm, naming(origin, "kept.pt", "link.pt", "folder.pt", "../private/key.pt"), origin)
     started_from(shm, 1, origin).restore(part=AttributeTracker({}, {}, lambda *_: None))
-    assert {path.name for path in Path().glob("[!.]*")} == {"best-1.pt", "kept.pt"}
+    assert {path.name for path in Path().glob("[!.]*")} == {"kept.pt"}
+
+
+def test_the_files_of_another_job_leave_an_upload_alone(shm: Path, tmp_path: Path) -> None:
+    Path("best-1.pt").write_text("uploaded")
+    save_part(shm, {}, tmp_path / "origin")
+    started_from(shm, 1, tmp_path / "origin").restore(part={})
+    assert {path.name: path.read_text() for path in Path().iterdir()} == {"best-1.pt": "uploaded"}
 
 
 def test_a_checkpoint_cannot_replace_the_code_of_a_job(shm: Path, tmp_path: Path) -> None:
@@ -74,7 +81,8 @@ def test_a_checkpoint_cannot_replace_the_code_of_a_job(shm: Path, tmp_path: Path
 
 def test_a_finished_stage_stays_foreign_in_the_snapshots_of_the_job(shm: Path, tmp_path: Path) -> None:
     def train(run: Run, second_steps: int) -> None:
-        run.restore(first=[0])
+        saver = SimpleNamespace(path="best.pt")
+        run.restore(first=AttributeTracker({"saver": saver}, {}, lambda *_: None))
         while run.steps < 1:
             run.step()
         run.restore(second=[0])

@@ -58,6 +58,21 @@ def test_a_checkpoint_cannot_choose_where_a_callback_writes() -> None:
     assert (callback.filepath, callback.best, warned) == ("best.keras", 0.5, ["saver.filepath"])
 
 
+@both
+def test_the_best_model_replaces_a_stale_upload_in_a_retry(package) -> None:
+    def track():
+        return AttributeTracker({"saver": package.callbacks.ModelCheckpoint("best.keras")}, {}, lambda *_: None)
+
+    for job in ("first", "retry"):
+        Path(job).mkdir()
+        Path(job, "best.keras").write_text(job)
+    with contextlib.chdir("first"):
+        state = track().state_dict()
+    with contextlib.chdir("retry"):
+        track().load_state_dict(state)
+    assert Path("retry/best.keras").read_text() == "first"
+
+
 def test_a_module_saves_the_keras_objects_in_it(monkeypatch):
     monkeypatch.setenv("KEEPSTEP_STAGE", "one")  # this loop stands for restarts
     for step in (0, 1):
