@@ -38,6 +38,7 @@ from keepstep.integrations.trainers.training import (
     replaces_checkpoint,
 )
 from keepstep.integrations.transformers.fallback import UPGRADE, TrainerCheckpointFallback
+from keepstep.integrations.transformers.log_history import LogHistoryEncoder, decode_log_history
 from keepstep.integrations.transformers.trainer_loop import LoopPosition, TrainerLoop
 from keepstep.patches.data import WORKER_SEEDS
 from keepstep.patches.patch import PatchMismatch
@@ -225,8 +226,7 @@ class _TransformersStage(TrainerStage):
         self._lost_best: str | None = None  # the best checkpoint, if it was missing at the restart
         # Whether a later training, which began before the restart, uses the same output folder.
         self._shares_folder = False
-        self._history_text = ""  # one line of JSON for each log entry
-        self._history_length = 0  # the number of entries in it
+        self._history = LogHistoryEncoder()
         self._loss_sum = torch.zeros(())  # the loop's sum since its last log entry
         self._has_pending_loss = False  # that sum is restored, and the loop does not have it yet
         # A resumed training must not repeat ``eval_on_start``, so override it until the first
@@ -411,12 +411,6 @@ class _TransformersStage(TrainerStage):
         """Return the state of the Trainer's loop and callbacks, for a snapshot."""
         trainer = self.trainer
         state = self.trainer.state
-        # The log history only grows, so encode only the entries that are new since the last call.
-        new_entries = state.log_history[self._history_length :]
-        self._history_text += "".join(
-            f"{json.dumps(entry, default=str)}\n" for entry in new_entries
-        )
-        self._history_length = len(state.log_history)
         has_stopped_early = (
             bool(trainer.control.should_training_stop) and state.global_step < state.max_steps
         )
@@ -433,7 +427,7 @@ class _TransformersStage(TrainerStage):
                 os.path.abspath(path or "")
                 for path in (trainer.args.output_dir, state.best_model_checkpoint)
             ],
-            "history": self._history_text,  # as text, so that the snapshot keeps its layout
+            **self._history.encode(state.log_history),
             "totals": {name: getattr(trainer, name) for name in _TOTALS if hasattr(trainer, name)},
             "loss": self._loss_sum,
             "callbacks": {
@@ -457,7 +451,7 @@ class _TransformersStage(TrainerStage):
                 "restore: the best step of the checkpoint is not a number, "
                 "so KeepStep did not write it. Use another one"
             )
-        trainer.state.log_history = [json.loads(line) for line in saved["history"].splitlines()]
+        trainer.state.log_history = decode_log_history(saved)
         vars(trainer).update(_pick_fields(saved["totals"], _TOTALS))
         if trainer.state.best_model_checkpoint is not None:
             self._relocate_best_checkpoint(*saved["folders"])
