@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -378,4 +378,10 @@ def _select_samples(data: Any, samples: Any) -> Any:
             # torch's own copy would wait for the device.
             index = index.pin_memory().to(data.device, non_blocking=True)
         return data[index]
+    # Refuse these only here, because ``Batches.loader`` needs nothing but their length.
+    if isinstance(data, Sequence | Mapping):
+        raise ValueError(
+            f"data: Batches cannot select samples from a {type(data).__name__}. "
+            "Pass an array or a tuple of arrays, or pass the number of samples to get indices"
+        )
     return data[samples]

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from keepstep.data import Batches
+from keepstep.rank.reporting.crashes import is_crash
 from keepstep.state.tree import StateError
 
 
@@ -118,6 +119,13 @@ def test_a_position_in_other_data_is_refused(change: dict[str, int], words: str)
 def test_arrays_of_unequal_length() -> None:
     with pytest.raises(ValueError, match=r"different lengths, \[3, 4\]"):
         Batches((np.zeros(3), np.zeros(4)), 1)
+
+
+@pytest.mark.parametrize("data", [[1, 2], range(2), {"x": 1, "y": 2}, (np.zeros(2), [1, 2])])
+def test_data_that_is_no_array_is_the_error_of_the_script(data: Any) -> None:
+    with pytest.raises(ValueError, match="Pass an array") as raised:
+        next(iter(Batches(data, 2)))
+    assert not is_crash(raised.value)
 
 
 class Numbers:
