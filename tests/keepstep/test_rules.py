@@ -202,6 +202,23 @@ def test_ranks_keep_their_interval_when_the_store_has_ended() -> None:
     assert len(asked) == 1  # torch prints a stack at each try
 
 
+def test_ranks_agree_on_a_stop_after_an_error_of_the_store(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    errors = [RuntimeError("timed out")] * 2
+
+    class Flaky(LocalStore):
+        def compare_set(self, key: str, expected: str, desired: str) -> bytes:
+            if errors:
+                raise errors.pop()
+            return super().compare_set(key, expected, desired)
+
+    monkeypatch.setattr("keepstep.common.network.agreement.RETRY_S", 0)
+    rank = RankAgreement(Flaky(), 0, 2)
+    for step in (10, 11, 12):
+        rank.agree_on_stop(step, 0.5)
+    assert rank.stop_at == 12 + LAG_STEPS
+    assert capsys.readouterr().err.count("timed out") == 1
+
+
 def test_alone_stops_at_once() -> None:
     alone = RankAgreement(None, 0, 1)
     alone.agree_on_stop(10, 0.5)

@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import hmac
 import math
+import sys
+import time
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any, Protocol
@@ -21,6 +23,7 @@ from typing import Any, Protocol
 MISSING = "-"
 LAG_STEPS = 2  # steps between a decision and its effect
 SIGNAL_SPREAD_S = 1.0  # seconds within which a signal reaches all ranks
+RETRY_S = 5.0  # the pause after an error of the store, because torch prints a stack at each one
 
 
 class KeyValueStore(Protocol):
@@ -54,11 +57,9 @@ class RankAgreement:
     def __init__(
         self, store: KeyValueStore | None, rank: int, world_size: int, secret: str = ""
     ) -> None:
-        # A rank that decides only for itself uses a store in its own memory. ``_store`` becomes
-        # None once a call to the store has failed.
-        self._store: KeyValueStore | None = (
-            store if store is not None and world_size > 1 else LocalStore()
-        )
+        # A rank that decides only for itself uses a store in its own memory.
+        self._store = store if store is not None and world_size > 1 else LocalStore()
+        self._failed_at: float | None = None  # when a call to the store last failed
         self._secret = secret.encode()
         self._is_decider = rank == 0 or store is None
         self._decides_for_itself_only = world_size == 1 or store is None
@@ -124,14 +125,23 @@ class RankAgreement:
         return number if is_authentic else None
 
     def _call_store(self, operation: Callable[[KeyValueStore], Any]) -> Any:
-        """Return the answer of the store, or None if the store is gone.
+        """Return the answer of the store, or None if it has failed within the last RETRY_S.
 
-        The ranks then keep their interval.
+        The ranks keep their interval meanwhile, and agree on a stop later.
         """
+        if self._failed_at is not None and time.monotonic() - self._failed_at < RETRY_S:
+            return None
         try:
-            return None if self._store is None else operation(self._store)
-        except RuntimeError:  # torch's DistNetworkError
-            self._store = None
+            return operation(self._store)
+        except RuntimeError as error:  # torch's DistNetworkError
+            if self._failed_at is None:
+                print(
+                    "keepstep: This rank cannot reach the store of its group, so `run.should_stop` "
+                    f"stays false until it answers again: {error}",
+                    file=sys.stderr,
+                    flush=True,
+                )
+            self._failed_at = time.monotonic()
             return None
 
     def _sign(self, key: str, number: int) -> str:
