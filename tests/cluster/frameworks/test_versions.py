@@ -65,7 +65,7 @@ def test_a_killed_job_resumes_exactly(server: Server, program: str, age: str) ->
     killed = run_job(server, program, environment, KILL_AT=str(KILL_AT))
     assert (killed.get()["state"], killed.get()["protection"]) == ("SUCCEEDED", "snapshots"), killed.log(0)
     (incident,) = killed.items("incidents")
-    assert killed.steps(0) == [*range(1, KILL_AT + 1), *range(incident["resumed_step"], STEPS + 1)]
+    assert killed.steps(0) == [*range(1, KILL_AT + 1), *range(incident["resumed_step"] + 1, STEPS + 1)]
     assert weights(killed) == weights(undisturbed)
     assert killed.messages("StateNotSaved") + killed.messages("UntestedVersion") == []
     record_result(program, age, versions, "exact")
