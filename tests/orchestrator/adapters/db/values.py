@@ -65,7 +65,9 @@ def retried(job: Job) -> Job:
     """A job that was submitted as a retry and is being deleted."""
     job = replace(job, project="vision", user="ann", chosen=("name",), message_source="attempt-2")
     job = replace(job, protection=ProtectionState(NEVER_RESTORES, True, is_unasked=True))
-    return replace(job, parent=job_id(7), origin=Origin(job_id(7), "/store/x/checkpoints/step-5", 5), deleting_at=T0 + 13)
+    return replace(
+        job, parent=job_id(7), first_job_id=job_id(6), origin=Origin(job_id(7), "/store/x/checkpoints/step-5", 5), deleting_at=T0 + 13
+    )
 
 
 def submitted(job: Job) -> JobEvent:
