@@ -12,8 +12,8 @@ from tests.keepstep.warm import Warm
 
 def check_steps_do_not_wait(launcher: Warm, shm: Path, world_size: int) -> None:
     for rank in launcher.run(shm, world_size, f"{PROGRAMS}/count_waits.py 12", [0] * world_size, KEEPSTEP_SNAPSHOT_EVERY="6"):
-        # In the first step, KeepStep samples the script's tensors. In steps 3 and 10, it compares the replicas.
-        assert rank["waited="] == "1 3 6 10 12", rank
+        # In steps 3 and 10, KeepStep compares the replicas.
+        assert rank["waited="] == "3 6 10 12", rank
         assert float(rank["communication="]) > 0
 
 

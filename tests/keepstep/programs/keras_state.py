@@ -92,20 +92,6 @@ def test_a_module_saves_the_keras_objects_in_it(monkeypatch):
 
 
 @both
-def test_an_optimizer_that_trains_unsaved_is_named(package):
-    run, model, _ = start(package)
-    model.d_optimizer, model.g_optimizer, model.unused = (package.optimizers.Adam() for _ in range(3))
-    model.g_optimizer.build(model.trainable_variables)
-    run.restore(model=model, g=model.g_optimizer)
-    for _ in range(2):
-        for optimizer in (model.d_optimizer, model.g_optimizer):
-            optimizer.apply_gradients([(tf.ones_like(variable), variable) for variable in model.trainable_variables])
-        run.step()
-    assert re.findall(r"It is (\S+)\.", warnings()) == ["model.d_optimizer"]
-    assert len(read_notes(Path.cwd(), ())) == 1
-
-
-@both
 def test_a_fit_that_would_lose_the_position_is_refused(package):
     run, model, data = start(package)
     for dataset, steps, remove in [

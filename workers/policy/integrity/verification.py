@@ -26,7 +26,8 @@ VERDICT_S = 30.0  # of new steps; a rank that has no verdict by then could not w
 # Each lists the causes of a resume that differs, the most frequent first.
 LOOP_REMEDY = (
     "Check these causes in order. "
-    "1. A loader, optimizer, scheduler or counter is not saved: pass it to run.restore. "
+    "1. A loader, optimizer, scheduler, counter or replay buffer is not saved: "
+    "pass it to run.restore. "
     "2. A prefetcher of yours holds batches: use keepstep.data.prefetch or set_prefetch_depth, "
     "and draw random numbers in the loop, not in the prefetcher. "
     "3. A generator such as default_rng() has no seed: give it one. "
