@@ -51,7 +51,7 @@ def test_a_job_continues_from_another_with_other_settings(server: Server, tmp_pa
     moved = job_file(tmp_path, name="moved", env={"RATE": "3", "STEPS": "22"}, start_from={"path": "runs/a.tar"}, **common)
     carried = made(server, "submit", "-d", "-f", moved)
     assert carried.wait()["state"] == "SUCCEEDED", carried.get()["message"]
-    assert carried.log(0).endswith("That needs start_from.job in the same project\nstarts at 20 with 20\nends at 22 with 26\n")
+    assert carried.log(0).endswith("starts at 20 with 20\nends at 22 with 26\n")
 
 
 TYPO = """

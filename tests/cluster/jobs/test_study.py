@@ -87,12 +87,12 @@ def test_only_a_closed_terminal_leaves_a_study_running(server: Server, tmp_path:
         assert study.wait()["members"]["states"] == {"CANCELLED": 1}
 
 
-# Steps take a millisecond, and the script ends before the trial does. It seeds its data from the clock if asked to.
+# Steps take a millisecond, and the script ends before the trial does. If asked to, it has other data after a restart.
 RESUMABLE = """
 import sys, time, torch, keepstep
 run = keepstep.start()
-if "clock" in sys.argv:
-    torch.manual_seed(time.time_ns())
+if run.steps and "reseeds" in sys.argv:
+    torch.manual_seed(1)
 inputs = torch.randn(64, 4)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
 optimizer = torch.optim.Adam(model.parameters())
@@ -112,7 +112,7 @@ while run.steps < 30 and not (run.should_stop and "stops" in sys.argv):
     ("arguments", "code", "words"),
     [
         ("stops", 0, "identical up to step 30, with a kill after step 11 and a suspend after step 19"),
-        ("clock", 1, "At step 12, after the restart from step 11, metrics/loss is"),
+        ("reseeds", 1, "At step 12, after the restart from step 11, metrics/loss is"),
         ("fails", 1, "fails after a restart"),
     ],
 )
