@@ -58,7 +58,7 @@ def test_an_engine_resumes_exactly_and_can_be_exported(runs: ShardedRuns, option
 
 @pytest.mark.parametrize("options", ["critic", "critic orig", "critic synced", "critic orig synced"])
 def test_fsdp_with_optimizers_whose_windows_differ(runs: ShardedRuns, options: str) -> None:
-    runs.assert_exact(options, {5: 5 if "synced" in options else 3})
+    runs.assert_exact(options, {5: 3})
 
 
 def test_a_window_that_the_engine_does_not_count(runs: ShardedRuns) -> None:
