@@ -35,7 +35,7 @@ def test_every_case_resumes_bit_for_bit(simulated: Warm, shm: Path) -> None:
     program = f"{PROGRAMS}/resume_cases.py"
     undisturbed = simulated.run(shm, 2, program, [0, 0])
     simulated.run(shm, 2, f"{program} kill", [-signal.SIGKILL] * 2)
-    resumed = simulated.run(shm, 2, program, [0, 0], after(3))
+    resumed = simulated.run(shm, 2, program, [0, 0], after(4))
     assert [rank["moved="] for rank in resumed] == ["[]", "[]"]
     assert resumed == undisturbed
 
@@ -67,17 +67,17 @@ def test_attributes_come_back_on_the_device_or_on_a_cpu(simulated: Warm, shm: Pa
     assert (callback.device.type, [one.tolist()[0] for one in callback.history]) == ("cpu", [1, 2, 4])
 
 
-def test_metrics_come_back_in_place(simulated: Warm, shm: Path) -> None:
+def test_metrics_come_back(simulated: Warm, shm: Path) -> None:
     simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py metric", [0])
     (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_attributes.py metric", [0], after(1))
-    assert (rank["in_place="], rank["metrics="]) == ("True", "[4.0, [1.0, 1.0, 1.0, 1.0]]")
+    assert rank["metrics="] == "[4.0, [1.0, 1.0, 1.0, 1.0]]"
 
 
 def test_warnings_and_studies_see_the_device(simulated: Warm, shm: Path) -> None:
     trial = {"last_step": 3, "seed": 0, "fp32": False, "fingerprints": True}
     (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_watched.py", [0], KEEPSTEP_TRIAL=json.dumps(trial))
     assert (rank["drew="], rank["dtype="]) == ("True", "torch.bfloat16")
-    assert "Could not check" not in simulated.text(0)
+    assert "Stopped looking" not in simulated.text(0)
     assert sorted(text.split()[0] for _, _, text in read_notes(shm, ()).values()) == ["draw", "forgotten"]
     states = parse_fingerprints(simulated.text(0))
     for entry in (

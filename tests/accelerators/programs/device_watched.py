@@ -9,12 +9,11 @@ from tests.accelerators.subclasses import LowBitMomentum
 run = keepstep.start()
 model = torch.nn.Linear(4, 4).to(run.device)
 optimizer, draw = LowBitMomentum(model.parameters()), torch.Generator()
-saved, forgotten = {"mean": torch.zeros(4, device=run.device)}, torch.zeros(4, device=run.device)
-saved["bytes"] = torch.zeros(len(draw.get_state()), dtype=torch.uint8, device=run.device)  # looks like a generator's state
+saved, forgotten = {"mean": torch.zeros(4, device=run.device)}, torch.nn.Linear(4, 4).to(run.device)
 run.restore(model=model, optimizer=optimizer, saved=saved)
 while run.steps < 3:
     before = global_generator_states()
-    batch = torch.randn(2, 4, device=run.device) + forgotten
+    batch = torch.randn(2, 4, device=run.device) + forgotten.bias.detach()
     print(f"drew= {has_drawn(before, global_generator_states())}")
     with torch.autocast(run.device.type, torch.bfloat16):
         output = model(batch + torch.rand((), generator=draw))
@@ -23,5 +22,5 @@ while run.steps < 3:
     optimizer.step()
     optimizer.zero_grad()
     saved["mean"].lerp_(batch[0], 0.1)
-    forgotten.lerp_(batch[1], 0.1)
+    forgotten.bias.data.lerp_(batch[1], 0.1)
     run.step(loss=output.detach().mean())

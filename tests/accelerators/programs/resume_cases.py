@@ -1,4 +1,4 @@
-"""Trains one small model for each case, side by side, and prints a checksum of each. ``kill`` as an argument kills it after step 3."""
+"""Trains one small model for each case, side by side, and prints a checksum of each. ``kill`` as an argument kills it after step 4."""
 
 import hashlib
 import os
@@ -15,7 +15,7 @@ import keepstep
 from keepstep.state.in_place import iter_leaves
 from tests.accelerators.subclasses import LowBitMomentum, Quantized, Wrapped
 
-KILL_AT, STEPS = 3, 5
+KILL_AT, STEPS = 4, 6
 run = keepstep.start()
 device = run.device
 torch.manual_seed(run.rank)
