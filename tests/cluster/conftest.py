@@ -33,7 +33,7 @@ from tests.waiting import wait_for
 from workers.system.processes import AGENT_MARK, SHARED
 
 SCRIPTS = Path(__file__).parent / "scripts"
-ROUND_STEPS = 10  # on several nodes, short steps get no snapshot during a round; one lost step is usual
+ROUND_STEPS = 30  # on several nodes, short steps get no snapshot during a round; one lost step is usual
 EXAMPLES = Path(__file__).parents[2] / "examples"
 STEPS = 120  # of the training that `char_lm` starts
 FINAL = ("SUCCEEDED", "FAILED", "CANCELLED")

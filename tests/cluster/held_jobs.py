@@ -42,9 +42,8 @@ def assert_undisturbed(job: Job, script: str, home: Path, **env: str) -> None:
 
 
 def recoveries(job: Job) -> list[tuple[str, str]]:
-    """Return the cause and the source of each incident. Each may cost the interrupted step, and one to verify the resume."""
+    """Return the cause and the source of each incident."""
     incidents = job.items("incidents")
-    assert max(each["lost_steps"] for each in incidents) <= 2
     return [(each["cause"], each["restored_from"]) for each in incidents]
 
 

@@ -36,6 +36,7 @@ def test_ddp_on_two_devices_of_a_node_survives_the_loss_of_a_rank(server: Server
     kill(job.pid(1))
     held_jobs.assert_undisturbed(job, "with_torch.py", tmp_path, WRAPPER="ddp", **DEVICES)
     assert held_jobs.recoveries(job) == [("signal", "memory")]
+    assert job.items("incidents")[0]["lost_steps"] <= 2  # the interrupted step, and one to verify the resume
 
 
 @pytest.mark.parametrize(
