@@ -25,8 +25,8 @@ from keepstep.common.protection_reports import STEP_COUNTER_MODULE
 from keepstep.common.training_exit import watch_training
 from keepstep.common.user_code import adopt_calling_package
 from keepstep.compat import call_after_fork
-from keepstep.dataloading.sources import ACCELERATE_LOADERS, PREFETCHING, find_loader_position
 from keepstep.frameworks.base import FrameworkAdapter
+from keepstep.frameworks.data_positions import PREFETCHING
 from keepstep.frameworks.registry import framework_of_strategy, load_adapter_class
 from keepstep.frameworks.trials import find_fp32_problem, prepare_comparison, switches
 from keepstep.frameworks.versions import find_untested_libraries
@@ -41,7 +41,6 @@ from keepstep.rank.concurrent_trainings import mark_secondary_training
 from keepstep.rank.session import RankSession
 from keepstep.rank.step_down import step_down
 from keepstep.reasons import EventReason
-from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.parts import is_new_state
 from keepstep.state.tree import StateError
 
@@ -106,7 +105,7 @@ class Run:
         stage = self._session.stage
         # Train on past the last step of an epoch, because a restart from there would skip the
         # script's work between epochs.
-        is_delayed = stage.epoch_ends.delays_stop()
+        is_delayed = stage.data.epoch_ends.delays_stop()
         # Once this property has returned True, the delay no longer applies. A script that leaves
         # its loop only between epochs must still see the stop there.
         if is_delayed and not stop.is_seen_by_script:
@@ -157,12 +156,6 @@ class Run:
                 "because the result uses that name. Choose another name"
             )
         _warn_about_versions(session.config)  # DeepSpeed starts after keepstep.start()
-        # Track the data position of each loader from Accelerate that we do not follow yet.
-        for part in parts.values():
-            if isinstance_by_name(part, *ACCELERATE_LOADERS) and not find_loader_position(part):
-                from keepstep.frameworks.pytorch.loaders.accelerate_loader import PreparedPosition
-
-                PreparedPosition(self, part)  # it attaches itself to Accelerate's loader
         source = session.begin_stage(parts, elastic)
         return SimpleNamespace(step=self.steps, source=str(source), **session.stage.parts)
 

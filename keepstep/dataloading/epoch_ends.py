@@ -19,14 +19,14 @@ MAX_DELAYED_STEPS = 4  # a limit, because each step may end an epoch of one of s
 class EpochEndTracker:
     """Notices when a step ends an epoch of a loader that was passed to ``run.restore``."""
 
-    def __init__(self, parts: Mapping[str, Any], world_size: int) -> None:
+    def __init__(self, world_size: int) -> None:
+        self._world_size = world_size
         # Each loader, by the object that tracks its position. That object may refer to the loader
         # only weakly, so this dict keeps the loader alive even if the script replaces it.
-        self._loaders = _index_by_position(parts)
-        # Only the epochs that end at the same step on all ranks count, so that all ranks delay
-        # the same snapshots.
-        self._sources = [each for each in self._loaders if each.has_common_epoch_ends(world_size)]
-        self._was_between_epochs = self._read_between_epochs()
+        self._loaders: dict[LoaderPosition, Any] = {}
+        self._sources: list[LoaderPosition] = []
+        self._was_between_epochs: list[bool] = []
+        self.is_ignored = False
         self._epoch_ends_in_a_row = 0
         # Whether the script has read ``run.should_stop`` since the newest step, and before it.
         self._should_stop_was_called = False
@@ -34,10 +34,22 @@ class EpochEndTracker:
         # Whether to count the epochs of ``Batches.forever`` too, whose loop runs on across epochs.
         self.includes_endless = False
 
+    def follow(self, parts: Mapping[str, Any]) -> None:
+        """Watch the loaders among the first parts that have any."""
+        if self._loaders:
+            return
+        self._loaders = _index_by_position(parts)
+        # Only the epochs that end at the same step on all ranks count, so that all ranks delay
+        # the same snapshots.
+        self._sources = [
+            each for each in self._loaders if each.has_common_epoch_ends(self._world_size)
+        ]
+        self._was_between_epochs = self._read_between_epochs()
+
     @property
     def is_now(self) -> bool:
         """Whether the newest step has ended an epoch, so that its snapshot should be delayed."""
-        return 0 < self._epoch_ends_in_a_row <= MAX_DELAYED_STEPS
+        return not self.is_ignored and 0 < self._epoch_ends_in_a_row <= MAX_DELAYED_STEPS
 
     def can_delay(self) -> bool:
         """Return whether the step that is finishing began or ends inside an epoch.

@@ -34,8 +34,6 @@ if TYPE_CHECKING:
     import torch
     from torch.utils.data import DataLoader
 
-# Name of the attached state. It may differ between two runs that train alike.
-PREFETCHING = "prefetching"
 # Attribute; see ``keepstep.data.set_prefetch_depth``.
 STATED_DEPTH_ATTRIBUTE = "keepstep_prefetch_depth"
 INEXACT_STREAM_WARNING = (
@@ -85,7 +83,7 @@ class BatchTrackerGroup:
                 if isinstance_by_name(part, *ACCELERATE_LOADERS)
                 else None
             )
-            # ``Run.restore`` has already given accelerate's loader a position with a tracker.
+            # ``DataPositions`` has already given accelerate's loader a position with a tracker.
             if position is not None:
                 position.tracker.warn = partial(self.warn, part_name)
                 self.by_name[part_name] = position.tracker

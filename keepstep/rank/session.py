@@ -114,7 +114,7 @@ class RankSession:
         self.reattach_script()
         stage = self.stage
         config = self.config
-        stage.begin(parts)
+        stage.begin(parts, config.position.world_size)
         with self.reporter.phase(RankPhase.RESTORE):
             saved = stage.load(parts, elastic, config.position.rank)
             # Outside a job, there is no shared memory, and so no snapshot to prepare.
@@ -125,7 +125,7 @@ class RankSession:
                 # stages.
                 needs_snapshots = config.restore or config.trial or self.stages.has_other_stages
                 self.snapshots.is_optional = self.is_unasked and not needs_snapshots
-                stage.watch_script(config.position.world_size)
+                stage.watch_script()
                 self.snapshots.verifier.begin(saved.rank_local if saved else None)
                 if saved:
                     self.snapshots.resume(saved.rank_local)

@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from itertools import islice
 from numbers import Real
 from types import SimpleNamespace
@@ -30,6 +31,7 @@ from keepstep.integrations.trainers.support import Unsupported
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.claim import RIVAL, find_other_launcher
 from keepstep.rank.concurrent_trainings import claim_for_trainer
+from keepstep.reasons import EventReason
 from keepstep.run import current_or_start
 from keepstep.state.stage_hyperparameters import HyperparameterHashes
 from keepstep.state.tree import StateError
@@ -159,7 +161,8 @@ class TrainerStage:
                 "Remove run.restore, and pass its parts to KeepStep(...)"
             )
         run._session.end_stage()
-        self.data = DataPosition(run)
+        self._warn_unsaved = partial(run._session.warn, EventReason.STATE_NOT_SAVED)
+        self.data = DataPosition(self._warn_unsaved, run.device, partial(run.phase, "restore"))
         self.losses: list[torch.Tensor] = []
         self._scores: dict[str, float] = {}  # from the validation after this update
         self.has_uncounted_update = False
@@ -316,4 +319,4 @@ class TrainerStage:
 
     def warn(self, lost: str, remedy: str) -> None:
         """Warn that a restart loses the state that ``lost`` describes."""
-        warn_state_lost(self.run, lost, remedy)
+        warn_state_lost(self._warn_unsaved, lost, remedy)

@@ -4,7 +4,7 @@
   saves the function's result with each snapshot, and returns what was restored under that name.
 - ``settings`` are values such as the learning rate. One that the user has changed since the
   snapshot wins over the restored one.
-- ``feeds`` track which batches training has used.
+- ``data`` tracks which batches training has used.
 - A "window" is a series of steps that accumulate gradients for one update.
 """
 
@@ -17,9 +17,9 @@ from typing import Any, Protocol
 
 from keepstep.common.script_loops import find_step_loops
 from keepstep.common.user_code import find_calls
-from keepstep.dataloading.epoch_ends import EpochEndTracker
-from keepstep.dataloading.sources import PREFETCHING, BatchTrackerGroup
 from keepstep.frameworks.base import FrameworkAdapter, StepListener
+from keepstep.frameworks.data_positions import PREFETCHING, DataPositions
+from keepstep.protocol.report import RankPhase
 from keepstep.rank.reporting.reporter import RankReporter
 from keepstep.rank.stages.sequence import StageSequence
 from keepstep.rank.stages.weights_watch import WeightsWatch
@@ -111,8 +111,8 @@ class TrainingStage:
         self.settings = PartHyperparameters()
         self.weights = WeightsWatch({})
         self.unsaved_state_watch: UnsavedStateWatch | None = None
-        self.feeds = BatchTrackerGroup(self._warn_unsaved)
-        self.epoch_ends = EpochEndTracker({}, world_size=1)
+        self._replaying = partial(reporter.phase, RankPhase.RESTORE)
+        self.data = DataPositions({}, 1, self._warn_unsaved, framework.device, self._replaying)
         self.window = WindowWatch(framework, {}, self._warn_unsaved)
         self._hooks = self._list_hooks()
 
@@ -129,7 +129,7 @@ class TrainingStage:
 
         That is so at the end of an epoch, and inside an accumulation window.
         """
-        return self.epoch_ends.is_now or self.window.steps > 0
+        return self.data.is_epoch_end_pending or self.window.steps > 0
 
     @property
     def restored(self) -> bool:
@@ -142,8 +142,10 @@ class TrainingStage:
 
     # -- restoring
 
-    def begin(self, parts: dict[str, Any]) -> None:
+    def begin(self, parts: dict[str, Any], world_size: int) -> None:
         """Note the parts as the script has built them."""
+        device = self._framework.device
+        self.data = DataPositions(parts, world_size, self._warn_unsaved, device, self._replaying)
         self._framework.begin(parts)
         self.settings = self._framework.settings(parts)
 
@@ -182,15 +184,13 @@ class TrainingStage:
         self.window = WindowWatch(self._framework, parts, self._warn_unsaved)
         self._find_listeners()
         # Save and restore what we know about the prefetching of each source of data.
-        if self.feeds.by_name:
-            self.feeds.resume(self.attach(PREFETCHING, self.feeds.state) or {})
+        if self.data.state_dict():
+            self.data.load_state_dict(self.attach(PREFETCHING, self.data.state_dict) or {})
         return saved
 
-    def watch_script(self, world_size: int) -> None:
-        """Look out for state that is not saved, and for the ends of epochs."""
+    def watch_script(self) -> None:
+        """Look out for state that is not saved."""
         self.unsaved_state_watch = UnsavedStateWatch(self._warn_unsaved, self.steps > 0)
-        self.epoch_ends = EpochEndTracker(self.parts, world_size)
-        self._hooks = self._list_hooks()
 
     def _adapt_to_script(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Give the restored parts the settings that the user has changed, and return the parts."""
@@ -223,8 +223,8 @@ class TrainingStage:
 
     def _find_listeners(self) -> None:
         """Find the objects that follow the steps (``StepListener``), and rebuild the step hooks."""
-        self.feeds.follow(self._parts or {})
-        candidates = (self._framework, self.feeds, *(self._parts or {}).values())
+        self.data.follow(self._parts or {})
+        candidates = (self._framework, *(self._parts or {}).values(), self.data)
         # ``hasattr`` is not enough, because Flax's Rngs has an attribute for every name.
         methods = ("step_finished", "changed_since_step")
         self._listeners = [
@@ -237,7 +237,7 @@ class TrainingStage:
 
     def _list_hooks(self) -> list[StepHook]:
         """Return the watchers in the order of their calls. List them again after replacing one."""
-        return [*self._listeners, self.weights, self.epoch_ends, self.window]
+        return [*self._listeners, self.weights, self.window]
 
     # -- steps
 
@@ -275,10 +275,9 @@ class TrainingStage:
         """Warn about loops that a restart gets wrong. Call it before the first ``count_step``."""
         # Skip this outside a job, where there is no ``unsaved_state_watch``, and for a trainer,
         # which sets ``owners``. A trainer's callback counts a step only after the end of its epoch,
-        # so no snapshot has to wait for that, and an empty tracker will do.
+        # so no snapshot has to wait for that.
         if self.unsaved_state_watch is None or self.unsaved_state_watch.owners is not None:
-            self.epoch_ends = EpochEndTracker({}, world_size=1)
-            self._hooks = self._list_hooks()
+            self.data.ignore_epoch_ends()
             return
         try:
             loops = find_step_loops(find_calls(), self.parts.values(), self._stages.caller.loops)
@@ -287,11 +286,11 @@ class TrainingStage:
         # At the end of an epoch, a snapshot waits, so that a restart cannot skip the work between
         # two epochs. An endless source (``Batches.forever``) in a single loop has no such work, so
         # only in that case are the ends of its epochs ignored.
-        self.epoch_ends.includes_endless = len(loops) != 1
+        self.data.epoch_ends.includes_endless = len(loops) != 1
         # A restart skips the ``work`` that follows the saved step in a loop. The innermost loop
         # comes first. If snapshots can wait past the end of an epoch, the work in the outer loops
         # is safe.
-        unprotected = loops[:1] if self.epoch_ends.can_delay() else loops
+        unprotected = loops[:1] if self.data.epoch_ends.can_delay() else loops
         for loop in unprotected:
             if loop.work:
                 self._warn(
@@ -310,7 +309,7 @@ class TrainingStage:
                 outer.place,
                 RESTARTED_LOOP.format(place=outer.place, step=self.steps),
             )
-        elif len(loops) > 1 and outer.is_for and self.epoch_ends.began_with_empty_pass():
+        elif len(loops) > 1 and outer.is_for and self.data.epoch_ends.began_with_empty_pass():
             self._warn(EventReason.STATE_CHANGED, outer.place, EMPTY_PASS.format(place=outer.place))
 
     def count_step(self, new_parts: dict[str, Any]) -> None:

@@ -16,10 +16,7 @@ from keepstep.dataloading.base import LoaderPosition, has_length
 from keepstep.dataloading.batch_tracker import READ_BEFORE_RESTORE_WARNING, BatchTracker
 from keepstep.dataloading.sample_order import check_order
 from keepstep.dataloading.sources import DISPATCHER
-from keepstep.frameworks.pytorch.loaders.replay import (
-    DataPosition,
-    RunContext,
-)
+from keepstep.frameworks.pytorch.loaders.replay import DataPosition
 from keepstep.patches.data import PREPARED_LOADER
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.tree import StateError
@@ -35,7 +32,9 @@ class PreparedPosition(LoaderPosition):
     and ``load_state_dict``.
     """
 
-    def __init__(self, run: RunContext, loader: DataLoaderShard | DataLoaderDispatcher) -> None:
+    def __init__(
+        self, loader: DataLoaderShard | DataLoaderDispatcher, position: DataPosition
+    ) -> None:
         if not PREPARED_LOADER.fits(DataLoaderAdapter=loader):
             raise StateError(
                 "restore: KeepStep cannot follow a loader of this version of accelerate. "
@@ -44,7 +43,7 @@ class PreparedPosition(LoaderPosition):
         self._loader = loader
         self._original_iter = _patch_loader_class(type(loader))
         # We check the order ourselves below, on the torch loader that accelerate wraps.
-        self._position = DataPosition(run, checks_order=False)
+        self._position = position
         self.tracker = BatchTracker(lambda _: None)  # ``BatchTrackerGroup`` sets its ``warn``
         self.tracker.order_warning = check_order(loader.base_dataloader)
         # The state after each batch that a prefetcher may still hold.

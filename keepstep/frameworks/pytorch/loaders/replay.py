@@ -16,12 +16,12 @@ from __future__ import annotations
 
 import sys
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from copy import deepcopy
 from functools import partial
 from itertools import islice
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
@@ -39,7 +39,6 @@ from keepstep.frameworks.pytorch.loaders.seeker import (
 from keepstep.frameworks.pytorch.loaders.worker_randomness import WorkerStarts, WorkerStates
 from keepstep.patches.data import PREPARED_LOADER, SKIP_BATCHES, STATEFUL_LOADER, WORKER_SEEDS
 from keepstep.patches.patch import LibraryPatch, limit_to_thread
-from keepstep.reasons import EventReason
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.parts import (
     get_part_state,
@@ -77,16 +76,6 @@ UNKNOWN_LOADER_WARNING = (
 )
 
 
-class RunContext(Protocol):
-    """The members of ``Run`` that a loader's position needs."""
-
-    rank: int
-    device: Any
-    _session: Any
-
-    def phase(self, name: str) -> AbstractContextManager[None]: ...
-
-
 class DataPosition:
     """The position in the training data, as a part for ``run.restore``.
 
@@ -94,14 +83,22 @@ class DataPosition:
     loaders whose order a restart cannot repeat.
     """
 
-    def __init__(self, run: RunContext, checks_order: bool = True) -> None:
+    def __init__(
+        self,
+        warn: Callable[[str, str], None],
+        device: torch.device | None,
+        replaying: Callable[[], AbstractContextManager[None]],
+        checks_order: bool = True,
+    ) -> None:
         self._checks_order = checks_order
         self.taken = 0
         self.skipped = 0  # batches that the sampler leaves out in this epoch
         self.worker_states = WorkerStates()
         self._worker_starts = WorkerStarts()
         self._loader_ids: set[int] = set()  # of the training loaders, without accelerate's wrappers
-        self._run = run
+        self._warn = warn
+        self._device = device or CPU
+        self._replaying = replaying
         self._generators: dict[str, Any] = {}  # those that the loaders hold, by path
         self._restored_generator_states: dict[str, Any] = {}  # until we know the loaders
         # Three random states: before the epoch, and before each of its last two batches.
@@ -138,7 +135,7 @@ class DataPosition:
 
         numbered_batches = self._read_numbered_batches(source, loaders)
         if self.taken:  # a restart: get past the batches that training has used
-            with self._run.phase("restore"):
+            with self._replaying():
                 self._replay(numbered_batches, epoch)
         before_batch = self._get_rng_state()
         for _, batch in numbered_batches:
@@ -171,16 +168,14 @@ class DataPosition:
         for number, loader in enumerate(loaders, 1):
             kind = type(loader).__name__
             if not isinstance(loader, DataLoader):
-                self._run._session.warn(
-                    EventReason.STATE_NOT_SAVED, kind, UNKNOWN_LOADER_WARNING.format(kind=kind)
-                )
+                self._warn(kind, UNKNOWN_LOADER_WARNING.format(kind=kind))
             elif self._checks_order and (
                 warning := check_order(getattr(loader, "base_dataloader", loader))
             ):
                 text = warning.format(
                     name="the training loader" if len(loaders) == 1 else f"training loader {number}"
                 )
-                self._run._session.warn(EventReason.STATE_NOT_SAVED, text, text)
+                self._warn(text, text)
 
     def _track_persistent_dataset(self, dataset: Any) -> None:
         """At the start of an epoch, remember the dataset's state. After a restart, load it instead.
@@ -212,7 +207,7 @@ class DataPosition:
             first = list(islice(numbered, 1))
         for path in _find_data_generator_paths(loaders) - generators_before_start:
             warn_state_lost(
-                self._run,
+                self._warn,
                 f"the random generator {path}",
                 "Create it in __init__, not at the first batch",
             )
@@ -246,7 +241,7 @@ class DataPosition:
         if not can_skip_in_sampler:
             if any(getattr(each, "persistent_workers", False) for each in loaders):
                 warn_state_lost(
-                    self._run,
+                    self._warn,
                     "the random state of persistent loader workers",
                     "Turn off persistent workers if they use it",
                 )
@@ -258,7 +253,7 @@ class DataPosition:
         # We save a worker's global generators, but not those in its dataset or collator.
         for path in _find_data_generator_paths(loaders):
             warn_state_lost(
-                self._run,
+                self._warn,
                 f"each loader worker's copy of {path}",
                 "If batches draw from it, use the global random generators instead",
             )
@@ -327,7 +322,7 @@ class DataPosition:
         self._set_rng_state(current_rng_state)
         if self._expected_checksum not in (None, self._checksum()):
             warning = BATCH_DIFFERS_WARNING.format(number=self.taken, epoch=epoch)
-            self._run._session.warn(EventReason.STATE_NOT_SAVED, "data", warning)
+            self._warn("data", warning)
 
     def _get_rng_state(self) -> dict[str, Any]:
         """Return the states of the global generators, and under "own" those of the loaders."""
@@ -335,13 +330,13 @@ class DataPosition:
             get_random_state()
             | {"torch": torch.get_rng_state(), "own": self._generator_states()}
             | {"worker_starts": self._worker_starts.state_dict()}
-            | device_random_state(self._run.device or CPU)
+            | device_random_state(self._device)
         )
 
     def _set_rng_state(self, rng_state: dict[str, Any]) -> None:
         set_random_state(rng_state)
         torch.set_rng_state(rng_state["torch"])
-        set_device_random_state(self._run.device or CPU, rng_state)
+        set_device_random_state(self._device, rng_state)
         self._set_generators(rng_state["own"])
         self._worker_starts.load_state_dict(rng_state.get("worker_starts", _STARTS_IN_0_3))
 
@@ -495,9 +490,8 @@ def suppress_loaders() -> AbstractContextManager[Any]:
     return _patched_loaders(SKIP_BATCHES, __iter__=limit_to_thread(iterate_nothing))
 
 
-def warn_state_lost(run: RunContext, lost: str, remedy: str) -> None:
-    run._session.warn(
-        EventReason.STATE_NOT_SAVED,
+def warn_state_lost(warn: Callable[[str, str], None], lost: str, remedy: str) -> None:
+    warn(
         lost,
         f"A restart loses {lost}, so training may not resume bit for bit. {remedy}",
     )

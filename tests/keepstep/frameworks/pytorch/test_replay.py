@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from copy import deepcopy
 from typing import Any
 
@@ -13,10 +15,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from keepstep.frameworks.plain import PlainAdapter
 from keepstep.frameworks.pytorch.loaders.replay import DataPosition, suppress_loaders
-from keepstep.protocol.rank_config import read_environment
-from keepstep.run import Run
 
 pytestmark = pytest.mark.slow
 ROWS = [[5 + row] * 16 for row in range(6)]
@@ -66,10 +65,14 @@ def masked(**options: Any) -> DataLoader[Any]:
     return DataLoader(ROWS, collate_fn=RemoveColumnsCollator(collator, []), **options)  # as the Trainer wraps it
 
 
+def print_warning(key: str, text: str) -> None:
+    print(f"keepstep: {text}", file=sys.stderr)
+
+
 def read(loader: DataLoader[Any], saved: Any = None) -> dict[tuple[int, int], tuple[str, Any]]:
     """Read to the end of the third epoch. Return each batch and the state after it, by epoch and number."""
     torch.manual_seed(1)
-    position, first, found = DataPosition(Run(read_environment(), PlainAdapter())), 0, {}
+    position, first, found = DataPosition(print_warning, None, nullcontext), 0, {}
     if saved:
         first, state, generator = saved
         position.load_state_dict(state)
@@ -127,7 +130,7 @@ def test_the_loaders_of_other_threads_work_as_they_do_alone() -> None:
         torch.manual_seed(0)
         return [len(list(DataLoader(ROWS, **PERSISTENT))), torch.rand(()).item()]
 
-    alone, position = read(), DataPosition(Run(read_environment(), PlainAdapter()))
+    alone, position = read(), DataPosition(print_warning, None, nullcontext)
     position.load_state_dict(position.state_dict() | {"worker_starts": {"other": 1}})
     with suppress_loaders(), position.count_worker_starts(), ThreadPoolExecutor(1) as pool:
         assert pool.submit(read).result() == alone
