@@ -112,7 +112,7 @@ class Training:
             self.optimizer.zero_grad()
             self.schedule.step()
             self.run.step()
-        self.run._session.snapshots.wait_for_copy()
+        self.run._snapshots.wait_for_copy()
 
 
 def repeat_step(shm: Path, step: int, setup: Setup, fault: str, kernels: torch.Generator) -> StepVerdict:
@@ -163,8 +163,8 @@ def measure_cost(layers: int, every: str) -> tuple[dict[str, float], int]:
         model = nn.Sequential(*(nn.TransformerEncoderLayer(256, 4, 1024) for _ in range(layers))).to(run.device)
         optimizer = torch.optim.AdamW(model.parameters())
         run.restore(model=model, optimizer=optimizer, schedule=torch.optim.lr_scheduler.StepLR(optimizer, 10), data=Batches(100, 1))
-        snapshots, meter = run._session.snapshots, CostMeter()
-        replica = snapshots._replica_digester
+        snapshots, meter = run._snapshots, CostMeter()
+        replica = snapshots.digester
         replica._place = replace(replica._place, world_size=2)  # a single rank has nothing to compare
         meter.watch("sketches", snapshots.verifier, "step_finished", "snapshot_begins")
         meter.watch("NaN", snapshots.verifier, "_take_sample", "_check_arrived_samples_for_nan")  # sketches share these samples
@@ -183,7 +183,7 @@ def measure_cost(layers: int, every: str) -> tuple[dict[str, float], int]:
         meter.call("digest", replica._capture_and_publish)
         assert replica._last_digest is not None
         shares["replicas"] += meter.seconds["digest"] / FIRST_S  # `auto` seldom saves more often
-        run._session.end_stage()
+        run.finish()
     return shares | {"both checks": shares["NaN"] + shares["replicas"]}, snapshots.interval.every
 
 

@@ -30,7 +30,7 @@ def main() -> None:
         waited_s, digest = updates[-1] - began, training.digest()
         began = time.perf_counter()
         run.step()
-        stall_s, snapshots = waited_s + time.perf_counter() - began, run._session.snapshots
+        stall_s, snapshots = waited_s + time.perf_counter() - began, run._snapshots
         newest = flight.draft.header.step if (flight := snapshots.background.async_copy) else snapshots.newest_step
         training.finished(run.steps, digest=digest, **({"stall_s": stall_s} if newest == run.steps else {}))
 

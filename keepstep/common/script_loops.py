@@ -37,19 +37,18 @@ class CallSurroundings(NamedTuple):
     the line of that statement, because a restart may take another branch.
     """
 
-    source: str | None
     line: int
     loops: list[StageLoop]
 
 
 def read_surroundings(user_frame: UserFrame) -> CallSurroundings:
-    """Return the source, the line and the enclosing loops of a call that begins a stage.
+    """Return the line and the enclosing loops of a call that begins a stage.
 
     The caller uses them to recognize the same stage after a restart. It lists only the ``for``
     loops that may begin a new stage in each iteration. A loop that counts from ``run.steps`` is
     left out, because it counts the steps of a training, and not stages.
     """
-    source, enclosing = _read_statement_path(user_frame)
+    _, enclosing = _read_statement_path(user_frame)
     branch_lines = [
         node.lineno
         for node in enclosing
@@ -63,7 +62,7 @@ def read_surroundings(user_frame: UserFrame) -> CallSurroundings:
             loops.append(StageLoop(loop.lineno, names))
     # A restart may take another branch, so the outermost branching statement stands for the call.
     line = branch_lines[0] if branch_lines else user_frame.line
-    return CallSurroundings(source, line, loops)
+    return CallSurroundings(line, loops)
 
 
 def reads_steps(code: ast.AST, variables: Mapping[str, Any]) -> bool:

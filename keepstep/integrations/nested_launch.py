@@ -26,8 +26,8 @@ from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import LAUNCH_VARIABLE, RankConfig, read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.claim import refuse_launcher
+from keepstep.rank.stages.arguments import stable_words
 from keepstep.reasons import EventReason
-from keepstep.state.stage_keys import stable_words
 from keepstep.system.process_tree import read_process_state
 
 POLL_S = 0.02

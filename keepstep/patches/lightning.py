@@ -35,18 +35,11 @@ ATTRIBUTES = LibraryPatch(
     # 2.5 lacks the last one.
     {"lightning/pytorch/core/mixins/hparams_mixin.py": "_hparams", "Trainer": "_last_val_time"},
 )
-SEARCH = LibraryPatch(
-    "lightning.search",
-    "tell the steps of a finder from those of the training",
-    {"Callback": "on_fit_start"},
-)
 OWN_RESUME = LibraryPatch(
     "lightning.own_resume",
-    "resume a fit from Lightning's newest checkpoint",
+    "resume a fit from Lightning's newest checkpoint, and count no steps of a finder",
     {
-        "Trainer": (
-            "save_checkpoint strategy.save_checkpoint _checkpoint_connector.resume_start "
-            "_checkpoint_connector.restore"
-        )
+        "Trainer": "strategy.save_checkpoint _checkpoint_connector.resume_start",
+        "Callback": "on_fit_start",
     },
 )

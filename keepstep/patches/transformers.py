@@ -26,11 +26,6 @@ LOOP = LibraryPatch(
         "transformers/trainer.py": f"{EPOCH_METHOD} {FIRST_STEP}",
     },
 )
-OWN_CHECKPOINTS = LibraryPatch(
-    "transformers.own_checkpoints",
-    "tell this job's checkpoints from others",
-    {"Trainer": "save_model"},
-)
 OUTPUT_DIR = LibraryPatch(
     "transformers.output_dir",
     "let a restarted script accept the files that it left in output_dir",

@@ -19,7 +19,7 @@ def main() -> None:
     config = read_environment()
     run = keepstep.start()
     free_shm_bytes = free_bytes(config.shm or Path("/dev/shm"))
-    all_reduce = run._session.framework.open_all_reduce() if run.world_size > 1 else None
+    all_reduce = run.adapter.open_all_reduce() if run.world_size > 1 else None
     # Only rank 0 measures the files, but all ranks must take part in the all-reduces.
     probe = measure_files(Path.cwd()) if run.rank == 0 else PreflightProbe()
     probe = replace(probe, ranks=run.world_size)

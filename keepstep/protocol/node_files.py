@@ -128,10 +128,6 @@ class NodeFiles:
         """A process locks bytes of this file to claim the rank for itself."""
         return self.shm / f"claim-{rank}"
 
-    def journal_lock(self) -> Path:
-        """Concurrent trainings hold it while they record a checkpoint of Lightning."""
-        return self.shm / "journal-lock"
-
     def launch(self, rank: int) -> Path:
         return self.shm / f"launch-{rank}.json"
 
@@ -141,9 +137,6 @@ class NodeFiles:
     def stages(self, rank: int) -> Path:
         """What a process hands over about its stages to the next process of the same rank."""
         return self.shm / f"stages-{rank}.json"
-
-    def finished_stage(self, key: str) -> Path:
-        return self.shm / f"finished-{key}"
 
     def held(self, staged: str) -> Path:
         """A folder with links to a staged checkpoint that a later stage needs."""

@@ -50,8 +50,3 @@ NEVER_RESTORES = ProtectionReport(
     "The script trains without `run.restore`, so KeepStep saves no state",
     ADD_RESUME,
 )
-LATER_LOOP = ProtectionReport(
-    ProtectionLevel.NONE,
-    "After a training with snapshots, a loop trains without `run.restore`",
-    ADD_RESUME,
-)

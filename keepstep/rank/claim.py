@@ -26,6 +26,7 @@ from keepstep.protocol.rank_config import RankConfig, RankPosition
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.reporting.errors import write_error
+from keepstep.rank.stages.records import CONCURRENT, has_record, leave_record
 from keepstep.system.process_tree import list_descendants
 
 
@@ -41,17 +42,15 @@ _SECOND_PROCESS = (  # an incident shows 300 characters
     "Run one training at a time, or one per rank with resources.processes_per_node. "
     "To train without snapshots, set KEEPSTEP_CALLBACKS=0 and remove KeepStep's calls"
 )
-RIVAL = ProtectionReport(
+CONCURRENT_TRAININGS = ProtectionReport(
     ProtectionLevel.NONE,
-    "Several trainings run at the same time, and only one gets snapshots",
+    "Several trainings run at the same time, and a restart could not tell them apart",
     "Run them in turn, or use a sweep",
 )
 # The numbers of the locks. Each has one byte per generation in the claim file.
 _RANK_LOCK = 0
 _TRAINER_LOCK = 1  # its holder has claimed the rank for a trainer, without a call by the script
-_FIRST_COMMAND_LOCK = 2
 _GENERATION_BITS = 24
-_COMMAND_DIGITS = 9
 _claim_holder_pid: int | None = None  # a fork inherits the file, but not the lock
 _has_started = False
 
@@ -78,25 +77,25 @@ def claim_rank(config: RankConfig) -> ProtectionReport | None:
     is_held_by_trainer = not _try_lock(config, _TRAINER_LOCK, is_shared=True)
     if not is_held_by_trainer:
         refuse_launcher(config, _SECOND_PROCESS.format(config.position.rank))
-    return RIVAL
+    leave_record(config, CONCURRENT)
+    return CONCURRENT_TRAININGS
 
 
-def claim_unasked(config: RankConfig) -> bool:
-    """Claim the rank for a trainer whose script makes no KeepStep calls.
+def claim_for_trainer(config: RankConfig) -> bool:
+    """Claim the rank for a trainer. Return False if the job runs several trainings at a time.
 
-    Return False if another process has it.
+    Once it has done so, none of its trainers gets snapshots, also after a restart.
     """
     global _claim_holder_pid
-    if _try_lock(config, _RANK_LOCK):
-        # This second lock tells ``claim_rank`` in other processes that a trainer has the rank.
-        _try_lock(config, _TRAINER_LOCK)
-        _claim_holder_pid = os.getpid()
-    return holds_claim()
-
-
-def claim_command(config: RankConfig, command: str) -> bool:
-    """Claim a command's hash. Return False if another running process of this rank has it."""
-    return _try_lock(config, _FIRST_COMMAND_LOCK + int(command[:_COMMAND_DIGITS], 16))
+    if config.shm is None or holds_claim():
+        return True
+    if has_record(config, CONCURRENT) or not _try_lock(config, _RANK_LOCK):
+        leave_record(config, CONCURRENT)
+        return False
+    # This second lock tells ``claim_rank`` in other processes that a trainer has the rank.
+    _try_lock(config, _TRAINER_LOCK)
+    _claim_holder_pid = os.getpid()
+    return True
 
 
 def holds_claim() -> bool:

@@ -6,36 +6,53 @@ import os
 import signal
 import time
 from collections.abc import Callable
+from enum import Enum, auto
 from types import FrameType
 
 from keepstep.common.network.agreement import RankAgreement
 
 
-class StopHandler:
-    """Records a request to stop, and decides after which step this rank follows it.
+class StopState(Enum):
+    """How far a stop has come."""
 
-    ``is_alone``: this rank cannot agree with any other, so it stops as soon as it is asked to.
-    """
+    NONE = auto()
+    REQUESTED = auto()  # SIGTERM has arrived
+    DUE = auto()  # all ranks have saved the step after which they stop
+    SEEN = auto()  # ``run.should_stop`` has returned True
+
+
+class StopHandler:
+    """Follows a request to stop. ``is_alone``: this rank has no other with which to agree."""
 
     def __init__(self, agreement: RankAgreement, is_alone: bool) -> None:
         self._agreement = agreement
         self._is_alone = is_alone
-        self.requested = False
-        # False: no loop asks ``run.should_stop``, so SIGTERM must end the process as usual.
-        self.is_watched = True
-        self.is_seen_by_script = False  # ``run.should_stop`` returned True
+        self.state = StopState.NONE
 
-    def is_due(self, job_steps: int) -> bool:
-        """Tell the script whether to leave its loop after this step.
+    @property
+    def is_requested(self) -> bool:
+        return self.state is not StopState.NONE
 
-        Call it only once a stop was requested.
-        """
-        stop_at = self._agreement.stop_at
-        self.is_seen_by_script = self._is_alone or (stop_at is not None and job_steps >= stop_at)
-        return self.is_seen_by_script
+    def request(self) -> None:
+        if self.state is StopState.NONE:
+            self.state = StopState.REQUESTED
+
+    def agree_on_step(self, step: int, step_seconds: float) -> int:
+        """Return the step after which all ranks stop, or 0. Call it after each step."""
+        if self.state is not StopState.REQUESTED:
+            return 0
+        self._agreement.agree_on_stop(step, step_seconds)
+        return self._agreement.stop_at or 0
+
+    def tell_script(self, is_safe_point: bool) -> bool:
+        """Return whether the script should leave its loop, and remember if it has heard that."""
+        may_stop_now = self.is_requested and self._is_alone and is_safe_point
+        if may_stop_now or self.state is StopState.DUE:
+            self.state = StopState.SEEN
+        return self.state is StopState.SEEN
 
     def wait_for_request(self) -> None:
-        while not self.requested:
+        while not self.is_requested:
             time.sleep(0.05)
 
     def handle_sigterm(self, prepare_termination: Callable[[], bool]) -> None:
@@ -55,7 +72,7 @@ class StopHandler:
             if is_only_handler and prepare_termination():
                 signal.signal(number, signal.SIG_DFL)
                 signal.raise_signal(number)
-            self.requested = True
+            self.request()
             if callable(previous):
                 previous(number, frame)
 

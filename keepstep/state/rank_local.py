@@ -34,7 +34,7 @@ class RankLocalState:
     # See ``OriginalArrays``.
     replaced: dict[str, list[str]] = field(default_factory=dict, metadata=COPIED)
     elastic: bool = field(default=False, metadata=DROPPED)  # the script passed elastic=True
-    # See ``TrainingStage.attach``.
+    # See ``Training.attach``.
     attached: dict[str, Any] = field(default_factory=dict, metadata=COPIED)
     nonfinite_since: int = field(default=0, metadata=DROPPED)  # see ``MetricPublisher``
     # By part, what an export needs to know about its adapter.

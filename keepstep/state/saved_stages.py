@@ -9,7 +9,7 @@ stage's shared state. Both have None for the state of the current stage.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from keepstep.state.rank_local import RankLocalState
@@ -18,8 +18,6 @@ from keepstep.state.stage_keys import StageKey
 
 STAGES = "keepstep:stages"
 REPLICA = "keepstep:replica"  # see ``RankLocalState.has_own_replica``
-# Release 0.3 saved this field of a StageKey as attached state.
-HYPERPARAMETERS = "hyperparameters"
 # Attached to the state of ``start_from`` until its stage saves its own: see ``RestoreConfig``.
 SOURCE_FOLDERS = "source_folders"
 
@@ -70,8 +68,7 @@ def pack_stages(
     for index, stage in enumerate(stages):
         stage_shared, stage_own = (None, None) if index == current else stage.split()
         shared_trees.append(stage_shared)
-        key_fields = list(vars(stage.key).values())
-        rows.append((key_fields, stage.steps, stage.generators, stage.finished, stage_own))
+        rows.append((asdict(stage.key), stage.steps, stage.generators, stage.finished, stage_own))
     # For a single stage, the list is just [None], which ``unpack_stages`` assumes if it is missing.
     if len(stages) > 1:
         shared = shared | {STAGES: shared_trees}
@@ -87,20 +84,22 @@ def unpack_stages(
     """
     shared = dict(shared)
     own = dict(own)
-    # A snapshot from before jobs had stages has no rows, and counts as one stage.
-    rows = own.pop(STAGES, None) or [([""], step, [], False, None)]
+    rows = own.pop(STAGES, None) or [({"place": "0.3"}, step, [], False, None)]
     shared_trees = shared.pop(STAGES, [None])
-    stages = []
+    stages: list[SavedStage] = []
     for row, stage_shared in zip(rows, shared_trees, strict=True):
         key_fields, steps, generators, finished, stage_own = row
-        key = StageKey(*key_fields)
+        if isinstance(key_fields, dict):
+            key = StageKey(**key_fields)
+        else:
+            key = _read_key_of_0_3(key_fields).after([stage.key for stage in stages])
         if stage_own:
             replicated, rank_local = _join_trees(stage_shared, stage_own)
         else:  # the current stage
             replicated, rank_local = _join_trees(shared, own)
         stages.append(SavedStage(key, steps, generators, replicated, rank_local, finished))
     # The current stage is the one without a listed tree.
-    return list(map(_complete_key, stages)), shared_trees.index(None)
+    return stages, shared_trees.index(None)
 
 
 def _join_trees(shared: Any, own: dict[str, Any]) -> tuple[Any, RankLocalState]:
@@ -109,10 +108,12 @@ def _join_trees(shared: Any, own: dict[str, Any]) -> tuple[Any, RankLocalState]:
     return own.pop(REPLICA, shared), RankLocalState.from_tree(own)
 
 
-def _complete_key(stage: SavedStage) -> SavedStage:
-    """Put the hyperparameters that release 0.3 has saved into the stage's key."""
-    hashes = stage.rank_local.attached.get(HYPERPARAMETERS, stage.key.hyperparameters)
-    return replace(stage, key=replace(stage.key, hyperparameters=str(hashes)))
+def _read_key_of_0_3(fields: list[str]) -> StageKey:
+    """Return the exact part of a key that release 0.3 has saved. See ``StageCaller.key_in_0_3``."""
+    job, name, place, loops, command_and_lines, program, shell = fields[:7]
+    if not place:
+        return StageKey(name, job=job)
+    return StageKey(command_and_lines, "0.3", loops, job=job, script="" if shell else program)
 
 
 def list_local_states(own: dict[str, Any]) -> list[tuple[list[str], RankLocalState]]:

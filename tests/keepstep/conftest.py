@@ -29,6 +29,12 @@ def alone(monkeypatch: pytest.MonkeyPatch) -> None:
             monkeypatch.delenv(name)
 
 
+@pytest.fixture
+def named_stage(monkeypatch: pytest.MonkeyPatch, alone: None) -> None:
+    """Lets a test resume its training from another line."""
+    monkeypatch.setenv("KEEPSTEP_STAGE", "test")
+
+
 @pytest.fixture(scope="session")
 def warm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
     """A launcher that forks the ranks of tests."""

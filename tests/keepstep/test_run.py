@@ -6,6 +6,7 @@ import gc
 import json
 import math
 import os
+import re
 import subprocess
 import sys
 import time
@@ -18,6 +19,7 @@ import numpy as np
 import pytest
 import torch
 
+import keepstep
 from keepstep.common.network.agreement import LocalStore, RankAgreement
 from keepstep.data import Batches
 from keepstep.frameworks.plain import PlainAdapter
@@ -112,7 +114,7 @@ def test_alone_nothing_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     run = plain_run(None)
     assert run.restore(state=1).step == 0
     run.step(loss=1)
-    run._session.finish()
+    run.close()
     assert run.steps == 1
     assert list(tmp_path.iterdir()) == []
 
@@ -276,31 +278,32 @@ def kept(shm: Path) -> int:
 def test_the_end_keeps_the_last_step(shm: Path) -> None:
     run, _ = ending(shm)
     assert kept(shm) == 2
-    run._session.finish()
+    run.close()
     assert (kept(shm), StatusPage.open(shm / "board-0").read().phase) == (3, "done")
 
 
+@pytest.mark.usefixtures("named_stage")
 def test_data_read_for_an_unfinished_step_is_not_kept(shm: Path) -> None:
     run, data = ending(shm)
     next(iter(data))
-    run._session.finish()
+    run.close()
     assert kept(shm) == 2
     assert resumed_run(shm, 2).restore(data=data, state=None).data.state_dict()["sample"] == 8
 
 
 def test_an_end_with_another_code_than_0_keeps_nothing(shm: Path) -> None:
     run, _ = ending(shm)
-    run._session.fail()
-    run._session.finish()
+    run.note_failure()
+    run.close()
     assert (kept(shm), StatusPage.open(shm / "board-0").read().phase) == (2, "step")
 
 
 @pytest.mark.parametrize(("asks", "step", "phase"), [(False, 2, "step"), (True, 3, "done")])
 def test_after_sigterm_the_end_keeps_the_last_step_of_a_script_that_knew(shm: Path, asks: bool, step: int, phase: str) -> None:
     run, _ = ending(shm)
-    run._session.stop.requested = True
+    run._stop.request()
     assert not asks or run.should_stop
-    run._session.finish()
+    run.close()
     assert (kept(shm), StatusPage.open(shm / "board-0").read().phase) == (step, phase)
 
 
@@ -323,7 +326,7 @@ def test_a_torch_step_that_never_ended_is_not_kept(shm: Path, end: str) -> None:
             optimizer.step()
             run.step()
         exec(last_line, {"optimizer": optimizer, "loader": batches})
-        run._session.finish()
+        run.close()
         assert kept(shm) == (2 if last_line else 3)
 
 
@@ -371,10 +374,9 @@ def test_a_script_that_replaces_the_time_changes_no_time_of_ours(shm: Path, monk
     assert StatusPage.open(shm / "board-0").read().step_at == pytest.approx(really, abs=60)
 
 
-def test_a_run_shows_only_what_scripts_use() -> None:
-    place = {"rank", "world_size", "local_rank", "device", "strategy"}
-    loop = {"restore", "step", "steps", "job_steps", "should_stop", "phase", "force_fp32"}
-    assert {name for name in dir(plain_run(None)) if not name.startswith("_")} == place | loop
+def test_nothing_reaches_into_the_private_fields_of_a_run() -> None:
+    sources = Path(keepstep.__file__).parent.rglob("*.py")
+    assert [file.name for file in sources if re.search(r"\b_?run\._[a-z]", file.read_text())] == []
 
 
 def test_the_next_stage_frees_the_parts_without_the_garbage_collector(shm: Path) -> None:

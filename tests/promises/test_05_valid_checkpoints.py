@@ -76,12 +76,8 @@ def test_a_training_does_not_get_the_state_of_the_day_before(cluster: Cluster) -
     assert "2026-03-02 reached 2.00" in job.log()
 
 
-@pytest.mark.xfail(
-    raises=pytest.RaisesExc(AssertionError, match="reached 2.00"),
-    reason="a training that is killed after its last step counts as unfinished",
-)
-def test_nor_does_it_if_the_day_before_was_killed_after_its_last_step(cluster: Cluster) -> None:
-    days = "for day in 2026-03-01 2026-03-02; do [ -e done-$day ] || python approach.py $day 20; done"
+def test_nor_does_a_named_one_if_the_day_before_was_killed_after_its_last_step(cluster: Cluster) -> None:
+    days = "for day in 2026-03-01 2026-03-02; do [ -e done-$day ] || KEEPSTEP_STAGE=$day python approach.py $day 20; done"
     job = cluster.submit(days, hold_at=[20], checkpoint={"snapshot_every_steps": 1})
     job.wait_for_hold(20)
     faults.kill_rank(job, 0)

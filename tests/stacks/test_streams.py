@@ -115,7 +115,7 @@ def train(run: Any, data: Any, workers: int, steps: int) -> list[Any]:
         for batch in islice(loader, steps - run.steps):
             found.append(batch)
             run.step()
-    run._session.finish()
+    run.close()
     return found
 
 

@@ -33,7 +33,7 @@ while run.steps < 250:
     metrics = {"loss": state["w"][0]} if run.rank == run.world_size - 1 else {}
     state = state | {"w": state["w"] * 0.99 * (factor if run.steps + 1 == int(os.environ["AT"]) else 1)}
     run.step(state=state, rank=run.rank, **metrics)
-    while run.steps % 100 == 0 and any(pinned_steps(run._session.config.shm, [run.rank]).values()):
+    while run.steps % 100 == 0 and any(pinned_steps(run.config.shm, [run.rank]).values()):
         time.sleep(0.01)
 """
 

@@ -111,7 +111,7 @@ def test_sigterm_ends_a_script_that_has_stepped_down(run_job: Any) -> None:
 
 @pytest.mark.parametrize("command", [("python", "train.py"), ("sh", "-c", "python train.py; exit $?")])
 def test_a_crash_in_a_rank_is_ours(run_job: Any, command: tuple[str, ...]) -> None:
-    report = run_job("run = keepstep.start()\ndel run._session.snapshots\nrun.step()", command=command, max_user_errors=3)
+    report = run_job("run = keepstep.start()\ndel run._snapshots\nrun.step()", command=command, max_user_errors=3)
     (incident,) = report.incidents
     assert (report.reason, incident.kind, report.failures) == ("InternalError", "internal", ())
     assert ("(run.py:" in report.message, "keepstep/run.py" in incident.excerpt) == (True, True)

@@ -1,4 +1,4 @@
-"""Concurrent trainers, and those whose state cannot be saved, with real ranks, agents and coordinators."""
+"""Concurrent trainers, with real ranks, agents and coordinators."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from workers.contract.messages import GroupReport
 from workers.policy.model.states import Ended
 
 pytestmark = pytest.mark.exhaustive
-exhaustive = pytest.mark.exhaustive
 
 TURNS = """
 import os, sys, time, pathlib
@@ -25,9 +24,8 @@ def wait(file):
 def before_step(step):
     print(step, end="", file=open(f"steps-{name}{generation}", "a"), flush=True)
     if (name, step, generation) == ("a", 3, 0):
-        if "EARLY" not in os.environ:
-            pathlib.Path("go").touch()
-            wait("b-has-trained")
+        pathlib.Path("go").touch()
+        wait("b-has-trained")
         os.killpg(0, 9)
     if (name, step, generation) == ("b", 3, 0):
         pathlib.Path("b-has-trained").touch()
@@ -38,16 +36,15 @@ if (name, generation) in (("b", 0), ("a", 1)):
 SMALL_TRAINER = """
 import keepstep.run
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.claim import RIVAL
+from keepstep.rank.claim import CONCURRENT_TRAININGS, claim_for_trainer
 from keepstep.rank.step_down import step_down
-from keepstep.rank.concurrent_trainings import claim_for_trainer
 if claim_for_trainer(read_environment()) and (got := (run := keepstep.run.current_or_start("plain")).restore(state={"of": name})):
     assert got.state["of"] == name
     while run.steps < 5:
         before_step(run.steps)
         run.step()
 else:
-    step_down(RIVAL)
+    step_down(CONCURRENT_TRAININGS)
     list(map(before_step, range(5)))
 """
 HUGGING_FACE = """
@@ -61,7 +58,6 @@ trainer = transformers.Trainer(Model(2, 1), arguments, train_dataset=[{"x": torc
 trainer.train()
 """
 BOTH = "python train.py --name a & python train.py --name b & wait"
-LATE_OWNER = "(while [ -e go -a ! -e steps-b1 ]; do sleep 0.1; done; python train.py --name a) & python train.py --name b & wait"
 
 
 def read_steps(folder: Path) -> dict[str, str]:
@@ -80,24 +76,14 @@ def run_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     return lambda *args, **fields: asyncio.run(run(*args, **fields))
 
 
-@pytest.mark.parametrize(
-    ("script", "command", "repeated"),
-    [
-        pytest.param(SMALL_TRAINER, LATE_OWNER, "01234", id="the owner starts late"),
-        pytest.param(SMALL_TRAINER, f"export EARLY=1; {BOTH}", "01234", id="the rival had not begun"),
-        pytest.param(SMALL_TRAINER, BOTH.replace("--name", "--devices"), "01234", id="equal keys", marks=exhaustive),
-        pytest.param(HUGGING_FACE, BOTH, "234", id="transformers", marks=exhaustive),
-    ],
-)
-def test_the_state_stays_with_its_trainer_if_the_other_one_comes_first(run_job: Any, script: str, command: str, repeated: str) -> None:
-    report, steps = run_job(TURNS + script, command)
-    resumed = "234" if report.incidents[0].lost_steps else "34"
-    assert (report.outcome, steps["a1"], steps["b1"]) == ("SUCCEEDED", resumed, repeated), report.message
+@pytest.mark.parametrize("script", [SMALL_TRAINER, HUGGING_FACE], ids=["small", "transformers"])
+def test_concurrent_trainers_all_start_over_and_say_so(run_job: Any, script: str) -> None:
+    report, steps = run_job(TURNS + script, BOTH)
+    assert (report.outcome, steps["a1"], steps["b1"]) == ("SUCCEEDED", "01234", "01234"), report.message
     assert "at the same time" in report.protection.report.reason
-    assert any(event.reason == "StartedOver" for event in report.events) == (repeated == "01234")
+    assert any(event.reason == "StartedOver" for event in report.events)
 
 
-@exhaustive
 def test_a_second_trainer_is_refused_if_the_job_demands_snapshots(run_job: Any) -> None:
     report, steps = run_job(TURNS + SMALL_TRAINER, BOTH, min_protection="snapshots")
     assert (report.reason, list(steps)) == ("ProtectionTooLow", ["a0"])

@@ -93,21 +93,6 @@ class RankAgreement:
             self._publish("keepstep/stop", step + margin_steps)
         self.stop_at = self._read("keepstep/stop")
 
-    def post_abandonment(self, stage: int, step: int, snapshot: int) -> None:
-        """Tell the other ranks that this one takes no snapshots from ``step`` on.
-
-        ``snapshot``: the step of its newest one, or 0.
-        """
-        self._publish(f"keepstep/abandoned/{stage}/snapshot", snapshot)
-        self._publish(f"keepstep/abandoned/{stage}", step)
-
-    def abandonment(self, stage: int) -> tuple[int, int] | None:
-        """Return the (step, snapshot) that any rank has passed to ``post_abandonment``, or None."""
-        step = self._read(f"keepstep/abandoned/{stage}")
-        if step is None:
-            return None
-        return step, self._read(f"keepstep/abandoned/{stage}/snapshot") or 0
-
     def _publish(self, key: str, number: int) -> None:
         self._call_store(lambda store: store.set(key, self._sign(key, number)))
 

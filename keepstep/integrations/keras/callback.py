@@ -8,8 +8,7 @@ everything that follows. So KeepStep always runs last, wherever you list it.
 A *stage* is the training of one model, with one saved state. It may have several fits. After a
 restart, the script calls all of them again: we *skip* those that had finished, and resume the
 interrupted one. ``Batches`` restores its own position. Any other data needs a *replay*: Keras runs
-its loops again without training, until it reaches the saved position. To *attach* a value to a
-stage is to save it with each snapshot.
+its loops again without training, until it reaches the saved position.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from contextlib import ExitStack
 from dataclasses import astuple, dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 import tensorflow as tf
 
@@ -32,14 +31,14 @@ from keepstep.frameworks.plain import refuse_keras_backend
 from keepstep.frameworks.tensorflow import legacy_keras
 from keepstep.frameworks.tensorflow.keras_variables import assign_variables, read_variables
 from keepstep.integrations.keras.fallback import fit_with_backups
-from keepstep.integrations.keras.fit_call import FitCall
+from keepstep.integrations.keras.fit_call import FitCall, pick_numbers
 from keepstep.integrations.keras.fit_input import FitInput, fetch_in_graph
 from keepstep.integrations.keras.replay import BatchReplay, EpochReplay, FitPosition, ReplayCallback
 from keepstep.integrations.keras.timing import get_fetch_timer
 from keepstep.integrations.trainers.attribute_tracking import AttributeTracker, name_by_class
-from keepstep.integrations.trainers.auto_callback import IS_AUTOMATIC
 from keepstep.patches.tensorflow import CALLBACK_ORDER
 from keepstep.protocol.protection import ProtectionReport
+from keepstep.rank.training import TrainerOptions, Training
 from keepstep.reasons import EventReason
 from keepstep.run import Run
 from keepstep.state.tree import StateError
@@ -70,6 +69,17 @@ _OWN_LOOP = (
     "This training does not use the fit of Keras, so a restart begins the epoch again. "
     "Use keepstep.data.Batches"
 )
+_OTHER_LENGTH = (
+    "This fit has epochs={now}, but had epochs={before} before the restart. "
+    "KeepStep resumes after epoch {epoch}. "
+    "If your script subtracts finished epochs itself, it now trains too few: "
+    "pass initial_epoch instead"
+)
+_PARTLY_RESTORED = (
+    "The restart has restored the model's weights, but not its optimizer or the variables that "
+    "it creates later ({}). Training goes on, and these start over. "
+    "Create all variables before the first fit"
+)
 _LATE_PART = (
     "This callback cannot add {name} to the saved state, so a restart loses it. "
     "Pass it to run.restore if you call it, otherwise to the first KeepStep callback"
@@ -84,12 +94,9 @@ class _StageFits:
     # The last ``FitPosition`` of each, as a tuple.
     end_positions: list[Any] = field(default_factory=list)
     seed: int = 0  # shuffles arrays if the script has no seed
-    is_restored_by_callback: bool = False  # the callback has called ``run.restore``, not the script
 
 
-def _fits_of(run: Run) -> _StageFits:
-    fits: _StageFits = run._session.stage.memory.setdefault("fits", _StageFits())
-    return fits
+_fits_by_training: WeakKeyDictionary[Training, _StageFits] = WeakKeyDictionary()
 
 
 class KeepStep(legacy_keras.DualKerasCallback):
@@ -105,18 +112,19 @@ class KeepStep(legacy_keras.DualKerasCallback):
     an earlier one.
     """
 
-    is_automatic = False
-
     def __init__(self, run: Run, **parts: Any) -> None:
         super().__init__()
         self._run = run
         self._named_parts = parts
+        self.options = TrainerOptions()
+        self._fits = _StageFits()
+        self._is_first_batch = True
         self._batches: Batches | None = None
         self._callback_list: Any = None  # keras.callbacks.CallbackList of this fit
         self._history: Any = None
         # The fit's callbacks: ``_FirstCallback``, then all others, then this one.
         self._all_callbacks: list[keras.callbacks.Callback] = []
-        self._callback_tracker = AttributeTracker({}, {}, run._session.warn)
+        self._callback_tracker = AttributeTracker({}, {}, run.warn)
         # This tracker also saves what the callbacks create in ``on_train_begin``, because a skipped
         # fit does not call that.
         self._whole_fit_tracker = self._callback_tracker
@@ -132,6 +140,11 @@ class KeepStep(legacy_keras.DualKerasCallback):
         self._last_batch_logs: dict[str, Any] | None = None
         self._epoch_logs: dict[str, float] = {}  # of the last epoch
         self._eval_phase = ExitStack()  # closes the phase "eval"
+
+    @property
+    def _training(self) -> Training:
+        assert self._run.training is not None
+        return self._run.training
 
     def join_list(self, callback_list: keras.callbacks.CallbackList) -> None:
         """Move to the end of the callback list, and put a helper at its start."""
@@ -162,12 +175,12 @@ class KeepStep(legacy_keras.DualKerasCallback):
         # After a restart, the replay may have to begin before ``initial_epoch``. We can move Keras
         # forward later, but not back to epoch 0. So pass 0, and keep the script's value in
         # ``_first_epoch``.
-        if initial_epoch and self._run._session.config.restore:
+        if initial_epoch and self._run.config.restore:
             self._first_epoch = initial_epoch
             call.arguments["initial_epoch"] = 0
         # In a job with one rank, shuffle arrays by a seed that we save, so that a restart gets the
         # same order.
-        if self._run._session.config.shm and self._run.world_size == 1:
+        if self._run.config.shm and self._run.world_size == 1:
             self._patches.enter_context(self._input.control_shuffle())
         try:
             return call.run()
@@ -189,7 +202,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
         parts = [part for name, part in self._named_parts.items() if name != "elastic"]
         # Backups hold only the model. ``Batches`` can do without, because the epoch positions them.
         are_all_batches = all(isinstance(part, Batches) for part in parts)
-        if self._run._session.stage.restored or not are_all_batches:
+        if self._run.training or not are_all_batches:
             raise StateError(
                 f"fit: {obstacle.reason}, so KeepStep cannot save the parts that you named. "
                 f"{obstacle.remedy}"
@@ -209,23 +222,19 @@ class KeepStep(legacy_keras.DualKerasCallback):
 
     # -- the beginning
 
-    def begins_stage(self, model: keras.Model) -> bool:
-        """Return whether a fit of this model gets a state of its own.
-
-        The fit of a new model does, such as in the next fold of a cross-validation.
-        """
-        session = self._run._session
-        if not _fits_of(self._run).is_restored_by_callback:
-            # If the script has called ``run.restore`` itself, the fit belongs to that stage.
-            return not session.stage.restored
-        if session.stages.is_automatic and model is not session.stage.parts.get("model"):
-            # If the script has not asked for snapshots, each change of the model begins a stage,
-            # even a return to an earlier model. Each snapshot holds all these stages, but cannot
-            # grow without bound: MAX_AUTOMATIC_STAGES limits them for each place in the script.
+    def _begins_stage(self) -> bool:
+        """Whether this fit gets a state of its own, as the next fold of a cross-validation does."""
+        training = self._run.training
+        if training is None:
             return True
-        # A change between the script's callback and the one that KeepStep adds also begins a stage.
-        is_new_model = model not in _models_with_stage
-        return is_new_model or session.stage.memory[IS_AUTOMATIC] != self.is_automatic
+        if training.trainer is None:  # the fit belongs to the script's own ``run.restore``
+            return False
+        if training.trainer.is_added != self.options.is_added:
+            return True
+        # A script that calls KeepStep may return to an earlier model, and gets a warning.
+        if self._run.is_unasked:
+            return self.model is not training.parts.get("model")
+        return self.model not in _models_with_stage
 
     def begin(self) -> None:
         """Restore the state and find where to resume, before the other callbacks begin.
@@ -236,34 +245,32 @@ class KeepStep(legacy_keras.DualKerasCallback):
         refuse_keras_backend("KeepStep callback")
         self._require_single_steps()
         run = self._run
-        is_new_stage = self.begins_stage(self.model)
+        is_new_stage = self._begins_stage()
         # This is the ``Batches`` behind the fit's dataset, if there is one.
-        source = self._input.find_batches() if self._input and not self.is_automatic else None
+        source = self._input.find_batches() if self._input and not self.options.is_added else None
         if is_new_stage:
-            run._session.end_stage()
-            if not self._restore():  # the automatic callback has given up its snapshots
-                return
-            run._session.stage.memory |= {
-                "fits": _StageFits(is_restored_by_callback=True),
-                IS_AUTOMATIC: self.is_automatic,
-            }
+            run.finish()
+            run.restore_trainer(self.options, model=self.model, **self._named_parts)
             _models_with_stage.add(self.model)
+        run.enter_trainer()
         self._warn_about_unsaved(source)
         self._adopt_data(source)
 
-        stage = run._session.stage
-        self._earlier_fits = len(_fits_of(run).callback_states)
+        training = self._training
+        self._fits = _fits_by_training.setdefault(training, _StageFits())
+        self._earlier_fits = len(self._fits.callback_states)
+        self._is_first_batch = True
         self.skipped = False
         self._saved = None
         if run.should_stop:  # the job was stopped during an earlier fit
             self._skip()
             return
         if self._earlier_fits:  # the script may have compiled the model again
-            stage.accept_changes()
+            training.accept_changes()
         # Track the callbacks from before their ``on_train_begin``, to record their final state for
         # a restart that skips this fit. Only the tracker that starts later warns.
         self._whole_fit_tracker = self._track_callbacks(warn=lambda *_: None)
-        saved = stage.attach("fit", self._state)
+        saved = training.attach("fit", self._state)
         if saved is not None:
             self._load(saved)
         elif is_new_stage and self._batches is not None:
@@ -284,17 +291,16 @@ class KeepStep(legacy_keras.DualKerasCallback):
 
         ``source`` is the ``Batches`` behind the fit's dataset, if we have recognized one.
         """
-        session = self._run._session
         self._batches = None
         # Without a recognized source, assume that the fit reads the first saved ``Batches``.
-        for part in session.stage.parts.values():
+        for part in self._run.parts.values():
             if isinstance(part, Batches) and source in (None, part):
                 self._batches = part
                 break
-        if source is None and self._batches is None and session.config.shm:
+        if source is None and self._batches is None and self._run.config.shm:
             risk = self._input.find_risk() if self._input else _OWN_LOOP
             if risk:
-                session.warn(EventReason.STATE_NOT_SAVED, risk, risk)
+                self._run.warn(EventReason.STATE_NOT_SAVED, risk, risk)
         # Keras 3 must use one graph for all batch sizes, or a restart could round differently.
         if source is not None and not legacy_keras.is_layer(self.model):
             fetch_in_graph(self.model)
@@ -306,7 +312,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
         state of its callbacks, and ``ends`` has its final position. A fit after the interrupted one
         starts normally.
         """
-        fits = _fits_of(self._run)
+        fits = self._fits
         fits.seed = saved["seed"]
         fit_index = self._earlier_fits
         interrupted_fit_index = len(saved["past"])
@@ -323,6 +329,12 @@ class KeepStep(legacy_keras.DualKerasCallback):
             # If a callback had stopped the fit early, leave no epoch to train.
             self._first_epoch = self.params["epochs"] if saved["stopped"] else saved["epoch"]
             self._rewind_csv_files(saved["csv"])
+            epochs = self.params["epochs"]
+            if self.options.is_added and saved.get("epochs", epochs) > epochs:
+                text = _OTHER_LENGTH.format(
+                    now=epochs, before=saved["epochs"], epoch=saved["epoch"]
+                )
+                self._run.warn(EventReason.STATE_CHANGED, text, text)
 
     def _rewind_csv_files(self, saved_sizes: dict[str, int]) -> None:
         """Cut the file of each CSVLogger back to its size in the snapshot."""
@@ -332,14 +344,9 @@ class KeepStep(legacy_keras.DualKerasCallback):
                 os.truncate(logger.filename, size)
                 logger.append = True  # otherwise it would overwrite the file
 
-    def _restore(self) -> bool:
-        """Begin a stage with the model and the named parts. Return False if a subclass gave up."""
-        self._run.restore(model=self.model, **self._named_parts)
-        return True
-
     def _warn_about_unsaved(self, source: Batches | None) -> None:
         """Warn if the stage does not save the fit's model, its data ``source``, or a named part."""
-        parts = self._run._session.stage.parts
+        parts = self._run.parts
         expected = [(self.model, _LOST_MODEL), (source, _LOST_DATA)]
         expected += [
             (part, _LATE_PART.format(name=name))
@@ -348,7 +355,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
         ]
         for part, text in expected:
             if part is not None and all(part is not saved for saved in parts.values()):
-                self._run._session.warn(EventReason.STATE_NOT_SAVED, text, text)
+                self._run.warn(EventReason.STATE_NOT_SAVED, text, text)
 
     def on_train_begin(self, logs: Any = None) -> None:
         """Restore the other callbacks, and bring the data and Keras to the saved epoch.
@@ -361,7 +368,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
                 "It cannot run inside another callback"
             )
         if not self.skipped:
-            self._callback_tracker = self._track_callbacks(self._run._session.warn)
+            self._callback_tracker = self._track_callbacks(self._run.warn)
         if self._saved is not None:
             self._restore_again(self._saved)
         # ``Batches`` has restored its own position, but any other data needs a replay.
@@ -392,7 +399,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
         # If the script shuffles arrays without a seed, choose a seed that the snapshots save.
         # Adding the fit's index gives each fit of the stage its own order.
         if data.needs_seed:
-            fits = _fits_of(self._run)
+            fits = self._fits
             fits.seed = fits.seed or secrets.randbits(48)
             data.set_seed(fits.seed + self._earlier_fits, replay_from)
 
@@ -405,7 +412,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
             self.model.stop_training = is_over
             if replay.has_given_up:
                 text = _SLOW_REPLAY.format(limit=limit_s)
-                self._run._session.warn(EventReason.STATE_CHANGED, text, text)
+                self._run.warn(EventReason.STATE_CHANGED, text, text)
 
         # Several workers must read in lockstep, so none of them may give up.
         limit_s = REPLAY_LIMIT_S if self._run.world_size == 1 else math.inf
@@ -418,7 +425,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
 
     def _awaits_variables(self) -> bool:
         """Whether the restore must wait until a training step has created the model's variables."""
-        return getattr(self._run._session.framework, "awaits_variables", False)
+        return getattr(self._run.adapter, "awaits_variables", False)
 
     def _restore_after_replay(self, saved: dict[str, Any] | None) -> None:
         """Load the saved state once a replay has reached the saved position.
@@ -426,12 +433,12 @@ class KeepStep(legacy_keras.DualKerasCallback):
         The replay may have trained a real step to create variables, and this undoes that step.
         ``saved`` is the restored result of ``_state``, or None if this fit is not being resumed.
         """
-        adapter: Any = self._run._session.framework
+        adapter: Any = self._run.adapter
         # The model's restore was put off until its variables exist, so do it now.
         if self._awaits_variables():
             adapter.awaits_variables = False
-            self._run._session.stage.reapply()
-            self._run._session.stage.accept_changes()
+            self._training.reapply()
+            self._training.accept_changes()
         if saved is not None:
             self._restore_again(saved)
 
@@ -456,19 +463,19 @@ class KeepStep(legacy_keras.DualKerasCallback):
     def _track_callbacks(self, warn: Callable[[EventReason, str, str], None]) -> AttributeTracker:
         """Return a tracker that saves what the other callbacks change from now on."""
         # These objects are saved elsewhere, so the tracker saves only references to them.
-        parts = self._run._session.stage.parts | {
+        parts = self._run.parts | {
             "fit.model": self.model,
             "fit.optimizer": getattr(self.model, "optimizer", None),
         }
         # The tracker covers the callbacks, so the watch for unsaved state must not warn about them.
-        self._run._session.stage.saves_attributes_of(self._other_callbacks())
+        self._training.owners = self._other_callbacks()
         return AttributeTracker(name_by_class(self._other_callbacks()), parts, warn)
 
     def _restore_again(self, saved: dict[str, Any]) -> None:
         """Restore again: callbacks may have changed the state in ``on_train_begin`` or
         ``on_epoch_begin``.
         """
-        self._run._session.stage.reapply()
+        self._training.reapply()
         self._callback_tracker.load_state_dict(saved["callbacks"])
 
     def _csv_loggers(self) -> list[keras.callbacks.CSVLogger]:
@@ -526,6 +533,9 @@ class KeepStep(legacy_keras.DualKerasCallback):
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
         """Count the batch as a step, unless it ends the epoch. End the fit if the job stops."""
+        if self._is_first_batch and self.options.is_added:
+            self._accept_variables()
+        self._is_first_batch = False
         self._position.batch += 1
         if self.model.stop_training or self._ends_epoch():
             # This batch counts as a step only after the validation, in ``on_epoch_end``.
@@ -541,12 +551,22 @@ class KeepStep(legacy_keras.DualKerasCallback):
         self._run.step(**self._batch_metrics(logs))
         if self._run.should_stop:
             # The epoch continues after the restart, so the other callbacks must not see it end now.
-            self._run._session.save_last_step()
+            self._run.save_last_step()
             self.model.stop_training = True
             self._callback_list.callbacks = [self]
 
+    def _accept_variables(self) -> None:
+        """Add the variables that the first batch created to the state. Warn if any start over."""
+        adapter: Any = self._run.adapter
+        # Only now, with all variables, does it show if the saved state belongs to another model.
+        adapter.check_restored()
+        self._training.accept_changes()
+        for difference in adapter.unrestored:
+            text = _PARTLY_RESTORED.format(difference)
+            self._run.warn(EventReason.STATE_CHANGED, difference, text)
+
     def _batch_metrics(self, logs: dict[str, Any] | None) -> dict[str, float]:
-        metrics = _pick_numbers(logs)
+        metrics = pick_numbers(logs)
         if legacy_keras.is_layer(self.model):
             return legacy_keras.correct_batch_logs(self.model, metrics)
         return metrics
@@ -574,7 +594,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
         is_length_unknown = not self.params.get("steps") and self._batches is None
         if is_length_unknown and position.epoch_length is None:
             position.epoch_length = position.batch
-        self._epoch_logs = _pick_numbers(logs)
+        self._epoch_logs = pick_numbers(logs)
         position.epoch = epoch + 1
         position.batch = 0
         if self._last_batch_logs is None:  # no batch is waiting to be counted
@@ -584,7 +604,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
         self._eval_phase.close()
         self._run.step(**metrics)
         if self._run.should_stop:
-            self._run._session.save_last_step()
+            self._run.save_last_step()
             self.model.stop_training = True
 
     def on_test_begin(self, logs: Any = None) -> None:
@@ -608,8 +628,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
         final_states = self._whole_fit_tracker.state_dict()
         for state in final_states.values():
             state.pop("best_weights", None)  # as large as the model, and no longer needed
-        _fits_of(self._run).callback_states.append(final_states)
-        _fits_of(self._run).end_positions.append(astuple(self._position))
+        self._fits.callback_states.append(final_states)
+        self._fits.end_positions.append(astuple(self._position))
 
     def fill_logs(self, logs: dict[str, Any]) -> None:
         """Fill in the logs for ``on_train_end`` if there was no epoch left to train."""
@@ -619,9 +639,9 @@ class KeepStep(legacy_keras.DualKerasCallback):
     def _state(self) -> dict[str, Any]:
         """Return what each snapshot saves about this fit, and the earlier ones of its stage."""
         return {
-            "past": _fits_of(self._run).callback_states[: self._earlier_fits],
-            "ends": _fits_of(self._run).end_positions[: self._earlier_fits],
-            "seed": _fits_of(self._run).seed,
+            "past": self._fits.callback_states[: self._earlier_fits],
+            "ends": self._fits.end_positions[: self._earlier_fits],
+            "seed": self._fits.seed,
             **vars(self._position),
             "epochs": self.params["epochs"],
             "stopped": bool(self.model.stop_training),
@@ -656,17 +676,6 @@ class _FirstCallback(legacy_keras.DualKerasCallback):
     def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
         if logs is not None:
             self._owner.fill_logs(logs)
-
-
-def _pick_numbers(logs: dict[str, Any] | None) -> dict[str, float]:
-    """Return the numbers among the logs; other callbacks may add anything."""
-    numbers = {}
-    for name, value in (logs or {}).items():
-        try:
-            numbers[name] = float(value)
-        except (TypeError, ValueError):
-            continue
-    return numbers
 
 
 def _set_model(

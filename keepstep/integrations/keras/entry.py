@@ -3,9 +3,6 @@ or none.
 
 The hook runs in the middle of an import, and Keras may use another backend. So TensorFlow loads
 only when a fit needs it.
-
-An *obstacle* is a report of why a fit gets no snapshots, with the protection that is left.
-*Backups* are Keras's weight files. To *step down* is to announce that the fit has no snapshots.
 """
 
 from __future__ import annotations
@@ -16,6 +13,7 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from contextvars import ContextVar
+from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
@@ -25,15 +23,13 @@ from keepstep.integrations.keras.fallback import fit_with_backups, tolerate_torn
 from keepstep.integrations.keras.fit_call import FitCall
 from keepstep.integrations.trainers.auto_callback import (
     find_script_run,
-    is_left_to_script,
     step_aside_in_thread,
 )
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.tensorflow import FIT, LEGACY_RESUME, RESUME
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.claim import RIVAL, find_other_launcher
-from keepstep.rank.concurrent_trainings import claim_for_trainer
+from keepstep.rank.claim import CONCURRENT_TRAININGS, claim_for_trainer, find_other_launcher
 from keepstep.rank.step_down import step_down
 from keepstep.state.arrays import isinstance_by_name
 
@@ -48,7 +44,6 @@ _ADD_CALLBACK = (
 _TESTED_VERSION = "Use TensorFlow from 2.18 with Keras from 3.5"
 # A fit inside a callback belongs to the step of the outer one.
 _is_fitting = ContextVar("is_fitting", default=False)
-_backed_up = partial(ProtectionReport, ProtectionLevel.OWN_CHECKPOINTS)
 _unprotected = partial(ProtectionReport, ProtectionLevel.NONE)
 
 
@@ -98,8 +93,7 @@ def _protect(call: FitCall) -> keras.callbacks.History:
 
     is_in_job = bool(os.environ.get("KEEPSTEP_SHM"))
     is_turned_off = os.environ.get(CALLBACKS_VARIABLE) == "0"
-    # The fit is left to the script if that calls ``run.restore`` or ``run.step`` itself.
-    if not is_in_job or is_turned_off or is_left_to_script(is_keras=True):
+    if not is_in_job or is_turned_off or _is_left_to_script():
         return call.run()
     with ExitStack() as undo:
         script_backups = call.callbacks_of("BackupAndRestore")
@@ -111,19 +105,26 @@ def _protect(call: FitCall) -> keras.callbacks.History:
         obstacle = _find_process_obstacle(call)
         if obstacle:
             if script_backups:  # the script's BackupAndRestore still protects the fit
-                obstacle = _backed_up(obstacle.reason, obstacle.remedy)
+                obstacle = replace(obstacle, level=ProtectionLevel.OWN_CHECKPOINTS)
             step_down(obstacle)
             return call.run()
         obstacle = _find_model_obstacle(call) or _find_state_obstacle(call)
         if obstacle:
             return fit_with_backups(call, obstacle)
-        # Only one process of a rank can have its snapshots. A concurrent training is a rival.
-        if not claim_for_trainer(read_environment()):
-            return fit_with_backups(call, _backed_up(RIVAL.reason, RIVAL.remedy))
         # Import it late, because it imports TensorFlow.
-        from keepstep.integrations.keras.auto_callback import fit_with_snapshots
+        from keepstep.integrations.keras.automatic import fit_with_snapshots
 
         return fit_with_snapshots(call)
+
+
+def _is_left_to_script() -> bool:
+    """Whether the script has restored or stepped itself. ``start`` alone proves nothing."""
+    run = find_script_run()
+    if run is None:
+        return False
+    if run.training is None:
+        return bool(run.job_steps > run.stages.job_steps)
+    return not (run.training.trainer and run.training.trainer.is_added)
 
 
 def _find_process_obstacle(call: FitCall) -> ProtectionReport | None:
@@ -137,16 +138,17 @@ def _find_process_obstacle(call: FitCall) -> ProtectionReport | None:
         )
     if isinstance(call.arguments["callbacks"], call.package.callbacks.CallbackList):
         return _unprotected("This fit has its own CallbackList", "Pass the callbacks as a list")
-    # The last obstacle: another launcher, multiprocessing or another training has started this
-    # process.
-    return find_other_launcher(config)
+    other_launcher = find_other_launcher(config)
+    if other_launcher:
+        return other_launcher
+    return None if claim_for_trainer(config) else CONCURRENT_TRAININGS
 
 
 def _find_model_obstacle(call: FitCall) -> ProtectionReport | None:
     """Return why the callback ``KeepStep`` cannot follow this fit."""
     backend = call.package.backend.backend()
     if backend != "tensorflow":
-        return _backed_up(
+        return _unprotected(
             f"KeepStep cannot take snapshots of Keras on the {backend} backend",
             "Set KERAS_BACKEND to tensorflow",
         )
@@ -154,11 +156,11 @@ def _find_model_obstacle(call: FitCall) -> ProtectionReport | None:
     try:
         resume_patch.check(Model=call.model)
     except PatchMismatch as mismatch:
-        return _backed_up(f"KeepStep cannot take snapshots, because {mismatch}", _TESTED_VERSION)
+        return _unprotected(f"KeepStep cannot take snapshots, because {mismatch}", _TESTED_VERSION)
     executions = getattr(call.model, "steps_per_execution", None)
     # In tf_keras, this setting is a variable.
     if executions is not None and sys.modules["tensorflow"].convert_to_tensor(executions) != 1:
-        return _backed_up(
+        return _unprotected(
             "This fit runs several steps at once", "Set steps_per_execution to 1 in model.compile"
         )
     return None
@@ -171,11 +173,11 @@ def _find_state_obstacle(call: FitCall) -> ProtectionReport | None:
     is why we try to read the state before the fit begins.
     """
     try:
-        from keepstep.integrations.keras.auto_callback import check_state
+        from keepstep.integrations.keras.automatic import check_state
 
         check_state(call.model)
     except Exception as error:
-        return _backed_up(
+        return _unprotected(
             f"KeepStep cannot read the state of this model: {error!r}", _TESTED_VERSION
         )
     return None

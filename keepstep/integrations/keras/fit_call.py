@@ -71,3 +71,14 @@ class FitCall:
             validation_split=0.0,
             verbose=0,
         )
+
+
+def pick_numbers(logs: dict[str, Any] | None) -> dict[str, float]:
+    """Return the numbers among the logs of a fit. Callbacks may add anything."""
+    numbers = {}
+    for name, value in (logs or {}).items():
+        try:
+            numbers[name] = float(value)
+        except (TypeError, ValueError):
+            continue
+    return numbers

@@ -16,18 +16,13 @@ from keepstep.data import Batches
 from keepstep.patches.tensorflow import ARRAY_ORDER, STABLE_GRAPH
 from keepstep.state.tree import StateError
 
-MAX_ARRAY_BYTES = 64 * 2**20  # the graph holds a copy of the pipeline's arrays
-
-
 # With these, a step would not train the batch at the saved position.
 _REFUSED_CALLS = {
     "RepeatDataset": ".repeat()",
     "CacheDataset": ".cache()",
     "ShuffleDataset": ".shuffle()",
 }
-_RANDOM = ("ShuffleDataset", "RandomDataset")  # the start of the names of classes and operations
-# Only the graph shows whether these keep their order.
-_OPAQUE = ("Parallel", "Interleave", "FlatMap")
+_RANDOM = ("ShuffleDataset", "RandomDataset")
 _DEFAULT_SEED = 87654321  # what TensorFlow reports if the script has set none
 # Keras then has a fixed seed of its own.
 _SEEDS_ARRAYS = tuple(map(int, keras.__version__.split(".")[:2])) >= (3, 16)
@@ -39,7 +34,7 @@ _UNSEEDED = (
 _UNORDERED = (
     "KeepStep cannot restore the order of data with deterministic=False. "
     "So a restart may repeat some samples, and leave out others. "
-    "Set deterministic=True in the dataset's calls and options"
+    "Set deterministic=True in the dataset's options"
 )
 _UNKNOWN = (
     "KeepStep cannot save the order of this fit's data, which comes from {source}. "
@@ -124,34 +119,12 @@ class FitInput:
         # TensorFlow builds ``from_generator`` from these two classes.
         if any(path[-2:] == ("FlatMapDataset", "TensorDataset") for _, path in self._datasets):
             return _UNKNOWN.format(source="Dataset.from_generator")
-        nodes = list(self._read_opaque_nodes())
-        is_unordered = any(
-            "deterministic" in node.attr and node.attr["deterministic"].s == b"false"
-            for node in nodes
-        )
-        if is_unordered:
-            return _UNORDERED
         if self._datasets:
             final_dataset, _ = self._datasets[0]
             if final_dataset.options().deterministic is False:
                 return _UNORDERED
         # ``needs_seed`` means that KeepStep seeds the shuffle itself.
-        is_random = self._shuffle or any(node.op.startswith(_RANDOM) for node in nodes)
-        return _UNSEEDED if is_random and not self._is_seeded and not self.needs_seed else None
-
-    def _read_opaque_nodes(self) -> Iterator[tf.compat.v1.NodeDef]:
-        """Yield the graph nodes of datasets whose class does not tell if they keep the order."""
-        for dataset, (*consumers, class_name) in self._datasets:
-            # A graph includes its inputs, so an opaque consumer has covered this dataset.
-            is_covered = any(name.startswith(_OPAQUE) for name in consumers)
-            if class_name.startswith(_OPAQUE) and not is_covered:
-                # The graph copies the arrays of these sources, so ``read_nodes`` checks their size.
-                in_memory = [
-                    source
-                    for source, path in _walk_datasets(dataset)
-                    if path[-1].startswith("Tensor")
-                ]
-                yield from read_nodes(dataset, in_memory)
+        return _UNSEEDED if self._shuffle and not self._is_seeded and not self.needs_seed else None
 
     def control_shuffle(self) -> ExitStack:
         """Make Keras shuffle arrays by our own seed if the script has none. Return the undo.
@@ -230,35 +203,3 @@ class _GraphStep:
         # ``train_on_batch`` passes an iterator that belongs to no dataset.
         is_dataset = isinstance(iterator, (tf.data.Iterator, tf.distribute.DistributedIterator))
         return self._graph(iterator) if is_dataset else self._train(iterator)
-
-
-def read_nodes(
-    dataset: tf.data.Dataset, arrays: list[tf.data.Dataset]
-) -> list[tf.compat.v1.NodeDef]:
-    """Return the operations of a dataset and its functions, or none if it is too large.
-
-    ``arrays`` are its sources in memory.
-    """
-    try:
-        # The serialized graph would hold a copy of these arrays.
-        if sum(map(_estimate_bytes, arrays)) > MAX_ARRAY_BYTES:
-            return []
-        variant = tf.data.experimental.to_variant(dataset)
-        policy = tf.data.experimental.ExternalStatePolicy.IGNORE.value
-        graph = tf.compat.v1.GraphDef.FromString(
-            tf.raw_ops.DatasetToGraphV2(input_dataset=variant, external_state_policy=policy).numpy()
-        )
-    except Exception:  # a dataset without a graph can still train
-        return []
-    return [
-        *graph.node,
-        *(node for function in graph.library.function for node in function.node_def),
-    ]
-
-
-def _estimate_bytes(source: tf.data.Dataset) -> int:
-    """Estimate the size of a dataset in memory from its first element."""
-    sample = tf.nest.flatten(list(source.take(1)), expand_composites=True)
-    return len(source) * sum(
-        int(tf.strings.length(tf.io.serialize_tensor(tensor))) for tensor in sample
-    )

@@ -10,12 +10,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from keepstep.common.progress import PROGRESS
-from keepstep.integrations.lightning.fallback import CheckpointFit
+from keepstep.integrations.lightning.fallback import FitFallback
 from keepstep.integrations.lightning.import_names import callback_bases, describe_mismatch
 from keepstep.integrations.trainers.auto_callback import is_added_callback, is_left_to_script
 from keepstep.integrations.trainers.hyperparameters import describe_lightning
 from keepstep.integrations.trainers.support import TrainerPatches, Unsupported, is_in_job
 from keepstep.patches.patch import PatchMismatch
+from keepstep.protocol.protection import ProtectionReport
+from keepstep.rank.stages.caller import find_caller
+from keepstep.rank.step_down import step_down
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -41,63 +44,51 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
         KeepStep.__bases__ = callback_bases()
         self._parts = parts
         self._fit: SnapshotFit | None = None
-        self._fallback: CheckpointFit | None = None
+        self._fallback: FitFallback | None = None
+        self._obstacle: ProtectionReport | None = None  # why this fit gets no snapshots
 
     def setup(self, trainer: Trainer, module: LightningModule, stage: str) -> None:
-        """Prepare snapshots for this fit. If it cannot have any, let the fallback take over.
-
-        The fallback resumes from Lightning's own checkpoints. We always create it, because a
-        snapshot may also fail later.
-        """
+        """Prepare snapshots for this fit. Without a saved state, let the fallback resume it."""
         if stage != "fit" or not is_in_job():
             return
-        self._fit = None
-        self._fallback = None
+        self.teardown(trainer, module, stage)
         # This also removes the patches of an earlier fit, so do it before we may return.
         patches = TrainerPatches(trainer)
         # KeepStep has added this callback automatically, but the script makes KeepStep's calls
         # itself.
         if self._is_left_to_script():
             return
-        # A script may run several fits, as in a hyperparameter search. After a restart, these
-        # hashes identify this one.
-        hyperparameters = describe_lightning(module, has_callback=not is_added_callback(self))
-        fallback = CheckpointFit(trainer, patches, hyperparameters)
+        fallback = FitFallback(trainer, patches, find_caller(describe_lightning(module)))
         self._fallback = fallback
-        # If the fit had no snapshots before the restart, the fallback has taken over in its
-        # constructor, and ``refusal`` says why.
-        if fallback.refusal:
-            return
         try:
             if _import_error:
                 raise Unsupported(
                     f"KeepStep cannot load its code for snapshots: {_import_error}", _UPGRADE
                 )
             self._fit = SnapshotFit(
-                trainer, self._parts, patches, fallback, self._is_left_to_script
+                trainer, self._parts, patches, fallback, is_added_callback(self)
             )
         except Unsupported as refusal:
-            fallback.take_over(refusal)
+            self._obstacle = refusal.report
         except PatchMismatch as mismatch:
-            fallback.take_over(Unsupported(describe_mismatch(trainer, mismatch), _UPGRADE))
+            self._obstacle = Unsupported(describe_mismatch(trainer, mismatch), _UPGRADE).report
+        if not (self._fit and self._fit.saved_steps):
+            fallback.resume()
 
     def teardown(self, trainer: Trainer, module: LightningModule, stage: str) -> None:
         if stage == "fit":  # the script may keep or pickle this callback
             self._fit = None
             self._fallback = None
+            self._obstacle = None
 
     def _is_left_to_script(self) -> bool:
         """Whether KeepStep has added this callback to a fit that the script protects by itself."""
         return is_added_callback(self) and is_left_to_script()
 
     def on_train_start(self, *_: Any) -> None:
-        if self._fallback is not None and self._fit is None and not self._is_left_to_script():
-            # The Tuner's searches never get here, so they do not lower the job's protection.
-            self._fallback.announce()
-
-    def on_train_batch_start(self, *_: Any) -> None:
-        if self._fallback is not None:
-            self._fallback.note_logs()
+        # The Tuner's searches never get here, so they do not lower the job's protection.
+        if self._fallback and self._obstacle and not self._is_left_to_script():
+            step_down(self._fallback.take_over(self._obstacle), self._fallback.caller)
 
     def on_train_batch_end(
         self, trainer: Trainer, module: LightningModule, outputs: Any, *_: Any
@@ -107,7 +98,7 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
 
     def on_train_end(self, *_: Any) -> None:
         if self._fallback is not None:
-            self._fallback.note_logs()
+            self._fallback.checkpoints.finish()
 
     def on_validation_batch_end(self, *_: Any, **__: Any) -> None:
         PROGRESS.show()

@@ -1,7 +1,7 @@
 """Takes the snapshots of one call of Lightning's ``Trainer.fit``, and resumes it from them.
 
 A *window* is the batches of one optimizer update. ``state["midway"]`` says that the snapshot was
-taken in the middle of an epoch. The *fallback* resumes from Lightning's own checkpoints.
+taken in the middle of an epoch.
 
 ``SOURCES`` says where the restored state comes from. It is *foreign* if it comes from
 ``start_from``: anyone may have written it, so we do not trust its paths, and read only from the
@@ -27,16 +27,16 @@ from keepstep.frameworks.pytorch.state.structure_changes import optimizer_struct
 from keepstep.frameworks.pytorch.wrappers import is_deepspeed_engine
 from keepstep.integrations.lightning.builtin_callbacks import CallbackState, find_callback_states
 from keepstep.integrations.lightning.checkpoint_files import is_intact
-from keepstep.integrations.lightning.fallback import CheckpointFit
+from keepstep.integrations.lightning.fallback import FitFallback
 from keepstep.integrations.lightning.import_names import FINDERS, callback_class
 from keepstep.integrations.trackers.lightning_csv import read_log_positions, rewind_logs
-from keepstep.integrations.trainers.hyperparameters import add_lightning_setup
-from keepstep.integrations.trainers.support import TrainerPatches, Unsupported
+from keepstep.integrations.trainers.auto_callback import is_left_to_script
+from keepstep.integrations.trainers.support import TrainerPatches
 from keepstep.integrations.trainers.training import (
     ModuleModes,
     TrainerStage,
-    expect_training,
-    replaces_checkpoint,
+    announce_skipped,
+    check_support,
 )
 from keepstep.patches.data import WORKER_SEEDS
 from keepstep.patches.lightning import FIT_LOOP
@@ -75,9 +75,6 @@ class SnapshotFit(TrainerStage):
     """Follows Lightning's loops, and hands them batches in place of their data fetcher.
 
     Its private methods wrap those of the loops, and get the original as their first argument.
-    ``parts`` are further objects to save, which the script has passed to our callback. ``fallback``
-    takes over if the first snapshot fails. ``is_left_to_script()`` says that the script protects
-    this fit itself. If that holds when training begins, this class and ``fallback`` both stay idle.
     The constructor raises Unsupported and PatchMismatch.
     """
 
@@ -86,8 +83,8 @@ class SnapshotFit(TrainerStage):
         trainer: Trainer,
         parts: dict[str, Any],
         patches: TrainerPatches,
-        fallback: CheckpointFit,
-        is_left_to_script: Callable[[], bool],
+        fallback: FitFallback,
+        is_added: bool,
     ) -> None:
         FIT_LOOP.check(
             Trainer=trainer, fit_loop=trainer.fit_loop, epoch_loop=trainer.fit_loop.epoch_loop
@@ -97,25 +94,16 @@ class SnapshotFit(TrainerStage):
         self.loop = trainer.fit_loop
         self.epoch_loop = trainer.fit_loop.epoch_loop
         module = trainer.lightning_module
-        # The base class refuses a fit that uses one of these features. It shows ``remedy`` if the
-        # trainer's world size is not the job's.
         unsupported = {name: self._has_callback(name) for name in FINDERS}
         unsupported["training_step(dataloader_iter)"] = (
             "dataloader_iter" in signature(module.training_step).parameters
         )
         remedy = "Pass devices=<processes_per_node>, num_nodes=<nodes> and strategy='ddp'"
-        # ``step_down`` handles the switch to the fallback. Allow no switch if the script has passed
-        # its own parts, because Lightning's checkpoints would lose them.
-        step_down = None if parts else fallback.step_down
-        super().__init__(trainer.world_size, remedy, unsupported, step_down)
-        self._parts = parts
+        check_support(trainer.world_size, remedy, unsupported)
+        super().__init__(fallback, parts, is_added)
         self._patches = patches
-        self._fallback = fallback
-        self._is_left_to_script = is_left_to_script
-        self._hyperparameters = fallback.step_down.hyperparameters
-        expect_training(self._hyperparameters)
+        self._is_added = is_added
         self._is_saving = False
-        self._has_ckpt_path = False  # the script has passed a checkpoint to ``fit``
         self._fetcher: Any = None
         self._batches: Iterator[Any] = iter(())
         # Checkpoints that were missing at the restart, with their callbacks.
@@ -187,13 +175,13 @@ class SnapshotFit(TrainerStage):
         self, read: Callable[..., None], path: str | Path | None = None, *args: Any, **options: Any
     ) -> None:
         """Wrap Lightning's ``resume_start``: skip ``ckpt_path`` if our saved state replaces it."""
-        self._has_ckpt_path = bool(path)
         may_skip = (
             path
             and self.trainer.state.fn == "fit"
             and self._can_skip_checkpoint(Path(path).resolve())
         )
-        if may_skip and replaces_checkpoint(path, self._hyperparameters):
+        if may_skip and self.saved_steps:
+            announce_skipped(path)
             path = None
         read(path, *args, **options)
 
@@ -266,7 +254,7 @@ class SnapshotFit(TrainerStage):
         begin()
         # One of those hooks has called keepstep.start, so the script protects this fit itself.
         # Remove our wrappers, and only start the loaders that we have held back.
-        if self._is_left_to_script():
+        if self._is_added and is_left_to_script():
             self._patches.close()
             self._patches.wrap(FIT_LOOP, self.epoch_loop, on_run_start=self._start_idle_loaders)
             return
@@ -277,30 +265,15 @@ class SnapshotFit(TrainerStage):
                 "what loaders copy from the data module's state",
                 "They are built before it is restored. Use a fixed seed for them",
             )
-        self.track_attributes(trainer_parts | self._parts)
+        self.track_attributes(trainer_parts | self.script_parts)
         self._callback_states = find_callback_states(trainer)
         self._is_saving = True
-        # The optimizers' settings help to find the saved state of this very training. Leave them
-        # out with ckpt_path: then the optimizers have the checkpoint's values instead of the
-        # script's, or we have already chosen the saved state that replaces the checkpoint.
-        if not self._has_ckpt_path:
-            expect_training(add_lightning_setup(self._hyperparameters, trainer))
-        self.restore(self._save_progress, self._load_progress, **trainer_parts, **self._parts)
-        # If the restore could not save the state, it has called ``fall_back``, which clears the
-        # flag. Otherwise, each snapshot records where the CSV logs end, and a restart cuts them
-        # back to there.
-        if self._is_saving:
-            positions = self.run._session.stage.attach(
-                "csv_logs", partial(read_log_positions, trainer)
-            )
-            if positions and not SOURCES.is_foreign:
-                rewind_logs(trainer, positions)
-
-    def fall_back(self, reason: str, remedy: str) -> None:
-        self._is_saving = False
-        self._callback_states = {}
-        self._fallback.take_over(Unsupported(reason, remedy))
-        self._fallback.announce()
+        self.restore(self._save_progress, self._load_progress, **trainer_parts)
+        assert self.run.training is not None
+        # Each snapshot records where the CSV logs end, and a restart cuts them back to there.
+        positions = self.run.training.attach("csv_logs", partial(read_log_positions, trainer))
+        if positions and not SOURCES.is_foreign:
+            rewind_logs(trainer, positions)
 
     def _start_idle_loaders(self, begin: Callable[[Any], None], fetcher: Any) -> None:
         """Start the loaders that ``_setup_data`` held back, in a fit left to the script."""
@@ -315,24 +288,24 @@ class SnapshotFit(TrainerStage):
         if not self._callback_states:
             call_hooks()
             return
-        session = self.run._session
         trainer = self.trainer
-        # Averaging may replace the weights, so wait for a snapshot that is still reading them.
-        session.snapshots.background.before_change()
+        training = self.run.training
+        assert training is not None
         structures_before = list(map(optimizer_structure, trainer.optimizers))
-        call_hooks()
+        # Averaging may replace the weights. A phase waits for a snapshot that still reads them.
+        self.in_phase("eval", call_hooks)
         if self._has_callback("BaseFinetuning"):
             structures = list(map(optimizer_structure, trainer.optimizers))
             # Unfreezing has added parameters to an optimizer. A restart repeats that, so the new
             # structure is no error.
             if structures_before != structures:
-                session.stage.accept_changes()
+                training.accept_changes()
 
         # A hook may have put in a new optimizer or scheduler, which is not among the saved parts.
         must_be_saved = list(trainer.optimizers)
         if not self._has_callback("StochasticWeightAveraging"):  # it saves its own scheduler
             must_be_saved += [config.scheduler for config in trainer.lr_scheduler_configs]
-        saved_ids = set(map(id, session.stage.parts.values()))
+        saved_ids = set(map(id, training.parts.values()))
         if not saved_ids.issuperset(map(id, must_be_saved)):
             self.warn(
                 "the optimizer or scheduler that a callback has put in",
@@ -399,7 +372,7 @@ class SnapshotFit(TrainerStage):
         self.finish_step()
 
     def _end_fit(self, end: Callable[[], None]) -> None:
-        self.run._session.save_last_step()  # before on_train_end can change the model
+        self.run.save_last_step()  # before on_train_end can change the model
         self.in_phase("save", end)
         self._warn_if_best_is_gone()
 
@@ -544,7 +517,7 @@ class SnapshotFit(TrainerStage):
                 SOURCES.allows(old_folder) and os.path.isdir(old_folder) and os.listdir(old_folder)
             )
             if not may_be_replaced:
-                self.run._session.warn(
+                self.run.warn(
                     EventReason.STATE_NOT_SAVED,
                     state["best_model_path"],
                     describe_loss(saved["best_model_path"]),
@@ -579,4 +552,4 @@ class SnapshotFit(TrainerStage):
         for path, callback in self._missing_checkpoints.items():
             is_among_best = path in (callback.best_model_path, *callback.best_k_models)
             if is_among_best and not os.path.exists(path):
-                self.run._session.warn(EventReason.STATE_NOT_SAVED, path, GONE.format(path=path))
+                self.run.warn(EventReason.STATE_NOT_SAVED, path, GONE.format(path=path))

@@ -4,21 +4,17 @@ stopping.
 A step is one update of the optimizer. It counts only after all that follows it: callbacks,
 validation and the end of its epoch. A failure before that repeats the step. Neither library has a
 hook at that point, so the callbacks wrap methods of their own trainer.
-
-A *stage* is one training with its own saved state, and its *parts* are the objects in that state.
-To *fall back* is to give up the snapshots, and rely on the trainer's own checkpoints.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from itertools import islice
 from numbers import Real
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
@@ -26,57 +22,44 @@ from keepstep.frameworks.pytorch.adapter import check_torch
 from keepstep.frameworks.pytorch.loaders.replay import DataPosition, warn_state_lost
 from keepstep.frameworks.pytorch.wrappers import find_ddp_modules
 from keepstep.integrations.trainers.attribute_tracking import AttributeTracker, name_by_class
-from keepstep.integrations.trainers.fallback import StepDownHandler
+from keepstep.integrations.trainers.auto_callback import find_limit
 from keepstep.integrations.trainers.support import Unsupported
+from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.claim import RIVAL, find_other_launcher
-from keepstep.rank.concurrent_trainings import claim_for_trainer
+from keepstep.rank.claim import CONCURRENT_TRAININGS, claim_for_trainer, find_other_launcher
+from keepstep.rank.stages.caller import StageCaller
+from keepstep.rank.training import TrainerOptions
 from keepstep.reasons import EventReason
 from keepstep.run import current_or_start
-from keepstep.state.stage_hyperparameters import HyperparameterHashes
 from keepstep.state.tree import StateError
 
 # Limits for the scores of a validation, so that they fit on the status page.
 MAX_SCORES = 20
 MAX_NAME_BYTES = 64
-_WRONGLY_SKIPPED = (
-    "KeepStep: this training skipped its checkpoint in {}, "
-    "but the saved state belongs to another one. "
-    "Give each training a name with the variable KEEPSTEP_STAGE"
-)
-_skipped_checkpoint: list[object] = []  # the checkpoint that the next restore must replace
 
 
-def expect_training(hyperparameters: HyperparameterHashes) -> None:
-    """Describe the training that is about to begin, so that it finds its own state."""
-    current_or_start("pytorch")._session.stages.upcoming = hyperparameters
+class Fallback(Protocol):
+    """Resumes the training that ``caller`` begins from the trainer's own checkpoints."""
+
+    caller: StageCaller
+
+    def take_over(self, obstacle: ProtectionReport) -> ProtectionReport: ...
 
 
-def has_saved_state(hyperparameters: HyperparameterHashes) -> bool:
-    """Return whether KeepStep has a state for the training that is about to begin."""
+def count_saved_steps(caller: StageCaller) -> int:
+    """Return the steps of KeepStep's state for the training that is about to begin, or 0."""
     if read_environment().restore is None:
-        return False
-    run = current_or_start("pytorch")
-    # Begin a new stage. Its count of steps is that of the saved state that matches it, or 0.
-    run._session.end_stage()
-    expect_training(hyperparameters)
-    return run._session.stage.steps > 0
+        return 0
+    return current_or_start("pytorch").stages.saved_steps(caller)
 
 
-def replaces_checkpoint(checkpoint: object, hyperparameters: HyperparameterHashes) -> bool:
-    """Return whether our saved state replaces ``checkpoint``. If so, the trainer must skip it.
-
-    Remember the checkpoint, so that ``TrainerStage.restore`` can check that it got a state.
-    """
-    is_replaced = has_saved_state(hyperparameters)
-    _skipped_checkpoint[:] = [checkpoint] if is_replaced else []
-    if is_replaced and read_environment().position.rank == 0:
+def announce_skipped(checkpoint: object) -> None:
+    if read_environment().position.rank == 0:
         print(
             "keepstep: Training resumes from KeepStep's state, "
             f"so the trainer skips its checkpoint in {checkpoint}",
             flush=True,
         )
-    return is_replaced
 
 
 def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) -> None:
@@ -100,7 +83,7 @@ def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) 
         )
     # Several trainings may run on a rank at the same time, but only one can have its snapshots.
     if not claim_for_trainer(read_environment()):
-        raise Unsupported(RIVAL.reason, RIVAL.remedy)
+        raise Unsupported(CONCURRENT_TRAININGS.reason, CONCURRENT_TRAININGS.remedy)
 
 
 class ModuleModes:
@@ -130,38 +113,33 @@ class TrainerStage:
     Set ``has_uncounted_update`` after each update, and add the losses of its batches to ``losses``.
     """
 
-    def __init__(
-        self,
-        world_size: int,
-        remedy: str,
-        unsupported: Mapping[str, Any],
-        step_down: StepDownHandler | None,
-    ) -> None:
-        """Join the job, and end the previous stage.
+    def __init__(self, fallback: Fallback, script_parts: dict[str, Any], is_added: bool) -> None:
+        """Join the job, and end the previous stage. Call ``check_support`` first.
 
-        Raises Unsupported, before changing anything, if the trainer's ``world_size`` is not the
-        job's (``remedy`` says how to fix that), or if it uses one of the ``unsupported`` features.
-
-        ``step_down`` handles falling back. It is None if the script has passed its own parts to the
-        callback, because the trainer's checkpoints would lose them.
+        ``script_parts`` are further objects to save, which the script has passed to our callback.
+        ``is_added``: KeepStep has added that callback. Raises Unsupported.
         """
-        self._step_down = step_down
-        check_support(world_size, remedy, unsupported)
         run = current_or_start("pytorch")
         self.run = run
-        # Refuse a run.restore that the script has meant for this training: no step has followed it,
-        # and it lacks the part "trainer", which the callback's own restore always has.
-        if (
-            run._session.stage.restored
-            and not run.steps
-            and "trainer" not in run._session.stage.parts
-        ):
+        if run.training and not run.training.trainer and not run.steps:
             raise StateError(
                 "KeepStep: the callback restores the training itself. "
                 "Remove run.restore, and pass its parts to KeepStep(...)"
             )
-        run._session.end_stage()
-        self._warn_unsaved = partial(run._session.warn, EventReason.STATE_NOT_SAVED)
+        self.saved_steps = count_saved_steps(fallback.caller)
+        limit = find_limit(run)
+        if limit and is_added and not self.saved_steps:
+            raise Unsupported(limit.reason, limit.remedy)
+        run.finish()
+        self.script_parts = script_parts
+        self._options = TrainerOptions(
+            fallback.caller,
+            is_added,
+            unsampled_parts={"trainer", "data_position", "plain_attributes", "module_modes"},
+            # The trainer's own checkpoints would lose the script's parts.
+            fall_back=None if script_parts else fallback.take_over,
+        )
+        self._warn_unsaved = partial(run.warn, EventReason.STATE_NOT_SAVED)
         self.data = DataPosition(self._warn_unsaved, run.device, partial(run.phase, "restore"))
         self.losses: list[torch.Tensor] = []
         self._scores: dict[str, float] = {}  # from the validation after this update
@@ -177,27 +155,12 @@ class TrainerStage:
         """Return the objects whose plain attributes are saved."""
         raise NotImplementedError
 
-    def fall_back(self, reason: str, remedy: str) -> None:
-        """Let the trainer go on without snapshots."""
-        raise NotImplementedError
-
-    def _guard(self) -> AbstractContextManager[None]:
-        """Return a context that falls back if the state cannot be saved inside it.
-
-        Without a ``_step_down`` handler, falling back is not allowed, so such errors propagate.
-        """
-        return (
-            self._step_down.guard(self.run._session, self.fall_back)
-            if self._step_down
-            else nullcontext()
-        )
-
     def validate_first(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Call ``method``, the validation before training, and note the attributes that it changes.
 
         Skip it after a restart, because a callback would take the untrained model for the best.
         """
-        if self.run._session.stage.steps:
+        if self.saved_steps:
             return None
         attributes = AttributeTracker(name_by_class(self.owners()), parts={}, warn=lambda *_: None)
         with self.data.count_worker_starts():
@@ -210,9 +173,7 @@ class TrainerStage:
 
         Call it after the hooks for the start of training, and before ``restore``.
         """
-        self.attributes = AttributeTracker(
-            name_by_class(self.owners()), parts, self.run._session.warn
-        )
+        self.attributes = AttributeTracker(name_by_class(self.owners()), parts, self.run.warn)
         if self._first_validation:
             self.attributes.keep_changes(*self._first_validation)
         self._first_validation = None
@@ -223,39 +184,23 @@ class TrainerStage:
         ``save`` returns that progress for each snapshot, and ``load`` puts it back. The parts come
         later, so they overwrite whatever ``load`` changed.
         """
-        if "elastic" in parts:
+        if "elastic" in self.script_parts:
             raise StateError(
                 "KeepStep: the callback cannot resume with another number of ranks. "
                 "Remove `elastic`, and keep that number"
             )
+        parts |= self.script_parts
         parts = {name: part for name, part in parts.items() if part is not None}
         parts["plain_attributes"] = self.attributes
-        with self._guard():
-            self.run.restore(
-                trainer=SimpleNamespace(state_dict=save, load_state_dict=load),
-                data_position=self.data,
-                **parts,
-            )
-        # If we have made the trainer skip its own checkpoint, we must have restored a state
-        # instead. Otherwise the training would silently start over.
-        skipped = _skipped_checkpoint.pop() if _skipped_checkpoint else None
-        if skipped and not self.run.steps:
-            raise StateError(_WRONGLY_SKIPPED.format(skipped))
-        stage = self.run._session.stage
-        if not stage.restored:  # the guard has fallen back
-            return
-        # These attributes are saved, so the check for unsaved state must not warn about them.
-        stage.saves_attributes_of(self.owners())
-        # The verification of a resume samples the parts. Our own bookkeeping is too slow to read
-        # for that.
-        bookkeeping_parts = [
-            name for name, part in parts.items() if isinstance(part, AttributeTracker | ModuleModes)
-        ]
-        stage.unsampled_parts = {"trainer", "data_position", *bookkeeping_parts}
+        progress = SimpleNamespace(state_dict=save, load_state_dict=load)
+        self.run.restore_trainer(self._options, trainer=progress, data_position=self.data, **parts)
+        training = self.run.training
+        assert training is not None
+        training.owners = self.owners()
         # DDP's flag says whether the next forward pass broadcasts the buffers. A validation clears
         # it, so a restart must get it back too.
         self._ddp = find_ddp_modules(parts).get("model", self._ddp)
-        synced_buffers = stage.attach("syncs_buffers", lambda: self._syncs_buffers)
+        synced_buffers = training.attach("syncs_buffers", lambda: self._syncs_buffers)
         if synced_buffers is not None:
             self._ddp.require_forward_param_sync = synced_buffers
             self._syncs_buffers = synced_buffers
@@ -271,12 +216,11 @@ class TrainerStage:
         self._ddp.require_forward_param_sync = True
         metrics: dict[str, Any] = dict(islice(self._scores.items(), MAX_SCORES))
         self._scores = {}
-        with self._guard():
-            if self.losses:
-                metrics["loss"] = sum(self.losses) / len(self.losses)
-            self.run.step(**metrics)
+        if self.losses:
+            metrics["loss"] = sum(self.losses) / len(self.losses)
+        self.run.step(**metrics)
         if self.run.should_stop:
-            self.run._session.save_last_step()
+            self.run.save_last_step()
             raise SystemExit(0)  # the rest of the script would test or publish a half-trained model
         self._ddp.require_forward_param_sync = self._syncs_buffers
         self.has_uncounted_update = False
@@ -306,7 +250,7 @@ class TrainerStage:
         return (
             is_number
             and math.isfinite(value)
-            and name not in self.run._session.stage.parts
+            and name not in self.run.parts
             and len(name.encode()) <= MAX_NAME_BYTES
         )
 

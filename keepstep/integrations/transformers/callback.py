@@ -1,9 +1,7 @@
 """Takes the snapshots of one call of ``Trainer.train``, and resumes it from them.
 
-The *fallback* resumes from the Trainer's own checkpoints. Its ``obstacle`` says why there are no
-snapshots. The ``TrainerLoop`` follows the Trainer's loop, and calls our stage as its ``listener``.
-That is None once we have fallen back. After a restart, the loop *catches up*: it runs through the
-finished epochs without batches. A *window* is the batches of one update.
+The ``TrainerLoop`` follows the Trainer's loop, and calls our stage as its ``listener``. After a
+restart, the loop *catches up*: it runs through the finished epochs without batches.
 
 ``SOURCES`` says where the restored state comes from. It is *foreign* if it comes from
 ``start_from``: anyone may have written it, so we do not trust its paths, and read only from the
@@ -32,12 +30,11 @@ from keepstep.integrations.trainers.auto_callback import has_script_restored, is
 from keepstep.integrations.trainers.support import TrainerPatches, Unsupported
 from keepstep.integrations.trainers.training import (
     TrainerStage,
+    announce_skipped,
     check_support,
-    expect_training,
-    has_saved_state,
-    replaces_checkpoint,
+    count_saved_steps,
 )
-from keepstep.integrations.transformers.fallback import UPGRADE, TrainerCheckpointFallback
+from keepstep.integrations.transformers.fallback import UPGRADE, TrainerFallback
 from keepstep.integrations.transformers.log_history import LogHistoryEncoder, decode_log_history
 from keepstep.integrations.transformers.trainer_loop import LoopPosition, TrainerLoop
 from keepstep.patches.data import WORKER_SEEDS
@@ -94,7 +91,7 @@ class PartsCallback(TrainerCallback):  # type: ignore[misc]
 def prepare_snapshots(
     trainer: Trainer,
     checkpoint: str | bool | None,
-    fallback: TrainerCheckpointFallback,
+    fallback: TrainerFallback,
     call: ExitStack,
 ) -> str | bool | None:
     """Prepare a call of ``Trainer.train``, or give ``fallback`` the obstacle.
@@ -108,10 +105,8 @@ def prepare_snapshots(
         if _find_script_callback(trainer) is None and is_left_to_script():
             raise Unsupported(*_WITHOUT_RESTORE)
         _check_trainer(trainer)
-        # This raises too if the training has given up snapshots before the restart.
-        fallback.refuse_if_abandoned()
     except Unsupported as error:
-        fallback.obstacle = error.reason, error.remedy
+        fallback.obstacle = error.report
         return fallback.choose_checkpoint(checkpoint)
     loop = TrainerLoop(trainer, patches, call)
 
@@ -127,12 +122,11 @@ def prepare_snapshots(
             _check_trainer(trainer, trainer=trainer)
             loop.listener = _TransformersStage(trainer, loop, fallback, patches, call)
         except Unsupported as error:
-            fallback.obstacle = error.reason, error.remedy
+            fallback.obstacle = error.report
         return control
 
     call.enter_context(LOOP.wrap(trainer.callback_handler, on_train_begin=begin_training))
-    # The hyperparameters tell this training's saved state from those of the script's other ones.
-    if not has_saved_state(fallback.step_down.hyperparameters):
+    if not count_saved_steps(fallback.caller):
         return fallback.choose_checkpoint(checkpoint)
     # We have a saved state. It replaces a checkpoint in the output folder, which this job may have
     # written. The Trainer still loads any other one, and we restore on top of that.
@@ -141,7 +135,8 @@ def prepare_snapshots(
     is_in_output_dir = checkpoint is True or (
         checkpoint and Path(checkpoint).resolve().is_relative_to(Path(output_dir).resolve())
     )
-    if is_in_output_dir and replaces_checkpoint(output_dir, fallback.step_down.hyperparameters):
+    if is_in_output_dir:
+        announce_skipped(output_dir)
         return None
     # Hide that checkpoint's step from the loop, because our saved position may lie before it.
     loop.start_at_zero()
@@ -205,7 +200,7 @@ class _TransformersStage(TrainerStage):
         self,
         trainer: Trainer,
         loop: TrainerLoop,
-        fallback: TrainerCheckpointFallback,
+        fallback: TrainerFallback,
         patches: TrainerPatches,
         call: ExitStack,
     ) -> None:
@@ -214,15 +209,7 @@ class _TransformersStage(TrainerStage):
         self._fallback = fallback
         self._until_train_returns = call
         callback = _find_script_callback(trainer)
-        self._parts = callback.parts if callback else {}
-        # To step down is to give up snapshots for the fallback. Don't allow that if the script's
-        # callback names further objects to save (``parts``), because the fallback would lose them.
-        step_down = None if self._parts else fallback.step_down
-        # ``_check_trainer`` has already refused what we cannot resume.
-        super().__init__(trainer.args.world_size, remedy="", unsupported={}, step_down=step_down)
-        # The hyperparameters let this training find its own saved state.
-        expect_training(fallback.step_down.hyperparameters)
-        self._resumed = False
+        super().__init__(fallback, callback.parts if callback else {}, is_added=callback is None)
         self._lost_best: str | None = None  # the best checkpoint, if it was missing at the restart
         # Whether a later training, which began before the restart, uses the same output folder.
         self._shares_folder = False
@@ -231,7 +218,7 @@ class _TransformersStage(TrainerStage):
         self._has_pending_loss = False  # that sum is restored, and the loop does not have it yet
         # A resumed training must not repeat ``eval_on_start``, so override it until the first
         # epoch.
-        self._validates_first = trainer.args.eval_on_start and not self.run._session.stage.steps
+        self._validates_first = trainer.args.eval_on_start and not self.saved_steps
         self._until_first_epoch = call.enter_context(
             LOOP.replace(trainer.args, eval_on_start=self._validates_first)
         )
@@ -284,7 +271,7 @@ class _TransformersStage(TrainerStage):
         """Wrap ``on_epoch_begin``: at the first epoch, begin to track the owners' attributes."""
         if self.attributes is None:
             self._until_first_epoch.close()
-            self.track_attributes(self._find_parts() | self._parts)
+            self.track_attributes(self._find_parts() | self.script_parts)
         return begin(*args, **options)
 
     def begin(self) -> None:
@@ -296,20 +283,15 @@ class _TransformersStage(TrainerStage):
         # loaded its own checkpoint from the middle of an epoch. A restore overwrites it.
         self.data.taken = self._loop.position.batches
         self._until_train_returns.enter_context(self.data.count_worker_starts())
-        self.restore(self._save_progress, self._load_progress, **self._find_parts(), **self._parts)
+        self.restore(self._save_progress, self._load_progress, **self._find_parts())
         # An earlier training of this job may have its best checkpoint in the same folder. Copy that
         # before we overwrite it, because a restart loads it again.
-        follows_other_training = not self._resumed and self.run.job_steps
+        follows_other_training = not self.saved_steps and self.run.job_steps
         if follows_other_training and trainer.args.load_best_model_at_end:
             self.in_phase("save", _set_aside_best, trainer.args.output_dir)
 
     def batches(self, loader: DataLoader[Any]) -> Iterator[Any]:
         return self.data.batches(loader, [loader], self._loop.position.epoch)
-
-    def fall_back(self, reason: str, remedy: str) -> None:
-        self._loop.release()
-        self._fallback.obstacle = reason, remedy
-        self._fallback.take_over()
 
     def _train_batch(
         self, train: Callable[..., torch.Tensor], /, *args: Any, **options: Any
@@ -377,16 +359,13 @@ class _TransformersStage(TrainerStage):
             self.data.taken = 0
         loop.next_epoch()
         self.finish_step()
-        # ``finish_step`` may have switched to the fallback, which leaves the loop no listener.
-        if loop.listener and (
-            trainer.control.should_training_stop
-            or loop.position.epoch >= trainer.state.num_train_epochs
-        ):
+        is_last_epoch = loop.position.epoch >= trainer.state.num_train_epochs
+        if is_last_epoch or trainer.control.should_training_stop:
             self._end_training()
 
     def _end_training(self) -> None:
         """Take the last snapshot, and prepare for what the Trainer does after its loop."""
-        self.run._session.save_last_step()  # before the trainer loads its best model
+        self.run.save_last_step()  # before the trainer loads its best model
         self._check_best()
         self.trainer.control.should_training_stop = True
         # The Trainer makes no more steps, so announce the rest of ``train`` as saving.
@@ -442,7 +421,6 @@ class _TransformersStage(TrainerStage):
         ``saved["midway"]`` says that the snapshot was taken in the middle of an epoch.
         """
         trainer = self.trainer
-        self._resumed = True
         self._loop.position = LoopPosition(saved["epoch"], saved["batches"], saved["inherited"])
         vars(trainer.state).update(_pick_fields(saved["state"], _STATE_FIELDS))
         # The trainer puts this step into a path, and a checkpoint may come from anyone.
@@ -515,9 +493,7 @@ class _TransformersStage(TrainerStage):
                 old_output_dir, state.global_step
             )
             if not may_be_replaced:
-                self.run._session.warn(
-                    EventReason.STATE_NOT_SAVED, self._lost_best, describe_loss(best)
-                )
+                self.run.warn(EventReason.STATE_NOT_SAVED, self._lost_best, describe_loss(best))
 
     def _check_best(self) -> None:
         """Warn if the best checkpoint was missing at the restart, and has not been written again.
@@ -528,7 +504,7 @@ class _TransformersStage(TrainerStage):
         state = self.trainer.state
         lost = self._lost_best
         if lost is not None and state.best_model_checkpoint == lost and not _is_best_intact(state):
-            self.run._session.warn(
+            self.run.warn(
                 EventReason.STATE_NOT_SAVED, lost, GONE.format(path=os.path.abspath(lost))
             )
             if self.trainer.args.load_best_model_at_end:

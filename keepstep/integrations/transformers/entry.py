@@ -1,8 +1,5 @@
 """Gives each call of ``Trainer.train`` the best protection that fits: the script's own calls,
 snapshots, or the Trainer's checkpoints.
-
-The *fallback* resumes from the Trainer's checkpoints. Its ``obstacle`` says why there are no
-snapshots. To *step down* is to announce that.
 """
 
 from __future__ import annotations
@@ -11,7 +8,7 @@ import os
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import cache, partial
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from keepstep.common.user_code import note_trainer_caller
@@ -24,11 +21,12 @@ from keepstep.integrations.trainers.hyperparameters import describe_transformers
 from keepstep.integrations.trainers.support import remove_patches
 from keepstep.integrations.transformers.fallback import (
     UPGRADE,
-    TrainerCheckpointFallback,
+    TrainerFallback,
     accept_own_output,
 )
 from keepstep.patches.transformers import ENTRY, OUTPUT_DIR
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.rank.stages.caller import find_caller
 from keepstep.rank.step_down import leave_trainer, step_down
 from keepstep.state.arrays import isinstance_by_name
 
@@ -42,8 +40,6 @@ _OWN_TRAIN = ProtectionReport(
     "A subclass of Trainer trains without calling Trainer.train",
     "Call super().train(), or name its checkpoints in restart.resume",
 )
-# Any of these shows that steps have begun. A subclass's own loop may leave some out.
-_EVENTS_OF_STEPS = ("on_step_begin", "on_step_end", "on_epoch_end")
 _training: list[Trainer] = []  # the trainer that is inside ``train``
 
 
@@ -71,6 +67,7 @@ def _train(
     # Outside the main thread, we report that the training is unprotected and leave it alone.
     if not has_script_callback and step_aside_in_thread():
         return train(trainer, resume_from_checkpoint, *args, **options)
+    fallback = None
     with ExitStack() as call:
         # A ``train`` inside another one is part of the outer one's step, and gets no protection of
         # its own.
@@ -79,10 +76,11 @@ def _train(
             note_trainer_caller("transformers")
             _training.append(trainer)
             call.callback(_training.clear)
-            resume_from_checkpoint = _protect(
-                trainer, resume_from_checkpoint, call, has_script_callback
-            )
+            fallback = TrainerFallback(trainer, find_caller(describe_transformers(trainer)))
+            resume_from_checkpoint = _protect(trainer, resume_from_checkpoint, fallback, call)
         result = train(trainer, resume_from_checkpoint, *args, **options)
+    if fallback:
+        fallback.checkpoints.finish()
     if not _training:  # this was the outermost call
         # The script may now work for any time without steps, and that must not look like a hang.
         leave_trainer()
@@ -98,52 +96,21 @@ def _is_new_training() -> bool:
 
 
 def _protect(
-    trainer: Trainer, checkpoint: str | bool | None, call: ExitStack, has_script_callback: bool
+    trainer: Trainer, checkpoint: str | bool | None, fallback: TrainerFallback, call: ExitStack
 ) -> str | bool | None:
     """Prepare snapshots and their fallback. Return the checkpoint that the Trainer should load.
 
     ``checkpoint`` is the script's ``resume_from_checkpoint``. ``call`` undoes our hooks when
     ``train`` returns.
     """
-    fallback = TrainerCheckpointFallback(
-        trainer, call, describe_transformers(trainer, has_script_callback)
-    )
-    # Watch the Trainer's events, to switch to the fallback if a step begins without snapshots.
-    call.enter_context(
-        ENTRY.wrap(trainer.callback_handler, call_event=partial(_fall_back_at_step, fallback))
-    )
+    call.enter_context(ENTRY.wrap(trainer.callback_handler, call_event=fallback.follow_event))
     try:
         from keepstep.integrations.transformers.callback import prepare_snapshots
     except Exception as error:  # other versions of the libraries may fail in any way
-        fallback.obstacle = (
-            f"KeepStep cannot load its callback for the Trainer ({error!r})",
-            UPGRADE,
-        )
+        reason = f"KeepStep cannot load its callback for the Trainer ({error!r})"
+        fallback.obstacle = ProtectionReport(ProtectionLevel.NONE, reason, UPGRADE)
         return fallback.choose_checkpoint(checkpoint)
     return prepare_snapshots(trainer, checkpoint, fallback, call)
-
-
-def _fall_back_at_step(
-    fallback: TrainerCheckpointFallback,
-    notify: Callable[..., Any],
-    event: str,
-    /,
-    *args: Any,
-    **options: Any,
-) -> Any:
-    """Wrap the callbacks' ``call_event``: step down if a step begins without snapshots.
-
-    We wait for a step, because only then can we tell what a subclass of the Trainer or a callback
-    does. For example, it may call ``run.restore`` itself.
-    """
-    control = notify(event, *args, **options)
-    if fallback.obstacle and event in _EVENTS_OF_STEPS:
-        # If the script has called run.restore, the training has snapshots after all. So clear the
-        # obstacle, which makes ``take_over`` do nothing, now and at later steps.
-        if has_script_restored():
-            fallback.obstacle = None
-        fallback.take_over()
-    return control
 
 
 def _notice_other_training(notify: Callable[..., Any], /, *args: Any, **options: Any) -> Any:

@@ -41,10 +41,7 @@ class LoopListener(Protocol):
     """What a ``TrainerLoop`` calls as training proceeds."""
 
     def begin(self) -> None:
-        """Restore the state and the loop's ``position``, or ``release`` the loop.
-
-        The first batch comes next.
-        """
+        """Restore the state and the loop's ``position``. The first batch comes next."""
 
     def batches(self, loader: DataLoader[Any]) -> Iterator[Any]: ...
     def finish_step(self) -> None: ...
@@ -290,10 +287,9 @@ class TrainerLoop:
         self._until_fetch.close()
         # At the first window, this makes the listener restore the state and ``position``.
         self._check_iterator(epoch_iterator)
-        if self.listener:
-            self.listener.finish_step()
-        if not self.listener:  # ask again, because the step may have released the loop
+        if not self.listener:
             return fetch(epoch_iterator, num_batches, *args, **options)
+        self.listener.finish_step()
         if self._awaits_first_batch:
             self._is_resumed_epoch = self.position.batches > 0
         if self.is_catching_up:  # skip the whole epoch

@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from keepstep.frameworks.base import FrameworkAdapter
@@ -24,7 +24,7 @@ from keepstep.protocol.replicas import (
     digest_bytes,
     publish_digest,
 )
-from keepstep.rank.stages.stage import TrainingStage
+from keepstep.rank.training import Training
 from keepstep.snapshot.transfer.fingerprint import fingerprint_tensors
 from keepstep.snapshot.transfer.host_copy import host_bytes
 from keepstep.state.elastic import trees_equal
@@ -45,13 +45,11 @@ class ReplicaDigester:
     A replica is a rank's copy of the state that should be equal on all ranks.
     """
 
-    def __init__(
-        self, config: RankConfig, framework: FrameworkAdapter, stage: TrainingStage
-    ) -> None:
+    def __init__(self, config: RankConfig, framework: FrameworkAdapter, training: Training) -> None:
         self._shm = config.shm
         self._place = config.position
         self._framework = framework
-        self._stage = stage
+        self._training = training
         self._is_separate = False
         self._has_replica = self._place.world_size > 1
         self._last_digest: ReplicaDigest | None = None
@@ -63,16 +61,16 @@ class ReplicaDigester:
             self._is_separate = True
             self._has_replica = False
 
-    def step_finished(self) -> None:
+    def step_finished(self, metrics: Mapping[str, Any]) -> None:
         """Publish a digest at the early steps of a stage, and copy a few weights at every step.
 
         The copy later shows whether the script has edited the weights since this step.
         """
         if self._has_replica:
-            if self._stage.steps in EARLY_STEPS:
+            if self._training.steps in EARLY_STEPS:
                 self._capture_and_publish()
             with contextlib.suppress(*_UNREADABLE):
-                self._weights_after_step = self._stage.weights.copy_values()
+                self._weights_after_step = self._training.weights.copy_values()
 
     def mark_snapshot(self, shared: dict[str, Any], rank_local: RankLocalState) -> None:
         """Mark a snapshot to hold this rank's whole replica, if the replicas are separate.
@@ -105,15 +103,15 @@ class ReplicaDigester:
         The digest is taken from the live state. So skip it if that may no longer equal the
         snapshot: the next step has begun, or the script has edited the weights.
         """
-        is_published = self._last_digest and self._last_digest.step == self._stage.job_steps
+        is_published = self._last_digest and self._last_digest.step == self._training.job_steps
         if self._has_replica and not is_published:
             with contextlib.suppress(*_UNREADABLE):
-                if not (self._stage.next_step_has_begun() or self._is_edited()):
+                if not (self._training.next_step_has_begun() or self._is_edited()):
                     self._capture_and_publish()
 
     def _capture_and_publish(self) -> None:
         with contextlib.suppress(*_UNREADABLE):
-            shared, rank_local = self._framework.capture(self._stage.parts)
+            shared, rank_local = self._framework.capture(self._training.parts)
             if not rank_local.has_own_replica:
                 self._digest_and_publish(shared, is_edited=False)
 
@@ -128,7 +126,7 @@ class ReplicaDigester:
         arrays[OTHER_VALUES] = digest_bytes(json.dumps(skeleton).encode())
         value = digest_bytes(json.dumps(arrays).encode())
         self._last_digest = ReplicaDigest(
-            self._place.generation, self._stage.job_steps, value, is_edited, fingerprinted
+            self._place.generation, self._training.job_steps, value, is_edited, fingerprinted
         )
         publish_digest(self._shm, self._place.rank, self._last_digest, arrays)
 
@@ -138,7 +136,7 @@ class ReplicaDigester:
         Scripts like to copy averaged weights into the model of rank 0 alone.
         They use ``.data``, whose changes torch does not count.
         """
-        weights = self._stage.weights
+        weights = self._training.weights
         return weights.changed_since_step() or not trees_equal(
             self._weights_after_step, weights.copy_values()
         )

@@ -1,19 +1,9 @@
-"""Decides when a stage takes a snapshot, and takes it.
+"""Copies a training's state into shared memory, and keeps the interval between those snapshots.
 
 With little shared memory, a rank takes fewer snapshots. With too little for one, it ends.
 
 Each snapshot walks the state again. A cached list of tensors would miss hooks of ``state_dict``,
 and keep memory alive that the script has freed.
-
-- A "slot" is the place for one snapshot in shared memory. A rank has up to three.
-  ``writer.slot_limit`` says how many fit, and is 0 once snapshots are off. ``writer.newest`` is the
-  step of the newest complete snapshot.
-- A "flight" is a copy that runs in the background during the next step.
-- The agents protect the state in "rounds". Their "verdict", ``writer.read_round_verdict()``,
-  names the newest step that is safe on all ranks. It is None without rounds.
-- A restart may go back on purpose and repeat steps, to verify the resume against a "sketch":
-  samples of the state before and after a step.
-- A "replica" is this rank's copy of the state that should be equal on all ranks.
 """
 
 from __future__ import annotations
@@ -29,15 +19,17 @@ from keepstep.common.network.agreement import LAG_STEPS, RankAgreement
 from keepstep.common.protection_reports import publish_protection
 from keepstep.common.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.frameworks.base import FrameworkAdapter
+from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
+from keepstep.rank.agent_link import AgentLink
 from keepstep.rank.reporting.metrics import MetricPublisher
-from keepstep.rank.reporting.reporter import RankReporter
 from keepstep.rank.snapshotting.background_copy import BackgroundCopier
 from keepstep.rank.snapshotting.replica_digests import ReplicaDigester
 from keepstep.rank.snapshotting.verifier import ResumeVerifier
-from keepstep.rank.stages.sequence import StageSequence
-from keepstep.rank.stages.stage import TrainingStage
+from keepstep.rank.stages.sequence import LastSnapshots
+from keepstep.rank.step_plan import Save, SnapshotStatus, StepPlan
+from keepstep.rank.training import Training
 from keepstep.reasons import EventReason
 from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
 from keepstep.snapshot.formats.slots import SLOTS
@@ -52,10 +44,11 @@ from keepstep.snapshot.writing.interval import SnapshotInterval, is_decision_ste
 from keepstep.snapshot.writing.slot_rule import is_behind
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.rank_local import RankLocalState
-from keepstep.state.tree import StateError, flatten_tree
+from keepstep.state.tree import CAPTURE_ERRORS, StateError
 
 PIN_LEAD = 2  # steps before a checkpoint at which we begin to create its slot
 INTERVAL = "interval"  # name of the attached state
+SAVE_ERRORS = (*CAPTURE_ERRORS, PatchMismatch)  # what a state that cannot be saved may raise
 NO_SLOT = (
     "Step {step} is not saved, because all snapshot slots are in use. "
     "The newest snapshot has step {newest}. Enlarge shared memory"
@@ -78,86 +71,120 @@ def _without_gc() -> Iterator[None]:
             gc.enable()
 
 
-NO_ROOM = ProtectionReport(
-    ProtectionLevel.NONE, "No snapshot fits into the node's shared memory", "Enlarge shared memory"
-)
+def describe_save_error(error: Exception) -> ProtectionReport:
+    """Return why a training goes on without snapshots after one of the SAVE_ERRORS."""
+    cause = str(error).partition("\n")[0]
+    if isinstance(error, NoRoomForSnapshots):
+        reason = "No snapshot fits into the node's shared memory"
+        return ProtectionReport(ProtectionLevel.NONE, reason, "Enlarge shared memory")
+    remedy = "Use another version of that library, or the newest KeepStep"
+    if isinstance(error, StateError):
+        remedy = "Keep only tensors and plain values in it"
+    elif not isinstance(error, PatchMismatch):
+        cause = repr(error)
+    reason = f"KeepStep cannot save the trainer's state ({cause})"
+    return ProtectionReport(ProtectionLevel.NONE, reason, remedy)
 
 
-class StageSnapshotter:
-    """Decides when one stage (a training) takes a snapshot into shared memory, and takes it.
+class Snapshotter:
+    """Takes the snapshots of one training in a job, and discards those after its current step.
 
     A pinned snapshot is kept until it is stored as a checkpoint. A regular one is taken in
-    ``run.step``, before other code can change the state. ``writer`` is None outside a job, and
-    before ``run.restore``.
+    ``run.step``, before other code can change the state. ``restored`` is the state that the
+    training has loaded. ``needs_room``: it must fail if no snapshot fits into memory.
     """
 
     def __init__(
         self,
         config: RankConfig,
         framework: FrameworkAdapter,
-        stages: StageSequence,
-        stage: TrainingStage,
+        training: Training,
         agreement: RankAgreement,
-        reporter: RankReporter,
+        agent: AgentLink,
+        restored: RankLocalState | None,
+        needs_room: bool,
     ) -> None:
+        assert config.shm is not None
         self._config = config
+        self._shm = config.shm
         self._framework = framework
-        self._stages = stages
-        self._stage = stage
+        self._training = training
         self._agreement = agreement
-        self._reporter = reporter
-        self.writer: SnapshotWriter | None = None
+        self._agent = agent
+        self._needs_room = needs_room
+        self.writer = SnapshotWriter(config.shm, config.position, training.job_steps)
         self.interval = SnapshotInterval(
             config.snapshot_every, agreed=agreement.is_shared_by_all_ranks
         )
-        # The job's step of this stage's newest snapshot, and of its newest regular one.
+        # The job's step of this training's newest snapshot, and of its newest regular one.
         self.newest_step = 0
-        self.regular_step = 0
-        self.overdue = False  # a snapshot is due, but could not be taken yet
-        self.is_optional = False  # training goes on if not even the first one fits
-        self.steps_down_on_error = False  # a trainer steps down if its state cannot be saved
-        self._pin_overdue = False
+        self._regular_step = 0
+        # The restored state is freed after the first step. Only a new snapshot keeps other stages.
+        self._owed = Save.SNAPSHOT if training.stage.others else Save.NOTHING
         self._undecided_step: int | None = None  # step whose interval decision has not arrived yet
         self._shape_changes = 0  # writer.shape_changes when the structure was last compared
         self._reported_slot_limit = SLOTS  # how many fit into memory
         self.background = BackgroundCopier(framework)
-        self.verifier = ResumeVerifier(config, framework, stage, reporter.status_page)
-        self._replica_digester = ReplicaDigester(config, framework, stage)
+        self.verifier = ResumeVerifier(config, framework, training, agent.status_page, restored)
+        self.digester = ReplicaDigester(config, framework, training)
         self._background_start_s = 0.0  # how long it took to start the newest copy
         # This is set only if the restart has kept the interval.
         self._first_step_after_resume: int | None = None
+        if restored:
+            self._resume(restored)
 
-    def open_writer(self) -> None:
-        """Create ``writer``, which discards the snapshots after the stage's current step."""
-        config = self._config
-        step = self._stage.job_steps
-        assert config.shm is not None
-        self.writer = SnapshotWriter(config.shm, config.position, step)
-
-    def resume(self, restored: RankLocalState) -> None:
+    def _resume(self, restored: RankLocalState) -> None:
         """Go on with the snapshot interval and the replica settings from before the restart.
 
         Rank 0 confirms the interval after the first step, because ranks may have saved different
         ones.
         """
-        self._replica_digester.resume(restored)
+        self.digester.resume(restored)
         saved_interval = restored.attached.get(INTERVAL)
         if self.interval.auto and saved_interval:
             self.interval.every = saved_interval
-            self._first_step_after_resume = self._stage.job_steps + 1
-            # Take the first snapshot at once. After a restore from storage or a resize, other
-            # nodes protect none of this rank's state yet.
-            self.overdue = True
+            self._first_step_after_resume = self._training.job_steps + 1
+            # After a restore from storage or a resize, other nodes protect none of this state yet.
+            self._owed = Save.SNAPSHOT
 
-    def agree_on_interval(self) -> None:
-        """Keep an automatic interval the same on all ranks. Call it after each step.
+    # -- after each step
+
+    def poll(self, checkpoint_at: int) -> SnapshotStatus:
+        """Catch up with the copy in the background and the other ranks, and return what is due.
+
+        ``checkpoint_at`` is the step at which the agent wants a checkpoint.
+        """
+        step = self._training.job_steps
+        checkpoint_every = self._config.every_steps
+        self.interval.observe_step(self._training.step_seconds)
+        self._agree_on_interval()
+        async_copy = self.background.async_copy
+        # Finish a pinned copy now: the coordinator gives up on a pin that is two steps late.
+        if async_copy and (async_copy.has_ended or async_copy.draft.header.pinned):
+            self.wait_for_copy()
+        if not self.background.async_copy:
+            # A large state gets its third slot only around a checkpoint.
+            is_near = checkpoint_every is not None and -step % checkpoint_every <= PIN_LEAD
+            self.writer.manage_third_slot(is_near or checkpoint_at >= step)
+        verdict = self.writer.read_round_verdict()
+        # In rounds, ranks may skip snapshots. So one stays due until the safe step has caught up.
+        is_due = self.interval.due(step) or (
+            verdict is not None and is_behind(verdict, step, self.interval.every)
+        )
+        may_drift = bool(is_due or self._owed) and self._framework.ranks_may_drift(
+            self._training.parts
+        )
+        return SnapshotStatus(self._owed, is_due, checkpoint_every, verdict is not None, may_drift)
+
+    def _agree_on_interval(self) -> None:
+        """Keep an automatic interval the same on all ranks.
 
         Rank 0 publishes a decision at certain steps. All ranks read it LAG_STEPS later, and ask
         again after each step until it has arrived.
         """
-        if not self.interval.auto or self.writer is None:
+        if not self.interval.auto:
             return
-        step = self._stage.job_steps
+        step = self._training.job_steps
         if is_decision_step(step) or step == self._first_step_after_resume:
             self._agreement.post_interval(step, self.interval.decide())
         lagged_step = step - LAG_STEPS
@@ -171,148 +198,105 @@ class StageSnapshotter:
                 self.interval.every = every
                 self._undecided_step = None
 
-    def take_if_due(self) -> None:
-        """Take a snapshot if one is due. Call it after each step. Raises NoRoomForSnapshots.
-
-        A step gets a snapshot for a checkpoint (then it is pinned), because the ranks stop after
-        it, or because the interval says so. A snapshot that has to wait stays due, in
-        ``overdue`` or ``_pin_overdue``.
-        """
-        if self.writer is None:
+    def carry_out(self, plan: StepPlan) -> None:
+        """Take the planned snapshot. Raises StateError, unless training may go on without any."""
+        self._owed = plan.owed
+        if not plan.save:
             return
-        stage = self._stage
-        status_page = self._reporter.status_page
-        checkpoint_every = self._config.every_steps
-        assert status_page is not None
-        self._replica_digester.step_finished()
-        step = stage.job_steps
-        async_copy = self.background.async_copy
-        # Finish a pinned copy now: the coordinator gives up on a pin that is two steps late.
-        if async_copy and (async_copy.has_ended or async_copy.draft.header.pinned):
-            self.wait_for_copy()
-        if not self.background.async_copy:
-            # A large state gets its third slot only around a checkpoint, so announce one that is
-            # near. ``-step % n`` is the number of steps until the next multiple of n.
-            is_checkpoint_near = (
-                checkpoint_every is not None and -step % checkpoint_every <= PIN_LEAD
-            )
-            self.writer.manage_third_slot(
-                is_checkpoint_near or status_page.checkpoint_request >= step
-            )
-        is_periodic_checkpoint = checkpoint_every is not None and step % checkpoint_every == 0
-        pin = is_periodic_checkpoint or status_page.checkpoint_request == step or self._pin_overdue
-        self.overdue = self.overdue or self.interval.due(step)
-        self._pin_overdue = pin and stage.delays_snapshot
-        # A restart from this step would not be exact, as at the end of an epoch. So leave the
-        # snapshot to a later step.
-        if stage.delays_snapshot:
-            if self._agreement.stop_at == step:
-                self.overdue = True
-            return
-        # None unless the agents protect this state in rounds.
-        verdict = self.writer.read_round_verdict()
-        is_stop_step = self._agreement.stop_at == step
-        due = self.overdue
-        # In rounds, ranks may skip snapshots. So one stays due until the safe step has caught up.
-        if not due and verdict is not None:
-            due = is_behind(verdict, step, self.interval.every)
-        # Ranks that do not wait for each other may be steps apart, so no step would be complete on
-        # all. They take only pinned snapshots and the last one.
-        if due and self._framework.ranks_may_drift(stage.parts):
-            due = False
-        if pin or is_stop_step or due:
-            # With rounds, pin the last snapshot too. A pinned one may take the safe step's slot if
-            # no other slot is free.
-            self._take_in_loop(pin or (is_stop_step and verdict is not None), is_last=is_stop_step)
-
-    def _take_in_loop(self, pin: bool, is_last: bool) -> None:
-        """Take a regular snapshot. Raises NoRoomForSnapshots, unless training may go on."""
-        self.overdue = False
         # Ask before the snapshot, because the agent may free the restored checkpoint at any time.
-        has_staged_checkpoint = self._has_staged_checkpoint()
-        try:
-            self._take_snapshot(pin, is_regular=True, is_last=is_last)
-        except NoRoomForSnapshots as error:
-            # Training goes on without snapshots in two cases:
-            # - The job asks for no checkpoints.
-            # - The script has not asked for snapshots, and has none so far.
-            is_dispensable = self.is_optional and not self.newest_step
-            if self._config.unprotected or is_dispensable:
-                self._disable_snapshots(error)
-                publish_protection(self._config, NO_ROOM)
-                return
-            self.overdue = True
-            # If the restored checkpoint still takes memory, try again at the next step instead.
-            if not has_staged_checkpoint:
-                raise
-
-    def check_saveable(self) -> None:
-        """Raise what a snapshot would raise for a state that cannot be saved."""
-        shared, rank_local = self._stage.capture()
-        flatten_tree({"shared": shared, "own": rank_local.tree()})
-
-    def _has_staged_checkpoint(self) -> bool:
-        """Whether the restored checkpoint still takes memory.
-
-        The agent frees that soon after the first step.
-        """
         restore = self._config.restore
-        shm = self._config.shm
-        return bool(shm and restore and restore.staged and (shm / restore.staged).exists())
+        has_staged_checkpoint = restore and restore.staged and (self._shm / restore.staged).exists()
+        try:
+            self._take_snapshot(plan.save is Save.CHECKPOINT, is_regular=True, is_last=plan.stops)
+        except NoRoomForSnapshots as error:
+            if has_staged_checkpoint:
+                self._owed = Save.SNAPSHOT
+            elif self._needs_room:
+                raise
+            else:
+                self.give_up(error)
+        except SAVE_ERRORS as error:
+            self._give_up_or_raise(error)
 
-    def take(self, pin: bool, is_regular: bool = True, is_final: bool = False) -> None:
-        """Take a snapshot after the last step before a pause or the end.
+    # -- before a pause or the end
 
-        If it does not fit, only warn: an error would save nothing.
+    def take_last(self, is_regular: bool, is_final: bool) -> None:
+        """Take and pin a snapshot of the last step. If it does not fit, only warn.
 
-        ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step.
-        ``is_final``: no resume will repeat the step, so it must get a slot.
+        ``is_regular``: no other code has run since the step. ``is_final``: no resume will repeat
+        the step, so it must get a slot.
         """
         writer = self.writer
-        step = self._stage.job_steps
-        assert writer is not None
-        self.wait_for_copy()
+        step = self._training.job_steps
         try:
-            self._take_snapshot(pin, is_regular, is_last=True)
-            # Snapshots are on, but this step has found no free slot. For the final state, give up
-            # another snapshot, and try again.
+            self._take_snapshot(pin=True, is_regular=is_regular, is_last=True)
             if is_final and writer.slot_limit and writer.newest_step < step:
                 writer.force_free_slot()
-                self._take_snapshot(pin, is_regular, is_last=True)
+                self._take_snapshot(pin=True, is_regular=is_regular, is_last=True)
         except NoRoomForSnapshots as error:
-            self._disable_snapshots(error)
+            self._disable(str(error).splitlines()[0])
+        except SAVE_ERRORS as error:
+            self._give_up_or_raise(error)
         if writer.slot_limit and writer.newest_step < step:
-            self._reporter.warn(
-                EventReason.SNAPSHOTS_DEGRADED,
-                f"last {step}",
-                NO_SLOT.format(step=step, newest=writer.newest_step),
-            )
+            text = NO_SLOT.format(step=step, newest=writer.newest_step)
+            self._agent.warn(EventReason.SNAPSHOTS_DEGRADED, f"last {step}", text)
+
+    def has_last_step(self) -> bool:
+        """Wait for a copy in the background, and return whether the last step is saved."""
+        self.wait_for_copy()
+        return self.writer.newest_step >= self._training.job_steps
 
     def pin_newest(self) -> None:
-        """Keep the newest snapshot for a checkpoint. Call ``wait_for_copy`` first."""
-        assert self.writer is not None
+        """Keep the newest snapshot for a checkpoint."""
         self.digest_last_step()
         self.writer.pin_newest()
 
     def digest_last_step(self) -> None:
-        """Publish a replica digest for the last step, if its newest snapshot may lack one.
+        """Let the coordinator compare the ranks' replicas at the last step, if that is saved."""
+        if self.has_last_step() and self._training.has_stepped:
+            self.digester.check_last_step()
 
-        The ranks' replicas can then be compared. Call ``wait_for_copy`` first.
+    def close(self) -> LastSnapshots:
+        """End the snapshots, and return which ones the next stage can read."""
+        self.wait_for_copy()
+        self.background.close()
+        self.writer.close()
+        # Weights that the script has changed after its last step are not the training's result.
+        is_edited = self._training.weights.changed_since_step()
+        final = self._regular_step if is_edited else self.newest_step
+        return LastSnapshots(final, self._regular_step, self.writer.agreed_step())
+
+    # -- going on without snapshots
+
+    def _give_up_or_raise(self, error: Exception) -> None:
+        trainer = self._training.trainer
+        # A study's trial that has had a state must fail, so that the study shows the error.
+        must_fail = self._config.trial and (self._config.restore or self.newest_step)
+        if must_fail or not (trainer and trainer.fall_back):
+            raise error
+        self.give_up(error)
+
+    def give_up(self, error: Exception) -> None:
+        """Let the training go on without snapshots, and report the protection that is left.
+
+        Raises ProtectionTooLow.
         """
-        is_saved = self.writer is not None and self.writer.newest_step == self._stage.job_steps
-        if is_saved and self._stage.stepped:
-            self._replica_digester.check_last_step()
+        training = self._training
+        report = describe_save_error(error)
+        has_saved_state = self.newest_step or training.stage.saved_steps
+        # A restart prefers a saved state, so the trainer's checkpoints serve only without one.
+        if training.trainer and training.trainer.fall_back and not has_saved_state:
+            report = training.trainer.fall_back(report)
+        is_lack_of_room = isinstance(error, NoRoomForSnapshots)
+        self._disable(str(error).splitlines()[0] if is_lack_of_room else f"{report.text}.")
+        publish_protection(self._config, report)
 
-    def _disable_snapshots(self, error: NoRoomForSnapshots) -> None:
-        """Go on without snapshots, because none fits into memory, and warn the user."""
-        assert self.writer is not None
+    def _disable(self, why: str) -> None:
         self.writer.slot_limit = 0
-        text = (
-            f"{str(error).splitlines()[0]} Until the next restart, "
-            "the job continues without snapshots and checkpoints"
-        )
-        # Each key warns only once. For a lack of memory, the key is the number of slots that fit.
-        self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "0", text)
+        text = f"{why} Until the next restart, this training goes on without snapshots"
+        self._agent.warn(EventReason.SNAPSHOTS_DEGRADED, "0", text)
+
+    # -- copying
 
     def wait_for_copy(self) -> None:
         """Wait for the copy in the background, if there is one, and recreate removed slots.
@@ -321,15 +305,14 @@ class StageSnapshotter:
         """
         async_copy = self.background.wait_for_copy()
         if async_copy:
-            assert self.writer is not None
             step = async_copy.draft.header.step
             if self.writer.newest_step == step:  # the copy was committed
                 self.newest_step = step
-                self.regular_step = step
+                self._regular_step = step
             elif async_copy.draft.header.pinned:
                 # The copy for a checkpoint was dropped, so pin a later step. Scripts like to swap
                 # weights for an evaluation just when a checkpoint is due.
-                self._pin_overdue = True
+                self._owed = Save.CHECKPOINT
             # Tell the automatic interval what the copy has cost. The backlog is the wait for a
             # device's queued work. The stall is how long training stood still. A "cold" copy had to
             # reserve memory first, so its time is not typical.
@@ -341,7 +324,7 @@ class StageSnapshotter:
 
     def _warn_if_copies_block(self) -> None:
         if self.background.problem:
-            self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "blocking", self.background.problem)
+            self._agent.warn(EventReason.SNAPSHOTS_DEGRADED, "blocking", self.background.problem)
 
     def _take_snapshot(self, pin: bool, is_regular: bool, is_last: bool) -> None:
         """Take a snapshot of the current step, in the background if possible, or skip it.
@@ -350,7 +333,6 @@ class StageSnapshotter:
         ``is_last``: no step follows, so the copy must block. Raises NoRoomForSnapshots, StateError.
         """
         writer = self.writer
-        assert writer is not None
         is_required = pin or is_last
         if (
             self.background.async_copy
@@ -359,14 +341,8 @@ class StageSnapshotter:
         ):
             return  # the previous copy still runs, so its round has not even begun
         self.wait_for_copy()
-        if not writer.accepts_snapshot(self._stage.job_steps, pin, is_last):
+        if not writer.accepts_snapshot(self._training.job_steps, pin, is_last):
             return
-        # With a trainer, a rank that cannot save its state abandons the stage, and all must follow.
-        if self.steps_down_on_error and self._agreement.abandonment(self._stages.begun_count):
-            # Another rank cannot save its state. If this one cannot either, raise our own error.
-            self.check_saveable()
-            # More snapshots would overwrite the last one that all ranks have.
-            raise StateError("the log of another rank says why")
         # Begin a sketch, with which a restart from this snapshot can verify itself. A last snapshot
         # has no next step to record, so its sample only checks the weights for NaN.
         if is_last:
@@ -383,16 +359,16 @@ class StageSnapshotter:
         optimizer_tensors = (
             None
             if is_last
-            else self.background.find_steady_tensors(self._stage.parts, writer.shape_changes)
+            else self.background.find_steady_tensors(self._training.parts, writer.shape_changes)
         )
         self._warn_if_copies_block()
         if optimizer_tensors and self._start_background_copy(pin, optimizer_tensors, started_at):
             return
-        if self._reporter.device_queue:
+        if self._agent.device_queue:
             self._wait_for_device()
             # Publish the metrics that were still on the device, because a restart from this
             # snapshot never reports these steps again.
-            self._reporter.settle_metrics()
+            self._agent.settle_metrics()
         self.verifier.store_sketches()
         self._save_blocking(pin, is_regular, is_last)
 
@@ -401,9 +377,9 @@ class StageSnapshotter:
 
         The device still trains meanwhile, so they count as training time.
         """
-        assert self._reporter.device_queue is not None
+        assert self._agent.device_queue is not None
         started_at = time.perf_counter()
-        self._reporter.device_queue.drain()
+        self._agent.device_queue.drain()
         waited_s = time.perf_counter() - started_at
         self.interval.observe_backlog(waited_s)
         return waited_s
@@ -419,24 +395,25 @@ class StageSnapshotter:
         waits that must not count as the snapshot's cost.
         """
         writer = self.writer
-        metrics = self._reporter.metrics
-        step = self._stage.job_steps
-        assert writer is not None
+        metrics = self._agent.metrics
+        step = self._training.job_steps
         assert metrics is not None
         shared, rank_local = self._capture()
-        # A draft has the snapshot's layout and its slot, but no data yet. It is None if no slot is
-        # free. ``pack`` adds the states of the job's other stages.
+        # A draft has the snapshot's layout and its slot, but no data yet. None: no slot is free.
         with self._require_capacity():
             draft = writer.draft(
-                step, *self._stages.pack(shared, rank_local, self._stage.steps), pin, large=True
+                step,
+                *self._training.stage.pack(shared, rank_local, self._training.steps),
+                pin,
+                large=True,
             )
         # The device may still write to a tensor in pinned host memory.
-        if draft and self._reporter.device_queue and has_pinned_tensor(draft.arrays):
+        if draft and self._agent.device_queue and has_pinned_tensor(draft.arrays):
             started_at += self._wait_for_device()
         if draft is None:
             return False
         # If this snapshot needs it, publish a digest with which the ranks' replicas are compared.
-        started_at += self._replica_digester.check_snapshot(shared, draft.header.pinned)
+        started_at += self.digester.check_snapshot(shared, draft.header.pinned)
         commit = partial(
             _commit_background_copy,
             writer,
@@ -455,17 +432,15 @@ class StageSnapshotter:
     @_without_gc()
     def _save_blocking(self, pin: bool, is_regular: bool, is_last: bool) -> None:
         """Copy the state into a slot now, and tell the automatic interval what that has cost."""
-        stage = self._stage
+        training = self._training
         writer = self.writer
         started_at = time.perf_counter()
-        assert writer is not None
         shared, rank_local = self._capture()
-        # A draft has the snapshot's layout and its slot, but no data yet. It is None if no slot is
-        # free. ``pack`` adds the states of the job's other stages.
+        # A draft has the snapshot's layout and its slot, but no data yet. None: no slot is free.
         with self._require_capacity():
             draft = writer.draft(
-                stage.job_steps,
-                *self._stages.pack(shared, rank_local, stage.steps),
+                training.job_steps,
+                *self._training.stage.pack(shared, rank_local, training.steps),
                 pin,
                 self.background.is_large,
             )
@@ -473,14 +448,12 @@ class StageSnapshotter:
                 may_be_stored = draft.header.pinned or is_last
                 # Before a snapshot may become a checkpoint, publish a digest with which the
                 # replicas are compared. That time does not count as the snapshot's cost.
-                started_at += self._replica_digester.check_snapshot(
-                    shared, may_be_stored, is_regular
-                )
+                started_at += self.digester.check_snapshot(shared, may_be_stored, is_regular)
             written = draft and writer.copy(draft)
         if written is not None:
-            self.newest_step = stage.job_steps
+            self.newest_step = training.job_steps
             if is_regular:
-                self.regular_step = stage.job_steps
+                self._regular_step = training.job_steps
             # A "cold" copy had to reserve memory first, so its time is not typical.
             if not written.cold:
                 self.interval.observe_stall(time.perf_counter() - started_at)
@@ -488,47 +461,39 @@ class StageSnapshotter:
 
     def _capture(self) -> tuple[dict[str, Any], RankLocalState]:
         """Return the replicated and the rank-local state, with our own records attached."""
-        shared, rank_local = self._stage.capture()
-        metrics = self._reporter.metrics
+        shared, rank_local = self._training.capture()
+        metrics = self._agent.metrics
         rank_local.nonfinite_since = metrics.nonfinite_since if metrics else 0
         self.verifier.mark_snapshot(rank_local)
-        self._replica_digester.mark_snapshot(shared, rank_local)
+        self.digester.mark_snapshot(shared, rank_local)
         if self.interval.auto:
             rank_local.attached[INTERVAL] = self.interval.every
         return shared, rank_local
 
     def _warn_about_findings(self, shared: dict[str, Any], rank_local: RankLocalState) -> None:
         """Warn about what a snapshot has revealed: a new structure, few slots, or unsaved state."""
-        stage = self._stage
+        training = self._training
         writer = self.writer
-        shm = self._config.shm
-        assert writer is not None
-        assert shm is not None
         # The writer counts how often the state's layout has changed. After a change, the verifier
         # must choose its samples again, and a trial must measure the state's size again.
         if writer.shape_changes != self._shape_changes:
             self._shape_changes = writer.shape_changes
-            stage.warn_if_structure_changed()
+            training.warn_if_structure_changed()
             self.verifier.forget_selections()
-            if self._reporter.tracer:
-                self._reporter.tracer.state_changed(
-                    *self._stages.pack(shared, rank_local, stage.steps)
+            if self._agent.tracer:
+                self._agent.tracer.state_changed(
+                    *self._training.stage.pack(shared, rank_local, training.steps)
                 )
         if writer.slot_limit < self._reported_slot_limit:
             self._reported_slot_limit = writer.slot_limit
-            text = shortage_warning(self._reported_slot_limit, writer.size, shm)
-            self._reporter.warn(
-                EventReason.SNAPSHOTS_DEGRADED, str(self._reported_slot_limit), text
-            )
+            text = shortage_warning(self._reported_slot_limit, writer.size, self._shm)
+            self._agent.warn(EventReason.SNAPSHOTS_DEGRADED, str(self._reported_slot_limit), text)
 
     @contextlib.contextmanager
     def _require_capacity(self) -> Iterator[None]:
         """Raise NoRoomForSnapshots if the writer finds no memory."""
         writer = self.writer
-        shm = self._config.shm
         failure = None
-        assert writer is not None
-        assert shm is not None
         try:
             yield
             if writer.slot_limit > 0:  # at least one slot fits
@@ -536,7 +501,7 @@ class StageSnapshotter:
         except OSError as error:
             failure = error
         refusal = no_capacity_error(
-            shm, writer.size, self._config.position.local_world_size, failure
+            self._shm, writer.size, self._config.position.local_world_size, failure
         )
         # Reset the writer's limit, so that the next snapshot looks for free memory again.
         writer.readmit()

@@ -55,7 +55,7 @@ from keepstep.verification.sketch import (
 )
 
 if TYPE_CHECKING:
-    from keepstep.rank.stages.stage import TrainingStage
+    from keepstep.rank.training import Training
 
 ORIGIN = "verification"  # name of the attached state
 MAX_METRICS = 4
@@ -88,29 +88,33 @@ class _PendingSketch(NamedTuple):
 
 
 class ResumeVerifier:
-    """Verifies that one stage resumes exactly. It does nothing before ``begin``.
+    """Verifies that one stage resumes exactly.
 
     A sketch holds two small samples of the state: one at a snapshot, and one after the next update.
     A restart from that snapshot repeats the update, and compares its result with the sketch.
 
-    ``sample_seconds``: what the newest sample has cost.
+    ``restored`` is the state that the stage has loaded, if any. ``sample_seconds``: what the newest
+    sample has cost.
     """
 
     def __init__(
         self,
         config: RankConfig,
         framework: FrameworkAdapter,
-        stage: TrainingStage,
+        training: Training,
         status_page: StatusPage | None,
+        restored: RankLocalState | None,
     ) -> None:
         self._config = config
         self._framework = framework
-        self._stage = stage
+        self._training = training
+        self._unsampled_parts = training.trainer.unsampled_parts if training.trainer else ()
         self._place = config.position
         self._job_id = os.environ.get("KEEPSTEP_JOB_ID", "")
-        self._is_active = False
+        # Ranks with roles train asynchronously, so no step can be repeated. A trial makes its own
+        # comparison, or measures.
+        self._is_active = config.verifies and config.role is None and config.trial is None
         self._has_stepped = False
-        self._restored_origin: dict[str, Any] = {}  # from ``mark_snapshot``
         self._last_verification: Verification | None = None
         self._expected_sketch: SketchFile | None = None  # for the step that will be repeated
         self._selector_by_part: dict[str, LeafSelector] = {}
@@ -125,26 +129,15 @@ class ResumeVerifier:
         self._base_step_by_slot = [0] * RANK_SLOTS
         # The step of the newest snapshot that was taken for a checkpoint.
         self._pinned_step = 0
-        self._step_seconds = 0.0
         self.sample_seconds = 0.0
         self._status_page = status_page
         self._nan_watch = NanWatch()
         self._samples_to_check_for_nan: deque[tuple[int, LateSample]] = deque()  # (step, sample)
         # The step since which the previous stage was NaN. 0 once this one has valid weights.
         self._earlier_nan_step = 0
-
-    def begin(self, restored: RankLocalState | None) -> None:
-        """Start to verify, unless this rank has a role or runs a trial.
-
-        Ranks with roles train asynchronously, so no step can be repeated. A trial makes its own
-        comparison, or measures. ``restored`` is the state that the stage has loaded, if any.
-        """
-        self._is_active = (
-            self._config.verifies and self._config.role is None and self._config.trial is None
-        )
         # Take over the result of the last verification, unless another job has saved the state.
         origin = restored.attached.get(ORIGIN) if restored else None
-        self._restored_origin = origin if isinstance(origin, dict) else {}
+        self._restored_origin: dict[str, Any] = origin if isinstance(origin, dict) else {}
         is_same_job = self._restored_origin.get("job") == self._job_id
         if is_same_job and self._restored_origin.get("last") in list(Verification):
             self._last_verification = Verification(self._restored_origin["last"])
@@ -160,7 +153,7 @@ class ResumeVerifier:
         self._earlier_nan_step = self._nan_since
         # "nan_until" is the job's step of that snapshot. If the job has come further in a later
         # stage, the record is out of date.
-        is_newest = self._restored_origin.get("nan_until") == self._stage.job_steps
+        is_newest = self._restored_origin.get("nan_until") == self._training.job_steps
         if self._status_page and is_newest and self._restored_origin.get("job") == self._job_id:
             self._status_page.mark_weights(self._restored_origin["nan_since"], is_ruined=True)
         self._nan_watch = NanWatch(follows_nan=self._nan_since > 0)
@@ -179,7 +172,7 @@ class ResumeVerifier:
             }
         if self._nan_since:
             rank_local.attached.setdefault(ORIGIN, {}).update(
-                job=self._job_id, nan_since=self._nan_since, nan_until=self._stage.job_steps
+                job=self._job_id, nan_since=self._nan_since, nan_until=self._training.job_steps
             )
 
     def forget_selections(self) -> None:
@@ -188,8 +181,8 @@ class ResumeVerifier:
 
     # -- recording
 
-    def step_finished(self, metrics: Mapping[str, Any], seconds: float) -> None:
-        """Sample the state if a sketch or a comparison needs this step, which took ``seconds``.
+    def step_finished(self, metrics: Mapping[str, Any]) -> None:
+        """Sample the state if a sketch or a comparison needs this step.
 
         A step may complete the sketch of the newest snapshot. After a restart, it may also be the
         repeated step that we compare with an earlier sketch.
@@ -200,10 +193,9 @@ class ResumeVerifier:
                 self.sample_weights()
                 self.store_sketches()
             return
-        step = self._stage.job_steps
+        step = self._training.job_steps
         base = self._snapshot_sample
         self._current_sample = None
-        self._step_seconds = seconds
         # All ranks sample the step right after a snapshot, or after the restored one (the job's
         # step 1 follows neither). Only while all ranks sample together ("in lockstep") may a sample
         # call a ``state_dict``, which may be a collective.
@@ -236,7 +228,7 @@ class ResumeVerifier:
             self.sample_weights()
         if not self._is_active:
             return
-        step = self._stage.job_steps
+        step = self._training.job_steps
         sample = self._take_sample({})  # returns the sample that was just taken
         if self._snapshot_sample and not self._snapshot_sample.has_sketch:
             # This is the last chance for the previous snapshot to get its sketch.
@@ -277,7 +269,7 @@ class ResumeVerifier:
                         step,
                         self._place.generation,
                         self._place.world_size,
-                        self._step_seconds,
+                        self._training.step_seconds,
                         self._last_verification,
                     )
                     # ``kept_steps`` are the snapshots that a restart may still use, so their
@@ -337,14 +329,14 @@ class ResumeVerifier:
                 )
                 # The state's structure may have changed, so choose the sampled values again.
                 self.forget_selections()
-            self._samples_to_check_for_nan.append((self._stage.job_steps, self._current_sample))
+            self._samples_to_check_for_nan.append((self._training.job_steps, self._current_sample))
             self.sample_seconds = time.perf_counter() - started_at
         return self._current_sample
 
     def _select_leaves(self) -> SelectedLeaves:
         """Yield (path, kind, value) for the values to sample from each of the stage's parts."""
-        for name, part in self._stage.parts.items():
-            if name in self._stage.unsampled_parts:
+        for name, part in self._training.parts.items():
+            if name in self._unsampled_parts:
                 continue
             if isinstance_by_name(part, "torch.utils.data.DataLoader"):
                 continue  # reading its state may start an epoch
@@ -376,11 +368,11 @@ class ResumeVerifier:
                 continue
             # A sketch beyond the steps of the other stages belongs to this stage. It may hold a
             # verdict that the restored snapshot lacks.
-            if sketch.header.base_step > (self._stage.steps_of_other_stages or 0):
+            if sketch.header.base_step > self._training.job_steps - self._training.steps:
                 self._last_verification = self._last_verification or sketch.header.last_verification
             # Keep the sketches up to the restored snapshot. Later ones describe steps that this
             # generation trains again, so remove them.
-            if sketch.header.base_step < self._stage.job_steps:
+            if sketch.header.base_step < self._training.job_steps:
                 self._base_step_by_slot[slot] = sketch.header.base_step
             else:
                 with contextlib.suppress(OSError):
@@ -395,7 +387,7 @@ class ResumeVerifier:
         if restore is None or read_verdict(shm, self._place.rank, self._place.generation):
             return
         # One step has run, so the restored snapshot is that of the step before.
-        sketch = read_sketches(shm, self._place.rank).get(self._stage.job_steps - 1)
+        sketch = read_sketches(shm, self._place.rank).get(self._training.job_steps - 1)
         obstacle = self._find_obstacle(sketch, restore.world_size)
         if obstacle:
             self._publish_verdict(Verification.UNVERIFIED, step=None, detail=obstacle)
@@ -410,10 +402,10 @@ class ResumeVerifier:
         sketch_has_other_size = sketch and sketch.header.world_size != self._place.world_size
         if saved_world_size is not None or sketch_has_other_size:
             return "The number of ranks has changed, so no step can have the same result"
-        names = self._stage.settings.changed_names
+        names = self._training.settings.changed_names
         if names:
             return f"Settings have changed, so no step can have the same result: {', '.join(names)}"
-        if self._stage.steps == 1:
+        if self._training.steps == 1:
             return "Training went on with the first step of a stage, which has no sketch"
         if self._restored_origin and self._restored_origin.get("job") != self._job_id:
             return "The state comes from another job, whose code or settings may differ"

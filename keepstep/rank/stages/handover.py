@@ -21,11 +21,8 @@ from typing import Any
 from keepstep.compat import StrEnum
 from keepstep.protocol.node_files import NodeFiles, write_atomically
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.state.stage_keys import StageKey
 
 POLL_S = 0.005
-# Stands in ``StageHandover.used`` for a stage that was abandoned before its first snapshot.
-UNSAVED = -1
 # One counter has the number of ranks in its high bits, and the sum of their steps below.
 _ONE_RANK = 1 << 48
 
@@ -36,6 +33,7 @@ class StageOutcome(StrEnum):
     NONE = "none"  # no stage has begun
     OPEN = "open"  # it still runs, or its process died
     FINISHED = "finished"
+    FAILED = "failed"  # but the job's shell script may start another one
     STOPPED = "stopped"  # the job is being stopped
 
 
@@ -55,11 +53,11 @@ class StageHandover:
     # have had.
     agreed: int | None = None
     trained_to: int | None = None  # the job's step when the stage that saved it ended
-    used: list[int] = field(default_factory=list)  # indices of the stages that have begun
+    begun: list[dict[str, Any]] = field(default_factory=list)  # the keys of the stages so far
+    resumed: list[int] = field(default_factory=list)  # the saved stages that these have got
     # Key, steps and whether it has finished, for each restored stage, once they have been read.
-    restored: list[tuple[list[str], int, bool]] | None = None
+    restored: list[tuple[dict[str, Any], int, bool]] | None = None
     barriers: int = 0  # how often this rank has called ``wait_for_node``
-    failed_label: str = ""  # names the newest stage whose process has ended with an error
     # If a stop has interrupted the newest stage: ``step`` when that began.
     stopped_from: int | None = None
 
@@ -73,7 +71,7 @@ class StageHandover:
         They may differ, because a script may change the model on one rank after its last step.
         """
         if hasattr(store, "add"):  # only torch's store can count
-            key = f"keepstep/handover/{len(self.used)}"
+            key = f"keepstep/handover/{len(self.begun)}"
             self._exchange_steps(store, key)  # publish this rank's steps before it is counted
             # One counter serves as barrier and comparison: its high bits count the ranks, and its
             # low bits sum up the steps of their snapshots.
@@ -134,35 +132,6 @@ def read_handover(shm: Path, rank: int, generation: int) -> StageHandover | None
         if handover.generation == generation:
             return handover
     return None
-
-
-def note_finished(shm: Path, key: StageKey) -> None:
-    """Record for later generations that a stage has ended well.
-
-    Its last snapshot was taken before anyone knew. Raises OSError.
-    """
-    for path in _finished_paths(shm, key):
-        if path.parent != shm:
-            path.parent.mkdir(exist_ok=True)
-        path.touch()
-
-
-def has_finished(shm: Path, key: StageKey) -> bool:
-    """Return whether ``note_finished`` has recorded the stage with this key."""
-    return any(map(os.path.exists, _finished_paths(shm, key)))
-
-
-def has_finished_in_parent(shm: Path, key: StageKey, job_id: str) -> bool:
-    """Like ``has_finished``, for a stage of the job from which the job ``job_id`` has started."""
-    paths = (str(path).replace(job_id, key.job) for path in _finished_paths(shm, key))
-    return any(map(os.path.exists, paths))
-
-
-def _finished_paths(shm: Path, key: StageKey) -> list[Path]:
-    path = NodeFiles(shm).finished_stage(f"{key.details or key.command}-{key.loops}")
-    # A shell script may go on with a similar command, so that record must outlive this node.
-    job_cache = os.environ.get("KEEPSTEP_CACHE_DIR")
-    return [path, Path(job_cache, path.name)] if job_cache and key.shell else [path]
 
 
 def hold_checkpoint(shm: Path, staged: str) -> None:

@@ -55,7 +55,7 @@ def train():
 
 
 def check(step, values):
-    run._session.snapshots.wait_for_copy()
+    run._snapshots.wait_for_copy()
     if any(one.step == step and one.valid for one in list_snapshots(shm, [0], verify=True)):
         saved = read_snapshot(shm, 0, [0], step)
         found = saved.shared["model"] | saved.own["parts"]["model"]

@@ -14,7 +14,7 @@ base = torch.rand(400, 400)
 model = torch.nn.ParameterDict({"base": torch.nn.Parameter(base, requires_grad=False), "bias": torch.rand(400)}).to(run.device)
 optimizer = torch.optim.SGD([model["bias"]])
 run.restore(model=model, optimizer=optimizer)
-background, downloads = run._session.snapshots.background, []
+background, downloads = run._snapshots.background, []
 for step in range(1, 11):
     (model["base"] @ model["bias"]).sum().backward()
     optimizer.step()

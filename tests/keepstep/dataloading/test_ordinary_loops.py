@@ -31,7 +31,8 @@ def epochs(run: Run, dies_after: int = 0, batch_size: int = 2, stops_after: int 
     for _ in range(data.epoch, 3):
         for batch in data:
             seen.append((batch * rate).tolist())
-            run._session.stop.requested |= run.steps + 1 == stops_after
+            if run.steps + 1 == stops_after:
+                run._stop.request()
             run.step()
             if run.steps == dies_after:
                 raise Died
@@ -75,11 +76,12 @@ def test_a_script_that_asks_once_per_epoch_stops_after_its_validation(shm: Path)
     run.restore(data=data, held_out=held_out)
     while data.epoch < 9 and not run.should_stop:
         for _ in data:
-            run._session.stop.requested = run.steps >= 7
+            if run.steps >= 7:
+                run._stop.request()
             run.step()
         list(held_out)
     assert (run.steps, note_texts(shm, "StateChanged")) == (9, "")
-    run._session.finish()
+    run.close()
     assert newest(shm) == 8  # it might have asked before its validation
 
 
@@ -88,7 +90,8 @@ def test_a_stop_that_the_script_has_seen_lasts_to_the_end_of_the_epoch(shm: Path
     run.restore(data=data)
     while data.epoch < 9 and not run.should_stop:
         for _ in data:
-            run._session.stop.requested = run.steps >= 3
+            if run.steps >= 3:
+                run._stop.request()
             run.step()
             answers.append(run.should_stop)
     assert answers == [False] * 3 + [True] * 3
@@ -101,7 +104,7 @@ def test_a_last_validation_does_not_cost_the_last_step(shm: Path) -> None:
         for _batch in data:
             run.step()
         list(held_out)
-    run._session.finish()
+    run.close()
     assert newest(shm) == 6
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import read_notes
 from tests.keepstep.warm import Warm
 
@@ -96,7 +97,6 @@ def test_repeated_steps_and_a_restart_that_fails_early_leave_each_row_once(job: 
     [
         ("iterator new_folder hyperparameters", 1, "cannot resume training_step(dataloader_iter)"),
         ("odd_state", 1, "OddState"),
-        ("finder", 1, "cannot resume LearningRateFinder"),
         ("mismatch", 2, "has no fit_loop.renamed"),
         ("odd_state", 2, "OddState"),
         ("old_torch", 1, "swa_utils"),
@@ -106,11 +106,11 @@ def test_a_fit_without_snapshots_resumes_from_its_newest_checkpoint(job: Job, op
     job.ranks, args = ranks, f"steady {options}"
     expected = job.undisturbed(args)
     job.run(f"{args} kill:8")
-    assert "Protection: own_checkpoints" in job.log
+    assert "own_checkpoints" in NodeFiles(job.shm).protection(0).read_text()
     assert reason in job.log
     resumed = job.run(args)
     assert resumed[0]["batches="] == "6"
-    assert results(resumed) == expected
+    assert [output["result="] for output in resumed] == [result for result, _ in expected]
 
 
 def test_a_torn_checkpoint_and_those_of_other_jobs_and_fits_are_passed_over(job: Job) -> None:

@@ -1,4 +1,4 @@
-"""After a restart, no trial of a search gets the state of another one in silence."""
+"""After a restart, no trial of a search gets the state of another one."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from keepstep.protocol.node_files import NodeFiles
 from tests.keepstep.local_runs import note_texts
 
 pytestmark = pytest.mark.exhaustive
-exhaustive = pytest.mark.exhaustive
 
 
 @pytest.fixture
@@ -28,19 +28,20 @@ def search(request: pytest.FixtureRequest, shm: Path, tmp_path: Path) -> Any:
 
 
 @pytest.mark.parametrize("library", ["lightning", "transformers", "keras"])
-def test_only_a_trial_with_the_same_values_gets_a_saved_state(search: Any, shm: Path, library: str) -> None:
+def test_only_a_trial_with_the_same_values_gets_a_saved_state(search: Any, library: str) -> None:
     _, before = search(library, "0.1x1 0.2x1")
     batches, after = search(library, "0.3x1 0.1x2 0.2x1", step=4)
     assert (batches, after[2]) == ([2, 2, 0], before[1])
-    assert "does not get that state" in note_texts(shm, "StateChanged")
-    assert "cannot compare" in note_texts(shm, "StateChanged")
 
 
-@exhaustive
-def test_a_retry_and_a_job_that_asks_keep_their_state(search: Any, shm: Path) -> None:
+def test_a_retry_of_one_training_may_change_its_values(search: Any, shm: Path) -> None:
     _, weights = search("lightning", "0.1x1")
-    assert search("lightning", "0.1x1", step=2) == ([0], weights)
     assert search("lightning", "0.2x1", step=2, KEEPSTEP_JOB_ID="retry") == ([0], weights)
     assert not note_texts(shm, "StateChanged")
-    assert search("lightning", "0.2x1", step=2, KEEPSTEP_FRAMEWORK="lightning") == ([0], weights)
-    assert "trained with other hyperparameters (optimizer)" in note_texts(shm, "StateChanged")
+
+
+@pytest.mark.parametrize("library", ["lightning", "transformers", "keras"])
+def test_a_long_search_goes_on_without_snapshots(search: Any, shm: Path, library: str) -> None:
+    batches, _ = search(library, " ".join(f"0.{rate}1x1" for rate in range(11)))
+    assert batches == [2] * 11
+    assert "only the first 10 trainings" in NodeFiles(shm).protection(0).read_text()

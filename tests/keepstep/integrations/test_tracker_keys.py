@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from keepstep.integrations.trackers.identity import stable_name
-from keepstep.rank.stages.arguments import RESUME_VARIABLE
+from keepstep.rank.stages.arguments import RESUME_VARIABLE, stable_words
 
 
 @pytest.mark.parametrize(
@@ -38,3 +38,23 @@ def test_the_arguments_of_a_resume_open_no_new_run() -> None:
         return subprocess.check_output([sys.executable, "-c", program, *arguments], env=env)
 
     assert find_key("lr=1") == find_key("--load", "a.pt", "lr=1", added='["--load", "a.pt"]') != find_key("--load", "a.pt", "lr=1")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "same"),
+    [
+        ("t.py --master_port 29500 --node-rank=0 --lr 1", "t.py --master_port 4711 --node-rank=1 --lr 1", True),
+        ("t.py --fp16", "t.py --resume_from_checkpoint out/500 --resume --fp16", True),
+        ("t.py exp-2026-01-02_10:11:12 /tmp/tmp.aB3", "t.py exp-2026-01-03_09:00:00 /tmp/tmp.x9Y", True),
+        ("MASTER_ADDR=a WANDB_RUN_ID=1 t.py", "MASTER_ADDR=b WANDB_RUN_ID=2 t.py", True),
+        ("t.py --fold_id 1", "t.py --fold_id 2", False),
+        ("t.py --out a", "t.py --out b", False),
+        ("FOLD=1 t.py", "FOLD=2 t.py", False),
+        ("t.py --seed 100001", "t.py --seed 100002", False),
+        ("t.py --lr 0.000001", "t.py --lr 0.000002", False),
+        ("t.py --lora_rank 8", "t.py --lora_rank 16", False),
+        ("t.py pretrain", "t.py finetune", False),
+    ],
+)
+def test_what_a_restart_may_change_in_a_command(before: str, after: str, same: bool) -> None:
+    assert (stable_words(before.split()) == stable_words(after.split())) is same

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from dataclasses import dataclass
@@ -103,15 +104,13 @@ def test_it_falls_back_to_the_newest_whole_checkpoint_of_this_job(job: Job, opti
     assert first_step(job.run(option)) == 5
 
 
-def test_the_fallback_follows_an_output_dir_with_a_time_in_its_name(job: Job) -> None:
+def test_the_fallback_follows_a_new_output_dir_at_each_start(job: Job) -> None:
     def start(args: str, folder: str, generation: int) -> int:
         return first_step(job.run(f"finder {args}", OUT=str(job.home / folder), KEEPSTEP_GENERATION=str(generation)))
 
-    start("kill:5", "small/2026-01-31/10-00-00", 1)
-    assert start("kill:1", "large/2026-01-31/11-00-00", 2) == 1
-    assert start("kill:5", "small/2026-01-31/11-00-00", 2) == 5
-    assert start("", "small/2026-02-01/12-00-00", 3) == 5
-    assert start("kill:1", "small/2026-02-01/13-00-00", 3) == 1  # the same command again
+    start("kill:5", "version-0", 1)
+    assert start("", "version-1", 2) == 5
+    assert start("kill:1", "version-2", 2) == 1  # the same command again
 
 
 @exhaustive
@@ -137,15 +136,20 @@ def test_it_starts_over_without_a_whole_checkpoint_of_this_job(job: Job) -> None
 )
 def test_it_trains_on_and_names_the_obstacle(job: Job, option: str, level: str, words: str) -> None:
     job.run(option)
-    (report,) = [line for line in job.log.splitlines() if f"Protection: {level}" in line]
-    assert words in report
+    report = json.loads(NodeFiles(job.shm).protection(0).read_text())
+    assert report["level"] == level
+    assert words in f"{report['reason']} {report['remedy']}"
 
 
-def test_after_a_late_failure_the_last_snapshot_serves_until_the_trainer_has_a_checkpoint(job: Job) -> None:
-    job.run("projector late kill:3")
-    assert "end at its step 2" in job.warnings()[-1]
-    assert first_step(job.run("projector late kill:7", after=2)) == 3
-    assert first_step(job.run("projector late", after=2)) == 7
+def test_a_late_failure_to_save_warns_and_leaves_the_last_snapshot(job: Job) -> None:
+    job.run("projector late kill:7")
+    assert "cannot save the trainer's state" in job.warnings()[-1]
+    assert first_step(job.run("projector late", after=2)) == 3
+
+
+def test_a_state_that_can_never_be_saved_resumes_from_the_trainers_checkpoint(job: Job) -> None:
+    job.run("projector kill:7")
+    assert first_step(job.run("projector")) == 7
 
 
 @pytest.mark.exhaustive
@@ -163,8 +167,3 @@ def test_a_restart_passes_the_scripts_check_only_for_a_folder_that_was_empty(job
     (other / "results.txt").touch()
     job.run("guard", after=2, code=1, OUT=str(other))
     assert "The output folder has files" in job.log
-
-
-def test_training_goes_on_if_the_patch_for_output_dir_fails(job: Job) -> None:
-    assert "weights=" in job.run("guard", KEEPSTEP_CHECKPOINT_DIR=str(job.home / "missing"))
-    assert "transformers.output_dir failed" in job.log

@@ -65,7 +65,7 @@ def test_a_fit_without_snapshots_resumes_from_its_newest_whole_backup(train: Tra
     _, alone = train(f"{package} at_once twice", KEEPSTEP_CALLBACKS="0")
     train(f"{package} at_once twice kill:5")
     assert json.loads(NodeFiles(shm).protection(0).read_text())["level"] == "own_checkpoints"
-    newest = max(tmp_path.glob("keras-backups/*-3-6-1/*/*.h5"))
+    newest = max(tmp_path.glob("keras-backups/*.h5"), key=lambda path: path.stat().st_mtime_ns)
     newest.write_bytes(newest.read_bytes()[:100])
     assert train(f"{package} at_once twice") == ([4, 5], alone)
 
@@ -74,7 +74,7 @@ def test_a_fit_goes_on_if_its_state_changes_or_cannot_be_read(train: Train, shm:
     train("keras grow:1 kill:2")
     epochs, result = train("keras odd:2", step=4)
     assert (epochs, result is not None) == ([2], True)
-    for words in ("but not its optimizer", "end at its step 4"):
+    for words in ("but not its optimizer", "without snapshots"):
         assert any(words in text for text in warnings(shm))
     assert json.loads(NodeFiles(shm).protection(0).read_text())["level"] == "none"
     assert newest_complete_step(shm, 1) == 4

@@ -16,7 +16,6 @@ import keepstep.run
 from keepstep.data import Batches
 from keepstep.frameworks.tensorflow.adapter import TensorFlowAdapter
 from keepstep.frameworks.tensorflow.legacy_keras import PACKAGES
-from keepstep.integrations.keras import fit_input
 from keepstep.integrations.keras.fit_input import FitInput
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
@@ -87,7 +86,7 @@ def train(kind, step=0, fails_after=None, package=keras, seed=1, is_automatic=Fa
     environment = read_environment({"KEEPSTEP_SHM": str(Path.cwd()), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore})
     adapter = TensorFlowAdapter("none", None)
     adapter.strategy = tf.distribute.MirroredStrategy(["CPU:0", "CPU:1"]) if is_mirrored else tf.distribute.get_strategy()
-    run = keepstep.run._started = keepstep.run.Run(environment, adapter)
+    run = keepstep.run.current_run = keepstep.run.Run(environment, adapter)
     with adapter.strategy.scope():
         layers = [package.layers.Dense(14), package.layers.Dropout(0.2 if package is keras else 0.0)]
         model = package.Sequential(layers if is_automatic else [package.Input((14,)), *layers])
@@ -174,22 +173,16 @@ def test_a_dataset_without_a_seed_warns_and_makes_no_more_updates():
 
 
 @pytest.mark.parametrize("seed", [None, 1])
-def test_common_random_orders_warn(seed, monkeypatch):
+def test_common_random_orders_warn(seed):
     def risk(dataset):
         return FitInput({"x": dataset.prefetch(1)}, is_legacy=False).find_risk() or ""
 
     tf.random.set_seed(seed)
-    for dataset in (tf.data.Dataset.sample_from_datasets([ordered(), ordered()]), interleaved()):
-        assert not risk(dataset) if seed else "set_random_seed" in risk(dataset)
-    for deterministic in (None, True, False):
-        options = tf.data.Options()
-        options.deterministic = deterministic is not False
-        parallel = {"num_parallel_calls": 2, "deterministic": deterministic}
-        mapped = ordered().cache().map(lambda x, y: tf.numpy_function(np.abs, [x], x.dtype), **parallel)
-        for dataset in (mapped, interleaved(ordered, **parallel), interleaved(ordered, num_parallel_calls=2).with_options(options)):
-            assert "deterministic=False" in risk(dataset) if deterministic is False else not risk(dataset)
-    monkeypatch.setattr(fit_input, "MAX_ARRAY_BYTES", X.nbytes)
-    assert not risk(mapped)  # large arrays are not copied
+    shuffled = ordered().shuffle(4)
+    assert not risk(shuffled) if seed else "set_random_seed" in risk(shuffled)
+    options = tf.data.Options()
+    options.deterministic = False
+    assert "deterministic=False" in risk(ordered().with_options(options))
 
 
 @both
@@ -198,7 +191,7 @@ def test_a_new_stage_keeps_its_initial_epoch_after_a_restart(package):
     train("arrays", 1, package=package)
     model, data = package.Sequential([package.Input((14,)), package.layers.Dense(14)]), Batches((X, X), 7)
     model.compile("sgd", "mse")
-    callback = keepstep.keras.KeepStep(keepstep.run._started, data=data)
+    callback = keepstep.keras.KeepStep(keepstep.run.current_run, data=data)
     assert model.fit(data.dataset(), initial_epoch=5, epochs=7, callbacks=[callback], verbose=0).epoch == [5, 6]
 
 
@@ -212,7 +205,7 @@ def test_a_py_dataset_warns_and_makes_no_more_updates(monkeypatch):
     train("rotating", 0, 6)
     assert "Rotating" in warnings()
     assert [batch for batch, _, _ in train("rotating", 6)[0]] == [2, 3, 0, 1, 2, 3]
-    assert keepstep.run._started._session.stage.parts["model"].optimizer.iterations.numpy() == 12
+    assert keepstep.run.current_run.parts["model"].optimizer.iterations.numpy() == 12
 
 
 def test_data_that_positions_itself_differs(monkeypatch):

@@ -166,7 +166,7 @@ def test_a_step_that_never_ended_is_not_kept(half, kept):
         run.step()
     if half:
         model.train_on_batch(X, X)
-    run._session.finish()
+    run.close()
     assert max(h.step for h in list_snapshots(Path.cwd(), [0], verify=True)) == kept
 
 
@@ -186,7 +186,7 @@ def test_a_model_that_was_built_outside_our_strategy_resumes(monkeypatch):
     monkeypatch.setenv("KEEPSTEP_STAGE", "one")
     for step in (0, 1):
         run, model, data = start(keras, step)
-        run._session.framework.strategy = tf.distribute.MirroredStrategy(["/cpu:0"])
+        run.adapter.strategy = tf.distribute.MirroredStrategy(["/cpu:0"])
         model.compile("adam", "mse")
         model.fit(data.dataset(), verbose=0, callbacks=[KeepStep(run, data=data)])
         assert int(model.optimizer.iterations.numpy()) == 2

@@ -23,10 +23,10 @@ def train_torch(rate, width):
     import transformers
 
     class Model(lightning.LightningModule):
-        def __init__(self, seed, folder):
+        def __init__(self, seed, folder, rate):
             super().__init__()
             self.save_hyperparameters()
-            self.seed, self.weight = seed, torch.nn.Parameter(torch.ones(2, width))
+            self.seed, self.rate, self.weight = seed, rate, torch.nn.Parameter(torch.ones(2, width))
 
         def forward(self, x):
             count_batch()
@@ -38,12 +38,12 @@ def train_torch(rate, width):
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), rate)
 
-    model = Model(os.getpid(), f"run-{os.getpid()}")
+    model = Model(os.getpid(), f"run-{os.getpid()}", rate)
     if library == "lightning":
         trainer = lightning.Trainer(max_epochs=1, logger=False, enable_checkpointing=False, enable_progress_bar=False)
         trainer.fit(model, torch.utils.data.DataLoader(x))
     else:
-        options = {"learning_rate": rate, "max_steps": 2, "save_steps": 1, "ignore_data_skip": "FALL_BACK" in os.environ}
+        options = {"learning_rate": rate, "max_steps": 2, "save_steps": 1}
         arguments = transformers.TrainingArguments(f"out-{len(batches)}", use_cpu=True, report_to=[], disable_tqdm=True, **options)
         transformers.Trainer(model, arguments, train_dataset=[{"x": x[0]}]).train()
     return model.weight.sum().item()
@@ -52,7 +52,7 @@ def train_torch(rate, width):
 @cache
 def build_keras(keras, rate, width):
     model = keras.Sequential([keras.layers.Dense(width, kernel_initializer="ones")])
-    model.compile(keras.optimizers.SGD(rate), "mse", steps_per_execution=2 if "FALL_BACK" in os.environ else 1)
+    model.compile(keras.optimizers.SGD(rate), "mse")
     return model
 
 
@@ -70,8 +70,4 @@ def run_trial(trial):
     return (train_keras if library == "keras" else train_torch)(float(rate), int(width))
 
 
-if "MAX_FITS" in os.environ:
-    from keepstep.integrations.keras import auto_callback
-
-    auto_callback.MAX_FITS_PER_STAGE = int(os.environ["MAX_FITS"])
 print("\nweights=", list(map(run_trial, os.environ["TRIALS"].split())), "\nbatches=", batches, flush=True)

@@ -85,10 +85,10 @@ def step_and_fail(run, step=keepstep.run.Run.step, **values):
     time.sleep(0.25 * any(option.startswith("term:") for option in options))
     step(run, **values)
     print(f"\nstep={run.job_steps} {float(values['loss'].detach())}", flush=True)
-    if "background" in options and run._session.snapshots.writer and not run._session.stage.window.steps:
-        assert run._session.snapshots.background.async_copy, run._session.snapshots.background.problem
+    if "background" in options and run._snapshots.writer and not run.training.window.steps:
+        assert run._snapshots.background.async_copy, run._snapshots.background.problem
     if f"kill:{run.job_steps}" in options:
-        run._session.snapshots.wait_for_copy()
+        run._snapshots.wait_for_copy()
         torch.distributed.barrier()
         os.kill(os.getpid(), signal.SIGKILL)
     if f"term:{run.job_steps}" in options:

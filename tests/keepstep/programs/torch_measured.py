@@ -24,7 +24,7 @@ elif wrapper == "fsdp1":
 elif wrapper == "fsdp2":
     fully_shard(model.to(run.device))
 elif wrapper == "broken":
-    run._session.framework.gradient_bytes = None
+    run.adapter.gradient_bytes = None
 optimizer = torch.optim.AdamW(model.parameters())
 run.restore(model=model, optimizer=optimizer, teacher=nn.Linear(2, 2), ballast=torch.zeros(25_000))
 

@@ -48,4 +48,4 @@ while run.steps < int(STEPS):
     run.step()
 print("weights=", hashlib.sha256(b"".join(local(parameter).numpy().tobytes() for parameter in model.parameters())).hexdigest())
 print("changes=", 3 * sum(local(parameter).nbytes for parameter in trained))
-print("written=", run._session.snapshots.writer.bytes_written)  # type: ignore[union-attr]
+print("written=", run._snapshots.writer.bytes_written)  # type: ignore[union-attr]

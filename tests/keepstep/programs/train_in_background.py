@@ -187,10 +187,10 @@ while run.steps < STEPS and not (change == "term" and run.steps > change_at and 
     loss = train()
     moments = [value for entry in getattr(optimizer, "optim", optimizer).state.values() for value in entry.values()]
     states[run.steps + 1] = contents([*layers.state_dict().values(), *moments])
-    run._session.snapshots.wait_for_copy()
+    run._snapshots.wait_for_copy()
     check()
     if change == "nothing" and how != "zero":  # gloo's thread may still hold what ZeRO has broadcast
-        assert not run._session.framework.steady(run._session.stage.parts).aliased
+        assert not run.adapter.steady(run.parts).aliased
     go.clear()
     reached.clear()
     filled.clear()

@@ -45,7 +45,7 @@ def moved(net):
         os.kill(os.getpid(), signal.SIGKILL)
 
     wandb.init()
-    status_page = run._session.reporter.status_page
+    status_page = run._agent.status_page
     run.restore(model=net)
     status_page.pause_request = 3
     threading.Thread(target=kill).start()

@@ -43,9 +43,9 @@ def step_and_fail(run, step=keepstep.run.Run.step, **values):
     losses.clear()
     step(run, **values)
     if "background" in options:
-        assert run._session.snapshots.background.async_copy
+        assert run._snapshots.background.async_copy
         if f"kill:{run.job_steps}" in options:
-            run._session.snapshots.wait_for_copy()
+            run._snapshots.wait_for_copy()
     print(f"\nstep={run.job_steps} {float(values['loss'])} {' '.join(values)}", flush=True)
     if f"kill:{run.job_steps}" in options:
         torch.distributed.barrier()

@@ -37,6 +37,8 @@ SCHEDULES: dict[str, Make] = {
     "plateau": lambda o, n: [lr.ReduceLROnPlateau(o, factor=0.5, patience=2, cooldown=n)],
 }
 
+pytestmark = pytest.mark.usefixtures("named_stage")
+
 
 def train(
     shm: Path,

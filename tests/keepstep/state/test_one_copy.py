@@ -77,7 +77,7 @@ def save(shm: Path, parts: dict[str, Any]) -> None:
     run = torch_run(shm)
     run.restore(**parts)
     run.step()
-    run._session.save_last_step()
+    run.save_last_step()
 
 
 @pytest.mark.parametrize(("steps", "new"), [(0, 2), (1, 0)], ids=["new moments", "existing moments"])
@@ -86,7 +86,7 @@ def test_each_byte_is_copied_once_and_only_missing_tensors_are_made(shm: Path, s
     save(shm, before)
     run, after = torch_run(shm, 1), trained(torch.nn.Linear(256, 256), steps) | {"average": [torch.zeros(256, 256)]}
     with Traffic() as traffic:
-        run._session.stage.load(after, False, 0)
+        run.restore(**after)
     assert values(after) == values(before)
     assert torch.equal(*after["average"], *before["average"])
     assert (traffic.copied, traffic.allocated) == (4 * WEIGHT, new * WEIGHT)
@@ -102,7 +102,7 @@ def test_nothing_keeps_a_view_of_the_snapshot(shm: Path) -> None:
     mappings = Path("/proc/self/maps").read_text().count(str(slot))
     run, after = torch_run(shm, 1), trained(Resets(256, 2), 0) | {"keeper": Keeper(0.0)}
     files = len(os.listdir("/proc/self/fd"))
-    run._session.stage.load(after, False, 0)
+    run.restore(**after)
     assert (Path("/proc/self/maps").read_text().count(str(slot)), len(os.listdir("/proc/self/fd"))) <= (mappings, files)
     assert slot.read_bytes() == saved
     with slot.open("r+b") as file:

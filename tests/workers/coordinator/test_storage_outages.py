@@ -41,7 +41,7 @@ while run.steps < 30:
         open(os.environ["KEEPSTEP_CHECKPOINT_DIR"] + "/sample", "w").close()
     state = {"w": state["w"] + 1}
     run.step(state=state)
-    while (verdict := run._session.snapshots.writer.read_round_verdict()) and verdict.safe < run.steps:
+    while (verdict := run._snapshots.writer.read_round_verdict()) and verdict.safe < run.steps:
         time.sleep(0.002)  # or the next step would get no snapshot
 """
 WRITES = """

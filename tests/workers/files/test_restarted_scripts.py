@@ -133,13 +133,13 @@ generation or kill()
 def test_a_later_training_without_snapshots_gets_the_arguments(jobs: Jobs) -> None:
     script = """
 import keepstep
-from keepstep.protocol.protection import LATER_LOOP
+from keepstep.protocol.protection import NEVER_RESTORES
 from keepstep.rank.step_down import step_down
 run = keepstep.start()
 state = run.restore(state={"w": 1}).state
 assert (run.steps, sys.argv[1:]) == (generation, ["--continue"] * generation)
 generation or run.step(state=state)
-step_down(LATER_LOOP)
+step_down(NEVER_RESTORES)
 Path("state").write_text("step 7")
 generation or kill()
 """

@@ -13,7 +13,6 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from keepstep.protocol.protection import LATER_LOOP
 from keepstep.protocol.report import RankPhase
 from keepstep.reasons import Reason
 from workers.contract.agent_messages import AgentStatus
@@ -104,9 +103,6 @@ def find_training_start(group: Group, ranks: tuple[RankReport, ...], now: float)
         return now
     # The script reports steps, so wait until each rank has a new one.
     if group.expects_steps or any(rank.reports_steps for rank in ranks):
-        return None
-    # The ranks run a loop without snapshots, and the state to restore belongs to a stage after it.
-    if any(rank.protection == LATER_LOOP and rank.restored is None for rank in ranks):
         return None
     launched_at = max(rank.started_at or now for rank in ranks)
     start_s = group.spec.timeouts.start_s

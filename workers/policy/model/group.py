@@ -9,7 +9,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from keepstep.protocol.protection import LATER_LOOP
 from keepstep.reasons import WARNINGS, EventReason, Reason, WarningScope
 from workers.contract.agent_messages import CatalogEntry, RestoreOrder
 from workers.contract.group_spec import GroupSpec
@@ -191,7 +190,7 @@ class Group:
         if rank.step or rank.restored is not None:
             return rank.has_stepped_down
         # A restarted script may skip the finished stage.
-        return rank.has_updates and rank.protection != LATER_LOOP
+        return rank.has_updates
 
     @property
     def members(self) -> tuple[NodePlace, ...]:

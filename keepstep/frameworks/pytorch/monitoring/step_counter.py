@@ -18,7 +18,7 @@ import sys
 import time
 import weakref
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -48,12 +48,8 @@ PAUSE_FACTOR = 3.0
 _hooks: list[RemovableHandle] = []
 
 
-def count_steps(before_update: Callable[[Optimizer], None] | None = None) -> None:
-    """Install hooks that count the updates of all optimizers. They do nothing outside of a job.
-
-    ``before_update`` runs before each update. It may call this function, but not ``stop_counting``.
-    """
-    _counter.before_update = before_update
+def count_steps() -> None:
+    """Install hooks that count the updates of all optimizers. They do nothing outside of a job."""
     if _hooks:
         return
     try:
@@ -74,21 +70,6 @@ def count_steps(before_update: Callable[[Optimizer], None] | None = None) -> Non
 
     _hooks.append(register_optimizer_step_pre_hook(before))
     _hooks.append(register_optimizer_step_post_hook(after))
-
-
-def check_next_update() -> None:
-    """Check once, before the next optimizer update, that the job may train without snapshots.
-
-    Call it when a trainer has returned. A later update then belongs to another training, which so
-    far has not called ``run.restore``. The check raises ProtectionTooLow if the job demands more
-    protection against failures than such a training gets.
-    """
-
-    def check(optimizer: Optimizer) -> None:
-        _counter.before_update = None
-        require_protection(NEVER_RESTORES)
-
-    _counter.before_update = check
 
 
 def stop_counting() -> None:
@@ -118,7 +99,6 @@ class _StepCounter:
     """Turns optimizer updates into steps on the status page. Only those of the lead count."""
 
     def __init__(self) -> None:
-        self.before_update: Callable[[Optimizer], None] | None = None
         self._is_off = False
         self._has_entered = False  # the newest call was ``enter``, not ``leave``
         self._publisher: _StepPublisher | None = None  # None until the first step
@@ -128,26 +108,16 @@ class _StepCounter:
     def enter(self, optimizer: Optimizer) -> None:
         """Note that an optimizer's update begins. Raises ProtectionTooLow.
 
-        Before the first step, check that the job may train without ``run.restore``. A
-        ``before_update`` callback replaces that check, and runs before later steps too. Updates
-        with a learning rate of 0 train nothing, so they get none of this.
+        Before the first step, check that the job may train without ``run.restore``.
         """
-        # A wrapper's ``step`` calls that of its inner optimizer, so one update may enter twice.
-        is_outermost = not self._has_entered
         self._has_entered = True
-        # ``_publisher`` exists from the first step on.
-        has_nothing_to_check = self._publisher and not self.before_update
-        if has_nothing_to_check or self._is_off or "KEEPSTEP_SHM" not in os.environ:
+        if self._publisher or self._is_off or "KEEPSTEP_SHM" not in os.environ:
             return
         changes_weights = True
         with contextlib.suppress(Exception):  # ``leave`` reports an unusual optimizer
             changes_weights = not _has_zero_learning_rate(optimizer)
-        if not changes_weights:
-            return
-        if not self.before_update:
+        if changes_weights:
             require_protection(NEVER_RESTORES)
-        elif is_outermost:
-            self.before_update(optimizer)
 
     def leave(self, optimizer: Optimizer) -> None:
         """Count an update that has finished. After an error, stop counting."""

@@ -12,7 +12,7 @@ from keepstep.frameworks.plain import PlainAdapter
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.stages.stage import describe_differences
+from keepstep.rank.training import describe_differences
 from keepstep.reasons import EventReason
 from keepstep.run import Run
 from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted

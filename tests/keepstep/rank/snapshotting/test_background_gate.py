@@ -18,7 +18,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
-from keepstep.rank.snapshotting.snapshots import StageSnapshotter
+from keepstep.rank.snapshotting.snapshots import Snapshotter
 from keepstep.run import Run
 from keepstep.snapshot.formats.slots import list_snapshots
 from tests.keepstep.frameworks.torch_runs import torch_run
@@ -51,7 +51,7 @@ def traced(model: Scaled) -> Any:
 def run(shm: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
     monkeypatch.setenv("KEEPSTEP_BACKGROUND_MB", "0")
     yield (made := torch_run(shm))
-    made._session.snapshots.background.close()
+    made._snapshots.background.close()
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.trace")
@@ -64,7 +64,7 @@ def test_a_forward_pass_that_uses_data_sees_nothing_of_the_probation(run: Run, f
         forward(model).sum().backward()
         optimizer.step()
         run.step()
-    background = run._session.snapshots.background
+    background = run._snapshots.background
     assert (background.is_typical, background.problem) == (True, None)
 
 
@@ -111,7 +111,7 @@ def test_a_tensor_that_moves_is_read_at_its_new_place_and_its_old_memory_is_free
     model = Scaled(8, 8)
     optimizer = torch.optim.AdamW(model.parameters())
     run.restore(model=model, optimizer=optimizer)
-    snapshots, entry = run._session.snapshots, optimizer.state[model.weight]
+    snapshots, entry = run._snapshots, optimizer.state[model.weight]
     for step in range(1, 8):
         model(BATCH).sum().backward()
         optimizer.step()
@@ -142,8 +142,8 @@ def test_a_signal_handler_may_read_weights_while_the_update_waits_for_the_copy(r
     finally:
         sys.setprofile(None)
         signal.signal(signal.SIGUSR2, before)
-    run._session.snapshots.wait_for_copy()
-    assert (len(read), run._session.snapshots.newest_step) == (1, 1)
+    run._snapshots.wait_for_copy()
+    assert (len(read), run._snapshots.newest_step) == (1, 1)
 
 
 @pytest.mark.parametrize("kind", [TorchDispatchMode, TorchFunctionMode])
@@ -157,17 +157,17 @@ def test_a_mode_that_inspects_tensors_gets_none_that_reaches_into_other_memory(r
     run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
     with type("Inspecting", (kind,), {"__torch_dispatch__" if kind is TorchDispatchMode else "__torch_function__": inspect})():
         run.step()
-    assert run._session.snapshots.background.async_copy
+    assert run._snapshots.background.async_copy
     assert max(sizes) <= model.weight.numel()
 
 
-def take_first_snapshot(run: Run) -> StageSnapshotter:
+def take_first_snapshot(run: Run) -> Snapshotter:
     model = Scaled(8, 8)
     run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
     run.step()
-    assert run._session.snapshots.background.async_copy
-    run._session.snapshots.wait_for_copy()
-    return run._session.snapshots
+    assert run._snapshots.background.async_copy
+    run._snapshots.wait_for_copy()
+    return run._snapshots
 
 
 @pytest.mark.filterwarnings("ignore:.*fork")
@@ -185,7 +185,7 @@ def test_a_fork_does_not_leave_its_snapshots_to_the_thread_of_its_parent(run: Ru
 
 def test_a_flight_ends_whatever_it_raises(run: Run) -> None:
     snapshots = take_first_snapshot(run)
-    background, writer, parts = snapshots.background, snapshots.writer, run._session.stage.parts
+    background, writer, parts = snapshots.background, snapshots.writer, run.parts
     assert writer is not None
     assert (owned := background.find_steady_tensors(parts, writer.shape_changes))
     assert (draft := writer.draft(2, parts["model"].state_dict(), {}, pin=False))

@@ -108,7 +108,7 @@ def test_each_snapshot_equals_a_fresh_state_dict(shm: Path, monkeypatch: pytest.
         fully_shard(trained)
     optimizer = torch.optim.AdamW(trained.parameters())
     run.restore(model=model, optimizer=optimizer)
-    snapshots = run._session.snapshots
+    snapshots = run._snapshots
     mutations = mutations_of_layer(edited) | mutations_of_optimizer(optimizer, trained.weight)
     mutations |= mutations_of_shards(trained, optimizer) if how == "sharded" else {}
     names = random.Random(seed).sample(list(mutations), len(mutations)) if seed else [*list(mutations)[1:], "parameter"]

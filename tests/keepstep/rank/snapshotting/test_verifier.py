@@ -62,14 +62,14 @@ def test_the_final_state_gets_a_slot_whatever_is_pinned(
             slots._write_word(path, slots.AT_PINNED, 1)
     run = plain_run(shm, KEEPSTEP_RESTORE=json.dumps({"step": 9, "source": "memory"}), KEEPSTEP_VERIFIES="False")
     run.restore(state={"weights": np.ones((40, 40))})
-    run._session.snapshots.writer.slot_limit = slot_limit
+    run._snapshots.writer.slot_limit = slot_limit
     for _ in range(3):
         run.step()
     if released:
         threading.Timer(0.1, unpin_snapshots, (shm, [0], released)).start()
     else:
         monkeypatch.setattr("keepstep.snapshot.writing.writer.SLOT_WAIT_S", 0.0)
-    run._session.finish()
+    run.close()
     assert sorted(header.step for *_, header in iter_headers(shm, [0]) if header.complete) == expected
     assert "is not saved" not in note_texts(shm, "SnapshotsDegraded")
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -15,9 +16,6 @@ from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.stages import caller
 from keepstep.rank.stages.sequence import AmbiguousStage
 from keepstep.run import Run
-from keepstep.state.rank_local import RankLocalState
-from keepstep.state.saved_stages import HYPERPARAMETERS, STAGES, unpack_stages
-from keepstep.state.stage_keys import StageKey, may_take_finished, may_take_newest
 
 STEPS = 2
 RETRY = {"job": "job-2", "is_retry": True}
@@ -33,7 +31,8 @@ class Rank:
         """Run a training for each command, and return the steps that each got back."""
         StatusPage.create(self.shm / "board-0", 0, 0)
         self.patch.setenv("KEEPSTEP_JOB_ID", job)
-        self.patch.setattr(caller, "_describe_shell", lambda: (shell, []))
+        self.patch.setattr(os, "getsid", lambda _: os.getppid() if shell else os.getpid())
+        self.patch.setattr(caller, "_list_added_variables", lambda _: [])
         restore = json.dumps({"step": self.step, "source": "memory", "is_retry": is_retry} if self.step else None)
         config = read_environment({"KEEPSTEP_SHM": str(self.shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore})
         restored = []
@@ -45,16 +44,14 @@ class Rank:
                 run.step()
             self.step = run.job_steps
             if not dies:
-                run._session.finish()
-        for mark in self.shm.glob("finished-*"):  # the next start is on another node
-            mark.unlink()
+                run.close()
         return restored
 
 
 @pytest.fixture
 def rank(shm: Path, monkeypatch: pytest.MonkeyPatch, alone: None) -> Rank:
     monkeypatch.setattr(caller, "find_calls", lambda **_: [])  # all starts come from one place
-    monkeypatch.setenv(TORCHRUN_VARIABLE, '{"MASTER_PORT": "1"}')
+    monkeypatch.setenv(TORCHRUN_VARIABLE, '{"MASTER_PORT": "29500"}')
     return Rank(shm, monkeypatch)
 
 
@@ -64,15 +61,11 @@ def rank(shm: Path, monkeypatch: pytest.MonkeyPatch, alone: None) -> Rank:
         ("2026-03-01", "2026-03-02", False, 0),
         ("--rank 8", "--rank 16", False, 0),
         ("2026-03-01", "2026-03-01", False, STEPS),
-        ("HOST=a --dist-url tcp://a:1", "HOST=b --dist-url tcp://b:2", False, STEPS),
         ("MASTER_PORT=1", "MASTER_PORT=2", False, STEPS),
         ("2026-03-01", "2026-03-02", True, STEPS),
     ],
 )
-def test_only_an_unfinished_stage_may_change_its_command(
-    rank: Rank, tmp_path: Path, before: str, after: str, dies: bool, steps: int
-) -> None:
-    rank.patch.setenv("KEEPSTEP_CACHE_DIR", str(tmp_path / "cache"))
+def test_only_an_unfinished_stage_may_change_its_command(rank: Rank, before: str, after: str, dies: bool, steps: int) -> None:
     rank.start(before, dies=dies)
     assert rank.start(after) == [steps]
 
@@ -85,30 +78,29 @@ def test_a_retry_of_only_a_later_stage_is_refused(rank: Rank, saved: list[str], 
         rank.start("finetune 30", shell=shell, **RETRY)
 
 
-def test_a_retry_may_change_its_folder_and_the_options_of_its_newest_stage(rank: Rank) -> None:
-    rank.start("pretrain --out /job-1", "finetune --lr 1")
-    assert rank.start("pretrain --out /job-2", "finetune --lr 2", **RETRY) == [STEPS, STEPS]
+def test_a_stage_keeps_its_state_on_another_node(rank: Rank) -> None:
+    rank.patch.setenv(TORCHRUN_VARIABLE, '{"MASTER_ADDR": "10.0.0.1", "MASTER_PORT": "29500"}')
+    rank.start("--dist-url tcp://10.0.0.1:29500")
+    rank.patch.setenv(TORCHRUN_VARIABLE, '{"MASTER_ADDR": "10.0.0.2", "MASTER_PORT": "29777"}')
+    assert rank.start("--dist-url tcp://10.0.0.2:29777") == [STEPS]
+
+
+def test_a_retry_may_change_its_folder_and_add_a_stage(rank: Rank) -> None:
+    rank.start("pretrain --out /job-1")
+    assert rank.start("pretrain --out /job-2", "finetune", **RETRY) == [STEPS, 0]
 
 
 def test_a_retry_may_change_the_options_of_a_script_that_runs_directly(rank: Rank) -> None:
-    rank.start("--lr 1", "--lr 1", shell="")
-    assert rank.start("--lr 2", "--lr 2", shell="", **RETRY) == [STEPS, STEPS]
+    rank.start("--lr 1", shell="")
+    assert rank.start("--lr 2", shell="", **RETRY) == [STEPS]
+
+
+def test_a_retry_with_other_options_for_one_of_two_stages_is_refused(rank: Rank) -> None:
+    rank.start("pretrain", "finetune --lr 1")
+    with pytest.raises(AmbiguousStage):
+        rank.start("pretrain", "finetune --lr 2", **RETRY)
 
 
 def test_start_from_gives_the_only_state_to_any_command(rank: Rank) -> None:
     rank.start("pretrain")
     assert rank.start("finetune", job="job-2", shell="") == [STEPS]
-
-
-@pytest.mark.parametrize(("sources", "is_taken"), [("train:1", False), ("train:2", True)])
-def test_only_an_edit_may_move_the_newest_stage(sources: str, is_taken: bool) -> None:
-    saved = StageKey("job-1", place="a", sources="train:1")
-    assert may_take_newest(replace(saved, job="job-2", place="b", sources=sources), saved) is is_taken
-
-
-def test_a_finished_stage_of_release_0_3_keeps_its_state() -> None:
-    fields = ["job-1", "command", "place", "", "details", "program", "shell", ""]
-    own = RankLocalState(attached={HYPERPARAMETERS: "rate:1"}).tree() | {STAGES: [(fields, 2, [], True, None)]}
-    (stage,), _ = unpack_stages(2, {}, own)
-    assert stage.key.hyperparameters == "rate:1"
-    assert may_take_finished(replace(stage.key, exact_command="exact"), stage.key)

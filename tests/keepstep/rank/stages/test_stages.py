@@ -22,7 +22,7 @@ from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
-from keepstep.state.stage_keys import StageKey, find_stage, stable_words
+from keepstep.state.stage_keys import StageKey, StageSummary, find_saved_stage
 from keepstep.state.tree import StateError
 from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.local_runs import note_texts, store_checkpoint
@@ -33,67 +33,48 @@ from workers.metrics.recorder import MetricRecorder
 
 # -- recognizing a stage
 
-A = StageKey("job-1", command="a", place="p", details="d", program="train", sources="train:1")
+A = StageKey("a", "place", job="job-1", script="train")
 B = replace(A, command="b")
-SHELL = replace(A, shell="bash run.sh")
 FOLD1, FOLD2 = replace(A, loops="1"), replace(A, loops="2")
+RETRY = replace(B, job="job-2")
+
+
+def unfinished(*keys: StageKey) -> list[StageSummary]:
+    return [StageSummary(key, 5, is_finished=False) for key in keys]
+
+
+def finished(*keys: StageKey) -> list[StageSummary]:
+    return [StageSummary(key, 5, is_finished=True) for key in keys]
 
 
 @pytest.mark.parametrize(
-    ("key", "saved", "used", "found"),
+    ("key", "saved", "found"),
     [
-        pytest.param(A, [A, A], [0], 1, id="order decides between equal keys"),
-        pytest.param(A, [A], [0], None, id="a stage is used once"),
-        pytest.param(B, [A, B], [], 1, id="the script skips a finished stage"),
-        pytest.param(B, [A], [], None, id="the next command has no state yet"),
-        pytest.param(FOLD2, [FOLD1], [], None, id="nor has the next fold"),
-        pytest.param(replace(A, place="q"), [A], [], None, id="nor the next function"),
-        pytest.param(replace(A, details="e"), [A], [], 0, id="a port has changed"),
-        pytest.param(replace(A, details="e"), [A, replace(A, details="e")], [], 1, id="details break a tie"),
-        pytest.param(replace(A, details="f"), [A, replace(A, details="e")], [1], None, id="a skipped stage stays behind"),
-        pytest.param(replace(SHELL, job="job-2", command="b", program="tune"), [SHELL], [], None, id="a retry skips a program"),
-        pytest.param(replace(B, job="job-2", program="tune"), [SHELL], [], 0, id="another job may start from any checkpoint"),
-        pytest.param(replace(B, job="job-2"), [A], [], 0, id="a retry may change the command"),
-        pytest.param(replace(B, job="job-2", place="q"), [A, B], [], 1, id="but prefers an equal one"),
-        pytest.param(replace(FOLD2, job="job-2"), [FOLD1], [], None, id="and never mixes up folds"),
-        pytest.param(replace(A, place="q", sources="train:2"), [A], [], 0, id="the script was edited"),
-        pytest.param(replace(B, sources="tune:2"), [A], [], None, id="another script is not an edit"),
+        pytest.param(B, finished(A, B), 1, id="the script skips a finished stage"),
+        pytest.param(A.after([A, B]), finished(A, A.after([A])), 1, id="order decides between equal keys"),
+        pytest.param(B, unfinished(A), 0, id="the only stage is unfinished"),
+        pytest.param(B, finished(A), None, id="the only stage has finished"),
+        pytest.param(FOLD2, unfinished(FOLD1), None, id="another fold"),
+        pytest.param(StageKey("tune"), unfinished(StageKey("pretrain")), None, id="another name"),
+        pytest.param(replace(A, place="edited"), finished(B) + unfinished(A), None, id="a similar key is not enough"),
+        pytest.param(RETRY, finished(A), 0, id="a retry runs the script with other options"),
+        pytest.param(replace(RETRY, script="tune"), finished(A), None, id="a retry runs another script"),
+        pytest.param(replace(RETRY, script=""), finished(replace(A, script="")), None, id="a retry runs a shell script"),
     ],
 )
-def test_which_saved_stage_is_continued(key: StageKey, saved: list[StageKey], used: list[int], found: int | None) -> None:
-    assert find_stage(key, saved, used) == found
+def test_which_saved_stage_the_first_training_continues(key: StageKey, saved: list[StageSummary], found: int | None) -> None:
+    assert find_saved_stage(key, saved, is_first=True, is_retry=True) == found
 
 
-@pytest.mark.parametrize(
-    ("before", "after", "same"),
-    [
-        ("t.py --master_port 29500 --node-rank=0 --lr 1", "t.py --master_port 4711 --node-rank=1 --lr 1", True),
-        ("t.py --fp16", "t.py --resume_from_checkpoint out/500 --resume --fp16", True),
-        ("t.py exp-2026-01-02_10:11:12 /tmp/tmp.aB3", "t.py exp-2026-01-03_09:00:00 /tmp/tmp.x9Y", True),
-        ("MASTER_ADDR=a WANDB_RUN_ID=1 t.py", "MASTER_ADDR=b WANDB_RUN_ID=2 t.py", True),
-        ("t.py --fold_id 1", "t.py --fold_id 2", False),
-        ("t.py --out a", "t.py --out b", False),
-        ("FOLD=1 t.py", "FOLD=2 t.py", False),
-        ("t.py --seed 100001", "t.py --seed 100002", False),
-        ("t.py --lr 0.000001", "t.py --lr 0.000002", False),
-        ("t.py --lora_rank 8", "t.py --lora_rank 16", False),
-        ("t.py pretrain", "t.py finetune", False),
-    ],
-)
-def test_what_a_restart_may_change_in_a_command(before: str, after: str, same: bool) -> None:
-    assert (stable_words(before.split()) == stable_words(after.split())) is same
-
-
-def test_a_command_keeps_the_words_that_existing_checkpoints_have_hashed() -> None:
-    words = ["out-2026-01-31_23-59-59", "1767225599.25", "--seed=12345678", "9f3ac01b", "Jan31", "12:30"]
-    assert stable_words(words) == ["out-#", "#.25", "--seed=#", *words[3:]]
+def test_a_later_training_needs_an_equal_key() -> None:
+    assert find_saved_stage(B, unfinished(A), is_first=False, is_retry=False) is None
 
 
 def test_both_ways_to_resume_are_one_place_and_loops_over_steps_make_no_stages(tmp_path: Path) -> None:
     source = "for i, (a, b) in folds:\n for s in range(run.steps, 9):\n  if c:\n   fit(c)\n  else:\n   fit()"
     (script := tmp_path / "train.py").write_text(source)
     for line in (4, 6):
-        assert read_surroundings(UserFrame(str(script), line, {}, {}))[1:] == (3, [(1, ["i", "a", "b"])])
+        assert read_surroundings(UserFrame(str(script), line, {}, {})) == (3, [(1, ["i", "a", "b"])])
 
 
 # -- in this process
@@ -138,9 +119,19 @@ def test_the_last_step_of_a_stage_is_kept_between_two_regular_snapshots(shm: Pat
     assert not note_texts(shm, "StateChanged") + note_texts(shm, "LoopStartsOver")
 
 
-def test_an_unfinished_stage_that_the_script_leaves_out_is_named(shm: Path) -> None:
-    assert restarted(shm, [0, 2], lambda run: add_up(run, [10 if run.steps else 1])) == [30]
+def test_an_unfinished_stage_that_the_script_leaves_out_is_named_and_kept(shm: Path) -> None:
+    def script(run: Run) -> list[int]:
+        return add_up(run, amounts.pop(0))
+
+    amounts = [[1], [10], [1]]
+    start_from_one_place = [script(start(shm, after)) for after in (0, 2, 5)]
+    assert start_from_one_place == [[3], [30], [3]]
     assert "Stage 1 had not finished at its step 2" in note_texts(shm, "StateChanged")
+
+
+def test_stages_that_differ_only_in_their_order_resume_with_a_warning(shm: Path) -> None:
+    assert restarted(shm, [0, 5], lambda run: add_up(run, [1, 1])) == [3, 3]
+    assert "saved states in order" in note_texts(shm, "StateChanged")
 
 
 @pytest.mark.parametrize(("finished", "total"), [(False, 12), (True, 30)])
@@ -152,17 +143,17 @@ def test_another_command_resumes_only_a_broken_off_stage(shm: Path, monkeypatch:
         while run.steps < 3:
             run.step(total=(found := found + amount))
         if finished:
-            run._session.finish()
+            run.close()
         return found
 
     assert restarted(shm, [0, 2], script) == total
-    assert ("The command of stage 1" in note_texts(shm, "StateChanged")) is not finished
+    assert ("only saved state" in note_texts(shm, "StateChanged")) is not finished
     assert "had not finished" not in note_texts(shm, "StateChanged")
 
 
 def test_steps_after_another_start_need_another_restore(shm: Path) -> None:
     add_up(run := start(shm), [1])
-    run._session.end_stage()
+    run.finish()
     with pytest.raises(StateError, match=r"call run\.restore next"):
         run.step()
 
@@ -203,7 +194,7 @@ def test_processes_continue_the_steps_and_the_metrics_of_the_job(shm: Path, tmp_
     for amount in (1, 10):
         run = start(shm, restarts=amount == 1)
         add_up(run, [amount])
-        run._session.finish()
+        run.close()
     MetricRecorder(shm, str(tmp_path), 1, str).flush()
     curves = {name: series[:, 0].tolist() for name, series in SegmentStore(str(tmp_path)).overview((), 1, 9, 9).items()}
     assert curves == {"sum1": [1, 2, 3], "sum10": [4, 5, 6], "stage": [4, 5, 6]}
@@ -213,7 +204,7 @@ def test_processes_continue_the_steps_and_the_metrics_of_the_job(shm: Path, tmp_
 def test_no_stage_follows_one_that_was_stopped(shm: Path) -> None:
     run = start(shm)
     add_up(run, [1])
-    run._session.stop.requested = True
+    run._stop.request()
     with pytest.raises(SystemExit, match="0"):
         add_up(run, [10])
     with pytest.raises(SystemExit, match="0"):

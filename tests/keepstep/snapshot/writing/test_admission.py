@@ -190,7 +190,7 @@ def test_a_rank_keeps_the_slot_that_it_has_when_memory_fills_up(shm: Path, leave
 
 def test_the_restored_checkpoint_may_take_the_room_until_the_agent_frees_it(shm: Path, leave: Leave) -> None:
     training = run(shm)
-    snapshots = training._session.snapshots
+    snapshots = training._snapshots
     snapshots._config = replace(snapshots._config, restore=RestoreConfig(0, "storage", "staged-0", None))
     (shm / "staged-0").mkdir()
     leave(0.5)
@@ -204,7 +204,7 @@ def test_a_script_that_has_finished_only_warns(shm: Path, leave: Leave, capsys: 
     leave(0)
     training = run(shm, KEEPSTEP_SNAPSHOT_EVERY="10")
     training.step()
-    training._session.finish()
+    training.close()
     assert "Cannot save the training state" in capsys.readouterr().err
 
 
@@ -216,7 +216,7 @@ def test_with_one_slot_the_last_step_still_becomes_the_final_checkpoint(shm: Pat
         if step == 3:
             assert pinned_steps(shm, [0]) == {0: 3}
             unpin_snapshots(shm, [0], 3)
-    training._session.finish()
+    training.close()
     assert pinned_steps(shm, [0]) == {0: 5}
     assert steps(shm) == [5]
 

@@ -31,8 +31,8 @@ class Rank:
             read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_EVERY_STEPS": "10"}), PlainAdapter()
         )
         self.run.restore(state={"w": np.zeros(1000)})
-        assert self.run._session.snapshots.writer is not None
-        self.writer = self.run._session.snapshots.writer
+        assert self.run._snapshots.writer is not None
+        self.writer = self.run._snapshots.writer
 
     def step_to(self, last: int, safe: bool) -> None:
         """``safe``: a round confirms each snapshot in time."""
@@ -102,7 +102,7 @@ def test_the_last_step_takes_the_safe_one_s_slot_only_once_all_ranks_have_a_newe
     rank.train_to(11, safe=True)
     assert rank.train_to(14, safe=False) == [10, 11, 12]
     with ThreadPoolExecutor() as pool:
-        finish = pool.submit(rank.run._session.finish)
+        finish = pool.submit(rank.run.close)
         with pytest.raises(TimeoutError):
             finish.result(0.1)
         assert rank.steps() == [10, 11, 12]
@@ -116,7 +116,7 @@ def test_the_final_state_replaces_a_step_whose_round_never_ends(rank: Rank, monk
     assert rank.train_to(14, safe=False) == [3, 4, 10]
     monkeypatch.setattr("keepstep.snapshot.writing.writer.ROUND_WAIT_S", 0.0)
     monkeypatch.setattr("keepstep.snapshot.writing.writer.SLOT_WAIT_S", 0.0)
-    rank.run._session.finish()
+    rank.run.close()
     assert rank.steps() == [3, 10, 14]
 
 

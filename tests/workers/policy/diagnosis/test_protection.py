@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.protection import LATER_LOOP, NEVER_RESTORES, ProtectionLevel, ProtectionReport
+from keepstep.protocol.protection import NEVER_RESTORES, ProtectionLevel, ProtectionReport
 from keepstep.reasons import Reason
 from tests.workers.make import (
     GENERATION,
@@ -162,12 +162,6 @@ def test_a_restarted_script_without_our_calls_loads_in_peace(earlier: list[RankR
     assert load(job.spec.timeouts.start_s - 10) == (Training, not goes_on)
 
 
-def test_a_loop_before_the_restored_stage_is_part_of_the_recovery() -> None:
-    assert not decide(
-        group(Training(NOW - 10), recovery=recovery(NOW - 21, NOW - 21, NOW - 21)), both(protection=LATER_LOOP)
-    ).generation.has_progressed
-
-
 def test_a_trainer_that_steps_down_after_each_start_keeps_its_count() -> None:
     joined = both(reports_steps=True)
     trains = decide(decide(new_job(), joined), counted(protection=FALLBACK, loaded_step=0))
@@ -185,7 +179,7 @@ def test_a_trainer_that_steps_down_after_each_start_keeps_its_count() -> None:
     ],
 )
 def test_a_stage_with_snapshots_may_end_between_two_reports(earlier: dict[str, Any]) -> None:
-    later = {"restored": 0, "step": 3, "protection": LATER_LOOP}
+    later = {"restored": 0, "step": 3, "protection": FALLBACK}
     job = decide(decide(new_job(), both(**earlier)), both(**later))
     assert job.may_hold_state
     (incident,) = decide(job, [silent(0, **later), silent(1, signal=9, ended_at=NOW, **later)]).history.incidents

@@ -1,8 +1,6 @@
-"""Shows the agent and the user what a rank is doing: its phase, steps, metrics and warnings.
+"""Carries a rank's phase, steps, metrics and warnings to its agent, and the agent's requests back.
 
-The agent reads them from the "status page", a small file in shared memory. A rank may run several
-processes in turn, one for each stage (training), and they share that page. A "trial" is a short run
-of a job in a study.
+Both use the status page, a small file in shared memory. The processes of a rank share it.
 """
 
 from __future__ import annotations
@@ -25,17 +23,19 @@ from keepstep.protocol.status_page import StatusPage, unix_time
 from keepstep.rank.reporting.metric_buffer import MetricBuffer
 from keepstep.rank.reporting.metrics import MetricPublisher
 from keepstep.rank.reporting.tracing import StepTracer
+from keepstep.rank.step_plan import StepRequests
 from keepstep.reasons import EventReason
 
 
-class RankReporter:
-    """Reports a rank's phase, steps, metrics and warnings.
+class AgentLink:
+    """A rank's side of the status page.
 
     ``status_page``, ``metrics`` and ``tracer`` are None outside a job.
     """
 
     def __init__(self, config: RankConfig) -> None:
         self._config = config
+        self.position = config.position
         self.status_page = (
             StatusPage.open(NodeFiles(config.shm).status_page(config.position.rank))
             if config.shm
@@ -99,7 +99,7 @@ class RankReporter:
         if is_alone and not framework.communicates():
             STOPWATCH.add(COMMUNICATION, 0.0)
 
-    def restored(self, elastic: bool) -> None:
+    def report_restore(self, elastic: bool) -> None:
         """Show the agent that this rank has restored its state, so the agent may free that state.
 
         ``elastic``: the current stage can continue with another number of ranks.
@@ -111,13 +111,15 @@ class RankReporter:
             self.status_page.allow_resize(elastic)
         self._reported_restore = True
 
-    def step_finished(self, job_steps: int, metrics: dict[str, Any] | None) -> None:
-        """Publish a step.
+    def read_requests(self) -> StepRequests:
+        if self.status_page is None:
+            return StepRequests()
+        return StepRequests(self.status_page.checkpoint_request, self.status_page.pause_request)
 
-        Call it only if there is a ``status_page``. Raises ValueError for a metric that is not a
-        number.
-        """
-        assert self.status_page is not None
+    def report_step(self, job_steps: int, metrics: dict[str, Any] | None) -> None:
+        """Publish a step. Raises ValueError for a metric that is not a number."""
+        if self.status_page is None:
+            return
         if self.current_phase is not RankPhase.STEP:
             self.set_phase(RankPhase.STEP)
         if self.metrics and metrics is not None:

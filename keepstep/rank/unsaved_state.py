@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from keepstep.common.script_loops import find_best_scores
 from keepstep.common.user_code import find_calls, user_files
+from keepstep.rank.training import Training
 from keepstep.state.arrays import is_array, is_number, isinstance_by_name, sample_values
 from keepstep.state.parts import get_part_state
 
@@ -69,27 +70,25 @@ class _Score(NamedTuple):
 class UnsavedStateWatch:
     """Watches the script's variables during one training.
 
-    ``warn`` takes a key and a text. ``is_resumed`` delays the first check by a step, so that it
-    does not slow down the recovery.
+    ``warn`` takes a key and a text.
     """
 
-    def __init__(self, warn: Callable[[str, str], None], is_resumed: bool) -> None:
+    def __init__(self, training: Training, warn: Callable[[str, str], None]) -> None:
         self._warn = warn
-        # The objects whose attributes a callback of ours saves. None in a hand-written loop.
-        self.owners: list[Any] | None = None
+        self._training = training
         self._steps = 0
-        self._first_check = 2 if is_resumed else 1
+        self._first_check = 2 if training.steps else 1  # do not slow down a recovery
         self._next_check: float = self._first_check
         self._samples: dict[str, _Sample] = {}
         self._scores: dict[str, _Score] = {}  # those that have not improved yet, by name
 
-    def check_step(self, parts: Mapping[str, Any]) -> None:
-        """Count a finished step, and warn about state that has changed outside ``parts``.
+    def step_finished(self, metrics: Mapping[str, Any]) -> None:
+        """Count a finished step, and warn about state that has changed outside the parts.
 
         Objects are compared at steps 1, 2, 4, 8 and so on. This never raises.
         """
         self._steps += 1
-        saved = [*parts.values(), *(self.owners or ())]
+        saved = [*self._training.parts.values(), *(self._training.owners or ())]
         try:
             if self._steps == self._first_check:
                 self._scores = _find_scores()
@@ -113,8 +112,8 @@ class UnsavedStateWatch:
             return
         known_ids = {id(value) for value in _walk(saved)}
         # Beside saved data, another loader is for validation, and needs no position.
-        has_saved_data = self.owners is not None or any(map(_is_loader, saved))
-        receiver = "run.restore" if self.owners is None else "the KeepStep callback"
+        has_saved_data = self._training.owners is not None or any(map(_is_loader, saved))
+        receiver = "run.restore" if self._training.owners is None else "the KeepStep callback"
         for name, value in stateful.items():
             if id(value) in known_ids or (has_saved_data and _is_loader(value)):
                 continue
@@ -137,7 +136,7 @@ class UnsavedStateWatch:
             del self._scores[name]
             number = _to_number(value)
             if number is not None and not _holds_number(saved, number):
-                remedy = RESTORE_SCORE if self.owners is None else KEEP_SCORE_IN_CALLBACK
+                remedy = RESTORE_SCORE if self._training.owners is None else KEEP_SCORE_IN_CALLBACK
                 self._warn(name, UNSAVED_SCORE.format(name=name, remedy=remedy.format(name=name)))
 
 
