@@ -8,7 +8,6 @@ every sample once, but drops a last batch with fewer samples than ranks.
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -16,8 +15,7 @@ import numpy as np
 
 from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.common.stopwatch import DATA_WAIT, STOPWATCH, timed
-from keepstep.dataloading.batch_tracker import READ_BEFORE_RESTORE_WARNING, BatchTracker, prefetch
-from keepstep.dataloading.sample_order import REPEATABLE_ATTRIBUTE
+from keepstep.dataloading.batch_tracker import BatchTracker, prefetch
 from keepstep.dataloading.sources import ACCELERATE_LOADERS, BATCHES, LOADER, STATED_DEPTH_ATTRIBUTE
 from keepstep.protocol.rank_config import read_environment
 from keepstep.state.arrays import isinstance_by_name
@@ -26,7 +24,7 @@ from keepstep.state.tree import StateError, is_torch_tensor
 if TYPE_CHECKING:
     from keepstep.frameworks.pytorch.loaders.batches_loader import BatchesLoader
 
-__all__ = ["Batches", "mark_repeatable", "prefetch", "set_prefetch_depth", "timed"]
+__all__ = ["Batches", "prefetch", "set_prefetch_depth", "timed"]
 
 
 def set_prefetch_depth(data: Any, depth: int) -> None:
@@ -43,15 +41,6 @@ def set_prefetch_depth(data: Any, depth: int) -> None:
     if type(depth) is not int or depth < 0:
         raise ValueError(f"depth is {depth!r}, but must be a whole number of batches, 0 or more")
     vars(data)[STATED_DEPTH_ATTRIBUTE] = depth
-
-
-def mark_repeatable(source: Any) -> Any:
-    """State that ``source`` gives each epoch the same order again after a restart, and return it.
-
-    ``source`` is an ``IterableDataset`` or a sampler.
-    """
-    vars(source)[REPEATABLE_ATTRIBUTE] = True
-    return source
 
 
 class Batches:
@@ -110,7 +99,6 @@ class Batches:
         self._batch = 0
         self.feed: BatchTracker | None = None  # ``run.restore`` sets this tracker
         self._batches_before_tracking = 0  # counted over all epochs
-        self._read_by_thread_before_restore = False
         # With tf.data, ``run.step`` moves the position, and handing out a batch does not.
         self._advances_per_step = False
         self.is_endless = False  # the script reads it through ``forever``
@@ -172,23 +160,15 @@ class Batches:
     def counted(self, batches: Iterable[Any]) -> Iterator[Any]:
         """Yield ``batches``, the rest of the epoch, and move the position on with each.
 
-        After ``run.restore``, also report each batch to the tracker, ``feed``. It warns if reading
-        began before the restore, because such batches may come from the old position.
+        After ``run.restore``, also report each batch to the tracker, ``feed``.
         """
-        began_before_restore = self.feed is None
         if self.feed is not None:
             self.feed.begin_fetch()
         for batch in batches:
             self._advance()
             # Check ``feed`` for each batch: ``run.restore`` may set it while this generator waits.
             if self.feed is not None:
-                if began_before_restore:
-                    self.feed.warn(READ_BEFORE_RESTORE_WARNING)
                 self.feed.hand_out()
-            elif threading.current_thread() is not threading.main_thread():
-                # Another thread, such as a prefetcher, reads before ``run.restore``. There is no
-                # tracker yet that could warn, so ``follow`` does that later.
-                self._read_by_thread_before_restore = True
             yield batch
         if self.feed is not None:
             self.feed.end()
@@ -198,8 +178,6 @@ class Batches:
         # The tracker counts from 0, so remember how many batches came before it.
         self._batches_before_tracking = self._epoch * len(self) + self._batch
         self.feed = feed
-        if self._read_by_thread_before_restore:
-            feed.warn(READ_BEFORE_RESTORE_WARNING)
         return feed
 
     def __getstate__(self) -> dict[str, Any]:

@@ -25,10 +25,6 @@ OTHER_THREAD_WARNING = (
     f"A thread reads {{name}} ahead of training, where KeepStep cannot follow it, {_CONSEQUENCE}. "
     "Replace that thread with keepstep.data.prefetch(batches)"
 )
-READ_BEFORE_RESTORE_WARNING = (
-    f"The script began to read {{name}} before run.restore, {_CONSEQUENCE}. "
-    "Create iterators, prefetchers and threads after run.restore"
-)
 OTHER_PROCESS_WARNING = (
     f"Another process reads {{name}}, where KeepStep cannot follow it, {_CONSEQUENCE}. "
     "Use keepstep.data.prefetch(batches), or a loader's num_workers"
@@ -51,7 +47,6 @@ class BatchTracker:
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self.warn = warn
-        self.order_warning: str | None = None  # see ``check_order``
         self.depth = 0  # batches that have reached the training thread, but wait at a step's end
         self.handed_out = 0
         self._received = 0  # the newest batch that has reached the training thread

@@ -5,22 +5,12 @@ from __future__ import annotations
 import os
 import random
 import sys
-from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.protocol.notes import leave_note
 from keepstep.reasons import EventReason
-
-WORKERS_DRAW_WARNING = (
-    "The workers of {name} draw random numbers, which are not saved. "
-    "Each sample is still used once, but unless you seed each one, "
-    "a restart augments it differently than an undisturbed run. "
-    "For an exact resume, use Batches.loader"
-)
-CHECKED_BATCHES_PER_WORKER = 8
 
 
 def global_generator_states() -> dict[str, Any]:
@@ -52,34 +42,6 @@ def global_generator_states() -> dict[str, Any]:
 def has_drawn(before: dict[str, Any] | None, now: dict[str, Any]) -> bool:
     """Return whether a generator has moved between two results of ``global_generator_states``."""
     return before is not None and any(state != now[name] for name, state in before.items())
-
-
-class WatchedCollate:
-    """Wraps a loader's ``collate_fn``, and calls ``warn`` in a worker that has drawn random numbers
-    since its last batch.
-    """
-
-    def __init__(self, collate: Callable[[Any], Any], warn: Callable[[], None]) -> None:
-        self.collate = collate
-        self._warn = warn
-        self._parent_pid = os.getpid()
-        self._batch_count = 0
-        self._last_rng_states: dict[str, Any] | None = None
-
-    def __call__(self, samples: Any) -> Any:
-        batch = self.collate(samples)
-        self._batch_count += 1
-        # Check only in a worker process, and only its first batches. The training process's own
-        # generators are part of each snapshot.
-        if self._batch_count <= CHECKED_BATCHES_PER_WORKER and os.getpid() != self._parent_pid:
-            before = self._last_rng_states
-            self._last_rng_states = global_generator_states()
-            if has_drawn(before, self._last_rng_states):
-                self._warn()
-        return batch
-
-    def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_warn": partial(warn_from_spawned_worker, WORKERS_DRAW_WARNING)}
 
 
 def warn_from_spawned_worker(warning: str) -> None:

@@ -7,8 +7,6 @@ a streaming dataset of Hugging Face ``datasets``. A ``feed`` is a tracker too.
 A StatefulDataLoader only notes a loaded state, in ``next_iter_state``, and applies it when it
 creates its iterator. Its ``state_dict`` creates that iterator too, and then sets
 ``_initial_iter_for_state_dict``, so that the next loop reuses it.
-
-We never test whether a stream repeats its order: a second pass could take samples from a queue.
 """
 
 from __future__ import annotations
@@ -21,11 +19,7 @@ from numbers import Integral
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from keepstep.dataloading.base import LoaderPosition, has_length
-from keepstep.dataloading.batch_tracker import READ_BEFORE_RESTORE_WARNING, BatchTracker
-from keepstep.dataloading.random_draws import WORKERS_DRAW_WARNING, WatchedCollate
-from keepstep.dataloading.sample_order import LOADER as LOADER
-from keepstep.dataloading.sample_order import STREAM as STREAM
-from keepstep.dataloading.sample_order import check_order, sampler_of
+from keepstep.dataloading.batch_tracker import BatchTracker
 from keepstep.patches.data import STATEFUL_LOADER, STREAM_POSITION
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.elastic import copy_tree
@@ -47,6 +41,8 @@ UNKNOWN_VERSION_WARNING = (
     "Upgrade both libraries and KeepStep"
 )
 _EPOCHS_KEY = "keepstep_epochs"
+STREAM = "datasets.iterable_dataset.IterableDataset"
+LOADER = "torchdata.stateful_dataloader.stateful_dataloader.StatefulDataLoader"
 BATCHES = "keepstep.data.Batches"
 _SOURCES = BATCHES, LOADER
 DISPATCHER = "accelerate.data_loader.DataLoaderDispatcher"
@@ -64,7 +60,6 @@ class BatchTrackerGroup:
         self._warn = warn
         self.by_name: dict[str, BatchTracker] = {}
         self._loaders: dict[str, _LoaderStates] = {}
-        self._has_trainer = False  # a trainer's ``DataPosition`` is among the parts, and decides
 
     def follow(self, parts: Mapping[str, Any]) -> None:
         """Start to track the data sources among the parts and among their attributes.
@@ -73,10 +68,6 @@ class BatchTrackerGroup:
         """
         self.by_name = {}
         self._loaders = {}
-        self._has_trainer = any(
-            isinstance_by_name(part, "keepstep.frameworks.pytorch.loaders.replay.DataPosition")
-            for part in parts.values()
-        )
         for part_name, part in parts.items():
             position = (
                 find_loader_position(part)
@@ -156,14 +147,9 @@ class BatchTrackerGroup:
                 self._loaders[name].restore_generator(state[name].get("generator"))
 
     def step_finished(self) -> None:
-        """Update each tracker after a step, and give the warnings that had to wait for steps."""
-        for name, tracker in self.by_name.items():
+        """Update each tracker after a step."""
+        for tracker in self.by_name.values():
             tracker.step_finished()
-            # Warn only about training data: validation data, which is read in whole passes, may
-            # have any order. A trainer's ``DataPosition`` checks the order itself.
-            if tracker.order_warning and not (tracker.only_whole_passes or self._has_trainer):
-                self.warn(name, tracker.order_warning)
-                tracker.order_warning = None
 
     def changed_since_step(self) -> bool:
         return any(tracker.is_inside_step() for tracker in self.by_name.values())
@@ -212,9 +198,8 @@ def holds_inexact_stream(owner: Any) -> bool:
 def _new_iterator(loader_ref: Callable[[], Any]) -> Any:
     """Create an iterator of a StatefulDataLoader, in place of its ``_get_iterator``.
 
-    The iterator gets two substitutes, and the loader keeps its originals. ``ExactStream`` gives a
-    stream an exact position. ``WatchedCollate`` warns if a worker draws random numbers, which are
-    not saved. ``loader_ref`` is a weak reference, because the loader itself holds this function.
+    A stream gets an exact position from ``ExactStream``, and the loader keeps its original.
+    ``loader_ref`` is a weak reference, because the loader itself holds this function.
     """
     from keepstep.dataloading.streams import ExactStream
 
@@ -230,12 +215,7 @@ def _new_iterator(loader_ref: Callable[[], Any]) -> Any:
         if isinstance_by_name(loader.dataset, STREAM)
         else loader.dataset
     )
-    collate = (
-        WatchedCollate(loader.collate_fn, partial(warn, WORKERS_DRAW_WARNING))
-        if loader.num_workers
-        else loader.collate_fn
-    )
-    with STATEFUL_LOADER.swap(loader, dataset=dataset, collate_fn=collate):
+    with STATEFUL_LOADER.swap(loader, dataset=dataset):
         iterator = type(loader)._get_iterator(loader)
     _follow_iterator_class(iterator, warn)
     return iterator
@@ -282,11 +262,6 @@ class _LoaderStates(LoaderPosition):
         self._state_by_batch: dict[int, _StateAfterBatch] = {}
         # Its state after a thread has ended the newest pass, by the number of the last batch.
         self._state_after_pass: dict[int, _StateAfterBatch] = {}
-        # Remember an iterator that the script created before run.restore, to warn if it is used.
-        started = loader._iterator is not None and not loader._initial_iter_for_state_dict
-        self._early_iterator: Callable[[], Any] = (
-            weakref.ref(loader._iterator) if started else lambda: None
-        )
         _loaders[loader] = self
         self.generator = loader.generator
         self._restored_generator: torch.Tensor | None = None
@@ -404,19 +379,9 @@ class _LoaderStates(LoaderPosition):
         earlier states.
         """
         tracker = self.tracker
-        loader: Any = self._loader()
-        # Warn if the script goes on with an iterator from before run.restore, which lacks the
-        # restored position. Persistent workers reuse their iterator for a new pass, which is fine
-        # if it starts from its first batch.
-        if iterator is self._early_iterator() and (
-            iterator._num_yielded or not getattr(loader, "persistent_workers", False)
-        ):
-            tracker.warn(READ_BEFORE_RESTORE_WARNING)
-        self._early_iterator = lambda: None
         if not tracker.handed_out:
             # Number 0 is the state before the first batch.
             self._state_by_batch[0] = self._copy_state(iterator)
-            tracker.order_warning = check_order(loader, self._state_by_batch[0].state)
         tracker.begin_fetch()
         try:
             batch = original_next(iterator)
@@ -442,8 +407,12 @@ class _LoaderStates(LoaderPosition):
 
 def _epoch_holders(loader: DataLoader[Any]) -> dict[str, Any]:
     """Return the loader's samplers and dataset, by name, if they have ``set_epoch``."""
+    if loader.batch_sampler is None:
+        sampler = loader.sampler
+    else:
+        sampler = getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
     holders = {
-        "sampler": sampler_of(loader),
+        "sampler": sampler,
         "batch_sampler": loader.batch_sampler,
         "dataset": loader.dataset,
     }

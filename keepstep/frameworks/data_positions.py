@@ -35,7 +35,7 @@ class DataPositions:
                 from keepstep.frameworks.pytorch.loaders.accelerate_loader import PreparedPosition
                 from keepstep.frameworks.pytorch.loaders.replay import DataPosition
 
-                PreparedPosition(part, DataPosition(warn, device, replaying, checks_order=False))
+                PreparedPosition(part, DataPosition(warn, device, replaying))
 
     def follow(self, parts: Mapping[str, Any]) -> None:
         """Follow the loaders among the loaded parts. Call it again if a part is replaced."""

@@ -30,10 +30,7 @@ PREPARED_LOADER = LibraryPatch(
     "accelerate.position",
     "follow the position of a loader from accelerator.prepare",
     {
-        "DataLoaderAdapter": (
-            "base_dataloader skip_batches iteration end_of_dataloader "
-            "gradient_state.dataloader_references"
-        ),
+        "DataLoaderAdapter": "base_dataloader skip_batches iteration end_of_dataloader",
         "DataLoaderDispatcher": "split_batches state.num_processes state.process_index",
     },
 )

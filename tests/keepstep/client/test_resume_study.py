@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from keepstep.frameworks.pytorch.loaders.replay import UNKNOWN_LOADER_WARNING, warn_state_lost
+from keepstep.frameworks.pytorch.loaders.replay import warn_state_lost
 from keepstep.rank.reporting.fingerprints import LINE_BYTES, fingerprint_state, format_fingerprints, parse_fingerprints
 from keepstep.reasons import EventReason
 from orchestrator.core.experiments.studies.resume import (
@@ -94,7 +94,7 @@ def test_warnings_decide_only_if_they_are_certain(capsys: pytest.CaptureFixture[
         return judge_traces(train(0), replace(train(1, fault=""), warnings=(TrialWarning(reason, text),))).verdict
 
     warn_state_lost(lambda _, text: print(text), "an average", "Do something")
-    assert [verdict(EventReason.STATE_NOT_SAVED, text) for text in (capsys.readouterr().out, UNKNOWN_LOADER_WARNING)] == ["exact"] * 2
+    assert verdict(EventReason.STATE_NOT_SAVED, capsys.readouterr().out) == "exact"
     assert verdict(EventReason.STATE_NOT_SAVED, "ema is in no part") == verdict(EventReason.LOOP_STARTS_OVER, "") == "differs"
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import multiprocessing
-import random
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -13,13 +12,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
-from torchdata.stateful_dataloader.sampler import RandomSampler, StatefulDistributedSampler
+from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
-from keepstep.data import Batches, mark_repeatable, prefetch, set_prefetch_depth
+from keepstep.data import Batches, prefetch, set_prefetch_depth
 from keepstep.frameworks.plain import PlainAdapter
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
@@ -284,14 +282,6 @@ def test_a_thread_of_the_script_is_reported(shm: Path, batches: int, is_reported
     assert ("keepstep.data.prefetch" in warnings(shm)) == is_reported
 
 
-@pytest.mark.parametrize("data", [Batches(ROWS, 4), StatefulDataLoader(ROWS, 4)])
-def test_a_prefetcher_from_before_restore_is_reported(shm: Path, data: Any) -> None:
-    run, batches = start(shm, 0), Preloader(data)
-    run.restore(samples=data)
-    next(batches)
-    assert "began to read samples before run.restore" in warnings(shm)
-
-
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_a_reader_in_another_process_is_reported(shm: Path) -> None:
     run, data = start(shm, 0), Batches(8, 4)
@@ -300,62 +290,6 @@ def test_a_reader_in_another_process_is_reported(shm: Path) -> None:
         reader.start()
         reader.join()
     assert "Another process reads data" in warnings(shm)
-
-
-class Noisy(torch.utils.data.Dataset[Any]):
-    def __init__(self, draw: Callable[[], Any]) -> None:
-        self.draw = draw
-
-    def __len__(self) -> int:
-        return len(ROWS)
-
-    def __getitem__(self, index: int) -> Any:
-        return ROWS[index] + self.draw()
-
-
-@pytest.mark.filterwarnings("ignore:.*fork")
-@pytest.mark.parametrize(
-    ("draw", "workers", "warning"), [(random.random, 0, ""), (float, 1, ""), (np.random.rand, 1, "The workers of data draw random numbers")]
-)
-def test_random_numbers_that_no_snapshot_sees_are_reported(shm: Path, draw: Any, workers: int, warning: str) -> None:
-    run, data = start(shm, 0), StatefulDataLoader(Noisy(draw), 4, shuffle=True, num_workers=workers)
-    run.restore(data=data)
-    assert data.collate_fn is torch.utils.data.default_collate
-    for _batch in itertools.islice(data, 4):
-        torch.rand(1)  # dropout
-        run.step()
-    assert warning in warnings(shm) if warning else warnings(shm) == ""
-
-
-class Rows(torch.utils.data.IterableDataset[Any]):
-    def __init__(self, order: Any = ROWS) -> None:
-        self.order = order
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self.order)
-
-
-@pytest.mark.filterwarnings("ignore:.*fork")
-@pytest.mark.parametrize(
-    ("dataset", "options", "warning"),
-    [
-        (Rows(), {}, "Its dataset (Rows)"),
-        (mark_repeatable(Rows()), {}, ""),
-        (Rows(RandomSampler(ROWS)), {"num_workers": 1}, ""),  # its iterator has a state
-        (ROWS, {"sampler": torch.utils.data.WeightedRandomSampler([1.0] * 28, 28)}, "Its sampler (WeightedRandomSampler)"),
-        (ROWS, {"batch_sampler": Rows([[0], [1]])}, "Its sampler (Rows)"),
-        (ROWS, {"batch_sampler": [[0], [1]]}, ""),
-        (ROWS, {"batch_size": None, "shuffle": True}, ""),
-        (ROWS, {"num_workers": 2, "in_order": False}, "Remove in_order"),
-    ],
-)
-def test_an_order_that_cannot_be_restored_is_reported_at_the_first_step(shm: Path, dataset: Any, options: Any, warning: str) -> None:
-    run, data, held_out = start(shm, 0), StatefulDataLoader(dataset, **options), StatefulDataLoader(Rows())
-    run.restore(samples=data, held_out=held_out)
-    list(held_out)
-    next(iter(data))
-    run.step()
-    assert warning in warnings(shm) and "order of samples" in warnings(shm) if warning else warnings(shm) == ""
 
 
 @pytest.mark.exhaustive
@@ -397,17 +331,3 @@ def test_validation_may_share_the_generator_of_training(shm: Path) -> None:
             list(threaded(held_out))
 
     assert samples(None, 10) + samples(10, 24) == samples(None, 24)
-
-
-@pytest.mark.exhaustive
-def test_a_worker_that_is_not_a_fork_reports_its_random_numbers(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("KEEPSTEP_SHM", str(shm))
-    run, data = start(shm, 0), StatefulDataLoader(Noisy(draw_number), 4, num_workers=1, multiprocessing_context="forkserver")
-    run.restore(data=data)
-    for _batch in data:
-        run.step()
-    assert "The workers of a loader draw random numbers" in warnings(shm)
-
-
-def draw_number() -> float:
-    return random.random()

@@ -20,7 +20,6 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, WeightedRando
 from torchmetrics import MeanMetric
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments, set_seed
 
-import keepstep.data
 import keepstep.lightning
 import keepstep.run
 import keepstep.transformers
@@ -264,7 +263,7 @@ def with_transformers():
 keepstep.run.Run.step = step_and_fail
 set_seed(1)
 net, train, held_out = Net(), Noisy(28 * RANKS), Noisy(8, noise=0)
-train = keepstep.data.mark_repeatable(Stream(train)) if "stream" in options else train
+train = Stream(train) if "stream" in options else train
 scaler = torch.amp.GradScaler("cpu", growth_interval=3) if "scaler" in options else None
 facts = []
 for fold in range(1 + ("folds" in options)):

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainerCallback, TrainerState, TrainingArguments, set_seed
 from transformers.trainer_utils import get_last_checkpoint
 
-import keepstep.data
+import keepstep
 
 options = os.environ["ARGS"].split()
 OUT = Path(os.environ["OUT"])
@@ -136,7 +136,7 @@ if "guard" in options and OUT.is_dir() and not arguments.overwrite_output_dir:
         sys.exit("The output folder has files")
 kind = next((each for each in (Wrapping, OwnLoop, OwnTrain) if each.__name__ in options), Trainer)
 optimizer = Projecting(net.parameters(), 0.01) if "projector" in options else None
-data = keepstep.data.mark_repeatable(Stream()) if "stream" in options else rows
+data = Stream() if "stream" in options else rows
 trainer = kind(net, arguments, train_dataset=data, eval_dataset=rows[:2], callbacks=[events], optimizers=(optimizer, None))
 OUT.mkdir(exist_ok=True)  # the Trainer creates it only on rank 0
 (OUT / "log.txt").touch()

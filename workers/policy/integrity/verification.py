@@ -30,7 +30,10 @@ LOOP_REMEDY = (
     "pass it to run.restore. "
     "2. A prefetcher of yours holds batches: use keepstep.data.prefetch or set_prefetch_depth, "
     "and draw random numbers in the loop, not in the prefetcher. "
-    "3. A generator such as default_rng() has no seed: give it one. "
+    "3. A loader is read before run.restore: create its iterator afterward. "
+    "4. A loader's workers draw random numbers: use Batches.loader. "
+    "5. A generator such as default_rng(), a sampler or a stream's shuffle has no seed: "
+    "give it one. "
     "If the script reads live data, set `restart.verification: skip`"
 )
 TRAINER_REMEDY = (

@@ -13,8 +13,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from keepstep.dataloading.base import LoaderPosition, has_length
-from keepstep.dataloading.batch_tracker import READ_BEFORE_RESTORE_WARNING, BatchTracker
-from keepstep.dataloading.sample_order import check_order
+from keepstep.dataloading.batch_tracker import BatchTracker
 from keepstep.dataloading.sources import DISPATCHER
 from keepstep.frameworks.pytorch.loaders.replay import DataPosition
 from keepstep.patches.data import PREPARED_LOADER
@@ -42,21 +41,14 @@ class PreparedPosition(LoaderPosition):
             )
         self._loader = loader
         self._original_iter = _patch_loader_class(type(loader))
-        # We check the order ourselves below, on the torch loader that accelerate wraps.
         self._position = position
         self.tracker = BatchTracker(lambda _: None)  # ``BatchTrackerGroup`` sets its ``warn``
-        self.tracker.order_warning = check_order(loader.base_dataloader)
         # The state after each batch that a prefetcher may still hold.
         self._state_by_batch: dict[int, dict[str, Any]] = {}
         self._loaded_state: dict[str, Any] | None = None  # until the next pass has begun
         # The newest batch ends its epoch, and the loader has not counted that yet.
         self._is_last_batch = False
         self._has_native_state = False  # this pass continues from a state of accelerate's own
-        # accelerate lists the loaders that are in the middle of a pass. A pass that began before
-        # the restore is not tracked, so ``state_dict`` warns about it.
-        self._was_read_before_restore = any(
-            each is loader for each in loader.gradient_state.dataloader_references
-        )
         vars(loader).update(
             keepstep_position=self, state_dict=self.state_dict, load_state_dict=self.load_state_dict
         )
@@ -80,7 +72,6 @@ class PreparedPosition(LoaderPosition):
         # early.
         if not self._loaded_state:
             position.taken = 0
-        self._was_read_before_restore = False
         # Iterating over ``self`` runs accelerate's own ``__iter__``. Its ``iteration`` is the
         # epoch.
         batches = (
@@ -146,8 +137,6 @@ class PreparedPosition(LoaderPosition):
         return state | {"epoch": epoch}
 
     def state_dict(self) -> dict[str, Any]:
-        if self._was_read_before_restore:
-            self.tracker.warn(READ_BEFORE_RESTORE_WARNING)
         return dict(self._lagging_state() or self._current_state())
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

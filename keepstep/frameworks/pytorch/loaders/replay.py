@@ -26,7 +26,6 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from keepstep.dataloading.sample_order import check_order
 from keepstep.dataloading.sources import ACCELERATE_LOADERS, DISPATCHER, LOADER
 from keepstep.frameworks.pytorch.device import CPU, device_random_state, set_device_random_state
 from keepstep.frameworks.pytorch.loaders.seeker import (
@@ -68,19 +67,15 @@ BATCH_DIFFERS_WARNING = (
     "Batch {number} of epoch {epoch} differs from before the restart. "
     "Training continues, but not bit for bit. "
     "Set the random seed before you build or split the dataset, "
-    "and keep no other changing state in the dataset or its sampler"
-)
-UNKNOWN_LOADER_WARNING = (
-    "The training data is a {kind}. "
-    "A restart reads the epoch again, but loses any state of this object. Use a torch DataLoader"
+    "and keep no other changing state in the dataset, its sampler or its collator. "
+    "Draw from the global random generators. If a stream's workers do, make them not persistent"
 )
 
 
 class DataPosition:
     """The position in the training data, as a part for ``run.restore``.
 
-    ``taken`` counts the batches that training has taken in this epoch. ``checks_order``: warn about
-    loaders whose order a restart cannot repeat.
+    ``taken`` counts the batches that training has taken in this epoch.
     """
 
     def __init__(
@@ -88,9 +83,7 @@ class DataPosition:
         warn: Callable[[str, str], None],
         device: torch.device | None,
         replaying: Callable[[], AbstractContextManager[None]],
-        checks_order: bool = True,
     ) -> None:
-        self._checks_order = checks_order
         self.taken = 0
         self.skipped = 0  # batches that the sampler leaves out in this epoch
         self.worker_states = WorkerStates()
@@ -115,7 +108,6 @@ class DataPosition:
 
         The caller must set ``taken`` to 0 once the epoch has ended.
         """
-        self._warn_about_unsafe_loaders(loaders)
         # Only now do we know the loaders, so only now can their own generators be restored.
         self._generators = {
             path: generator
@@ -163,20 +155,6 @@ class DataPosition:
 
         return _patched_loaders(WORKER_SEEDS, _get_iterator=limit_to_thread(get_iterator))
 
-    def _warn_about_unsafe_loaders(self, loaders: Sequence[Any]) -> None:
-        """Warn about data that is not a DataLoader, or whose order a restart cannot repeat."""
-        for number, loader in enumerate(loaders, 1):
-            kind = type(loader).__name__
-            if not isinstance(loader, DataLoader):
-                self._warn(kind, UNKNOWN_LOADER_WARNING.format(kind=kind))
-            elif self._checks_order and (
-                warning := check_order(getattr(loader, "base_dataloader", loader))
-            ):
-                text = warning.format(
-                    name="the training loader" if len(loaders) == 1 else f"training loader {number}"
-                )
-                self._warn(text, text)
-
     def _track_persistent_dataset(self, dataset: Any) -> None:
         """At the start of an epoch, remember the dataset's state. After a restart, load it instead.
 
@@ -198,19 +176,10 @@ class DataPosition:
         self, source: Iterable[Any], loaders: Sequence[Any]
     ) -> Iterator[tuple[int, Any]]:
         """Yield the batches that are not skipped, with their numbers in the epoch, from 1 on."""
-        # A generator that appears only with the first batch is too late for a restart to restore
-        # it. Compare before and after, to warn about that.
-        generators_before_start = _find_data_generator_paths(loaders)
         with self._skip_used_batches(loaders):
             numbered = enumerate(source, self.skipped + 1)
             # Read one batch inside the context, because some loaders only start then.
             first = list(islice(numbered, 1))
-        for path in _find_data_generator_paths(loaders) - generators_before_start:
-            warn_state_lost(
-                self._warn,
-                f"the random generator {path}",
-                "Create it in __init__, not at the first batch",
-            )
         if first:
             yield first.pop()  # ``pop``, so that the list does not keep the batch alive
             yield from numbered
@@ -225,7 +194,7 @@ class DataPosition:
           used batches.
         - If a sampler decides the batches, we wrap it to leave out the used indices. We also save
           the random states of the workers.
-        - Otherwise the seeker skips them. Then we lack those of persistent workers, so we warn.
+        - Otherwise the seeker skips them.
         """
         outer = loaders[0]  # it may be a wrapper from accelerate
         loader = outer.base_dataloader if _is_known_wrapper(outer) else outer
@@ -239,24 +208,11 @@ class DataPosition:
             can_skip and not isinstance_by_name(outer, DISPATCHER) and _has_indices(loader)
         )
         if not can_skip_in_sampler:
-            if any(getattr(each, "persistent_workers", False) for each in loaders):
-                warn_state_lost(
-                    self._warn,
-                    "the random state of persistent loader workers",
-                    "Turn off persistent workers if they use it",
-                )
             return self._seek_or_read_ahead(outer, loader) if can_skip else nullcontext()
 
         sampler = _ResumingSampler(loader.batch_sampler, self, for_workers=loader.num_workers > 0)
         if not loader.num_workers:
             return SKIP_BATCHES.swap(loader, batch_sampler=sampler)
-        # We save a worker's global generators, but not those in its dataset or collator.
-        for path in _find_data_generator_paths(loaders):
-            warn_state_lost(
-                self._warn,
-                f"each loader worker's copy of {path}",
-                "If batches draw from it, use the global random generators instead",
-            )
         self.worker_states.begin_pass(loader, is_new_epoch=not self.taken)
         self.skipped = self.worker_states.round_down(self.skipped)
         collator = self.worker_states.wrap_collator(loader.collate_fn)
@@ -495,16 +451,6 @@ def warn_state_lost(warn: Callable[[str, str], None], lost: str, remedy: str) ->
         lost,
         f"A restart loses {lost}, so training may not resume bit for bit. {remedy}",
     )
-
-
-def _find_data_generator_paths(loaders: Sequence[Any]) -> set[str]:
-    """Return the paths of the random generators in datasets and collators."""
-    return {
-        path
-        for loader in loaders
-        for name in ("dataset", "collate_fn")
-        for path, _ in _find_generators(getattr(loader, name, None), name)
-    }
 
 
 def _find_generators(

@@ -41,8 +41,6 @@ ResumeStudyVerdict = Literal["exact", "close", "differs", "unknown"]
 # Warnings with these words are about inputs of training, so the trials show whether they apply.
 ONLY_A_RISK = (
     "may not resume bit for bit",
-    "reads the epoch again",
-    "unless you seed each one",
     "restore the order of",
     "save the order of",
     "no global seed",

@@ -113,16 +113,13 @@ def test_the_same_batches_follow(make: Callable[[], Any], kill: tuple[int, int],
 
 
 @pytest.mark.parametrize(
-    ("make", "words"),
-    [
-        (lambda: DataLoader(Stream(), **PERSISTENT), "persistent loader workers"),
-        (lambda: DataLoader(ROWS, collate_fn=LazyCollator()), "the random generator collate_fn.rng"),
-        (lambda: masked(num_workers=1), "worker's copy of collate_fn.data_collator.generator"),
-    ],
+    "make",
+    [lambda: DataLoader(Stream(), **PERSISTENT), lambda: DataLoader(ROWS, collate_fn=LazyCollator()), lambda: masked(num_workers=1)],
+    ids=["persistent workers of a stream", "a generator from the first batch", "a worker's copy of a generator"],
 )
-def test_the_warning_comes_before_any_restart(make: Callable[[], Any], words: str, capsys: pytest.CaptureFixture[str]) -> None:
-    read(make())
-    assert words in capsys.readouterr().err
+def test_a_restart_that_loses_random_state_names_the_batch(make: Callable[[], Any], capsys: pytest.CaptureFixture[str]) -> None:
+    read(make(), read(make())[1, 5][1])
+    assert "Batch 5 of epoch 1 differs" in capsys.readouterr().err
 
 
 def test_the_loaders_of_other_threads_work_as_they_do_alone() -> None:

@@ -31,13 +31,6 @@ def test_a_trainer_goes_on_if_the_iterator_of_torchdata_does_not_fit(warm_traine
     assert "cannot follow model.data" in note_texts(shm, "StateNotSaved")
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("library", ["accelerate", "transformers", "lightning"])
-def test_a_stream_without_a_saved_position_is_named_at_once(warm_trainers: Warm, shm: Path, tmp_path: Path, library: str) -> None:
-    warm_trainers.run(shm, 1, f"train_streams.py 1 {library} stream", [0], CWD=str(tmp_path))
-    assert "Its dataset (Stream) has no saved position" in note_texts(shm, "StateNotSaved")
-
-
 def test_a_prepared_loader_refuses_a_resize(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
     warm_trainers.run(shm, 1, "train_streams.py 2 accelerate elastic", [0], CWD=str(tmp_path))
     assert "data is a DataLoaderShard" in note_texts(shm, "ResizeRefused")
