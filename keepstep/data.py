@@ -15,7 +15,7 @@ import numpy as np
 
 from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.common.stopwatch import DATA_WAIT, STOPWATCH, timed
-from keepstep.dataloading.batch_tracker import BatchTracker, prefetch
+from keepstep.dataloading.position import LoaderPosition, prefetch
 from keepstep.dataloading.sources import ACCELERATE_LOADERS, BATCHES, LOADER, STATED_DEPTH_ATTRIBUTE
 from keepstep.protocol.rank_config import read_environment
 from keepstep.state.arrays import isinstance_by_name
@@ -97,8 +97,8 @@ class Batches:
         # The position of the next batch to hand out.
         self._epoch = 0
         self._batch = 0
-        self.feed: BatchTracker | None = None  # ``run.restore`` sets this tracker
-        self._batches_before_tracking = 0  # counted over all epochs
+        self.keepstep_position: LoaderPosition | None = None  # ``run.restore`` sets it
+        self._batches_before_counting = 0  # over all epochs, until that began to count
         # With tf.data, ``run.step`` moves the position, and handing out a batch does not.
         self._advances_per_step = False
         self.is_endless = False  # the script reads it through ``forever``
@@ -118,17 +118,17 @@ class Batches:
     @property
     def epoch(self) -> int:
         """The epoch of the next batch, counted from 0."""
-        epoch, _ = self._position(BatchTracker.passed)
+        epoch, _ = self._position(LoaderPosition.passed)
         return epoch
 
-    def _position(self, count: Callable[[BatchTracker], int]) -> tuple[int, int]:
-        """Return (epoch, batch in it) after the batches that ``count`` reads from the tracker.
+    def _position(self, count: Callable[[LoaderPosition], int]) -> tuple[int, int]:
+        """Return (epoch, batch in it) after the batches that ``count`` reads.
 
-        Without a tracker, or with tf.data, return this object's own position.
+        Before ``run.restore``, or with tf.data, return this object's own position.
         """
-        if self.feed is None or self._advances_per_step:
+        if self.keepstep_position is None or self._advances_per_step:
             return self._epoch, self._batch
-        return divmod(self._batches_before_tracking + count(self.feed), len(self))
+        return divmod(self._batches_before_counting + count(self.keepstep_position), len(self))
 
     @property
     def ends_epoch(self) -> bool:
@@ -139,7 +139,7 @@ class Batches:
 
     def peek(self) -> Any:
         """Return the next batch without moving on."""
-        epoch, number = self._position(BatchTracker.used)
+        epoch, number = self._position(LoaderPosition.used)
         return _select_samples(self._data, self.samples(epoch, number))
 
     def __len__(self) -> int:
@@ -158,30 +158,23 @@ class Batches:
         yield from batches if self._advances_per_step else self.counted(batches)
 
     def counted(self, batches: Iterable[Any]) -> Iterator[Any]:
-        """Yield ``batches``, the rest of the epoch, and move the position on with each.
-
-        After ``run.restore``, also report each batch to the tracker, ``feed``.
-        """
-        if self.feed is not None:
-            self.feed.begin_fetch()
+        """Yield ``batches``, the rest of the epoch, and move the position on with each."""
+        if self.keepstep_position:
+            self.keepstep_position.begin_fetch()
         for batch in batches:
             self._advance()
-            # Check ``feed`` for each batch: ``run.restore`` may set it while this generator waits.
-            if self.feed is not None:
-                self.feed.hand_out()
+            # Check it for each batch: ``run.restore`` may set it while this generator waits.
+            if self.keepstep_position:
+                self.keepstep_position.hand_out()
+            else:
+                self._batches_before_counting += 1
             yield batch
-        if self.feed is not None:
-            self.feed.end()
-
-    def follow(self, feed: BatchTracker) -> BatchTracker:
-        """Report each batch to ``feed`` from now on. ``run.restore`` calls it."""
-        # The tracker counts from 0, so remember how many batches came before it.
-        self._batches_before_tracking = self._epoch * len(self) + self._batch
-        self.feed = feed
-        return feed
+        if self.keepstep_position:
+            self.keepstep_position.end_pass()
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"feed": None}
+        batch_count = self._epoch * len(self) + self._batch
+        return vars(self) | {"keepstep_position": None, "_batches_before_counting": batch_count}
 
     def forever(self) -> Iterator[Any]:
         """Yield batches without end, starting at the current position."""
@@ -249,14 +242,14 @@ class Batches:
             self._advance()
 
     def changed_since_step(self) -> bool:
-        """Return False, because the ``BatchTracker`` reports such changes."""
+        """Return False, because the ``LoaderPosition`` reports such changes."""
         return False
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position in samples of all ranks, and the settings that define the order."""
         # Count only the batches that training has used. Those that wait in a prefetcher must come
         # again after a restart.
-        epoch, batch = self._position(BatchTracker.used)
+        epoch, batch = self._position(LoaderPosition.used)
         return {
             "epoch": epoch,
             "sample": batch * self.batch_size,
@@ -286,10 +279,10 @@ class Batches:
             batch = 0
         self._epoch = epoch
         self._batch = batch
-        # The position is this offset plus the tracker's count, which keeps running. So choose the
-        # offset that makes their sum the loaded position.
-        used_from_feed = self.feed.used() if self.feed else 0
-        self._batches_before_tracking = epoch * len(self) + batch - used_from_feed
+        # The position is this offset plus the count of used batches, which keeps running. So choose
+        # the offset that makes their sum the loaded position.
+        used = self.keepstep_position.used() if self.keepstep_position else 0
+        self._batches_before_counting = epoch * len(self) + batch - used
 
     def remaining(self) -> tuple[int, range]:
         """Return (epoch, indices of the batches left in it)."""

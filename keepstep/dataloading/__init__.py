@@ -1,4 +1,4 @@
 """Finds the batch that training has reached, even if a loader prefetches.
 
-Start at ``batch_tracker``.
+Start at ``position``.
 """

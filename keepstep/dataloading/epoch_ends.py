@@ -7,11 +7,7 @@ everything that follows it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
-from keepstep.dataloading.base import LoaderPosition
-from keepstep.dataloading.sources import find_loader_position
+from keepstep.dataloading.position import LoaderPosition
 
 MAX_DELAYED_STEPS = 4  # a limit, because each step may end an epoch of one of several tiny sources
 
@@ -21,11 +17,8 @@ class EpochEndTracker:
 
     def __init__(self, world_size: int) -> None:
         self._world_size = world_size
-        # Each loader, by the object that tracks its position. That object may refer to the loader
-        # only weakly, so this dict keeps the loader alive even if the script replaces it.
-        self._loaders: dict[LoaderPosition, Any] = {}
-        self._sources: list[LoaderPosition] = []
-        self._was_between_epochs: list[bool] = []
+        self.positions: list[LoaderPosition] = []
+        self._were_inside_epoch: set[LoaderPosition] = set()  # after the previous step
         self.is_ignored = False
         self._epoch_ends_in_a_row = 0
         # Whether the script has read ``run.should_stop`` since the newest step, and before it.
@@ -34,17 +27,9 @@ class EpochEndTracker:
         # Whether to count the epochs of ``Batches.forever`` too, whose loop runs on across epochs.
         self.includes_endless = False
 
-    def follow(self, parts: Mapping[str, Any]) -> None:
-        """Watch the loaders among the first parts that have any."""
-        if self._loaders:
-            return
-        self._loaders = _index_by_position(parts)
-        # Only the epochs that end at the same step on all ranks count, so that all ranks delay
-        # the same snapshots.
-        self._sources = [
-            each for each in self._loaders if each.has_common_epoch_ends(self._world_size)
-        ]
-        self._was_between_epochs = self._read_between_epochs()
+    def begin(self) -> None:
+        """Note where the loaders are before the first step."""
+        self._were_inside_epoch = self._find_inside_epoch()
 
     @property
     def is_now(self) -> bool:
@@ -56,27 +41,19 @@ class EpochEndTracker:
 
         Otherwise no step is safer than another.
         """
-        return not all(self._was_between_epochs) or not all(self._read_between_epochs())
+        return bool(self._were_inside_epoch or self._find_inside_epoch())
 
     def began_with_empty_pass(self) -> bool:
-        return any(position.began_with_empty_pass() for position in self._loaders)
+        return any(position.began_at_end for position in self.positions)
 
     def step_finished(self) -> None:
         """Note whether this step has ended an epoch, and whether the script asked about a stop."""
-        before = self._was_between_epochs
-        self._was_between_epochs = self._read_between_epochs()
-        # Skip a loader that was between epochs before this step too. It is validation data, or has
-        # epochs of one step.
-        ended_sources = [
-            source
-            for source, was_between, is_between in zip(
-                self._sources, before, self._was_between_epochs, strict=True
-            )
-            if is_between and not was_between
-        ]
-        has_ended_epoch = any(
-            self.includes_endless or not source.is_endless() for source in ended_sources
-        )
+        inside_epoch = self._find_inside_epoch()
+        # This leaves out a loader that was between epochs before this step too. It is validation
+        # data, or has epochs of one step.
+        ended = self._were_inside_epoch.intersection(self.positions) - inside_epoch
+        self._were_inside_epoch = inside_epoch
+        has_ended_epoch = any(self.includes_endless or not each.is_endless() for each in ended)
         self._epoch_ends_in_a_row = self._epoch_ends_in_a_row + 1 if has_ended_epoch else 0
         # A stop may be delayed by a step only if the script will ask again. We expect that if it
         # has read ``run.should_stop`` since the previous step.
@@ -93,11 +70,11 @@ class EpochEndTracker:
         self._should_stop_was_called = True
         return self.is_now and self._script_asks_each_step
 
-    def _read_between_epochs(self) -> list[bool]:
-        return [source.is_between_epochs() for source in self._sources]
-
-
-def _index_by_position(parts: Mapping[str, Any]) -> dict[LoaderPosition, Any]:
-    """Return the loaders among the parts, each under its position."""
-    pairs = ((find_loader_position(part), part) for part in parts.values())
-    return {position: part for position, part in pairs if position is not None}
+    def _find_inside_epoch(self) -> set[LoaderPosition]:
+        # Only the epochs that end at the same step on all ranks count, so that all ranks delay
+        # the same snapshots.
+        return {
+            position
+            for position in self.positions
+            if position.has_common_epoch_ends(self._world_size) and not position.is_between_epochs()
+        }

@@ -2,19 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any
 
 from keepstep.dataloading.epoch_ends import EpochEndTracker
-from keepstep.dataloading.sources import ACCELERATE_LOADERS, BatchTrackerGroup, find_loader_position
+from keepstep.dataloading.position import BatchesPosition, LoaderPosition, find_position
+from keepstep.dataloading.sources import (
+    ACCELERATE_LOADERS,
+    BATCHES,
+    LOADER,
+    STATED_DEPTH_ATTRIBUTE,
+    STREAM,
+    holds_inexact_stream,
+)
+from keepstep.dataloading.stateful_loader import StatefulPosition, follow_stateful_loader
 from keepstep.state.arrays import isinstance_by_name
 
 PREFETCHING = "prefetching"  # a snapshot holds ``DataPositions.state_dict`` under this name
+INEXACT_STREAM_WARNING = (
+    "{name} saves the state_dict of a streaming dataset, which leaves out buffered samples, "
+    "so a restart may skip or repeat some. "
+    "Put the stream directly into a StatefulDataLoader, and pass only that loader to run.restore"
+)
 
 
 class DataPositions:
-    """The loaders of one training. Create it before loading the parts, and then call ``follow``.
+    """The loaders of one training. Create it before loading the parts, because it gives the
+    loaders their ``state_dict``. After loading, call ``follow`` and ``load_state_dict``.
 
     ``warn`` takes a key and a text. A loader enters ``replaying()`` while it reads used batches
     again. Raises StateError.
@@ -28,19 +44,34 @@ class DataPositions:
         device: Any,
         replaying: Callable[[], AbstractContextManager[None]],
     ) -> None:
-        self._trackers = BatchTrackerGroup(warn)
+        self._warn = warn
+        self._device = device
+        self._replaying = replaying
+        self._loaders: list[tuple[str, Any]] = []  # a position refers to its loader only weakly
+        self._positions: dict[str, LoaderPosition] = {}
         self.epoch_ends = EpochEndTracker(world_size)
-        for part in parts.values():
-            if isinstance_by_name(part, *ACCELERATE_LOADERS) and not find_loader_position(part):
-                from keepstep.frameworks.pytorch.loaders.accelerate_loader import PreparedPosition
-                from keepstep.frameworks.pytorch.loaders.replay import DataPosition
-
-                PreparedPosition(part, DataPosition(warn, device, replaying))
+        self.follow(parts)
 
     def follow(self, parts: Mapping[str, Any]) -> None:
-        """Follow the loaders among the loaded parts. Call it again if a part is replaced."""
-        self._trackers.follow(parts)
-        self.epoch_ends.follow(parts)
+        """Follow the loaders among the parts and their attributes.
+
+        Call it again if a part is replaced.
+        """
+        for name, part in parts.items():
+            # We can fix a stream's position only if it is directly inside a StatefulDataLoader.
+            holder = part.dataset if isinstance_by_name(part, LOADER) else part
+            if isinstance_by_name(part, STREAM) or holds_inexact_stream(holder):
+                _warn_about(self._warn, name, INEXACT_STREAM_WARNING)
+        self._loaders = list(_find_loaders(parts))
+        self._positions = {}
+        for name, loader in self._loaders:
+            warn = partial(_warn_about, self._warn, name)
+            position = find_position(loader) or self._create_position(loader, warn)
+            if position and position not in self._positions.values():  # it keeps its first name
+                position.warn = warn
+                position.depth = vars(loader).get(STATED_DEPTH_ATTRIBUTE, 0)
+                self._positions[name] = position
+        self.epoch_ends.positions = list(filter(None, map(find_position, parts.values())))
 
     @property
     def is_epoch_end_pending(self) -> bool:
@@ -52,18 +83,75 @@ class DataPositions:
 
     def step_finished(self) -> None:
         """Call it after the parts' own ``step_finished``, which may move a position."""
-        self._trackers.step_finished()
+        for position in self._positions.values():
+            position.step_finished()
         self.epoch_ends.step_finished()
 
     def changed_since_step(self) -> bool:
-        return self._trackers.changed_since_step()
+        return any(position.is_inside_step() for position in self._positions.values())
 
     def state_dict(self) -> dict[str, Any]:
         """Return what a restart needs beside the positions, which the parts save themselves.
 
         It may differ between two runs that train alike.
         """
-        return self._trackers.state()
+        return {
+            name: {
+                "batches_per_step": position.batches_per_step,
+                "generator": self._read_generator(position),
+            }
+            for name, position in self._positions.items()
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._trackers.resume(state)
+        """Load a result of ``state_dict``. Without a saved state, pass an empty one."""
+        for name in state.keys() & self._positions.keys():
+            position = self._positions[name]
+            position.batches_per_step = state[name].get("batches_per_step", 1)
+            if isinstance(position, StatefulPosition):
+                position.restore_generator(state[name].get("generator"))
+        self.epoch_ends.begin()
+
+    def _create_position(self, loader: Any, warn: Callable[[str], None]) -> LoaderPosition | None:
+        if isinstance_by_name(loader, BATCHES):
+            return BatchesPosition(loader, warn)
+        if isinstance_by_name(loader, LOADER):
+            return follow_stateful_loader(loader, warn)
+        from keepstep.frameworks.pytorch.loaders.accelerate_loader import PreparedPosition
+        from keepstep.frameworks.pytorch.loaders.replay import DataPosition
+
+        return PreparedPosition(
+            loader, warn, DataPosition(self._warn, self._device, self._replaying)
+        )
+
+    def _read_generator(self, position: LoaderPosition) -> Any:
+        """Return the state of a StatefulDataLoader's ``generator``, or None.
+
+        If several loaders share a generator, only the one that trains saves it.
+        """
+        if not isinstance(position, StatefulPosition):
+            return None
+        sharing = (
+            other
+            for other in self._positions.values()
+            if isinstance(other, StatefulPosition) and other.generator is position.generator
+        )
+        # Validation data is read in whole passes, and False sorts first.
+        training = min(sharing, key=lambda other: other.only_whole_passes)
+        return position.read_generator() if position is training else None
+
+
+def _warn_about(warn: Callable[[str, str], None], name: str, template: str) -> None:
+    text = template.format(name=name)
+    warn(text, text)
+
+
+def _find_loaders(parts: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    for name, part in parts.items():
+        if isinstance_by_name(part, BATCHES, LOADER, *ACCELERATE_LOADERS):
+            yield name, part
+        if isinstance_by_name(part, *ACCELERATE_LOADERS):  # its position covers the loader inside
+            continue
+        for key, value in getattr(part, "__dict__", {}).items():
+            if isinstance_by_name(value, BATCHES, LOADER):
+                yield f"{name}.{key}", value

@@ -28,7 +28,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from keepstep.common.network.agreement import KeyValueStore
-from keepstep.dataloading.sources import begin_restored_epoch
+from keepstep.dataloading.stateful_loader import begin_restored_epoch
 from keepstep.frameworks.base import AllReduce, CopyGate, FrameworkAdapter
 from keepstep.frameworks.plain import refuse_unsupported_part
 from keepstep.frameworks.pytorch.device import (

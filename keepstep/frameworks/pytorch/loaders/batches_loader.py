@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 
 class BatchSource(Protocol):
@@ -56,13 +56,8 @@ class BatchesLoader:
             )
         self.dataset = dataset  # as in a DataLoader
         self._position = position
-        wrapped_dataset = (
-            _SeededDataset(dataset, position.seed)
-            if options.get("num_workers")
-            else _PlainDataset(dataset)
-        )
         self._loader: DataLoader[Any] = DataLoader(
-            wrapped_dataset,  # type: ignore[arg-type]  # any object with __getitems__ works
+            _SeededDataset(dataset, position.seed),  # type: ignore[arg-type]  # has __getitems__
             batch_sampler=_BatchSampler(position),
             # With its own generator, the loader draws nothing from the global one.
             generator=torch.Generator().manual_seed(0),
@@ -89,9 +84,6 @@ class _BatchSampler:
     def __init__(self, position: BatchSource) -> None:
         self._position = position
 
-    def __len__(self) -> int:
-        return len(self._position)
-
     def __iter__(self) -> Iterator[list[tuple[int, int]]]:
         epoch, batch_numbers = self._position.remaining()
         return (
@@ -100,25 +92,8 @@ class _BatchSampler:
         )
 
 
-class _PlainDataset:
-    """Loads samples in the training process, where random numbers come from generators that are
-    saved.
-    """
-
-    def __init__(self, dataset: Any) -> None:
-        self.dataset = dataset
-
-    def __getitems__(self, epochs_and_indices: list[tuple[int, int]]) -> list[Any]:
-        indices = [index for _, index in epochs_and_indices]
-        if hasattr(self.dataset, "__getitems__"):
-            return list(self.dataset.__getitems__(indices))
-        return [self.dataset[index] for index in indices]
-
-
 class _SeededDataset:
-    """Loads samples in a worker process, with new seeds for each sample, or for each batch if the
-    dataset has ``__getitems__``.
-    """
+    """Seeds each sample that a worker loads, or each batch if the dataset has ``__getitems__``."""
 
     def __init__(self, dataset: Any, seed: int) -> None:
         self.dataset = dataset
@@ -136,6 +111,8 @@ class _SeededDataset:
 
     def _seed(self, epoch: int, index: int) -> None:
         """Seed the global generators of Python, NumPy and torch for one sample."""
+        if get_worker_info() is None:  # snapshots hold the generators of the training process
+            return
         words = np.random.SeedSequence([self.seed, epoch, index]).generate_state(2)
         first_word, second_word = map(int, words)
         seed_64_bits = first_word << 32 | second_word

@@ -1,9 +1,9 @@
-"""Follows the batches of one source to the training loop, so that a snapshot saves the position of
+"""Follows the batches of one loader to the training loop, so that a snapshot saves the position of
 training.
 
-A source, such as a loader, "hands out" a batch when it produces it. A "pass" is one iteration over
-the source. Training lags behind the source in two cases that we know of: the script has stated the
-"depth" of its own prefetcher, or ``prefetch`` reads the source in a thread.
+A loader "hands out" a batch when it produces it. A "pass" is one iteration over the loader.
+Training lags behind the loader in two cases that we know of: the script has stated the "depth" of
+its own prefetcher, or ``prefetch`` reads the loader in a thread.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ import os
 import queue
 import sys
 import threading
+import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -32,20 +34,23 @@ OTHER_PROCESS_WARNING = (
 
 
 class _PrefetchThread(threading.local):
-    # The newest batch of each source that this thread has read. None if it is not one of ours.
-    newest_batches: dict[BatchTracker, int] | None = None
+    # The newest batch of each loader that this thread has read. None if it is not one of ours.
+    newest_batches: dict[LoaderPosition, int] | None = None
 
 
 _this_thread = _PrefetchThread()
 
 
-class BatchTracker:
-    """Tracks which batches of one source training has used. Create it in the training thread.
+class LoaderPosition(ABC):
+    """How far training has come in one loader. Create it in the training thread.
 
-    ``warn`` takes a text with the placeholder {name}. Batches are numbered from 1.
+    It becomes the loader's ``keepstep_position``. ``warn`` takes a text with the placeholder
+    {name}. Batches are numbered from 1.
     """
 
-    def __init__(self, warn: Callable[[str], None]) -> None:
+    def __init__(self, loader: Any, warn: Callable[[str], None]) -> None:
+        vars(loader)["keepstep_position"] = self
+        self._loader: Any = weakref.ref(loader)  # a cycle would keep its workers alive
         self.warn = warn
         self.depth = 0  # batches that have reached the training thread, but wait at a step's end
         self.handed_out = 0
@@ -61,6 +66,19 @@ class BatchTracker:
         self._training_thread = threading.get_ident()
         self._fetching_thread: int | None = None  # if it is not the training thread
         self._has_foreign_thread = False
+        self._state_by_batch: dict[int, Any] = {}  # the loader's, while training may lag behind
+
+    @abstractmethod
+    def is_between_epochs(self) -> bool:
+        """Return whether training has used none or all of the current epoch's batches."""
+
+    @abstractmethod
+    def has_common_epoch_ends(self, world_size: int) -> bool:
+        """Return whether we know that epochs end at the same step on all ranks."""
+
+    def is_endless(self) -> bool:
+        """Return whether the script reads the loader in a loop that does not end with an epoch."""
+        return False
 
     @property
     def is_threaded(self) -> bool:
@@ -68,16 +86,32 @@ class BatchTracker:
 
     @property
     def may_lag(self) -> bool:
-        """Whether a snapshot may ask for a position that the source has already passed."""
+        """Whether a snapshot may ask for a position that the loader has already passed."""
         return self.is_threaded or self.depth > 0
 
-    @property
-    def oldest_needed(self) -> int:
-        """The first batch whose position a snapshot may still ask for."""
-        return self._received - self.depth - REMEMBERED_USED_BATCHES
+    def _remember_state(self, number: int, state: Any) -> None:
+        """Keep the loader's state after a batch, and drop those that training has long passed.
+
+        Call it before ``hand_out`` counts that batch, because another thread may then ask for it.
+        """
+        oldest_needed = self._received - self.depth - REMEMBERED_USED_BATCHES
+        self._state_by_batch = {
+            batch: kept for batch, kept in self._state_by_batch.items() if batch >= oldest_needed
+        } | {number: state}
+
+    def _find_lagging_state(self) -> Any:
+        """Return the loader's state after the last batch that training has used.
+
+        Return None if the loader's own state is better: it has not moved since, and no thread can
+        move it while we read it.
+        """
+        used = self.used()
+        if not self.is_threaded and used == self.handed_out:
+            return None
+        return self._state_by_batch.get(used)
 
     def begin_fetch(self) -> None:
-        """Note whether the caller is another thread. Call it before the source moves."""
+        """Note whether the caller is another thread. Call it before the loader moves."""
         if threading.get_ident() != self._training_thread:
             self._fetching_thread = threading.get_ident()
 
@@ -85,7 +119,7 @@ class BatchTracker:
         """Count a batch. Call it in the thread that fetches."""
         self.begin_fetch()
         self.handed_out += 1
-        # A fork counts in its own copy of this tracker, which the rank never sees.
+        # A fork counts in its own copy of this position, which the rank never sees.
         if os.getpid() != self._pid:
             self.warn(OTHER_PROCESS_WARNING)
         self.receive(self.handed_out)
@@ -98,8 +132,8 @@ class BatchTracker:
         self._received = number
         self._has_foreign_thread |= threading.get_ident() != self._training_thread
 
-    def end(self) -> None:
-        """Note that a pass over the source has ended."""
+    def end_pass(self) -> None:
+        """Note that a pass over the loader has ended."""
         self._last_pass_end = self.handed_out
         if not self.handed_out:
             self.began_at_end = True
@@ -148,9 +182,28 @@ class BatchTracker:
             self.warn(OTHER_THREAD_WARNING)
 
 
+class BatchesPosition(LoaderPosition):
+    """The position in a ``Batches``, which computes its state from the number of a batch."""
+
+    def is_between_epochs(self) -> bool:
+        return not self._loader().state_dict()["sample"]
+
+    def has_common_epoch_ends(self, world_size: int) -> bool:
+        return True
+
+    def is_endless(self) -> bool:
+        return bool(self._loader().is_endless)
+
+
+def find_position(part: Any) -> LoaderPosition | None:
+    """Return the position of a loader that KeepStep follows, or None for any other object."""
+    position: LoaderPosition | None = getattr(part, "__dict__", {}).get("keepstep_position")
+    return position
+
+
 class _Prefetched(NamedTuple):
     batch: Any
-    newest_batches: dict[BatchTracker, int]  # those that have gone into it
+    newest_batches: dict[LoaderPosition, int]  # those that have gone into it
 
 
 def prefetch(batches: Iterable[Any], count: int = 2) -> Iterator[Any]:
@@ -192,8 +245,8 @@ def _read_in_thread(batches: Iterable[Any], count: int) -> Iterator[Any]:
         while (item := take()) is not None:
             if isinstance(item, BaseException):
                 raise item
-            for tracker, number in item.newest_batches.items():
-                tracker.receive(number)
+            for position, number in item.newest_batches.items():
+                position.receive(number)
             yield item.batch
     finally:
         is_closed.set()
