@@ -1,4 +1,4 @@
-"""Notices random numbers that a loader's workers draw, where no snapshot sees them."""
+"""Notices draws from the global random generators, which a seek in a stream would not repeat."""
 
 from __future__ import annotations
 

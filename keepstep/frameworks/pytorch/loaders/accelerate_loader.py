@@ -30,7 +30,6 @@ class PreparedPosition(LoaderPosition):
             )
         super().__init__(loader, warn)
         self._replay = replay
-        self._loaded_state: dict[str, Any] | None = None  # until the next pass has begun
         # The newest batch ends its epoch, and the loader has not counted that yet.
         self._is_last_batch = False
         self._has_native_state = False  # this pass continues from a state of accelerate's own
@@ -56,14 +55,13 @@ class PreparedPosition(LoaderPosition):
         self.begin_fetch()
         # Unless this pass resumes, it begins a new epoch, even if the script left the last one
         # early.
-        if not self._loaded_state:
+        if not self._replay.loaded_state:
             self._replay.taken = 0
         batches = _iterate_lazily(original_iter, loader)
         if not self._has_native_state:
             batches = self._replay.batches(batches, [loader], epoch=loader.iteration)
         with self._replay.count_worker_starts():  # the first batch starts the workers
             first = iter(list(islice(batches, 1)))
-        self._loaded_state = None
         for batch in chain(first, batches):
             self._is_last_batch = loader.end_of_dataloader
             if self.may_lag:
@@ -80,9 +78,6 @@ class PreparedPosition(LoaderPosition):
         loader = self._loader()
         if self._has_native_state:
             return dict(type(loader).state_dict(loader))
-        # No pass has begun since the restore, so the loaded state still holds.
-        if self._loaded_state:
-            return self._loaded_state
         # accelerate counts an epoch only when the loop asks for a batch after the last one.
         epoch = loader.iteration + 1 if self._is_last_batch else loader.iteration
         return self._replay.state_dict(self._is_last_batch) | {"epoch": epoch}
@@ -99,7 +94,6 @@ class PreparedPosition(LoaderPosition):
         else:
             self._replay.load_state_dict(state)
             self._loader().iteration = state["epoch"]
-            self._loaded_state = state
 
 
 def _iterate_lazily(original_iter: Callable[[Any], Any], loader: Any) -> Iterator[Any]:

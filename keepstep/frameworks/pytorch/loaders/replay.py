@@ -85,6 +85,7 @@ class DataPosition:
         replaying: Callable[[], AbstractContextManager[None]],
     ) -> None:
         self.taken = 0
+        self.loaded_state: dict[str, Any] = {}  # until ``batches`` applies it to the loaders
         self.skipped = 0  # batches that the sampler leaves out in this epoch
         self.worker_states = WorkerStates()
         self._worker_starts = WorkerStarts()
@@ -93,11 +94,9 @@ class DataPosition:
         self._device = device or CPU
         self._replaying = replaying
         self._generators: dict[str, Any] = {}  # those that the loaders hold, by path
-        self._restored_generator_states: dict[str, Any] = {}  # until we know the loaders
         # Three random states: before the epoch, and before each of its last two batches.
         self._rng_states: list[Any] = []
         self._last_batch_sample: list[torch.Tensor] = []
-        self._expected_checksum: int | None = None  # of that sample, from before the restart
         self._seeker = LoaderSeeker()
         self._persistent_dataset: Any = None  # see ``find_persistent_dataset``
         self._dataset_state_at_epoch_start: Any = None
@@ -108,27 +107,29 @@ class DataPosition:
 
         The caller must set ``taken`` to 0 once the epoch has ended.
         """
+        loaded = self.loaded_state
+        self.loaded_state = {}
         # Only now do we know the loaders, so only now can their own generators be restored.
         self._generators = {
             path: generator
             for i, loader in enumerate(loaders)
             for path, generator in _find_generators(loader, str(i))
         }
-        self._set_generators(self._restored_generator_states)
-        self._restored_generator_states = {}
+        self._set_generators(loaded.get("own", {}))
         self._loader_ids = {id(getattr(loader, "base_dataloader", loader)) for loader in loaders}
         resumes_midway = self.taken and self._rng_states
         if not resumes_midway:
             # A new epoch begins. No batch has been read, so all three random states are equal.
             self._rng_states = [self._get_rng_state()] * 3
-            self._expected_checksum = None
             self._seeker = LoaderSeeker()
-        self._track_persistent_dataset(find_persistent_dataset(loaders[0]))
+        self._track_persistent_dataset(loaders[0], loaded.get("dataset"))
 
         numbered_batches = self._read_numbered_batches(source, loaders)
         if self.taken:  # a restart: get past the batches that training has used
             with self._replaying():
-                self._replay(numbered_batches, epoch)
+                self._replay(numbered_batches)
+            if resumes_midway and loaded and loaded["checksum"] != self._checksum():
+                self._warn("data", BATCH_DIFFERS_WARNING.format(number=self.taken, epoch=epoch))
         before_batch = self._get_rng_state()
         for _, batch in numbered_batches:
             # A snapshot saves a checksum of this sample, which a replay compares.
@@ -155,22 +156,16 @@ class DataPosition:
 
         return _patched_loaders(WORKER_SEEDS, _get_iterator=limit_to_thread(get_iterator))
 
-    def _track_persistent_dataset(self, dataset: Any) -> None:
-        """At the start of an epoch, remember the dataset's state. After a restart, load it instead.
-
-        ``dataset`` is the result of ``find_persistent_dataset``, and may be None.
-        """
-        # Only ``load_state_dict`` leaves a state without its dataset.
-        has_restored_state = (
-            self._persistent_dataset is None and self._dataset_state_at_epoch_start is not None
-        )
-        if dataset is None:
+    def _track_persistent_dataset(self, loader: Any, loaded_state: Any) -> None:
+        """At the start of an epoch, remember the dataset's state. After a restart, load it."""
+        self._persistent_dataset = find_persistent_dataset(loader)
+        if self._persistent_dataset is None:
             self._dataset_state_at_epoch_start = None
-        elif has_restored_state:
-            dataset.load_state_dict(deepcopy(self._dataset_state_at_epoch_start))
+        elif loaded_state is None:
+            self._dataset_state_at_epoch_start = copy_dataset_state(self._persistent_dataset)
         else:
-            self._dataset_state_at_epoch_start = copy_dataset_state(dataset)
-        self._persistent_dataset = dataset
+            self._dataset_state_at_epoch_start = loaded_state
+            self._persistent_dataset.load_state_dict(deepcopy(loaded_state))
 
     def _read_numbered_batches(
         self, source: Iterable[Any], loaders: Sequence[Any]
@@ -257,10 +252,8 @@ class DataPosition:
             (self.taken - RELOADED_BATCHES) * self._loader_batches_per_batch
         )
 
-    def _replay(self, numbered_batches: Iterator[tuple[int, Any]], epoch: int) -> None:
+    def _replay(self, numbered_batches: Iterator[tuple[int, Any]]) -> None:
         """Read and drop the used batches, with the random states that they had before the restart.
-
-        Warn if the last of them differs from the saved checksum.
 
         ``_rng_states`` has three states: before the epoch, before the second to last used batch,
         and before the last one. Afterward, training continues with the random state that it has
@@ -276,9 +269,6 @@ class DataPosition:
             if batches_left < RELOADED_BATCHES:  # the next batch is one of the last two
                 self._set_rng_state(self._rng_states[-batches_left])
         self._set_rng_state(current_rng_state)
-        if self._expected_checksum not in (None, self._checksum()):
-            warning = BATCH_DIFFERS_WARNING.format(number=self.taken, epoch=epoch)
-            self._warn("data", warning)
 
     def _get_rng_state(self) -> dict[str, Any]:
         """Return the states of the global generators, and under "own" those of the loaders."""
@@ -313,38 +303,33 @@ class DataPosition:
         ``has_ended``: the epoch is over, although ``taken`` is not 0 yet.
         """
         taken = 0 if has_ended else self.taken
-        anchor = self._advance_anchor()
+        counts = {"taken": taken, "worker_starts": self._worker_starts.state_dict()}
+        if self.loaded_state:
+            return self.loaded_state | counts
         # Inside an epoch, a restart begins with the dataset as it was at the epoch's start.
         if taken or self._persistent_dataset is None:
             dataset_state = self._dataset_state_at_epoch_start
         else:  # between epochs, the next one starts from the current state
             dataset_state = copy_dataset_state(self._persistent_dataset)
         workers = self.worker_states
-        return {
-            "taken": taken,
+        return counts | {
             "workers": workers.settle(taken - RELOADED_BATCHES) if taken else workers.read_newest(),
-            "worker_starts": self._worker_starts.state_dict(),
             # The random states that a replay needs, and then the loaders' own generators now.
-            # Before the first pass, we only have their restored states.
             "marks": list(self._rng_states),
-            "own": self._restored_generator_states or self._generator_states(),
+            "own": self._generator_states(),
             "checksum": self._checksum(),
-            "anchor": anchor,
+            "anchor": self._advance_anchor(),
             "dataset": dataset_state,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Take a saved position. The next call of ``batches`` applies it to the loaders."""
+        self.loaded_state = state
         self.taken = state["taken"]
         self._rng_states = state["marks"]
-        self._restored_generator_states = state["own"]
-        self._expected_checksum = state["checksum"]
         self.worker_states.restore(state.get("workers", {}))
         self._worker_starts.load_state_dict(state.get("worker_starts", _STARTS_IN_0_3))
         self._seeker = LoaderSeeker(state.get("anchor"))
-        # A state without its dataset tells ``_track_persistent_dataset`` to load that state.
-        self._persistent_dataset = None
-        self._dataset_state_at_epoch_start = state.get("dataset")
 
 
 def _is_known_wrapper(loader: Any) -> bool:

@@ -122,6 +122,15 @@ def test_a_restart_that_loses_random_state_names_the_batch(make: Callable[[], An
     assert "Batch 5 of epoch 1 differs" in capsys.readouterr().err
 
 
+def test_a_position_that_is_saved_again_before_its_first_batch_still_resumes(capsys: pytest.CaptureFixture[str]) -> None:
+    straight, position = read(eager()), DataPosition(print_warning, None, nullcontext)
+    _, (epoch, state, generator) = straight[0, 5]
+    position.load_state_dict(state)
+    resumed = read(eager(), (epoch, position.state_dict(), generator))
+    assert resumed[0, 6][0] == straight[0, 6][0]
+    assert capsys.readouterr().err == ""
+
+
 def test_the_loaders_of_other_threads_work_as_they_do_alone() -> None:
     def read() -> list[float]:
         torch.manual_seed(0)
