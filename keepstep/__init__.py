@@ -6,7 +6,7 @@ Importing it loads no framework, no Ray and no server code. Each name loads on f
 
 from __future__ import annotations
 
-from importlib import import_module
+import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -19,12 +19,13 @@ __all__ = ["Client", "Run", "data", "keras", "load", "start"]
 
 
 def __getattr__(name: str) -> Any:
+    # A rank's import watch replaces ``import_module``, so look it up at each call.
     if name in ("start", "Run"):
-        return getattr(import_module("keepstep.run"), name)
+        return getattr(importlib.import_module("keepstep.run"), name)
     if name == "load":
-        return import_module("keepstep.checkpoint").load
+        return importlib.import_module("keepstep.checkpoint").load
     if name == "Client":
-        return import_module("keepstep.client.client").Client
+        return importlib.import_module("keepstep.client.client").Client
     if name in ("data", "keras", "lightning", "transformers"):
-        return import_module(f"keepstep.{name}")
+        return importlib.import_module(f"keepstep.{name}")
     raise AttributeError(f"module 'keepstep' has no attribute {name!r}")

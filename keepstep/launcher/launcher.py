@@ -520,7 +520,6 @@ def _load_libraries(config: LauncherConfig, careful: bool) -> Ready:
         RUN_MODULE.check(runpy=importlib.import_module("runpy"))
     if program is None or cold_reason:
         return Ready(None, cold_reason)
-    modules_before = len(sys.modules)
     try:
         left_to_ranks = preload_libraries(
             program, _find_job_libraries(config, program), config.secrets, careful
@@ -530,10 +529,7 @@ def _load_libraries(config: LauncherConfig, careful: bool) -> Ready:
             raise
         # The import passed its trial in a fork, but is unsafe here. So the ranks start cold.
         return Ready(None, str(error))
-    # Check again, because the program may also notice the modules that we have just loaded.
-    has_imported = len(sys.modules) > modules_before
-    cold_reason = cold_start_reason(program, sys.modules, os.environ) if has_imported else None
-    return Ready(None, cold_reason, left_to_ranks=left_to_ranks)
+    return Ready(None, left_to_ranks=left_to_ranks)
 
 
 def _restart_as_careful(

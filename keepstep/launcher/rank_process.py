@@ -20,14 +20,13 @@ import sys
 from pathlib import Path
 
 from keepstep.command.command_line import add_arguments
-from keepstep.command.program import cold_command, parse_python, run_program
+from keepstep.command.program import PythonProgram, cold_command, parse_python, run_program
 from keepstep.command.translation import rank_command
 from keepstep.frameworks.site import sitecustomize
 from keepstep.frameworks.trials import seed_libraries
 from keepstep.launcher.drills import install_drill_handlers
-from keepstep.launcher.preload.import_order import ImportWatch
+from keepstep.launcher.preload.import_order import MODULE_PATH, ImportWatch
 from keepstep.launcher.preload.libraries import (
-    HARMLESS_VARIABLES,
     VARIABLES_READ_BY_IMPORT,
     set_library_ranks,
 )
@@ -48,6 +47,10 @@ from keepstep.system.process_tree import list_children
 CANNOT_START = 125  # exit code of a rank whose own setup failed
 OOM_HANDICAP = 500  # thousandths of the memory that the kernel adds to a rank's own
 _PR_SET_PTRACER = 0x59616D61
+_REMEDIES = {
+    ARGV: "set it in `command` of the job",
+    MODULE_PATH: "set PYTHONPATH in `env` of the job",
+}
 
 
 def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> int:
@@ -113,7 +116,7 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
         return _exec_command(cold_command(program, error_context), error_file)
     _prepare_interpreter()
     environment = dict(os.environ)
-    _watch_imports(config, order.rank, cold_command(program, error_context), environment)
+    _watch_imports(config, order.rank, program, error_context, environment)
     return run_program(program, lambda error: report_error(error, error_context, environment))
 
 
@@ -142,14 +145,19 @@ def _prepare_interpreter() -> None:
 
 
 def _watch_imports(
-    config: LauncherConfig, rank: int, command: list[str], environment: dict[str, str]
+    config: LauncherConfig,
+    rank: int,
+    program: PythonProgram,
+    error_context: str,
+    environment: dict[str, str],
 ) -> None:
     """Handle a variable that the script sets too late for a preloaded library.
 
-    Then the rank starts over in a new interpreter, with ``command`` and ``environment``. Once other
-    processes depend on this one, it is too late for that, and the rank only warns.
+    Then the rank starts over in a new interpreter, with ``environment``. Once other processes
+    depend on this one, it is too late for that, and the rank only warns.
     """
     pid = os.getpid()
+    command = cold_command(program, error_context)
 
     def on_missed_variable(variable: str, library: str) -> None:
         # Starting over is impossible in a fork of the rank, after the rank has joined its group,
@@ -161,21 +169,15 @@ def _watch_imports(
         else:
             reason = EventReason.COLD_START
             effect = "each rank starts over in a new interpreter"
-        field = "command" if variable == ARGV else "env"
-        text = (
-            f"{variable} changes before the script imports {library}, so {effect}; "
-            f"set it in `{field}` of the job"
-        )
+        remedy = _REMEDIES.get(variable, "set it in `env` of the job")
+        text = f"{variable} changes before the script imports {library}, so {effect}; {remedy}"
         leave_note(Path(config.shm), rank, reason, variable, text)
         print(f"keepstep: {text}", flush=True)
         if not is_late:
             os.chdir(config.cwd)
             os.execve(command[0], command, environment)
 
-    ImportWatch(
-        {name: read - HARMLESS_VARIABLES for name, read in VARIABLES_READ_BY_IMPORT.items()},
-        on_missed_variable,
-    ).install()
+    ImportWatch(VARIABLES_READ_BY_IMPORT, program.first_path_entry(), on_missed_variable).install()
 
 
 def reset_signals() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.command.command_line import find_python_program, split_command
-from keepstep.command.import_scan import IMPORTS, ImportScan
+from keepstep.command.import_scan import ImportScan
 from keepstep.command.translation import find_tool
 from keepstep.frameworks import registry
 from keepstep.frameworks.registry import BASES
@@ -70,12 +70,12 @@ def _find_frameworks(command: Sequence[str], folder: Path, with_optional: bool) 
     # Python runs a module (-m) or inline code (-c). Otherwise, read the first script that the
     # command names.
     if program is not None and program.kind != "script":
-        actions = ImportScan([str(folder)], with_optional).read_program(program)
+        imports = ImportScan([str(folder)], with_optional).read_program(program)
     elif script is not None and script.is_file():
-        actions = ImportScan([str(script.parent), str(folder)], with_optional).read_file(script)
+        imports = ImportScan([str(script.parent), str(folder)], with_optional).read_file(script)
     else:
         return set()
-    modules = {action.name for action in actions if action.kind in IMPORTS}
+    modules = {found.package for found in imports}
     # A library that implies a framework counts only if no framework is imported directly.
     framework_by_module = (
         FRAMEWORK_BY_MODULE if modules & FRAMEWORK_BY_MODULE.keys() else FRAMEWORK_BY_LIBRARY

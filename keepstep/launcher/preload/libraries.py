@@ -1,9 +1,9 @@
 """Preload the known libraries that a program imports on top of its framework, so that restarts do
 not import them again.
 
-Libraries read many variables while they are imported, such as HF_HOME. So we preload only those
-that the program imports before it changes its environment or its module path. We also watch each
-import, and leave a library to the ranks if a fork would get it wrong.
+We watch each import, and leave a library to the ranks if a fork would get it wrong. Libraries also
+read many variables while they are imported, such as HF_HOME. We record those, so that a rank can
+notice if its program changes one.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from importlib.util import find_spec
 from itertools import chain, groupby
 from pathlib import Path
 
-from keepstep.command.import_scan import IMPORTS, ImportScan
+from keepstep.command.import_scan import ImportScan
 from keepstep.command.program import PythonProgram
 from keepstep.frameworks.registry import BASES
-from keepstep.launcher.preload.cold_start import READ_LATER, find_shadowed_module, program_folders
+from keepstep.launcher.preload.cold_start import find_shadowed_module, program_folders
 from keepstep.launcher.preload.side_effects import call_in_fork, record_environment_reads
 from keepstep.launcher.preload.started_device import find_started_device
 
@@ -40,14 +40,6 @@ USED_LATER = {
 # the probe would query the device.
 DEEPSPEED_PROBE = "deepspeed.ops.__compatible_ops__"
 PATCH_LATER_IMPORTS = {"unsloth", "comet_ml", "gevent", "eventlet"}
-# Scripts often set these first, and libraries hardly read them at import.
-HARMLESS_VARIABLES = {
-    *READ_LATER,
-    "TOKENIZERS_PARALLELISM",
-    "WANDB_PROJECT",
-    "CUBLAS_WORKSPACE_CONFIG",
-    "XLA_FLAGS",
-}
 # Prefixes of the variables that only ranks get.
 RANK_VARIABLE_PREFIXES = (
     "RANK",
@@ -97,9 +89,9 @@ def find_libraries(
 ) -> list[str]:
     """Return the dotted names to preload, in the program's order.
 
-    The list ends where the program does something that could change a later import. ``loaded``:
-    the modules that the launcher has imported, which tell us the framework. ``implied``: modules
-    that training imports even if the program does not.
+    The list ends where the program imports a library that patches later imports. ``loaded``: the
+    modules that the launcher has imported, which tell us the framework. ``implied``: modules that
+    training imports even if the program does not.
     """
     preloadable = {
         name
@@ -112,28 +104,17 @@ def find_libraries(
     top_level_imports: list[str] = []
     late_imports: list[str] = []
     folders = program_folders(program, environment)
-    actions = list(ImportScan(folders).read_program(program))
+    imports = list(ImportScan(folders).read_program(program))
     # With `python -m library.tool`, that module must not run here, so we take what it imports.
-    if not actions and (file := _find_installed_main_file(program, preloadable)):
+    if not imports and (file := _find_installed_main_file(program, preloadable)):
         top_level_imports = [_library_of(program.argv[0])]
-        actions = list(ImportScan(folders).read_file(file))
-    # An action is an import, a change of a variable, or something with an unknown effect. A "late"
-    # import is inside a function. The import of a library that patches later imports ends the list,
-    # like a change of a variable.
-    for kind, name, value, _, _ in actions:
-        if kind in IMPORTS and name not in PATCH_LATER_IMPORTS:
-            module = str(value)
-            if _library_of(module) in preloadable:
-                imports = late_imports if kind == "late import" else top_level_imports
-                imports.append(module)
-            continue
-        # Setting a variable changes nothing if it has that value already, or if it exists and the
-        # program uses ``setdefault``, which is the kind "default".
-        keeps_value = name in environment and (kind == "default" or environment[name] == value)
-        if name not in HARMLESS_VARIABLES and not keeps_value:
-            # The action may affect all later imports. That includes those inside functions, even if
-            # they come earlier in the source, so keep only the top-level imports up to here.
+        imports = list(ImportScan(folders).read_file(file))
+    for found in imports:
+        # An import inside a function may run after this one, even if it comes first in the source.
+        if found.package in PATCH_LATER_IMPORTS:
             return list(dict.fromkeys(top_level_imports))
+        if _library_of(found.module) in preloadable:
+            (late_imports if found.is_late else top_level_imports).append(found.module)
     names = top_level_imports + late_imports
     if names:  # otherwise we have not read the code that trains
         names += implied

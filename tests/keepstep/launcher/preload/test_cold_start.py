@@ -32,9 +32,6 @@ def why(folder: Path, command: list[str], files: dict[str, str], **environment: 
     return cold_start_reason(program, LOADED, environment)
 
 
-SET = 'import os\nos.environ["OMP_NUM_THREADS"] = "3"\n'
-
-
 @pytest.mark.parametrize(
     ("command", "files", "reason"),
     [
@@ -51,27 +48,12 @@ SET = 'import os\nos.environ["OMP_NUM_THREADS"] = "3"\n'
         pytest.param(["-c", "import json"], {"json.py": ""}, "json.py has the same name", id="code"),
         pytest.param(["x.py"], {"x.py": "", "os.py": "", "sys.py": ""}, None, id="modules that cannot be shadowed"),
         pytest.param(["-O", "x.py"], {"x.py": ""}, "passes -O to Python", id="an option"),
-        pytest.param(["x.py"], {"x.py": SET + "import torch"}, "x.py:2 sets OMP_NUM_THREADS before it imports", id="a variable"),
-        pytest.param(["x.py"], {"x.py": "import torch\n" + SET}, None, id="too late for a new interpreter too"),
-        pytest.param(["x.py"], {"x.py": "import config\nimport torch", "config.py": SET}, "config.py:2 sets", id="in a module of its own"),
-        pytest.param(["x.py"], {"x.py": "import torch\nimport config", "config.py": SET}, None, id="in such a module, too late"),
-        pytest.param(
-            ["x.py"], {"x.py": "import numpy\n" + SET + "import torch"}, "before it imports torch", id="for torch it is not too late"
-        ),
-        pytest.param(["-m", "sub.x"], {"sub/x.py": "from . import y", "sub/y.py": SET}, "sub/y.py:2 sets", id="in a module of its package"),
-        pytest.param(["x.py"], {"x.py": "def main():\n    import torch\n" + SET}, "x.py:4 sets", id="before a function imports it"),
-        pytest.param(["x.py"], {"x.py": "import os\nos.environ.setdefault('TORCH_LOGS', '+dynamo')"}, "sets TORCH_LOGS", id="setdefault"),
-        pytest.param(["x.py"], {"x.py": "import os\nos.environ.setdefault('MKL_DYNAMIC', 'x')"}, None, id="setdefault of one that is set"),
-        pytest.param(["x.py"], {"x.py": "import os\nos.environ['MKL_DYNAMIC'] = 'no'"}, None, id="the value that it has"),
-        pytest.param(["x.py"], {"x.py": "from os import environ\nenviron.update(OMP_PLACES='cores')"}, "sets OMP_PLACES", id="update"),
-        pytest.param(["x.py"], {"x.py": "import os\nos.environ['CUDA_VISIBLE_DEVICES'] = '0'"}, None, id="one that is read later"),
-        pytest.param(["x.py"], {"x.py": "if True print(1)"}, None, id="what cannot run anyway"),
         pytest.param(["none.py"], {}, None, id="no script"),
     ],
 )
 def test_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: list[str], files: dict[str, str], reason: str | None) -> None:
     monkeypatch.chdir(tmp_path)
-    found = why(tmp_path, command, files, MKL_DYNAMIC="no")
+    found = why(tmp_path, command, files)
     assert found == reason if reason is None else reason in (found or "")
 
 

@@ -27,33 +27,22 @@ from tests.keepstep.launcher.launcher_process import Launched
         ("import sklearn.svm, xxhash, tensorflow, keepstep, torchtitan.train", ["torchtitan.train"]),
         ("if wanted:\n    import sklearn, peft", ["peft"]),
         ("def later():\n    import sklearn, trl\nimport peft", ["peft", "trl"]),
-        ("def later():\n    import trl\nos.environ['HF_HOME'] = 'x'", []),
         ("import unsloth, trl", []),
-        ("import accelerate; os.environ['HF_HOME'] = 'x'; import transformers", ["accelerate"]),
-        ("os.environ['HF_TOKEN_PATH'] = find(); import transformers", []),
-        ("os.environ['HF_HOME'] = 'given'; import transformers", ["transformers"]),
-        ("os.environ.setdefault('HF_HOME', 'x'); import transformers", ["transformers"]),
-        ("os.environ['TOKENIZERS_PARALLELISM'] = '0'; import transformers", ["transformers"]),
-        ("os.environ[name] = 'x'; import transformers", []),
-        ("os.environ.update(settings); import transformers", []),
-        ("os.environ |= settings; import transformers", []),
-        ("del os.environ['HF_HOME']; import transformers", []),
-        ("print(os.environ[name], os.environ.get(name)); import transformers", ["transformers"]),
-        ("torch.set_default_dtype(kind); import peft", []),
-        ("load_dotenv(); import transformers", []),
-        ("sys.path.insert(0, 'vendored'); import transformers", []),
+        ("def later():\n    import trl\nimport peft, unsloth", ["peft"]),
+        ("os.environ['HF_HOME'] = 'x'; sys.path.append('..'); import transformers", ["transformers"]),
+        ("if True print(1)", []),
     ],
 )
 def test_which(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, modules: list[str]) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "model.py").write_text("import accelerate")
-    assert find_libraries(PythonProgram("python", [], "code", [code]), {"torch"}, {"HF_HOME": "given"}) == modules
+    assert find_libraries(PythonProgram("python", [], "code", [code]), {"torch"}, {}) == modules
 
 
 @pytest.mark.parametrize(
     ("kind", "start"), [("module", "project.train"), ("module", "project"), ("code", "from project.train import main")]
 )
-@pytest.mark.parametrize(("first", "modules"), [("", ["transformers"]), ("load_dotenv()", [])])
+@pytest.mark.parametrize(("first", "modules"), [("", ["transformers"]), ("import unsloth", [])])
 def test_a_package_runs_before_its_modules(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, start: str, first: str, modules: list[str]
 ) -> None:
@@ -71,7 +60,7 @@ def test_a_package_runs_before_its_modules(
         ("def later():\n    import trl", ["trl", "deepspeed"]),
         ("import deepspeed, peft", ["deepspeed", "peft"]),
         ("import json", []),
-        ("import peft; os.environ['DS_ACCELERATOR'] = 'cpu'", ["peft"]),
+        ("import peft, unsloth", ["peft"]),
     ],
 )
 def test_implied_libraries_come_last_and_only_after_code_that_we_have_read(code: str, modules: list[str]) -> None:
@@ -110,15 +99,18 @@ def test_a_variable_that_an_installed_package_sets_takes_effect(
     (site / "deepspeed.py").touch()
     (site / "settings.py").write_text("import os\ndef put(name): os.environ[name] = os.getenv(name, '') + 'x'; os.chdir('/')")
     (site.parent / "sitecustomize.py").write_text(f"import sys; sys.path.insert(1, {str(site)!r})")
-    monkeypatch.setenv("PYTHONPATH", str(site.parent))
+    monkeypatch.setenv("PYTHONPATH", str(site.parent), prepend=os.pathsep)
     monkeypatch.setenv("ACCELERATE_USE_DEEPSPEED", "true")  # implies its preload
-    launcher = launch(["python", "train.py", "--mine"], files={"train.py": CONFIGURED}, framework="pytorch")
+    files = {"train.py": CONFIGURED, "vendored/peft.py": "HOME, ARGS = 'vendored', ['--mine']"}
+    launcher = launch(["python", "train.py", "--mine"], files=files, framework="pytorch")
     for case, last_line, events in [
         ("settings.put('OTHER'); load(); settings.put('PEFT_HOME'); load(); import deepspeed", "True None", []),
         ("settings.put('PEFT_HOME'); load()", "False x", ["ColdStart"]),
         ("settings.put('PEFT_HOME'); importlib.import_module('peft')", "False x", []),
         ("settings.put('TORCH_SETTING'); load()", "False None", ["ColdStart"]),
         ("sys.argv.append('--more'); load()", "False None", ["ColdStart"]),
+        ("sys.path.append('vendored'); sys.path.insert(0, 'empty'); load()", "True None", []),
+        ("sys.path.insert(0, 'vendored'); load()", "False vendored", ["ColdStart"]),
         (f"{JOIN}; settings.put('PEFT_HOME'); load()", "True None", ["VariableIgnored"]),
     ]:
         known = read_notes(launcher.shm, ())
@@ -126,6 +118,21 @@ def test_a_variable_that_an_installed_package_sets_takes_effect(
         assert (code, output.splitlines()[-1]) == (0, last_line), output
         assert [reason for _, reason, _ in read_notes(launcher.shm, known).values()] == events
     assert "KeepStep" not in launcher.run("import missing")[1]  # in the traceback
+
+
+@pytest.mark.exhaustive
+def test_a_variable_that_a_framework_reads_takes_effect(launch: Callable[..., Launched]) -> None:
+    code = "import os, sys; is_warm = 'torch' in sys.modules; exec(os.environ['CASE']); print(is_warm)"
+    launcher = launch(["python", "-c", code], framework="pytorch")
+    threads = "os.environ['OMP_NUM_THREADS'] = '7'"
+    is_warm_by_case = {
+        f"{threads}; import numpy": "False",
+        f"import numpy; {threads}; import torch": "False",
+        f"import keepstep; {threads}; keepstep.start": "False",
+        f"import torch; {threads}; import numpy, keepstep": "True",
+        "os.environ['TORCH_HOME'] = 'x'; import torch": "True",
+    }
+    assert {case: launcher.run(case)[1].split()[-1] for case in is_warm_by_case} == is_warm_by_case
 
 
 @pytest.mark.exhaustive
@@ -151,7 +158,7 @@ def test_an_unsafe_library_costs_only_its_own_import(
     for name, text in libraries.items():
         (site / f"{name}.py").write_text(text)
     (site.parent / "sitecustomize.py").write_text(f"import sys; sys.path.insert(1, {str(site)!r})")
-    monkeypatch.setenv("PYTHONPATH", str(site.parent))
+    monkeypatch.setenv("PYTHONPATH", str(site.parent), prepend=os.pathsep)
     code = f"import sys; print(*sys.modules.keys() & {[*libraries]}); import {', '.join(libraries)}; print(peft.RANK)"
     launcher = launch(["python", "-c", code], framework="pytorch")
     assert [launcher.run(), launcher.run()] == [(0, "datasets\n0\n"), (0, "datasets\n1\n")]
