@@ -2,32 +2,35 @@
 ``keepstep study resume``.
 
 PURE. Values whose paths differ only in numbers share one fingerprint, such as
-``optimizer/state/*/exp_avg``. So a larger model needs no more fingerprints. Each has a hash, which
-shows whether two states differ, and a count sketch, which shows by how much (Charikar et al.,
-2002).
+``optimizer/state/*/exp_avg``. So a larger model needs no more fingerprints. Each has a digest,
+which shows whether two states differ, and a sketch, which shows by how much. That is a count sketch
+(Charikar et al., 2002) of the elements that verification samples too.
 """
 
 from __future__ import annotations
 
 import array
 import json
+import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import cache
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
-import xxhash
 
 from keepstep.compat import StrEnum
+from keepstep.protocol.replicas import digest_bytes
 from keepstep.protocol.status_page import MAX_STEP
-from keepstep.state.tree import PackedArrays, is_array, is_torch_tensor
+from keepstep.state.tree import PackedArrays, is_array
 from keepstep.verification.comparison import LARGEST
+from keepstep.verification.digests import digest_on_host
+from keepstep.verification.sampling import LateSample
+from keepstep.verification.sketch import ReadingKind
 
 MARK = "keepstep-fingerprints "
 LINE_BYTES = 4000  # a pipe takes up to 4096 bytes at once, so no other output gets in between
 BUCKETS = 16  # numbers in a sketch; distances between sketches are off by about 20 %
-CHUNK = 1 << 16  # elements
 MAX_PATHS = 200  # per part; further values share one fingerprint
 MAX_FINGERPRINTS = 2_000_000  # of a trial; 64 ranks with 60 paths write 384,000 in 100 steps
 LONGEST_LINE = 4 * LINE_BYTES  # that is read; a single long path can exceed LINE_BYTES
@@ -78,28 +81,22 @@ def fingerprint_state(
     ``folders`` differ between the runs that are compared. So of a text that contains one of them,
     only the file name counts.
     """
-    builders: dict[FingerprintKey, _FingerprintBuilder] = {}
-
-    def add(key: FingerprintKey, value: Any) -> None:
-        if key not in builders:
-            builders[key] = _FingerprintBuilder(key.kind)
-        builders[key].add(value)
-
+    leaves_by_key: dict[FingerprintKey, list[Any]] = {}
     for name, tree in trees:
-        keys_before_tree = len(builders)
+        keys_before_tree = len(leaves_by_key)
         for path, leaf in _iter_leaves(tree, name, folders):
             key = FingerprintKey(path, _fingerprint_kind(leaf))
             # This tree has the states of the random generators. Each gets one fingerprint, without
             # a sketch, because the distance between two such states means nothing.
             if name == "random":
                 key = FingerprintKey("/".join(path.split("/")[:2]), FingerprintKind.DISCRETE)
-            elif key not in builders and len(builders) - keys_before_tree >= MAX_PATHS:
+            elif key not in leaves_by_key and len(leaves_by_key) - keys_before_tree >= MAX_PATHS:
                 # The tree has too many paths, so all further ones share a fingerprint.
                 key = FingerprintKey(f"{name}/*", key.kind)
-            add(key, leaf)
+            leaves_by_key.setdefault(key, []).append(leaf)
     for name, value in metrics.items():
-        add(FingerprintKey(f"metrics/{name}", FingerprintKind.METRIC), value)
-    return {key: builder.result() for key, builder in builders.items()}
+        leaves_by_key[FingerprintKey(f"metrics/{name}", FingerprintKind.METRIC)] = [value]
+    return {key: _fingerprint_leaves(leaves, key.kind) for key, leaves in leaves_by_key.items()}
 
 
 def _iter_leaves(node: Any, path: str, folders: Sequence[str]) -> Iterator[tuple[str, Any]]:
@@ -122,6 +119,8 @@ def _iter_leaves(node: Any, path: str, folders: Sequence[str]) -> Iterator[tuple
         # Walk into text with JSON records, such as a trainer's log history. The times in it differ
         # in each run, and must not share a fingerprint with its other values.
         yield from _iter_leaves(records, path, folders)
+    elif is_array(node, type(node)) and math.prod(node.shape) == 1:
+        yield path, node.item()
     else:
         yield path, _strip_folders(node, folders) if isinstance(node, str) else node
 
@@ -143,89 +142,45 @@ def _parse_json_lines(text: str) -> list[Any]:
 
 def _fingerprint_kind(leaf: Any) -> FingerprintKind:
     """Return ARRAY for several floats, NUMBER for a single one, and DISCRETE for anything else."""
-    if not is_array(leaf, type(leaf)):
-        return FingerprintKind.NUMBER if isinstance(leaf, float) else FingerprintKind.DISCRETE
-    if "float" not in str(leaf.dtype) and "complex" not in str(leaf.dtype):
-        return FingerprintKind.DISCRETE
-    return (
-        FingerprintKind.NUMBER
-        if all(length == 1 for length in leaf.shape)
-        else FingerprintKind.ARRAY
-    )
+    if isinstance(leaf, float):
+        return FingerprintKind.NUMBER
+    dtype = str(getattr(leaf, "dtype", ""))
+    has_floats = "float" in dtype or "complex" in dtype
+    return FingerprintKind.ARRAY if has_floats else FingerprintKind.DISCRETE
 
 
-class _FingerprintBuilder:
-    """Adds up values to one fingerprint."""
-
-    def __init__(self, kind: FingerprintKind) -> None:
-        self._fingerprint_kind = kind
-        self._hash = xxhash.xxh3_64()
-        self._sketch = np.zeros(0 if kind is FingerprintKind.DISCRETE else BUCKETS)
-        self._sketched_count = 0
-        self._distinct_texts: set[str | None] = set()  # of the values; None stands for any array
-
-    def add(self, leaf: Any) -> None:
-        """Add an array or a scalar to the hash, and to the sketch unless it is DISCRETE."""
-        # An array with a single element counts as a scalar.
-        if is_array(leaf, type(leaf)) and any(length != 1 for length in leaf.shape):
-            self._distinct_texts.add(None)
-            for chunk in _iter_chunks(leaf):
-                self._hash.update(chunk.view(np.uint8))
-                self._add_to_sketch(chunk)
-            return
-        value = leaf.item() if is_array(leaf, type(leaf)) else leaf
-        self._hash.update(f"{value!a} ".encode())
-        self._distinct_texts.add(ascii(value)[:80])
-        if self._fingerprint_kind is not FingerprintKind.DISCRETE:
-            self._add_to_sketch(np.array([value]))
-
-    def _add_to_sketch(self, chunk: Any) -> None:
-        """Add each number, with a pseudorandom sign, to one bucket of the count sketch."""
-        if self._fingerprint_kind is FingerprintKind.DISCRETE:
-            return
-        with np.errstate(all="ignore"):  # the script may have turned warnings into errors
-            is_complex = chunk.dtype.kind == "c"
-            real_values = chunk.real + chunk.imag if is_complex else chunk
-            values = np.nan_to_num(real_values.astype(np.float64), nan=LARGEST)
-        # Two fixed tables give each position its sign and its bucket. Continue at the position
-        # after the values that were added before.
-        start = self._sketched_count % CHUNK
-        signs, buckets = (table[start : start + len(values)] for table in _signs_and_buckets())
-        self._sketch += np.bincount(buckets, values.clip(-LARGEST, LARGEST) * signs, BUCKETS)
-        self._sketched_count += len(values)
-
-    def result(self) -> ValueFingerprint:
-        """Return the hash, the sketch, and the value as text if all values were the same scalar."""
-        # The buckets fill in order, so a few values leave the later ones empty.
-        used_buckets = self._sketch[: self._sketched_count]
-        # Ten digits keep the log lines short.
-        sketch = array.array("d", [float(f"{number:.10g}") for number in used_buckets])
-        only_text = next(iter(self._distinct_texts)) if len(self._distinct_texts) == 1 else None
-        return ValueFingerprint(self._hash.hexdigest(), sketch, only_text)
+def _fingerprint_leaves(leaves: list[Any], kind: FingerprintKind) -> ValueFingerprint:
+    # A digest on the device would depend on the layout in memory, which a restore may change.
+    values = [digest_on_host(leaf) if is_array(leaf, type(leaf)) else leaf for leaf in leaves]
+    digest = f"{digest_bytes(ascii(values).encode()):x}"
+    sketch = [] if kind is FingerprintKind.DISCRETE else _sketch(leaves)
+    texts = {None if is_array(leaf, type(leaf)) else ascii(leaf)[:80] for leaf in leaves}
+    only_text = texts.pop() if len(texts) == 1 else None
+    return ValueFingerprint(digest, array.array("d", sketch), only_text)
 
 
-def _iter_chunks(array: Any) -> Iterator[Any]:
-    """Yield the elements as contiguous NumPy arrays of at most CHUNK, without loss."""
-    if is_torch_tensor(array):
-        array = array.detach().cpu()
-        if array.is_floating_point() and array.element_size() < 4:  # NumPy has no bfloat16
-            array = array.float()
-        array = array.numpy()
-    flat = np.ascontiguousarray(array).reshape(-1)
-    for start in range(0, len(flat), CHUNK):
-        yield flat[start : start + CHUNK]
+def _sketch(leaves: list[Any]) -> list[float]:
+    """Add each sampled number, with a pseudorandom sign, to one of at most BUCKETS sums."""
+    with np.errstate(all="ignore"):  # the script may have turned warnings into errors
+        numbers = np.concatenate([_sample_numbers(leaf) for leaf in leaves])
+        numbers = np.nan_to_num(numbers, nan=LARGEST).clip(-LARGEST, LARGEST)
+    buckets = np.arange(len(numbers)) % BUCKETS
+    sums = np.bincount(buckets, numbers * _draw_signs(len(numbers)))
+    return [float(f"{number:.10g}") for number in sums]  # ten digits keep the log lines short
 
 
-@cache
-def _signs_and_buckets() -> tuple[Any, Any]:
-    """Return a sign and a bucket for each position.
+def _sample_numbers(leaf: Any) -> Any:
+    """Return the sampled elements of a leaf, scaled so that their norm estimates that of all."""
+    reading = LateSample([("", ReadingKind.ARRAY, leaf)]).wait().get("")
+    numbers = np.array(reading.values if reading else (), float, ndmin=1)
+    size = math.prod(getattr(leaf, "shape", ()))
+    return numbers * math.sqrt(size / max(1, len(numbers)))
 
-    They come from a generator of their own, which leaves the script's alone.
-    """
-    length = 2 * CHUNK  # a whole chunk may start at any position below CHUNK
-    signs = np.random.RandomState(0).randint(2, size=length) * 2.0 - 1
-    buckets = np.arange(length) % BUCKETS
-    return signs, buckets
+
+@lru_cache(maxsize=MAX_PATHS)
+def _draw_signs(count: int) -> Any:
+    # A generator of our own leaves the script's alone.
+    return np.random.RandomState(0).randint(2, size=count) * 2.0 - 1
 
 
 def format_fingerprints(step: int, state: StateFingerprints) -> Iterator[str]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from keepstep.frameworks.base import FrameworkAdapter
@@ -25,14 +25,10 @@ from keepstep.protocol.replicas import (
     publish_digest,
 )
 from keepstep.rank.training import Training
-from keepstep.snapshot.transfer.fingerprint import fingerprint_tensors
-from keepstep.snapshot.transfer.host_copy import host_bytes
 from keepstep.state.elastic import trees_equal
 from keepstep.state.rank_local import RankLocalState
-from keepstep.state.tree import CAPTURE_ERRORS, describe_leaf, flatten_tree, is_torch_tensor
-
-FREED = "the array's memory was freed"
-
+from keepstep.state.tree import CAPTURE_ERRORS, flatten_tree
+from keepstep.verification.digests import digest_arrays
 
 OTHER_VALUES = "the values beside the arrays, such as the learning rate"
 # A comparison never ends training; the next snapshot reports these.
@@ -140,45 +136,3 @@ class ReplicaDigester:
         return weights.changed_since_step() or not trees_equal(
             self._weights_after_step, weights.copy_values()
         )
-
-
-def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], int]:
-    """Return (a digest by path, how many were taken on a device).
-
-    Raises StateError for an array that no snapshot can hold.
-    """
-    nonempty = [(path, array) for path, array in leaves if describe_leaf(path, array).size]
-    # Reduce a tensor on a device to a small fingerprint there, instead of copying it to the host.
-    on_devices = {
-        index: array
-        for index, (_, array) in enumerate(nonempty)
-        if is_torch_tensor(array) and not array.is_cpu
-    }
-    fingerprints = fingerprint_tensors(on_devices) if on_devices else {}
-    digests = {}
-    for index, (path, array) in enumerate(nonempty):
-        if index in fingerprints:
-            digests[path] = digest_bytes(repr(fingerprints[index]).encode())
-        else:
-            digests[path] = _digest_on_host(array)
-    return digests, len(fingerprints)
-
-
-def _digest_on_host(array: Any) -> int:
-    """Return the digest of an array's bytes. Raises ValueError if its memory was freed."""
-    import numpy as np
-
-    if is_torch_tensor(array):
-        if not array.untyped_storage().nbytes():  # a view with an offset still has an address
-            raise ValueError(FREED)
-        # Hash the tensor's memory directly if its layout allows that. Otherwise make a dense copy.
-        data = host_bytes(array)
-        if data:
-            return digest_bytes(data)
-        dense = array.detach().cpu().resolve_neg().contiguous()
-    else:
-        dense = np.ascontiguousarray(array)
-    data = host_bytes(dense)
-    if not data:
-        raise ValueError(FREED)
-    return digest_bytes(data)

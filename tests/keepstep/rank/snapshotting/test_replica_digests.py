@@ -11,9 +11,9 @@ import torch
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.replicas import KEPT_DIGESTS, ReplicaDigest, publish_digest, read_digests
-from keepstep.rank.snapshotting.replica_digests import digest_arrays
 from keepstep.snapshot.transfer import fingerprint
 from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.verification.digests import digest_arrays
 from workers.checkpoint.pinned_snapshots import UnusableSnapshot
 from workers.checkpoint.writer import commit_checkpoint, write_share
 
