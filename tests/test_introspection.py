@@ -22,7 +22,6 @@ READ_A_JOB = {
     "keepstep/common/exit_status.py",
     "keepstep/launcher/preload/import_order.py",
     "keepstep/command/import_scan.py",
-    "keepstep/launcher/preload/side_effects.py",
     "keepstep/dataloading/function_state.py",
     "keepstep/common/script_loops.py",
     "keepstep/common/user_code.py",

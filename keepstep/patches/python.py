@@ -12,7 +12,7 @@ IMPORT_ORDER = LibraryPatch(
 VARIABLE_READS = LibraryPatch(
     "python.variable_reads",
     "see which variables and arguments a library reads at import",
-    {"environ": "__getitem__ keys", "sys": "argv _getframe"},
+    {"environ": "__getitem__ __iter__", "sys": "argv"},
 )
 # The public ``run_module`` runs the code in another namespace than ``__main__``, and takes it away
 # before exit handlers run.

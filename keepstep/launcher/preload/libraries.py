@@ -200,12 +200,14 @@ def _import_and_check(names: list[str], folders: list[str], secrets: Collection[
     own modules.
     """
     threads_before = threading.active_count()
-    readers_by_variable: list[tuple[str, set[str]]] = []
+    library = _library_of(names[0])
+    loaded_rank_readers = RANK_READERS.keys() & sys.modules.keys()
+    read_variables: set[str] = set()
     try:
-        for name in (_library_of(names[0]), *names):
+        for name in (library, *names):
             with record_environment_reads() as reads:
                 _import_if_present(name)
-            readers_by_variable += reads.items()
+            read_variables |= reads
             VARIABLES_READ_BY_IMPORT.setdefault(name, set()).update(reads)
     except (Exception, SystemExit) as error:  # a fork would inherit the half-imported library
         return f"it fails with {type(error).__name__} in the launcher"
@@ -214,17 +216,15 @@ def _import_and_check(names: list[str], folders: list[str], secrets: Collection[
         started = "a thread"
     if started:
         return f"it starts {started}, which a fork cannot inherit"
+    # If this import has loaded one of RANK_READERS, ``set_library_ranks`` makes up for these reads.
+    if RANK_READERS.keys() & sys.modules.keys() != loaded_rank_readers:
+        read_variables -= {"RANK", "LOCAL_RANK"}
     # Only ranks get the secrets and variables such as RANK, so an import here has missed them.
-    for variable, modules in readers_by_variable:
+    for variable in sorted(read_variables):
         if variable in secrets:
-            return _SECRET_READ_TEMPLATE.format(min(modules), variable)
-        only_ranks_have_it = (
-            variable.startswith(RANK_VARIABLE_PREFIXES) and variable not in os.environ
-        )
-        # ``set_library_ranks`` corrects the modules of RANK_READERS in each rank.
-        uncorrected_readers = modules - RANK_READERS.keys()
-        if only_ranks_have_it and uncorrected_readers:
-            return f"{min(uncorrected_readers)} reads {variable} at import, which only ranks have"
+            return _SECRET_READ_TEMPLATE.format(library, variable)
+        if variable.startswith(RANK_VARIABLE_PREFIXES) and variable not in os.environ:
+            return f"{library} reads {variable} at import, which only ranks have"
     return find_missed_secret(secrets) or find_shadowed_module(folders, sys.modules)
 
 

@@ -8,7 +8,7 @@ import os
 import signal
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, KeysView
+from collections.abc import Callable, Iterator
 from typing import IO, Any, TypeVar
 
 from keepstep.patches.python import VARIABLE_READS
@@ -48,51 +48,42 @@ def _open_memory_file() -> IO[str]:
 
 
 @contextlib.contextmanager
-def record_environment_reads() -> Iterator[dict[str, set[str]]]:
-    """Record which environment variables Python code looks up during the block.
+def record_environment_reads() -> Iterator[set[str]]:
+    """Yield a set that gets the name of each variable that Python code looks up during the block.
 
-    The yielded dict gets each variable's name, with the modules whose import has read it. Reads of
-    the program's arguments appear under the name ARGV, without modules.
+    A read of the program's arguments appears as ARGV.
     """
-    readers_by_name: dict[str, set[str]] = {}
+    read_names: set[str] = set()
     environ_class: Any = type(os.environ)
+    original_iter = environ_class.__iter__
     original_getitem = environ_class.__getitem__
-    copy_sites = set()
+    # A copy of all variables is mostly for a subprocess, so it does not count as a read. It looks
+    # up the very objects that the iteration has created for the names.
+    listed_names_by_id: dict[int, str | bytes] = {}
 
-    def keys(environ: Any) -> KeysView[Any]:
-        frame = sys._getframe(1)
-        # dict(os.environ) gets the keys and all values in one instruction. Remember that
-        # instruction, so that ``recording_getitem`` can tell a copy from a real read.
-        copy_sites.add((frame.f_code, frame.f_lasti))
-        return KeysView(environ)
+    def recording_iter(environ: object) -> Iterator[str | bytes]:
+        for name in original_iter(environ):
+            listed_names_by_id[id(name)] = name
+            yield name
 
     def recording_getitem(environ: object, name: str | bytes) -> object:
-        frame = sys._getframe(1)
-        # Copying all variables does not count as a read, because a copy is mostly for a subprocess.
-        # ``os.environ.items()`` and ``values()`` look up each variable from their ``__iter__``.
-        is_copying = (
-            frame.f_code.co_name == "__iter__" or (frame.f_code, frame.f_lasti) in copy_sites
-        )
-        if not is_copying:
-            # Attribute the read to the module that is being imported.
-            while frame.f_code.co_name != "<module>" and frame.f_back:
-                frame = frame.f_back
-            readers_by_name.setdefault(os.fsdecode(name), set()).add(
-                frame.f_globals.get("__name__", "")
-            )
+        if id(name) not in listed_names_by_id:
+            read_names.add(os.fsdecode(name))
         return original_getitem(environ, name)
 
     class RecordingArgv(list[str]):
         def __getitem__(self, index: Any) -> Any:
             if index != 0:  # that is the script's name
-                readers_by_name[ARGV] = set()
+                read_names.add(ARGV)
             return super().__getitem__(index)
 
     # Put the recorders in place. ``replace`` sets attributes, and undoes that at the end of a
     # ``with`` block.
     VARIABLE_READS.replace(sys, argv=RecordingArgv(sys.argv))
     try:
-        with VARIABLE_READS.replace(environ_class, __getitem__=recording_getitem, keys=keys):
-            yield readers_by_name
+        with VARIABLE_READS.replace(
+            environ_class, __getitem__=recording_getitem, __iter__=recording_iter
+        ):
+            yield read_names
     finally:
         sys.argv = sys.argv.copy()  # a plain list again, with the import's changes

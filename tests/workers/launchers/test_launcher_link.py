@@ -59,4 +59,4 @@ def test_a_secret_that_a_library_reads_at_import_reaches_it(tmp_path: Path) -> N
     endpoint = "https://user:password@hub.example"
     length, events = run(tmp_path, script, framework="pytorch", secrets=Secrets({"HF_ENDPOINT": endpoint}))
     assert int(length) == len(endpoint)
-    assert "huggingface_hub.constants reads the secret HF_ENDPOINT at import" in events
+    assert "transformers reads the secret HF_ENDPOINT at import" in events

@@ -74,8 +74,8 @@ def test_of_an_installed_module_only_the_imports_are_preloaded() -> None:
 
 def test_a_copy_of_the_environment_reads_no_variable() -> None:
     with record_environment_reads() as read:
-        exec("from os import environ as e; dict(e), {**e}, e.copy(), list(e.items()), e.get('WANTED')", {"__name__": "library"})
-    assert read == {"WANTED": {"library"}}
+        _ = dict(os.environ), {**os.environ}, os.environ.copy(), list(os.environ.items()), os.getenv("WANTED"), os.environ["PATH"]
+    assert read == {"WANTED", "PATH"}
 
 
 CONFIGURED = """
