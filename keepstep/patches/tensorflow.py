@@ -84,9 +84,6 @@ UNEVEN_BATCHES = LibraryPatch(
     "resume at a batch that the replicas cannot split evenly",
     {"Model": "fit", "Strategy": "reduce"},
 )
-STABLE_GRAPH = LibraryPatch(
-    "keras.stable_graph", "train with the same graph after a restart", {"Model": "train_function"}
-)
 FULL_PRECISION = LibraryPatch(
     "keras.full_precision",
     "turn off mixed precision in a precision study",

@@ -32,7 +32,7 @@ from keepstep.frameworks.tensorflow import legacy_keras
 from keepstep.frameworks.tensorflow.keras_variables import assign_variables, read_variables
 from keepstep.integrations.keras.fallback import fit_with_backups
 from keepstep.integrations.keras.fit_call import FitCall, pick_numbers
-from keepstep.integrations.keras.fit_input import FitInput, fetch_in_graph
+from keepstep.integrations.keras.fit_input import FitInput
 from keepstep.integrations.keras.replay import BatchReplay, EpochReplay, FitPosition, ReplayCallback
 from keepstep.integrations.keras.timing import get_fetch_timer
 from keepstep.integrations.trainers.attribute_tracking import AttributeTracker, name_by_class
@@ -301,9 +301,6 @@ class KeepStep(legacy_keras.DualKerasCallback):
             risk = self._input.find_risk() if self._input else _OWN_LOOP
             if risk:
                 self._run.warn(EventReason.STATE_NOT_SAVED, risk, risk)
-        # Keras 3 must use one graph for all batch sizes, or a restart could round differently.
-        if source is not None and not legacy_keras.is_layer(self.model):
-            fetch_in_graph(self.model)
 
     def _load(self, saved: dict[str, Any]) -> None:
         """Skip or resume this fit. ``saved`` is the result of ``_state`` from before the restart.

@@ -4,7 +4,7 @@ order.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any
 
@@ -13,7 +13,7 @@ import tensorflow as tf
 from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 
 from keepstep.data import Batches
-from keepstep.patches.tensorflow import ARRAY_ORDER, STABLE_GRAPH
+from keepstep.patches.tensorflow import ARRAY_ORDER
 from keepstep.state.tree import StateError
 
 # With these, a step would not train the batch at the saved position.
@@ -168,38 +168,3 @@ def _walk_datasets(
         yield dataset, path
         for source in dataset._inputs():
             yield from _walk_datasets(source, path)
-
-
-def fetch_in_graph(model: keras.Model) -> None:
-    """Make a Keras 3 model use one graph for batches of all sizes.
-
-    From 3.16 on, Keras traces a special graph for the first batch size that it sees, and that graph
-    rounds differently. A restart may begin with another size, and would then compute other results.
-    A model that runs eagerly or makes its own ``train_function`` is left alone.
-    """
-    train = model.train_function
-    is_from_keras = type(model).make_train_function is keras.Model.make_train_function
-    if not is_from_keras or model.run_eagerly:
-        return
-    is_graph_already = hasattr(train, "get_concrete_function") or isinstance(train, _GraphStep)
-    if is_graph_already:
-        return
-    STABLE_GRAPH.replace(model, train_function=_GraphStep(train))
-
-
-class _GraphStep:
-    """Wraps Keras's ``train_function``, so that one graph fetches a batch and trains it."""
-
-    def __init__(self, train: Callable[[Any], Any]) -> None:
-        # Keep this name: the module ``timing`` measures the wait for data only in graphs that are
-        # named like those of Keras.
-        def one_step_on_iterator(iterator: Any) -> Any:
-            return train(iter([iterator.get_next()]))
-
-        self._train = train
-        self._graph = tf.function(one_step_on_iterator, autograph=False, reduce_retracing=True)
-
-    def __call__(self, iterator: Any) -> Any:
-        # ``train_on_batch`` passes an iterator that belongs to no dataset.
-        is_dataset = isinstance(iterator, (tf.data.Iterator, tf.distribute.DistributedIterator))
-        return self._graph(iterator) if is_dataset else self._train(iterator)
