@@ -186,7 +186,7 @@ class FrameworkAdapter(ABC):
         """Return a context that runs the profiler for ``keepstep profile``, if there is a profiler.
 
         At its end, the context writes one trace below ``folder``. ``stop`` ends it. Call that
-        before the script starts a profiler, because two at once crash the process.
+        before the script starts a profiler, if two at once would crash the process.
         """
         return None
 

@@ -41,9 +41,3 @@ GPU_CHECK = LibraryPatch(
     {"jax": "_src.xla_bridge.backends"},
     optional=True,
 )
-PROFILER = LibraryPatch(
-    "jax.profiler",
-    "end its own profile before the script starts one",
-    {"jax": "profiler.start_trace _src.profiler.start_trace"},
-    optional=True,
-)

@@ -100,9 +100,3 @@ DATA_TIMING = LibraryPatch(
     {"Iterator": "__next__ get_next get_next_as_optional"},
     optional=True,
 )
-PROFILER = LibraryPatch(
-    "tensorflow.profiler",
-    "end its own profile before the script starts one",
-    {"profiler": "start Profile.__enter__"},
-    optional=True,
-)

@@ -36,8 +36,7 @@ from keepstep.frameworks.jax.arrays import (
 )
 from keepstep.frameworks.jax.hyperparameters import JaxHyperparameters
 from keepstep.frameworks.plain import PlainAdapter
-from keepstep.frameworks.profilers import stop_before_profilers
-from keepstep.patches.jax import ARRAYS, JOIN, PROFILER
+from keepstep.patches.jax import ARRAYS, JOIN
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.reasons import EventReason
 from keepstep.state.arrays import NNX_CLASSES, is_array, isinstance_by_name
@@ -322,8 +321,7 @@ class JaxAdapter(PlainAdapter):
 
     @contextmanager
     def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
-        starts = [(jax.profiler, "start_trace"), (jax._src.profiler, "start_trace")]
-        with jax.profiler.trace(folder), stop_before_profilers(PROFILER, stop, starts):
+        with jax.profiler.trace(folder):
             yield
 
     def open_all_reduce(self) -> AllReduce:

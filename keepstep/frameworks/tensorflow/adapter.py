@@ -31,7 +31,6 @@ from keepstep.common.network.store import open_store
 from keepstep.frameworks.base import AllReduce, FrameworkAdapter
 from keepstep.frameworks.gpu_presence import require_gpus
 from keepstep.frameworks.plain import refuse_unsupported_part
-from keepstep.frameworks.profilers import stop_before_profilers
 from keepstep.frameworks.tensorflow import legacy_keras, measurements
 from keepstep.frameworks.tensorflow.hyperparameters import KerasHyperparameters
 from keepstep.frameworks.tensorflow.keras_variables import (
@@ -40,7 +39,7 @@ from keepstep.frameworks.tensorflow.keras_variables import (
     unwrap_variable,
 )
 from keepstep.frameworks.tensorflow.multi_worker import join_workers
-from keepstep.patches.tensorflow import MODULES, PROFILER, UNEVEN_BATCHES
+from keepstep.patches.tensorflow import MODULES, UNEVEN_BATCHES
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.state.parts import (
     capture_part,
@@ -271,18 +270,7 @@ class TensorFlowAdapter(FrameworkAdapter):
 
     @contextmanager
     def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
-        """Profile the code inside this context, and write the trace to ``folder``.
-
-        If the script starts a profiler of its own, ``stop`` first ends ours, so that they do not
-        collide.
-        """
-        module = tf.profiler.experimental
-        with (
-            module.Profile(str(folder)),
-            stop_before_profilers(
-                PROFILER, stop, [(module, "start"), (module.Profile, "__enter__")]
-            ),
-        ):
+        with tf.profiler.experimental.Profile(str(folder)):
             yield
 
     def open_all_reduce(self) -> AllReduce:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.status_page import StatusPage
 from orchestrator.core.insights.bottleneck import BottleneckVerdict
@@ -54,7 +55,7 @@ def test_keras(warm_tensorflow: Warm, shm: Path, devices: str, otherwise: str) -
     kinds = {bound: bottleneck_for(found, framework="tensorflow").kind for bound, found in times.items()}
     assert kinds == {"data": "data", "checkpoint": "checkpoint", "compute": otherwise}, times
     assert times["compute"].between_steps > 5 * (times["compute"].data_wait or 0), "slow validation data counts as validation"
-    assert any(b"IteratorGetNext" in path.read_bytes() for path in (shm / "first-trace").rglob("*.xplane.pb"))
+    assert any(b"IteratorGetNext" in path.read_bytes() for path in NodeFiles(shm).trace(0).rglob("*.xplane.pb"))
 
 
 def test_times_of_a_killed_rank_match_its_steps(warm: Warm, shm: Path) -> None:

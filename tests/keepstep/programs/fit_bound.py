@@ -47,9 +47,3 @@ for bound in ("compute", "checkpoint", "data"):
     # An eager step is slow, and prefetching would hide a short pause behind it.
     model.fit(dataset(22, "data", 0.6), validation_data=validation, callbacks=[KeepStep(run)], verbose=0)
     print(f"bound={bound}", json.dumps(vars(window.moved_to(status_page.read().times).recent)))
-NodeFiles(shm).trace(0).rename(shm / "first-trace")
-NodeFiles(shm).trace(0).mkdir()
-status_page.trace_request = True
-run.step()
-tf.profiler.experimental.start(str(shm / "own"))  # raises if our profiler still runs
-tf.profiler.experimental.stop(save=False)

@@ -180,14 +180,11 @@ def test_patches_that_do_not_fit_are_named_and_jax_still_computes(monkeypatch, c
         broken.setenv("KEEPSTEP_CACHE_DIR", "cache")
         broken.delattr("jax._src.compiler._cache_write")
         join_ranks()
-        broken.delattr("jax.profiler.start_trace")
-        with pytest.raises(RuntimeError, match="is off"), JaxAdapter().trace(Path("trace"), print):
-            pass
         broken.delattr("jax._src.xla_bridge.backends")
         broken.delattr("jax._src.distributed.global_state")
         install_hooks()
     with pytest.raises(RuntimeError, match="must be called before"):  # JAX's own answer
         jax.distributed.initialize()
     warnings = capsys.readouterr().err
-    assert all(f"patch jax.{name} failed" in warnings for name in ("compile_cache", "profiler", "gpu_check", "join"))
+    assert all(f"patch jax.{name} failed" in warnings for name in ("compile_cache", "gpu_check", "join"))
     assert jax.jit(lambda x: x + 41)(1) == 42

@@ -17,7 +17,6 @@ from keepstep.frameworks.tensorflow.adapter import TensorFlowAdapter
 from keepstep.frameworks.tensorflow.keras_variables import pair_with_replicas
 from keepstep.integrations.trainers.attribute_tracking import AttributeTracker
 from keepstep.keras import KeepStep
-from keepstep.patches.tensorflow import PROFILER
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
@@ -168,14 +167,6 @@ def test_a_step_that_never_ended_is_not_kept(half, kept):
         model.train_on_batch(X, X)
     run.close()
     assert max(h.step for h in list_snapshots(Path.cwd(), [0], verify=True)) == kept
-
-
-def test_without_its_patch_a_profile_is_refused_and_leaves_the_profiler_free(monkeypatch):
-    monkeypatch.setattr(PROFILER, "has_failed", True)
-    with pytest.raises(RuntimeError, match=r"tensorflow\.profiler is off"), TensorFlowAdapter("none", None).trace(Path("trace"), print):
-        pass
-    tf.profiler.experimental.start("own")
-    tf.profiler.experimental.stop(save=False)
 
 
 if __name__ == "__main__":
