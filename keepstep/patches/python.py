@@ -26,11 +26,6 @@ EXIT_CODE = LibraryPatch(
     "see the exit code of a training below a shell script",
     {"sys": "exit _getframe", "os": "_exit", "builtins": "exit quit"},
 )
-KNOWN_OBJECTS = LibraryPatch(
-    "python.known_objects",
-    "tell the script's state and threads from those of Python and its libraries",
-    {"threading": "_DummyThread", "prefixes": "_foreach _self_"},
-)
 TORCH_STARTED = LibraryPatch(
     "torch.started_device",
     "see that an import has started PyTorch's accelerator",

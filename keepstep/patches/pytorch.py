@@ -27,7 +27,11 @@ MISSING_GPUS = LibraryPatch(
 FLIGHT_RECORDER = LibraryPatch(
     "torch.flight_recorder",
     "find the collective in which a GPU waits",
-    {"torch": "_C._distributed_c10d", "some builds": "_dump_nccl_trace_json _dump_fr_trace_json"},
+    {
+        "torch": "_C._distributed_c10d",
+        "some builds": "_dump_nccl_trace_json _dump_fr_trace_json",
+        "threading": "_DummyThread",
+    },
     optional=True,
 )
 PRELOADING = LibraryPatch(
@@ -91,11 +95,6 @@ SCHEDULERS = LibraryPatch(
     "torch.schedulers",
     "apply a changed learning rate to a restored schedule",
     {"torch/optim/lr_scheduler.py": "_last_lr _schedulers"},
-)
-UNSAVED_LOADERS = LibraryPatch(
-    "torch.unsaved_loaders",
-    "warn about a data loader whose position is not saved",
-    {"torch/utils/data/dataloader.py": "_BaseDataLoaderIter _index_sampler _dataset _num_yielded"},
 )
 FSDP = LibraryPatch(
     "torch.fsdp",
