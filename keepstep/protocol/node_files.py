@@ -164,14 +164,14 @@ def read_job_text(file: Path | str) -> str:
         return opened.read()
 
 
-def read_rank_file(file: Path, limit: int = MAX_FILE_BYTES) -> bytes:
-    """Return the first ``limit`` bytes of a file that a rank can replace.
+def read_rank_file(file: Path) -> bytes:
+    """Return the first MAX_FILE_BYTES of a file that a rank can replace.
 
     Raises OSError, also for a link or a pipe.
     """
     opened = open_job_file(file)
     try:
-        return os.pread(opened, limit, 0)
+        return os.pread(opened, MAX_FILE_BYTES, 0)
     finally:
         os.close(opened)
 

@@ -237,22 +237,6 @@ def _element_bytes(spec: LeafSpec) -> int:
     return math.ceil(bits / 8)
 
 
-def materialize_array(spec: LeafSpec, data: memoryview) -> Any:
-    """Return a new array with the bytes of ``data``."""
-    import numpy as np
-
-    if spec.kind == "torch":
-        import torch
-
-        out = torch.empty(spec.shape, dtype=getattr(torch, spec.dtype))
-        if spec.size:
-            # Copy as bytes, because the data may be read-only and unaligned.
-            out.reshape(-1).view(torch.uint8).numpy()[...] = np.frombuffer(data, np.uint8)
-        return out
-    array = np.frombuffer(data, dtype=numpy_type(spec.dtype)).reshape(spec.shape).copy()
-    return array[()] if spec.kind == "scalar" else array
-
-
 def is_torch_tensor(value: Any) -> bool:
     torch = sys.modules.get("torch")
     return torch is not None and isinstance(value, torch.Tensor)

@@ -5,10 +5,28 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
+
+import numpy as np
 
 from keepstep.snapshot.formats.layout import read_extents
 from keepstep.snapshot.reading.reader import RestoredState, open_copies, open_snapshot
 from keepstep.state.saved_arrays import load_tree
+from keepstep.state.tree import LeafSpec, numpy_type
+
+
+def materialize_array(spec: LeafSpec, data: memoryview) -> Any:
+    """Return a new array with the bytes of ``data``."""
+    if spec.kind == "torch":
+        import torch
+
+        out = torch.empty(spec.shape, dtype=getattr(torch, spec.dtype))
+        if spec.size:
+            # Copy as bytes, because the data may be read-only and unaligned.
+            out.reshape(-1).view(torch.uint8).numpy()[...] = np.frombuffer(data, np.uint8)
+        return out
+    array = np.frombuffer(data, dtype=numpy_type(spec.dtype)).reshape(spec.shape).copy()
+    return array[()] if spec.kind == "scalar" else array
 
 
 def copied(state: RestoredState) -> RestoredState:

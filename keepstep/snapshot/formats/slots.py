@@ -472,9 +472,7 @@ def _header_checksum(packed: bytes) -> int:
 
 
 @contextlib.contextmanager
-def map_slot(
-    path: Path, header: SlotHeader, access: int = mmap.ACCESS_READ
-) -> Iterator[memoryview]:
+def map_slot(path: Path, header: SlotHeader) -> Iterator[memoryview]:
     """Map the bytes that ``header`` says are in use. Raises StateError if the file is shorter."""
     with open(path, "rb", opener=open_job_file) as file:
         size = os.fstat(file.fileno()).st_size
@@ -483,7 +481,7 @@ def map_slot(
                 f"{path.name}: the file was truncated to {size} bytes; its header says {header.end}"
             )
         # Closed automatically with its last view.
-        yield memoryview(mmap.mmap(file.fileno(), header.end, access=access))
+        yield memoryview(mmap.mmap(file.fileno(), header.end, access=mmap.ACCESS_READ))
 
 
 def _write_word(path: Path, at: int, value: int) -> None:

@@ -14,8 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keepstep.snapshot.formats.layout import partition_by_size, plan_layout
-from keepstep.state.tree import StateError, describe_leaf, flatten_tree, materialize_array, unflatten_tree
-from tests.keepstep.restored import locate
+from keepstep.state.tree import StateError, describe_leaf, flatten_tree, unflatten_tree
+from tests.keepstep.restored import locate, materialize_array
 from tests.keepstep.snapshot.random_trees import same, trees
 
 

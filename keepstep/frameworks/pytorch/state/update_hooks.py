@@ -143,7 +143,6 @@ class _GuardedMethod:
     """
 
     def __init__(self, name: str, before: Callable[[torch.Tensor], None]) -> None:
-        self._name = name
         self._before = before
         self._original = getattr(torch.Tensor, name)
 

@@ -31,8 +31,8 @@ from keepstep.snapshot.transfer.frozen_arrays import FrozenArrayDetector
 from keepstep.snapshot.transfer.host_copy import ArrayCopier
 from keepstep.snapshot.writing.outline import TreeOutline
 from keepstep.snapshot.writing.writer import SnapshotWriter
-from keepstep.state.tree import StateError, describe_leaf, encode_scalars, fill_skeleton, flatten_tree, materialize_array, unflatten_tree
-from tests.keepstep.restored import locate, read_snapshot
+from keepstep.state.tree import StateError, describe_leaf, encode_scalars, fill_skeleton, flatten_tree, unflatten_tree
+from tests.keepstep.restored import locate, materialize_array, read_snapshot
 from tests.keepstep.snapshot.random_trees import keys, same, trees
 
 
