@@ -21,9 +21,6 @@ class EpochEndTracker:
         self._were_inside_epoch: set[LoaderPosition] = set()  # after the previous step
         self.is_ignored = False
         self._epoch_ends_in_a_row = 0
-        # Whether the script has read ``run.should_stop`` since the newest step, and before it.
-        self._should_stop_was_called = False
-        self._script_asks_each_step = False
         # Whether to count the epochs of ``Batches.forever`` too, whose loop runs on across epochs.
         self.includes_endless = False
 
@@ -47,7 +44,7 @@ class EpochEndTracker:
         return any(position.began_at_end for position in self.positions)
 
     def step_finished(self) -> None:
-        """Note whether this step has ended an epoch, and whether the script asked about a stop."""
+        """Note whether this step has ended an epoch."""
         inside_epoch = self._find_inside_epoch()
         # This leaves out a loader that was between epochs before this step too. It is validation
         # data, or has epochs of one step.
@@ -55,20 +52,6 @@ class EpochEndTracker:
         self._were_inside_epoch = inside_epoch
         has_ended_epoch = any(self.includes_endless or not each.is_endless() for each in ended)
         self._epoch_ends_in_a_row = self._epoch_ends_in_a_row + 1 if has_ended_epoch else 0
-        # A stop may be delayed by a step only if the script will ask again. We expect that if it
-        # has read ``run.should_stop`` since the previous step.
-        self._script_asks_each_step = self._should_stop_was_called
-        self._should_stop_was_called = False
-
-    def delays_stop(self) -> bool:
-        """Return whether a stop should wait for the next step. Call it whenever the script asks.
-
-        The last step of an epoch gets no snapshot, so we prefer to stop one step later. But a
-        script that asks only between epochs would then never stop. Such a script stops now, without
-        a snapshot of this step.
-        """
-        self._should_stop_was_called = True
-        return self.is_now and self._script_asks_each_step
 
     def _find_inside_epoch(self) -> set[LoaderPosition]:
         # Only the epochs that end at the same step on all ranks count, so that all ranks delay

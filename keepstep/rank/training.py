@@ -104,8 +104,7 @@ class Training:
         self._structure = adapter.structure(self.parts)
         self.window = WindowWatch(adapter, self.parts, warn_unsaved)
         self._follow_parts()
-        if self.data.state_dict():
-            self.data.load_state_dict(self.attach(PREFETCHING, self.data.state_dict) or {})
+        self.data.load_state_dict(self.attach(PREFETCHING, self.data.state_dict) or {})
         self.step_began_at = time.perf_counter()
 
     @property
