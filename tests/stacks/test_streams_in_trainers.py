@@ -25,7 +25,7 @@ from tests.keepstep.warm import Warm
         ("lightning stateful workers noise", 1, [45, 47, 60], True),
         ("lightning stateful stream noise", 1, [45, 51, 53], True),
         ("accelerate datasets", 1, [45, 51], True),
-        ("accelerate stateful workers", 2, [22, 24, 30], True),
+        ("accelerate stateful workers", 2, [22, 24, 30], False),
     ],
 )
 def test_the_same_batches_follow(

@@ -96,7 +96,7 @@ def with_accelerate(net):
 
     accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration(use_stateful_dataloader="stateful" in OPTIONS))
     model, optimizer, data = accelerator.prepare(net, torch.optim.SGD(net.parameters(), 0.1), loader())
-    run.restore(model=model, optimizer=optimizer, data=data, elastic="elastic" in OPTIONS)
+    run.restore(model=model, optimizer=optimizer, elastic="elastic" in OPTIONS, **{} if "bare" in OPTIONS else {"data": data})
     for _ in range(data.iteration, 2):
         for batch in data:
             accelerator.backward(model(**batch)["loss"])

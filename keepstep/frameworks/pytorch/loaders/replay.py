@@ -124,7 +124,7 @@ class DataPosition:
             self._seeker = LoaderSeeker()
         self._track_persistent_dataset(loaders[0], loaded.get("dataset"))
 
-        numbered_batches = self._read_numbered_batches(source, loaders)
+        numbered_batches = self._read_numbered_batches(source, loaders, epoch)
         if self.taken:  # a restart: get past the batches that training has used
             with self._replaying():
                 self._replay(numbered_batches)
@@ -168,10 +168,10 @@ class DataPosition:
             self._persistent_dataset.load_state_dict(deepcopy(loaded_state))
 
     def _read_numbered_batches(
-        self, source: Iterable[Any], loaders: Sequence[Any]
+        self, source: Iterable[Any], loaders: Sequence[Any], epoch: int
     ) -> Iterator[tuple[int, Any]]:
         """Yield the batches that are not skipped, with their numbers in the epoch, from 1 on."""
-        with self._skip_used_batches(loaders):
+        with self._skip_used_batches(loaders, epoch):
             numbered = enumerate(source, self.skipped + 1)
             # Read one batch inside the context, because some loaders only start then.
             first = list(islice(numbered, 1))
@@ -179,7 +179,7 @@ class DataPosition:
             yield first.pop()  # ``pop``, so that the list does not keep the batch alive
             yield from numbered
 
-    def _skip_used_batches(self, loaders: Sequence[Any]) -> AbstractContextManager[Any]:
+    def _skip_used_batches(self, loaders: Sequence[Any], epoch: int) -> AbstractContextManager[Any]:
         """Return a context in which the loader starts without its used batches.
 
         Set ``skipped`` to their number, without the last few, which the replay needs. There are
@@ -194,11 +194,14 @@ class DataPosition:
         outer = loaders[0]  # it may be a wrapper from accelerate
         loader = outer.base_dataloader if _is_known_wrapper(outer) else outer
         can_skip = len(loaders) == 1 and _is_known_loader(loader)
-        self.skipped = max(0, self.taken - RELOADED_BATCHES) if can_skip else 0
+        # An early ``state_dict``, as in ``accelerator.prepare``, has created an iterator without
+        # us. Keep it only where it has shuffled the first epoch, because it prevents skipping.
         if can_skip and isinstance_by_name(loader, LOADER) and loader._initial_iter_for_state_dict:
-            # An early ``state_dict`` has created an iterator without us. Drop it.
-            loader.load_state_dict({})
-
+            if epoch or not _has_indices(loader):
+                loader.load_state_dict({})
+            else:
+                can_skip = False
+        self.skipped = max(0, self.taken - RELOADED_BATCHES) if can_skip else 0
         can_skip_in_sampler = (
             can_skip and not isinstance_by_name(outer, DISPATCHER) and _has_indices(loader)
         )

@@ -26,6 +26,12 @@ def test_a_restart_seeks(warm_trainers: Warm, shm: Path, tmp_path: Path, args: s
     assert reads_of_exact_restart(warm_trainers, shm, tmp_path, ranks, args, kills) < 250
 
 
+def test_a_stateful_loader_of_accelerate_shuffles_as_it_does_alone(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
+    (in_job,) = warm_trainers.run(shm, 1, "train_streams.py 3 accelerate stateful", [0], CWD=str(tmp_path))
+    (alone,) = warm_trainers.run(None, 1, "train_streams.py 3 accelerate stateful bare", [0], CWD=str(tmp_path))
+    assert in_job["step=3"] == alone["step=3"]
+
+
 def test_a_trainer_goes_on_if_the_iterator_of_torchdata_does_not_fit(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
     warm_trainers.run(shm, 1, "train_streams.py 2 lightning stateful held iterator", [0], CWD=str(tmp_path))
     assert "cannot follow model.data" in note_texts(shm, "StateNotSaved")
