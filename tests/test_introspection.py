@@ -16,9 +16,6 @@ READS = re.compile(
     re.MULTILINE,
 )
 READ_A_JOB = {
-    "keepstep/frameworks/attributes/allowlist.py",
-    "keepstep/frameworks/attributes/kinds.py",
-    "keepstep/frameworks/attributes/values.py",
     "keepstep/common/exit_status.py",
     "keepstep/launcher/preload/import_order.py",
     "keepstep/command/import_scan.py",

@@ -32,8 +32,21 @@ UNFREEZING = LibraryPatch(
 ATTRIBUTES = LibraryPatch(
     "lightning.attributes",
     "tell the script's attributes from those that Lightning manages",
-    # 2.5 lacks the last one.
-    {"lightning/pytorch/core/mixins/hparams_mixin.py": "_hparams", "Trainer": "_last_val_time"},
+    {
+        "lightning/pytorch/core/module.py": """_current_fx_name _metric_attributes
+            _param_requires_grad_state""",
+        "lightning/pytorch/trainer/trainer.py": """should_stop val_check_batch
+            accumulate_grad_batches _default_root_dir""",
+        "Trainer": "_last_val_time",  # its loops set this one
+        "lightning/pytorch/callbacks/model_checkpoint.py": """dirpath filename best_k_models
+            best_model_path kth_best_model_path last_model_path _last_checkpoint_saved
+            _last_global_step_saved _last_time_checked""",
+        "lightning/pytorch/callbacks/stochastic_weight_avg.py": """_initialized _average_model
+            _swa_scheduler _scheduler_state _init_n_averaged _latest_update_epoch n_averaged""",
+        "lightning/pytorch/callbacks/weight_averaging.py": "_average_model",
+        "lightning/pytorch/callbacks/finetuning.py": "_internal_optimizer_metadata _restarting",
+        "lightning/pytorch/callbacks/timer.py": "_start_time _end_time _offset",
+    },
 )
 OWN_RESUME = LibraryPatch(
     "lightning.own_resume",

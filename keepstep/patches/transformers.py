@@ -26,6 +26,17 @@ LOOP = LibraryPatch(
         "transformers/trainer.py": f"{EPOCH_METHOD} {FIRST_STEP}",
     },
 )
+ATTRIBUTES = LibraryPatch(
+    "transformers.attributes",
+    "tell the attributes of a subclass from those that the Trainer manages",
+    {
+        "transformers/trainer.py": f"""model model_wrapped deepspeed optimizer lr_scheduler
+            train_dataset eval_dataset data_collator compute_metrics hub_model_id current_flos
+            current_gradient_accumulation_steps model_preparation_time is_in_train _tr_loss
+            _total_loss_scalar _globalstep_last_logged _eval_dataloaders _train_batch_size
+            {FIRST_STEP} _initial_num_input_tokens_seen""",
+    },
+)
 OUTPUT_DIR = LibraryPatch(
     "transformers.output_dir",
     "let a restarted script accept the files that it left in output_dir",

@@ -42,11 +42,6 @@ class SourceFolders:
         """Whether the state comes from ``start_from``, and so may have any author."""
         return self.folders is not None
 
-    @property
-    def is_imported(self) -> bool:
-        """Whether the state comes from ``start_from.path``, or from a job of another project."""
-        return self.folders == []
-
     def allows(self, path: str) -> bool:
         """Whether the path is in one of the folders, and no link leads out of them."""
         if self.folders is None:

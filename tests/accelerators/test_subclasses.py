@@ -40,10 +40,23 @@ def test_a_module_gets_every_bit_back_and_an_export_has_the_plain_tensors(shm: P
     assert (fresh.weight.inner.tolist(), fresh.packed.codes.tolist(), fresh.packed.scale.tolist()) == ([0.5, 2], [7, 7], [0.5])
 
 
-def test_a_subclass_is_rebuilt_with_its_settings() -> None:
+def test_a_subclass_is_rebuilt_with_its_plain_settings() -> None:
+    recipe = (8, torch.float8_e5m2, torch.Size([2]))
+    found = fit_layout("w", tensor_to_node(Wrapped(Quantized.of(torch.zeros(2)), recipe)), torch.ones(2))
+    assert (repr(found.recipe), type(found.inner)) == (repr(recipe), Quantized)
+
+
+def test_other_settings_come_from_the_tensor_of_the_script() -> None:
     recipe = Recipe(Rounding.NEAREST, torch.float8_e5m2)
-    found = fit_layout("w", tensor_to_node(Wrapped(Wrapped(torch.ones(2)), recipe)), torch.ones(2))
-    assert (type(found.recipe), found.recipe, found.inner.inner.tolist()) == (Recipe, recipe, [1, 1])
+    node = tensor_to_node(Wrapped(Wrapped(torch.ones(2)), recipe))
+    found = fit_layout("w", node, Wrapped(Wrapped(torch.zeros(2)), recipe))
+    assert (found.recipe is recipe, found.inner.inner.tolist()) == (True, [1, 1])
+
+
+@pytest.mark.parametrize("live", [torch.ones(2), Wrapped(torch.ones(2), math.cbrt)], ids=["plain", "other settings"])
+def test_settings_that_the_script_lacks_are_refused(live: torch.Tensor) -> None:
+    with pytest.raises(StateError, match="function erf"):
+        fit_layout("w", tensor_to_node(Wrapped(torch.ones(2), math.erf)), live)
 
 
 @pytest.mark.parametrize(("name", "problem"), [(["os", "system"], "not a tensor class"), (["absent", "Weight"], "needs absent. Import")])
@@ -52,12 +65,15 @@ def test_a_restore_calls_only_imported_tensor_classes(name: list[str], problem: 
         fit_layout("w", tensor_to_node(Wrapped(torch.ones(2))) | {SUBCLASS: name}, torch.ones(2))
 
 
-def test_settings_may_name_only_a_function_that_a_tensor_of_the_script_has() -> None:
-    node = tensor_to_node(Wrapped(torch.ones(2), math.erf))
-    node["settings"]["container"]["pairs"][1]["nodes"] = [{"named": ["math", "cbrt"]}]
-    with pytest.raises(StateError, match=r"does not restore math\.cbrt"):
-        fit_layout("w", node, Wrapped(torch.ones(2)))
-    assert fit_layout("w", node, Wrapped(torch.ones(2), math.cbrt)).recipe is math.cbrt
+def test_saved_settings_cannot_name_a_function() -> None:
+    node = tensor_to_node(Wrapped(torch.ones(2), 1))
+    node["settings"]["container"]["pairs"][1] = {"nodes": [{"named": ["math", "cbrt"]}]}
+    assert fit_layout("w", node, Wrapped(torch.ones(2), math.erf)).recipe is math.erf
+
+
+class Mislabeled(Wrapped):
+    def __tensor_flatten__(self):
+        return ["inner", "recipe"], None
 
 
 class Opaque(torch.Tensor):
@@ -68,9 +84,9 @@ class Opaque(torch.Tensor):
     ("tensor", "problem"),
     [
         (torch.ones(2).as_subclass(Opaque), "state/w: a .*Opaque cannot be saved.*__tensor_flatten__"),
-        (Wrapped(torch.ones(2), iter([])), "Wrapped cannot be saved, because its __tensor_flatten__ returns a list_iterator"),
+        (Mislabeled(torch.ones(2)), "Mislabeled cannot be saved, because its __tensor_flatten__ names attributes that are not tensors"),
     ],
-    ids=["no flatten", "settings"],
+    ids=["no flatten", "no tensor"],
 )
 def test_a_subclass_that_cannot_be_saved_is_refused(shm: Path, tensor: Any, problem: str) -> None:
     run = torch_run(shm)

@@ -9,7 +9,6 @@ import zlib
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import asdict
-from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -27,6 +26,7 @@ from keepstep.snapshot.formats.checkpoint_format import MANIFEST
 from keepstep.snapshot.formats.tar import read_tar_members
 from keepstep.snapshot.reading.reader import open_copies
 from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.plain_values import CONTAINERS
 from keepstep.state.saved_arrays import load_tree
 from keepstep.state.shards import make_sharded_node
 from keepstep.state.tree import StateError
@@ -200,15 +200,14 @@ class Diary:
         self.counts = np.zeros(2)
         self.recent = deque([1], maxlen=2)
         self.inner = SimpleNamespace(best=0)
+        self.draws = [np.random.default_rng(0), np.random.RandomState(0)]
 
     def train(self) -> None:
         self.counts += 1
         self.recent.append(2)
         self.inner.best = torch.ones(2)
-        self.groups = defaultdict(list, a=[{1}, (2, timedelta(1))])
-        self.helper = SimpleNamespace(rule=min, kind=torch.half, owner=self)
-        self.layer = torch.nn.PReLU()
-        self.draws = [np.random.default_rng(0), np.random.RandomState(0)]
+        self.groups = defaultdict(list, a=[{1}, (2, torch.half)])
+        self.draws[0].random(), self.draws[1].rand()
 
 
 @input_counts
@@ -225,8 +224,11 @@ def test_attributes(count: int, tmp_path: Path) -> None:
         parent[key] = rng.choice([gadget, {"named": gadget}]) if rng.random() < 0.3 else mutate_value(parent[key], rng)
         warnings: list[Any] = []
         AttributeTracker({"diary": (diary := Diary())}, {}, lambda *words: warnings.append(words)).load_state_dict({"diary": {name: node}})
-        reachable = [*vars(diary).values(), *vars(diary.inner).values(), *getattr(getattr(diary, "helper", None), "__dict__", {}).values()]
-        assert all(value is min or isinstance(value, torch.nn.PReLU) for value in reachable if callable(value))
+        assert all(
+            value in (*CONTAINERS, int, float, torch.Size)
+            for value in [*vars(diary).values(), *vars(diary.inner).values()]
+            if callable(value)
+        )
         return not warnings
 
     fuzz(count, tmp_path, is_accepted)

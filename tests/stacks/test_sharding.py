@@ -118,6 +118,8 @@ def kills_for(options: str) -> dict[int, int]:
         "lightning fsdp2",
         "accelerate zero2",
         "trl ddp",
+        "trl ddp dpo syncs",
+        "trl ddp grpo",
         "trl zero3",
         "trl zero3 dpo syncs",
     ],
@@ -151,7 +153,9 @@ def simulated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
         yield made
 
 
-@pytest.mark.parametrize("options", ["transformers fsdp1", "transformers fsdp2", "accelerate fsdp2", "trl fsdp2", "trl fsdp1 dpo syncs"])
+@pytest.mark.parametrize(
+    "options", ["transformers fsdp1", "transformers fsdp2", "accelerate fsdp2", "trl fsdp2", "trl fsdp1 dpo", "trl fsdp2 dpo syncs"]
+)
 def test_fsdp_on_the_simulated_device(simulated: Warm, shm: Path, tmp_path: Path, options: str) -> None:
     ShardedRuns(simulated, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, kills_for(options))
 

@@ -16,7 +16,8 @@ optimizer.step()
 
 
 class Callback:
-    noise = None
+    def __init__(self):
+        self.noise = torch.Generator(run.device)
 
 
 class Buffer:
@@ -36,7 +37,7 @@ def addresses():
 
 
 def offsets():
-    return [one and one.get_offset() for one in (torch.cuda.default_generators[run.device.index], noise, callback.noise)]
+    return [one.get_offset() for one in (torch.cuda.default_generators[run.device.index], noise, callback.noise)]
 
 
 tree = [torch.zeros(1 << 20, device=run.device)]
@@ -49,7 +50,7 @@ run.restore(weights=weights, optimizer=optimizer, noise=noise, attributes=attrib
 print(f"in_place= {addresses() == before}")
 print(f"extra_bytes= {torch.cuda.max_memory_allocated() - memory}")
 print(f"restored= {offsets()}")
-callback.noise, generators = callback.noise or torch.Generator(run.device), global_generator_states()
+generators = global_generator_states()
 for generator in (None, noise, callback.noise):
     torch.rand(8, device=run.device, generator=generator)
 print(f"drew= {has_drawn(generators, global_generator_states())}")

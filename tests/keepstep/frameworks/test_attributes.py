@@ -4,37 +4,26 @@ from __future__ import annotations
 
 import copy
 import csv
-import enum
-import importlib
+import io
 import itertools
 import logging
-import operator
-import os
 import sys
 import tarfile
 from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+from torch.optim.swa_utils import AveragedModel
 
 from keepstep.integrations.trainers.attribute_tracking import AttributeTracker, name_by_class
+from keepstep.state.plain_values import encode
 from keepstep.state.tree import flatten_tree, unflatten_tree
-
-
-class Mode(enum.Enum):
-    WARM, HOT = 1, 2
-
-
-class Record(NamedTuple):
-    score: float
-    mode: Mode
 
 
 @dataclass(slots=True)
@@ -69,40 +58,58 @@ def network() -> nn.Module:
 
 
 def keep_numbers(own: Any, model: Any, step: int) -> Any:
-    own.best, own.better, own.file = min(own.best, 1 / step), operator.lt, Path(f"{step}.pt")
+    own.best, own.file = min(own.best, 1 / step), Path(f"{step}.pt")
     own.seen.add((step, "a"))
     own.grid[step % 2] += own.draw.random()
     own.scores.extend(np.float32(step + i) for i in range(9))
-    own.top = sorted([*own.top, Record(-step, Mode.HOT)])[:2]
-    return own.best, own.better, own.file, sorted(own.seen), own.grid.tolist(), own.scores, own.top
+    own.top = sorted([*own.top, (-step, torch.half)])[:2]
+    return own.best, own.file, sorted(own.seen), own.grid.tolist(), own.scores, own.top
 
 
 def keep_meters(own: Any, model: Any, step: int) -> Any:
-    if step == 1:
-        own.new = own.alias = Meter()
-    for meter in (own.meter, own.by_name[step % 3], own.new, own.pair[0]):
+    for meter in (own.meter, own.by_name[step % 2], own.pair[0]):
         meter.total += step
         meter.recent.append(step)
-    return own.meter, own.by_name, own.alias, own.pair[0]
+    return own.meter, own.by_name, own.pair[0]
+
+
+def keep_containers(own: Any, model: Any, step: int) -> Any:
+    if step == 1:
+        own.groups, own.recent = defaultdict(list), deque(maxlen=2)
+        del own.unused
+    own.groups[step % 3].append(step)
+    own.recent.append(step)
+    own.options[step] = own.options.pop(step - 1) + 1
+    return sorted(vars(own).items())
+
+
+def step_a_scheduler(own: Any, model: Any, step: int) -> Any:
+    own.optimizer.step()
+    own.scheduler.step()
+    return own.scheduler.get_last_lr()
+
+
+def with_scheduler(model: Any) -> Callback:
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    return Callback(optimizer=optimizer, scheduler=torch.optim.lr_scheduler.StepLR(optimizer, 2))
 
 
 def keep_tensors(own: Any, model: Any, step: int) -> Any:
     own.losses.extend(torch.tensor(step / i) for i in range(1, 9))
     own.shadow["big"].data.mul_(0.9).add_(step)
     if step == 1:
-        own.copied, own.shared = copy.deepcopy(model.state_dict()), model.state_dict()
-    return own.losses, own.shadow["big"].sum(), own.copied, own.shared
+        own.copied = copy.deepcopy(model.state_dict())
+    return own.losses, own.shadow["big"].sum(), own.copied
 
 
 def average_a_copy(own: Any, model: Any, step: int) -> Any:
-    own.ema = own.ema or copy.deepcopy(model).eval().requires_grad_(False)
+    own.ema.eval()
     for averaged, weight in zip(own.ema.parameters(), model.parameters(), strict=True):
         averaged.data.lerp_(weight.data, 0.25)
-    return own.ema.state_dict(), own.ema.training, [weight.requires_grad for weight in own.ema.parameters()]
+    return own.ema.state_dict(), own.ema.training
 
 
 def average_with_torch(own: Any, model: Any, step: int) -> Any:
-    own.ema = own.ema or AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.7))
     own.ema.update_parameters(model)
     return own.ema.state_dict()
 
@@ -120,11 +127,11 @@ def numbers(model: Any) -> Callback:
     ("make", "hook"),
     [
         (numbers, keep_numbers),
-        (lambda model: Callback(meter=Meter(), by_name=defaultdict(Meter), pair=(Meter(), sys.stdout)), keep_meters),
+        (lambda model: Callback(meter=Meter(), by_name={0: Meter(), 1: Meter()}, pair=(Meter(), sys.stdout)), keep_meters),
         (lambda model: Callback(losses=[], shadow={"big": torch.zeros(300, 300)}), keep_tensors),
-        (lambda model: Callback(ema=None), average_a_copy),
+        (lambda model: Callback(unused=1, options={0: 0, "kept": 1}), keep_containers),
+        (with_scheduler, step_a_scheduler),
         (lambda model: Callback(ema=copy.deepcopy(model)), average_a_copy),
-        (lambda model: Callback(ema=None), average_with_torch),
         (lambda model: Callback(ema=AveragedModel(model, avg_fn=lambda old, new, _: old / 2 + new)), average_with_torch),
         (lambda model: Callback(), anneal_a_layer),
     ],
@@ -172,37 +179,23 @@ def test_constants_parts_and_tools_are_neither_saved_nor_named(tool: object) -> 
     tracked = Tracked(one, two := Callback(best=None, other=one), model=model)
     model(torch.randn(4, 2))
     assert tracked.snapshot() == {}
-    two.best, one.file = 2, tool
-    assert tracked.snapshot() == {"Callback": {"file": {"lost": True, "guards": []}}, "Callback#2": {"best": {"value": 2}}}
+    two.best, two.model, one.file = 2, model, tool
+    assert tracked.snapshot() == {"Callback#2": {"best": {"value": 2}}}
     assert not tracked.warnings
-
-
-def test_a_flag_does_not_claim_that_a_lost_file_is_open() -> None:
-    before, after = (Callback(file=None, started=False, armed=False, improved=False, ready=False) for _ in range(2))
-    tracked = Tracked(before)
-    for changes in ({"started": True}, {"file": sys.stdout, "armed": True, "improved": True}, {"ready": True}):
-        vars(before).update(changes)
-        state = tracked.snapshot()
-    restored = Tracked(after)
-    restored.attributes.load_state_dict(state)
-    assert (after.started, after.armed, after.ready) == (True, False, True)
-    vars(after).update(file=sys.stdout, armed=True)
-    assert restored.snapshot()["Callback"]["file"]["guards"] == ["armed"]
-    assert list(restored.warnings) == ["Callback.improved"]
-    for after.armed in (False, True):
-        state = restored.snapshot()
-    assert state["Callback"]["file"]["guards"] == ["armed"]
 
 
 @pytest.mark.parametrize(
     ("value", "words"),
     [
         (object(), "type object"),
-        ({"a": [Meter(), itertools.count()]}, "type count"),
+        ({"a": [1, itertools.count()]}, "type count"),
         (np.array(["text"]), "type ndarray"),
         (torch.ones(2).to_sparse(), "type Tensor"),
-        (Callback(rule=lambda: 1), "local function"),
-        (Callback(rule=(lambda: lambda: 1)()), "local function"),
+        (Meter(), "type Meter"),
+        ({Callback(): 1}, "type Callback"),
+        (network(), "type Sequential"),
+        (list(network().parameters()), "type Parameter"),
+        (io.StringIO(), "type StringIO"),
     ],
 )
 def test_what_cannot_be_saved_is_named(value: Any, words: str) -> None:
@@ -221,54 +214,51 @@ def test_a_saved_value_that_no_longer_fits_is_named() -> None:
     assert "does not fit your script" in changed.warnings["Callback.counts"]
 
 
-@pytest.mark.parametrize("kind", ["made", "generator"])
-def test_a_checkpoint_cannot_name_a_function_to_call(kind: str, tmp_path: Path) -> None:
-    said: list[str] = []
-    nodes = {"made": [["os", "mkdir"], {"path": str(tmp_path / "proof")}], "generator": [["os", "getcwd"], None, {}]}
-    AttributeTracker({"owner": nn.Module()}, {}, lambda *words: said.append(words[2])).load_state_dict(
-        {"owner": {"rule": {kind: nodes[kind]}}}
-    )
-    assert "KeepStep does not restore os." in said[0]
-    assert not (tmp_path / "proof").exists()
+def test_the_state_of_release_0_3_gives_its_plain_values_and_fills_objects() -> None:
+    def tensor(values: list[float], is_parameter: bool) -> dict[str, Any]:
+        return {"tensor": [torch.tensor(values), "cpu", is_parameter, is_parameter]}
+
+    saved = {
+        "best": {"value": 0.5},
+        "kind": {"named": ["torch", "float16"]},
+        "recent": {"container": {"values": [1, 2], "class": ["collections", "deque"], "option": {"value": 2}}},
+        "history": {"in_place": {"pairs": [{"values": ["loss"]}, {"nodes": [tensor([3.0], False)]}]}},
+        "ema": {"fields": {"bias": {"in_place": tensor([4.0], True)}}},
+        "file": {"lost": True, "guards": []},
+        "late": object_node(__name__, "Meter", total={"value": 1.0}),
+    }
+    tracked = Tracked(after := Callback(history={}, ema=nn.Linear(1, 1), late=None))
+    tracked.attributes.load_state_dict({"Callback": saved})
+    assert (after.best, after.kind, repr(after.recent)) == (0.5, torch.half, "deque([1, 2], maxlen=2)")
+    assert (after.history["loss"].item(), after.ema.bias.item()) == (3, 4)
+    assert (after.late, list(tracked.warnings)) == (None, ["Callback.late"])
 
 
-def forged_object(module: str, name: str, **fields: Any) -> dict[str, Any]:
+def object_node(module: str, name: str, **fields: Any) -> dict[str, Any]:
     return {"object": {"class": [module, name], "original": None, "fields": fields}}
 
 
 def test_a_checkpoint_cannot_build_an_object_that_runs_a_command(tmp_path: Path) -> None:
-    shell = forged_object("types", "SimpleNamespace", write={"named": ["os", "system"]})
+    shell = object_node("types", "SimpleNamespace", write={"named": ["os", "system"]})
     values = {"closed": False, "mode": "w", "comptype": "tar", "_extfileobj": True, "buf": f"touch {tmp_path}/proof".encode()}
-    stream = forged_object(tarfile.__name__, "_Stream", fileobj=shell, **{name: {"value": value} for name, value in values.items()})
+    stream = object_node(tarfile.__name__, "_Stream", fileobj=shell, **{name: {"value": value} for name, value in values.items()})
     tracked = Tracked(callback := Callback())
     tracked.attributes.load_state_dict({"Callback": {"stream": stream}})
     vars(callback).clear()  # a stream writes its buffer when it is deleted
     assert not (tmp_path / "proof").exists()
-    assert "tarfile._Stream" in tracked.warnings["Callback.stream"]
-
-
-def halve(value: float) -> float:
-    return value / 2
-
-
-class Window:
-    def __init__(self, size: int) -> None:
-        self.size = size
+    assert list(tracked.warnings) == ["Callback.stream"]
 
 
 class Scheduled(nn.Module):
-    """Creates its helpers during training."""
-
     def __init__(self) -> None:
         super().__init__()
-        self.layer = nn.Identity()
-        self.rule: Any = None
+        self.layer, self.rule, self.logger = nn.Identity(), None, logging.getLogger("scheduled")
+        self.draw = np.random.RandomState(0)
 
-    def advance(self) -> None:
-        self.rule = [halve, (nn.functional.relu, nn.functional.gelu), Window(3), defaultdict(Meter)]
+    def advance(self) -> None: ...
 
-    def upload(self) -> None:
-        os.system("true")
+
+FORGED_GENERATOR = encode(("MT19937", np.ones(624, np.uint32), 1 << 30, 0, 0.0))
 
 
 @pytest.mark.parametrize(
@@ -278,19 +268,20 @@ class Scheduled(nn.Module):
         ("rule", {"named": ["builtins", "eval"]}),
         ("rule", {"named": ["os", "environ"]}),
         ("rule", {"named": [__name__, "network"]}),
-        ("rule", {"named": [__name__, "halve.__globals__"]}),
+        ("rule", {"named": ["torch", "load"]}),
+        ("rule", {"made": [["os", "getcwd"], {}]}),
+        ("rule", {"container": {"class": ["subprocess", "Popen"], "values": ["true"], "option": {"value": None}}}),
         ("rule", {"container": {"class": ["collections", "defaultdict"], "values": [], "option": {"named": ["os", "abort"]}}}),
-        ("rule", forged_object(__name__, "Tracked")),
-        ("rule", forged_object("logging", "FileHandler")),
-        ("rule", forged_object(__name__, "Window", __dict__={"value": {}})),
-        ("rule", {"generator": [["numpy.random", "RandomState"], None, ("MT19937", np.ones(624, np.uint32), 1 << 30, 0, 0.0)]}),
-        ("advance", {"named": [__name__, "halve"]}),
-        ("__class__", {"named": [__name__, "Window"]}),
+        ("rule", object_node(__name__, "Meter")),
+        ("logger", {"fields": {"name": {"value": "other"}}}),
+        ("draw", {"in_place": FORGED_GENERATOR}),
+        ("advance", {"value": 1}),
+        ("__dict__", {"value": {}}),
         ("_forward_hooks", {"value": {}}),
         ("layer", {"value": None}),
     ],
 )
-def test_a_checkpoint_gets_only_what_the_script_could_put_there(name: str, node: dict[str, Any]) -> None:
+def test_a_checkpoint_sets_only_plain_values_in_plain_attributes(name: str, node: dict[str, Any]) -> None:
     tracked = Tracked(owner := Scheduled())
     before = repr(vars(owner))
     tracked.attributes.load_state_dict({"Scheduled": {name: node}})
@@ -298,43 +289,22 @@ def test_a_checkpoint_gets_only_what_the_script_could_put_there(name: str, node:
     assert repr(vars(owner)) == before
 
 
-def test_the_classes_and_functions_that_an_owner_uses_come_back() -> None:
-    tracked = Tracked(before := Scheduled())
-    before.advance()
-    Tracked(after := Scheduled()).attributes.load_state_dict(tracked.snapshot())
-    own, activation, window, meters = after.rule
-    assert (own, activation, window.size, meters["new"]) == (halve, (nn.functional.relu, nn.functional.gelu), 3, Meter())
+class Counting(Callback):
+    def state_dict(self) -> dict[str, Any]:
+        return {"table": self.table}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.table = state["table"]
 
 
-INSTALLED_CALLBACK = """
-class Callback:
-    def advance(self):
-        from .helpers import Window, halve
-        self.rule = [Window(), halve]
-"""
-
-
-def test_an_installed_script_gets_back_what_its_methods_import(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    package = tmp_path / "site-packages/installed_script"
-    package.mkdir(parents=True)
-    (package / "__init__.py").touch()
-    (package / "callback.py").write_text(INSTALLED_CALLBACK)
-    (package / "helpers.py").write_text("class Window: ...\ndef halve(value): return value / 2")
-    monkeypatch.syspath_prepend(package.parent)
-    kind = importlib.import_module("installed_script.callback").Callback
-    tracked = Tracked(before := kind())
-    before.advance()
-    Tracked(after := kind()).attributes.load_state_dict(tracked.snapshot())
-    assert not tracked.warnings
-    assert after.rule[1](4) == 2
-
-
-@pytest.mark.parametrize(("value", "words"), [(os.system, "posix.system"), ([Window(1)], "type Window")])
-def test_what_a_restore_would_refuse_is_named_when_it_is_saved(value: Any, words: str) -> None:
-    tracked = Tracked(callback := Callback(rule=None))
-    callback.rule = value
-    tracked.snapshot()
-    assert words in tracked.warnings["Callback.rule"]
+def test_an_owner_with_a_state_dict_has_its_large_arrays_saved_once() -> None:
+    before, after = (Counting(table=np.zeros(100_000), count=0) for _ in range(2))
+    tracked = Tracked(before)
+    before.table, before.count = before.table + 1, 1
+    state = tracked.snapshot()
+    Tracked(after).attributes.load_state_dict(state)
+    assert list(state["Counting"]) == ["count", "state_dict()"]
+    assert (after.table.min(), after.count) == (1, 1)
 
 
 def test_a_retry_gets_copies_of_the_model_files_that_attributes_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

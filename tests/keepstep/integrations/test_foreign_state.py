@@ -120,7 +120,8 @@ def test_a_checkpoint_cannot_choose_where_lightning_writes(shm: Path) -> None:
     from lightning.pytorch.callbacks import ModelCheckpoint
 
     callback = type("OwnCheckpoint", (ModelCheckpoint,), {"__module__": __name__})(dirpath="models")
-    save_part(shm, {"callback": {"CHECKPOINT_NAME_LAST": {"value": "/home/ann/train"}, "FILE_EXTENSION": {"value": ".py"}}}, Path())
+    forged = {"dirpath": "/home", "CHECKPOINT_NAME_LAST": "/home/ann/train", "FILE_EXTENSION": ".py"}
+    save_part(shm, {"callback": {name: {"value": value} for name, value in forged.items()}}, Path())
     started_from(shm, 1).restore(part=AttributeTracker({"callback": callback}, {}, lambda *_: None))
     assert callback.format_checkpoint_name({}, callback.CHECKPOINT_NAME_LAST) == os.path.abspath("models/last.ckpt")
 

@@ -64,14 +64,20 @@ def with_transformers():
     train(Trainer(Net().to(DEVICE), settings, train_dataset=samples(), eval_dataset=samples(1)))
 
 
+def reward_by_sum(completion_ids, **_):
+    return [float(sum(ids) % 7) for ids in completion_ids]
+
+
 def with_trl():
     from datasets import Dataset
     from peft import LoraConfig
     from tokenizers import Tokenizer, models
     from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
-    from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
+    from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
 
     kind = partial(DPOConfig, sync_ref_model="syncs" in options, ref_model_sync_steps=3) if "dpo" in options else SFTConfig
+    if "grpo" in options:  # four steps share the completions of one round
+        kind = partial(GRPOConfig, num_generations=2, num_iterations=2, steps_per_generation=4, max_completion_length=4)
     settings = kind(OUT, bf16=False, **arguments("LlamaDecoderLayer"))
     tokenizer = PreTrainedTokenizerFast(
         tokenizer_object=Tokenizer(models.BPE({word: i for i, word in enumerate(["end", *"0123456789"])}, [])), eos_token="end"
@@ -85,6 +91,10 @@ def with_trl():
         torch.manual_seed(3)
         reference = LlamaForCausalLM(model.config).to(DEVICE)
         return train(DPOTrainer(model.to(DEVICE), reference, settings, train_dataset=pairs, processing_class=tokenizer))
+    if "grpo" in options:
+        tokenizer.pad_token = "end"
+        prompts = Dataset.from_dict({"prompt": [str(i) for i in range(56)]})
+        return train(GRPOTrainer(model.to(DEVICE), reward_by_sum, settings, train_dataset=prompts, processing_class=tokenizer))
     lora = LoraConfig(r=2, lora_dropout=0.1, task_type="CAUSAL_LM")
     return train(SFTTrainer(model.to(DEVICE), settings, train_dataset=data, processing_class=tokenizer, peft_config=lora))
 

@@ -97,17 +97,15 @@ class Diary:
     """Plain attributes, as users keep them in their callbacks."""
 
     def __init__(self):
-        self.average, self.weights, self.validations, self.epochs = None, [], 0, 0
+        self.average, self.weights, self.validations, self.epochs = copy.deepcopy(net), [], 0, 0
 
     def note_step(self):
         self.weights.append(net.layers[3].bias.detach().clone())
-        if len(self.weights) == 2:
-            self.average = copy.deepcopy(net)
-        for averaged, weight in zip(self.average.parameters() if self.average else (), net.parameters(), strict=False):
+        for averaged, weight in zip(self.average.parameters(), net.parameters(), strict=True):
             averaged.data.lerp_(weight.data, 0.3)
 
     def facts(self):
-        return self.average and self.average.layers[3].bias.item(), float(sum(self.weights)), self.validations, self.epochs
+        return self.average.layers[3].bias.item(), float(sum(self.weights)), self.validations, self.epochs
 
 
 class LightningDiary(Diary, L.Callback):

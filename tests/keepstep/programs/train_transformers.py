@@ -25,15 +25,10 @@ class Net(torch.nn.Module):
     def __init__(self):
         super().__init__()
         self.layers = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.3), torch.nn.Linear(8, 1))
-        self.scores = {Judge(): 0}
+        self.scores = {}
 
     def forward(self, x, labels):
         return {"loss": (self.layers(x).squeeze(1) - labels).square().mean()}
-
-
-class Judge:
-    def __init__(self):
-        self.lock = threading.Lock()
 
 
 class Stream(IterableDataset):
@@ -43,11 +38,11 @@ class Stream(IterableDataset):
 
 class Events(TrainerCallback):
     def __init__(self):
-        self.seen, self.judge = [], Judge()
+        self.seen = []
 
     def on_epoch_begin(self, args, state, control, **_):
         self.seen.append((state.global_step, state.epoch, args.gradient_accumulation_steps))
-        net.scores[self.judge] = net.scores.get(self.judge, 0) + 1
+        net.scores["events"] = net.scores.get("events", 0) + 1
 
     on_epoch_end = on_step_begin = on_substep_end = on_step_end = on_evaluate = on_epoch_begin
 

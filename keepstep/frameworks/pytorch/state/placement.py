@@ -71,11 +71,11 @@ def restore_placement(
     def restore_leaf(path: TreePath, leaf: Any) -> Any:
         name = format_path(path)
         target_device = device_by_path.get(name, CPU)
-        value = fit_layout(name, leaf, None, target_device) if is_subclass_node(leaf) else leaf
-        if not isinstance(value, torch.Tensor | SavedArray):
-            return value
         # ``live`` is the script's own array at this path. None means that there is none to fill.
         live = leaf_at(given, path)
+        value = fit_layout(name, leaf, live, target_device) if is_subclass_node(leaf) else leaf
+        if not isinstance(value, torch.Tensor | SavedArray):
+            return value
         is_on_other_device = isinstance(live, torch.Tensor) and live.device != target_device
         if is_on_other_device or name in replaced:
             live = None

@@ -27,7 +27,6 @@ from torch.nn.parameter import is_lazy
 
 from keepstep.frameworks.pytorch.state.tensor_subclasses import (
     PLAIN_TENSOR_TYPES,
-    allow_settings,
     flatten_subclass,
     unflatten_subclass,
 )
@@ -307,15 +306,11 @@ def match_strides(param: torch.Tensor, value: Any) -> Any:
 
 def _convert_node(node: dict[str, Any], live: Any, device: torch.device) -> torch.Tensor:
     """Build the tensor of a sharded or a subclass node. It is a DTensor if ``live`` is one."""
-    if is_subclass_node(node):
-        # A saved subclass may refer only to allowed classes. Allow those that the script's own
-        # tensor uses.
-        allow_settings(live)
     shape = torch.Size(node["shape"] if is_subclass_node(node) else node[SHARDED])
     # The live tensor is not sharded, so read the whole array.
     if not isinstance(live, DTensor):
         if is_subclass_node(node):
-            return _read_local_shard(node, whole_box(shape), placements=(), device=device)
+            return _read_local_shard(node, live, whole_box(shape), placements=(), device=device)
         return _assemble_box(node, whole_box(shape), torch.device("cpu"))
     if shape == live.shape:
         placements = tuple(live.placements)
@@ -330,7 +325,7 @@ def _convert_node(node: dict[str, Any], live: Any, device: torch.device) -> torc
         if _is_box(placements)
         else None
     )
-    local = _read_local_shard(node, box, placements, device)
+    local = _read_local_shard(node, live, box, placements, device)
     return DTensor.from_local(
         local, live.device_mesh, placements, run_check=False, shape=shape, stride=tuple(stride)
     )
@@ -338,6 +333,7 @@ def _convert_node(node: dict[str, Any], live: Any, device: torch.device) -> torc
 
 def _read_local_shard(
     node: Any,
+    live: Any,
     box: ShardBox | None,
     placements: Sequence[Placement],
     device: torch.device,
@@ -350,7 +346,7 @@ def _read_local_shard(
     """
     if is_subclass_node(node):
         inner = {
-            name: _read_local_shard(inner_node, box, placements, device, node["shape"])
+            name: _read_local_shard(inner_node, live, box, placements, device, node["shape"])
             for name, inner_node in node["inner"].items()
         }
         # Work out the local shape of the subclass. Without a box, its largest tensor shows it.
@@ -360,7 +356,7 @@ def _read_local_shard(
             local_shape = box.shape
         else:
             local_shape = max(inner.values(), key=torch.numel).shape
-        return unflatten_subclass(node, inner, local_shape)
+        return unflatten_subclass(node, inner, local_shape, live)
     if not is_sharded_node(node):  # a whole array inside a subclass
         if not placements:
             return cast(torch.Tensor, load_tree(node).to(device))

@@ -5,35 +5,22 @@ It uses ``__tensor_flatten__``, which torch.compile needs too. Nothing is pickle
 imports nothing.
 
 That method returns the names of a subclass's "inner" tensors, and its "settings": whatever else it
-needs to rebuild itself. A checkpoint may come from anyone, so an allowlist limits the classes and
-functions that saved settings may name.
+needs to rebuild itself. A checkpoint may come from anyone, so it gives only settings that are plain
+values. Others come from the script's own tensor, and a saved description must match them.
 """
 
 from __future__ import annotations
 
+import re
 import sys
-from collections.abc import Callable, Sequence
-from dataclasses import is_dataclass
-from functools import cache
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch.distributed._functional_collectives import AsyncCollectiveTensor
 
-from keepstep.frameworks.attributes.allowlist import RestoreAllowlist, find_object
-from keepstep.frameworks.attributes.kinds import package_of
-from keepstep.frameworks.attributes.values import (
-    LOAD_ERRORS,
-    DisallowedValueError,
-    KnownObjects,
-    UnsavableValueError,
-    ValueLoader,
-    ValueNode,
-    ValueSaver,
-)
-from keepstep.frameworks.attributes.watches import WatchFactory
-from keepstep.state.arrays import inner_tensors, isinstance_by_name
-from keepstep.state.model_files import FolderRelocation, current_folders
+from keepstep.state.arrays import inner_tensors
+from keepstep.state.plain_values import LOAD_ERRORS, Node, NotPlainError, decode, encode
 from keepstep.state.saved_arrays import load_tree
 from keepstep.state.shards import SUBCLASS
 from keepstep.state.tree import StateError
@@ -56,19 +43,12 @@ def flatten_subclass(
         return convert(tensor)
     kind = type(tensor)
     (names, settings) = tensor.__tensor_flatten__()
-    try:
-        non_tensor_names = [name for name in names if name not in inner]
-        if non_tensor_names:
-            raise UnsavableValueError(getattr(tensor, non_tensor_names[0]))
-        saved_settings = _save_settings(tensor, settings)
-    except UnsavableValueError as error:
-        bad_type = error.value if isinstance(error.value, type) else type(error.value)
+    if len(names) != len(inner):
         raise StateError(
             f"a {kind.__module__}.{kind.__qualname__} cannot be saved, "
-            f"because its __tensor_flatten__ returns a {bad_type.__qualname__}. "
-            "Return only numbers, strings, data types, enums, "
-            "and containers or dataclasses of those"
-        ) from None
+            "because its __tensor_flatten__ names attributes that are not tensors. "
+            "Return those among its settings"
+        )
     # An inner tensor may be a subclass too. It stands for a shard of ``whole`` only if it has the
     # shape of this tensor. Others, such as scales, count as whole themselves.
     inner_nodes = {
@@ -82,65 +62,76 @@ def flatten_subclass(
         "shape": list(whole.shape),
         "stride": list(whole.stride()),
         "dtype": str(tensor.dtype).removeprefix("torch."),
-        "settings": saved_settings,
+        "settings": _save_settings(settings),
         "inner": inner_nodes,
     }
 
 
-def _save_settings(tensor: torch.Tensor, settings: Any) -> ValueNode:
-    """Return a node for the settings that the tensor's ``__tensor_flatten__`` has returned."""
-    kind: type = type(tensor)
+def _save_settings(settings: Any) -> Node:
     try:
-        return ValueSaver(KnownObjects({}), _allowlist_of(kind)).save(settings, "")
-    except DisallowedValueError:
-        # The settings name something that is not on the allowlist yet. The script has built this
-        # tensor, so we can allow it. That is slow, so we do it only after a failure.
-        allow_settings(tensor)
-        return ValueSaver(KnownObjects({}), _allowlist_of(kind)).save(settings, "")
+        return encode(settings)
+    except NotPlainError:
+        return {"described": _describe(settings)}
 
 
-def allow_settings(tensor: Any) -> None:
-    """Let saved state name the classes and functions in the settings of a tensor that the script
-    has built.
-    """
-    kind: type = type(tensor)
-    inner = inner_tensors(tensor)
-    if inner and not isinstance_by_name(tensor, "torch.distributed.tensor.DTensor"):
-        _, settings = tensor.__tensor_flatten__()
-        # We need only the side effect: watching a value adds its types to the allowlist.
-        WatchFactory(KnownObjects({}), _allowlist_of(kind)).watch(settings)
-    for each in inner.values():
-        allow_settings(each)
+def _describe(settings: Any) -> str:
+    return re.sub(r" at 0x[0-9a-f]+", "", repr(settings))
+
+
+def _load_settings(node: Node, kind: Any, live: Any) -> Any:
+    """Return the saved settings, or else the same ones from ``live``. Raises StateError."""
+    try:
+        return decode(node)
+    except LOAD_ERRORS:
+        described = node.get("described")  # release 0.3 saved objects instead
+    for tensor in _iter_layers(live):
+        if type(tensor) is kind:
+            _, settings = tensor.__tensor_flatten__()
+            if described in (None, _describe(settings)):
+                return settings
+    raise StateError(
+        f"it was saved as a {kind.__qualname__} with {described or 'settings'} that your script's "
+        "tensor lacks. Create it the same way before run.restore"
+    )
+
+
+def _iter_layers(tensor: Any) -> Iterator[Any]:
+    """Yield a tensor, and all tensors inside it."""
+    yield tensor
+    for inner in inner_tensors(tensor).values():
+        yield from _iter_layers(inner)
+
+
+def _find_class(module: str, name: str) -> Any:
+    """Return the imported tensor subclass with this name. Raises StateError."""
+    if module not in sys.modules:
+        raise StateError(
+            f"it was saved as a {module}.{name}, which needs {module}. "
+            "Import that before run.restore"
+        )
+    waiting = torch.Tensor.__subclasses__()
+    while waiting:
+        kind = waiting.pop()
+        has_name = (kind.__module__, kind.__qualname__) == (module, name)
+        if has_name and hasattr(kind, "__tensor_unflatten__"):
+            return kind
+        waiting += kind.__subclasses__()
+    raise StateError(
+        f"it was saved as a {module}.{name}, which is not a tensor class with __tensor_unflatten__"
+    )
 
 
 def unflatten_subclass(
-    node: dict[str, Any], inner: dict[str, Any], shape: Sequence[int]
+    node: dict[str, Any], inner: dict[str, Any], shape: Sequence[int], live: Any
 ) -> torch.Tensor:
     """Return the subclass of ``node`` around the tensors ``inner``.
 
-    ``shape`` differs from the node's for a shard. Raises StateError.
+    ``shape`` differs from the node's for a shard. ``live`` is the script's tensor in this place, or
+    the parameter that it belongs to. Raises StateError.
     """
     name = ".".join(node[SUBCLASS])
-    try:
-        kind = find_object(node[SUBCLASS])
-        if not (
-            isinstance(kind, type)
-            and issubclass(kind, torch.Tensor)
-            and hasattr(kind, "__tensor_unflatten__")
-        ):
-            raise StateError(
-                f"it was saved as a {name}, which is not a tensor class with __tensor_unflatten__"
-            )
-        # Settings refer to no other saved object, and we change no file paths in them.
-        settings = ValueLoader(
-            KnownObjects({}), _allowlist_of(kind), FolderRelocation(current_folders())
-        ).load(load_tree(node["settings"]), "")
-    except LOAD_ERRORS as error:
-        module_name = node[SUBCLASS][0]
-        missing = module_name if module_name not in sys.modules else error
-        raise StateError(
-            f"it was saved as a {name}, which needs {missing}. Import that before run.restore"
-        ) from error
+    kind = _find_class(*node[SUBCLASS])
+    settings = _load_settings(load_tree(node["settings"]), kind, live)
     # The saved strides are those of the whole tensor. A shard gets contiguous ones.
     stride = (
         node["stride"]
@@ -153,29 +144,3 @@ def unflatten_subclass(
     if tensor.shape != tuple(shape):
         raise StateError(f"a {name} works only with the number of ranks that saved it")
     return tensor
-
-
-class _SettingsAllowlist(RestoreAllowlist):
-    """An allowlist that also has the dataclasses and named tuples of a tensor's package.
-
-    Its code may take them as arguments and never name them.
-    """
-
-    def may_build(self, kind: Any) -> bool:
-        """Return whether saved settings may create an object of the class ``kind``."""
-        is_setting = (
-            isinstance(kind, type)
-            and (is_dataclass(kind) or issubclass(kind, tuple))
-            # A finalizer would run with fields that the checkpoint has chosen.
-            and not hasattr(kind, "__del__")
-        )
-        return (is_setting and package_of(kind) in self.packages) or super().may_build(kind)
-
-
-@cache
-def _allowlist_of(kind: type) -> RestoreAllowlist:
-    """Return what the saved settings of this tensor class may name."""
-    # Trust the class's own package, unless that is torch: it has classes that compile and run code.
-    allowlist = _SettingsAllowlist({package_of(kind)} - {"torch"})
-    allowlist.add_type(kind)
-    return allowlist

@@ -1,1 +1,0 @@
-"""Converts plain Python attributes to state, and notices their changes. Start at ``values``."""
