@@ -32,7 +32,7 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.verification import StepVerdict, read_verdict
-from keepstep.run import Run
+from keepstep.run.api import Run
 from workers.policy.checkpoints.interval import FIRST_S
 
 TEXT = torch.tensor(list(" ".join(topics.values()).encode()))

@@ -18,7 +18,7 @@ from api.rest.docs import build_openapi
 from api.server.app import create_app
 from keepstep.cli.main import SECTIONS, add_server_commands, app
 from keepstep.patches import list_patches
-from keepstep.reasons import WARNINGS, EventReason, Reason, WarningScope
+from keepstep.protocol.reasons import WARNINGS, EventReason, Reason, WarningScope
 from orchestrator.core.lifecycle.allowed_requests import TABLE, EffectiveState, VerbEffect
 from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.job_spec import JobSpec

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from keepstep import data, keras
-    from keepstep.checkpoint import load
     from keepstep.client.client import Client
-    from keepstep.run import Run, start
+    from keepstep.run.api import Run
+    from keepstep.run.start import start
+    from keepstep.snapshot.checkpoints.checkpoint import load
 
 __all__ = ["Client", "Run", "data", "keras", "load", "start"]
 
@@ -21,9 +22,9 @@ __all__ = ["Client", "Run", "data", "keras", "load", "start"]
 def __getattr__(name: str) -> Any:
     # A rank's import watch replaces ``import_module``, so look it up at each call.
     if name in ("start", "Run"):
-        return getattr(importlib.import_module("keepstep.run"), name)
+        return getattr(importlib.import_module("keepstep.run.start"), name)
     if name == "load":
-        return importlib.import_module("keepstep.checkpoint").load
+        return importlib.import_module("keepstep.snapshot.checkpoints.checkpoint").load
     if name == "Client":
         return importlib.import_module("keepstep.client.client").Client
     if name in ("data", "keras", "lightning", "transformers"):

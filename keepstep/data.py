@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.common.stopwatch import DATA_WAIT, STOPWATCH, timed
 from keepstep.dataloading.position import LoaderPosition, prefetch
 from keepstep.dataloading.sources import ACCELERATE_LOADERS, BATCHES, LOADER, STATED_DEPTH_ATTRIBUTE
 from keepstep.protocol.rank_config import read_environment
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.tree import StateError, is_torch_tensor
+from keepstep.system.accelerators.torch_build import accelerator_type
 
 if TYPE_CHECKING:
     from keepstep.frameworks.pytorch.loaders.batches_loader import BatchesLoader

@@ -18,14 +18,14 @@ READS = re.compile(
 READ_A_JOB = {
     "keepstep/common/exit_status.py",
     "keepstep/launcher/preload/import_order.py",
-    "keepstep/command/import_scan.py",
+    "keepstep/launcher/command/import_scan.py",
     "keepstep/dataloading/function_state.py",
     "keepstep/common/script_loops.py",
     "keepstep/common/user_code.py",
     "workers/evidence/stacks.py",
 }
-SHOW_STACKS = {"keepstep/rank/reporting/errors.py", "keepstep/command/program.py"}
-READ_OUR_SOURCE = {"keepstep/rank/reporting/crashes.py", "api/rest/openapi.py"}
+SHOW_STACKS = {"keepstep/run/reporting/errors.py", "keepstep/launcher/command/program.py"}
+READ_OUR_SOURCE = {"keepstep/run/reporting/crashes.py", "api/rest/openapi.py"}
 
 
 @pytest.mark.slow

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, Protocol, TypedDict
 
-from keepstep.checkpoint import load
 from keepstep.client.errors import BadInput, ServerDown
+from keepstep.snapshot.checkpoints.checkpoint import load
 from keepstep.snapshot.checkpoints.export import make_scratch_folder, resolve_export_path
 from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning
 from keepstep.state.tree import StateError

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from keepstep.common.user_code import UserFrame
 from keepstep.state.arrays import isinstance_by_name
 
-_RUN_CLASS = "keepstep.run.Run"
+_RUN_CLASS = "keepstep.run.api.Run"
 _parse = lru_cache(maxsize=8)(ast.parse)
 
 

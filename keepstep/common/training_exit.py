@@ -100,4 +100,4 @@ def _record_exit(page: StatusPage, code: int | None = None) -> None:
 
 def _report_error(error: BaseException) -> None:
     # Only a failure needs that module and all that it imports.
-    import_module("keepstep.rank.reporting.errors").report_error_below_shell(error)
+    import_module("keepstep.run.reporting.errors").report_error_below_shell(error)

@@ -68,7 +68,7 @@ _IGNORED = (
     "datasets.arrow_dataset.Dataset",
     "lightning.pytorch.trainer.trainer.Trainer",
     "pytorch_lightning.trainer.trainer.Trainer",
-    "keepstep.run.Run",
+    "keepstep.run.api.Run",
 )
 
 

@@ -8,9 +8,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.protocol.notes import leave_note
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
+from keepstep.system.accelerators.torch_build import accelerator_type
 
 
 def global_generator_states() -> dict[str, Any]:

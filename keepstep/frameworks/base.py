@@ -15,10 +15,10 @@ from keepstep.state.hyperparameters import PartHyperparameters
 if TYPE_CHECKING:
     from keepstep.common.network.agreement import KeyValueStore
     from keepstep.protocol.rank_config import RankConfig
-    from keepstep.reasons import EventReason
+    from keepstep.protocol.reasons import EventReason
     from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
+    from keepstep.snapshot.verification.sketch import LeafSelector
     from keepstep.state.rank_local import RankLocalState
-    from keepstep.verification.sketch import LeafSelector
 
 
 class FrameworkAdapter(ABC):

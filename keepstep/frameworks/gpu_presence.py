@@ -17,10 +17,10 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from keepstep.accelerators.error_texts import NODE_LACKS_GPUS, GpuFault
-from keepstep.accelerators.faults import find_fault
-from keepstep.accelerators.vendors import VENDORS, VISIBILITY, GpuVendor
 from keepstep.frameworks.registry import BASES, base_framework
+from keepstep.system.accelerators.error_texts import NODE_LACKS_GPUS, GpuFault
+from keepstep.system.accelerators.faults import find_fault
+from keepstep.system.accelerators.vendors import VENDORS, VISIBILITY, GpuVendor
 
 GIVEN = "KEEPSTEP_GPUS"
 DRIVER_S = 60.0  # without persistence mode, a healthy driver needs seconds for each GPU
@@ -176,7 +176,7 @@ def _ask_driver(vendor: GpuVendor, env: dict[str, str]) -> str:
         Path("/proc/self/maps").read_text(errors="replace"),
         re.MULTILINE,
     )
-    program = Path(__file__).parents[1] / "accelerators" / "driver_probe.py"
+    program = Path(__file__).parents[1] / "system" / "accelerators" / "driver_probe.py"
     library_path = loaded.group() if loaded else library
     # With -IS, Python ignores the job's PYTHONPATH and packages, which the probe does not need.
     command = [sys.executable, "-IS", str(program), library_path, *functions]

@@ -31,9 +31,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NoReturn
 
-from keepstep.command.program import PythonProgram, parse_python
-from keepstep.command.translation import rank_command
 from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.launcher.command.program import PythonProgram, parse_python
+from keepstep.launcher.command.translation import rank_command
 from keepstep.launcher.preload.cold_start import cold_start_reason
 from keepstep.launcher.preload.launch_settings import apply_launch
 from keepstep.launcher.preload.libraries import (
@@ -70,8 +70,8 @@ from keepstep.protocol.messages import (
     encode_message,
 )
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.rank.reporting.crashes import is_crash
-from keepstep.rank.reporting.errors import describe_crash, report_crash, write_error
+from keepstep.run.reporting.crashes import is_crash
+from keepstep.run.reporting.errors import describe_crash, report_crash, write_error
 from keepstep.system.process_tree import (
     adopt_orphans,
     list_children,

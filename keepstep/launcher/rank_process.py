@@ -19,11 +19,12 @@ import signal
 import sys
 from pathlib import Path
 
-from keepstep.command.command_line import add_arguments
-from keepstep.command.program import PythonProgram, cold_command, parse_python, run_program
-from keepstep.command.translation import rank_command
+from keepstep.common.arguments import RESUME_VARIABLE
 from keepstep.frameworks.site import sitecustomize
 from keepstep.frameworks.trials import seed_libraries
+from keepstep.launcher.command.command_line import add_arguments
+from keepstep.launcher.command.program import PythonProgram, cold_command, parse_python, run_program
+from keepstep.launcher.command.translation import rank_command
 from keepstep.launcher.drills import install_drill_handlers
 from keepstep.launcher.preload.import_order import MODULE_PATH, ImportWatch
 from keepstep.launcher.preload.libraries import (
@@ -36,12 +37,11 @@ from keepstep.protocol.messages import LauncherConfig, StartRank
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import STOP_VARIABLE
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.claim import has_joined
-from keepstep.rank.reporting.errors import FACTS_VARIABLE, report_error, write_error
-from keepstep.rank.stages.arguments import RESUME_VARIABLE
-from keepstep.reasons import EventReason
+from keepstep.run.claim import has_joined
+from keepstep.run.reporting.errors import FACTS_VARIABLE, report_error, write_error
 from keepstep.system.process_tree import list_children
 
 CANNOT_START = 125  # exit code of a rank whose own setup failed

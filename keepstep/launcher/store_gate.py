@@ -26,7 +26,7 @@ from keepstep.common.network.untrusted_peers import describe_untrusted_peer, rep
 from keepstep.protocol.messages import OpenStore
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.peer_address import address_family
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from keepstep.system.tcp_sockets import to_endpoint, was_reset
 
 # The store needs the gate's port number, so it gets a loopback address that no node has.

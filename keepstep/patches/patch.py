@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.protocol.notes import leave_note
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 
 OPTIONAL_PATCHES_VARIABLE = "KEEPSTEP_OPTIONAL_PATCHES"  # "0" turns them all off
 _REQUIREMENT = re.compile(r"([\w.]+)(?:\(([^)]*)\))?")

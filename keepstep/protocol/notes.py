@@ -18,7 +18,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles, read_rank_json
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 
 # All other reasons belong to the agent, the coordinator or the server.
 NOTE_REASONS = frozenset(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from keepstep.compat import StrEnum
+from keepstep.system.compat import StrEnum
 
 
 class ProtectionLevel(StrEnum):

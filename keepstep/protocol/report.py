@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from keepstep.compat import StrEnum
+from keepstep.system.compat import StrEnum
 
 # A string that KeepStep, the job spec or code defines. All other strings may contain a script's
 # output, so secrets are masked in them.

@@ -1,4 +1,4 @@
-"""What rank 0 of a trial or each node of ``python -m keepstep.probe`` writes into its log, and how
+"""What rank 0 of a trial or each node of a probe writes into its log, and how
 a study reads it.
 
 The script can write anything into that log. So a value that is not a plausible number is read as
@@ -14,7 +14,7 @@ from typing import Any
 
 FACTS_MARK = "keepstep-facts "
 PROBE_MARK = "keepstep-probe "
-PROBE_COMMAND = ("python", "-m", "keepstep.probe")
+PROBE_COMMAND = ("python", "-m", "keepstep.run.probe")
 LONGEST_RECORD = 2000  # characters
 LARGEST_NUMBER = 2**63
 

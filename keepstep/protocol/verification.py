@@ -17,9 +17,9 @@ from typing import Annotated
 
 import xxhash
 
-from keepstep.compat import StrEnum
 from keepstep.protocol.node_files import NodeFiles, read_rank_file, read_rank_json
 from keepstep.protocol.sanitizing import ValueLimits, parse_json, sanitize
+from keepstep.system.compat import StrEnum
 
 # A rank keeps sketches for the three snapshots that it may hold, for the one that it is taking, and
 # for its newest checkpoint.

@@ -1,1 +1,1 @@
-"""What KeepStep reads from Linux: processes, cgroups, free memory and sockets."""
+"""What KeepStep reads from Linux: processes, cgroups, free memory, sockets and GPUs."""

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.adapters.db.repositories.cost_limits import OwnerT, SqlCostLimits
 from orchestrator.core.ledger.booking import BILLED_STATES, unposted_s
 from orchestrator.core.ledger.cost_alerts import list_cost_alerts

@@ -23,7 +23,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.experiments.decision import (
     ExperimentDecision,

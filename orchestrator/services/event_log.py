@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from keepstep.reasons import mark_if_from_job
+from keepstep.protocol.reasons import mark_if_from_job
 from orchestrator.core.model.entities import JobEvent
 from orchestrator.core.nodes.records import NodeEventRecord
 

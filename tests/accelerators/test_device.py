@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.frameworks.pytorch.device import CPU, choose_device
+from keepstep.system.accelerators.vendors import NO_GPUS
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.gpu_jobs import GIVEN_TWO
 from tests.keepstep.warm import Warm

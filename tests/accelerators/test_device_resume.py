@@ -12,7 +12,7 @@ import pytest
 
 import keepstep
 from keepstep.protocol.notes import read_notes
-from keepstep.rank.reporting.fingerprints import FingerprintKey, FingerprintKind, parse_fingerprints
+from keepstep.run.reporting.fingerprints import FingerprintKey, FingerprintKind, parse_fingerprints
 from tests.accelerators.devices import PROGRAMS
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import staged, store_checkpoint

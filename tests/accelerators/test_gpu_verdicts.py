@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.accelerators import error_texts as texts
-from keepstep.accelerators.error_texts import ErrorText, GpuFault
-from keepstep.accelerators.vendors import VENDORS
 from keepstep.frameworks.registry import ABORTED_BY_JAX
 from keepstep.protocol.report import ErrorReport
+from keepstep.system.accelerators import error_texts as texts
+from keepstep.system.accelerators.error_texts import ErrorText, GpuFault
+from keepstep.system.accelerators.vendors import VENDORS
 from tests.workers.make import NOW, PEER_GONE, TRAINS, change_group, ended, error, look, rank, status
 from workers.contract.health import NodeFault
 from workers.contract.messages import FollowUp, Outcome, RankReport

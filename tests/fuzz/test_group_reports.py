@@ -10,8 +10,8 @@ from typing import Any
 from pydantic_core import to_jsonable_python
 
 from api.rest.serializers.jobs import serialize_attempt, serialize_checkpoint, serialize_event, serialize_incident, serialize_rank
+from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import RankPhase, StepTimes
-from keepstep.reasons import Reason
 from orchestrator.adapters.db.store import _require_readable
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.report_validation import validate_views

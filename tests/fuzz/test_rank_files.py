@@ -14,7 +14,7 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import NOTE_REASONS, read_notes
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import _AT_METRICS_SEQUENCE, _AT_RING, _AT_TIMES, StatusPage
-from keepstep.rank.reporting.errors import read_error
+from keepstep.run.reporting.errors import read_error
 from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_json, seeded
 from tests.workers import make
 from workers.agent.ranks.rank_reports import StepTimeWindow

@@ -10,7 +10,7 @@ from keepstep.frameworks.plain import PlainAdapter
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
-from keepstep.run import Run
+from keepstep.run.api import Run
 from keepstep.snapshot.formats.slots import SectionKind, iter_headers
 from workers.checkpoint.catalog import stage_checkpoint
 from workers.checkpoint.writer import commit_checkpoint, write_share

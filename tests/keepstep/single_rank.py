@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from keepstep.protocol.notes import read_notes
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.verification import Verification, read_verdict
-from keepstep.reasons import EventReason
 from tests.keepstep.frameworks.exact_resume import newest_complete_step
 from tests.keepstep.warm import Warm
 from tests.promises.bare import SCRIPTS, find_weights

@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.slow
 def test_the_example_of_run_works() -> None:
     """It gets its own process, because ``keepstep.start`` installs handlers and looks for imported frameworks."""
-    program = "from keepstep.run import Run; from tests.docstrings import check_example; check_example(Run)"
+    program = "from keepstep.run.api import Run; from tests.docstrings import check_example; check_example(Run)"
     subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True, timeout=60)
 
 

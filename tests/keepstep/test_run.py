@@ -26,7 +26,7 @@ from keepstep.frameworks.plain import PlainAdapter
 from keepstep.frameworks.pytorch.adapter import TorchAdapter
 from keepstep.protocol.rank_config import BadEnvironment, read_environment
 from keepstep.protocol.status_page import StatusPage
-from keepstep.run import Run
+from keepstep.run.api import Run
 from keepstep.snapshot.formats.slots import list_snapshots
 from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import plain_run, resumed_run
@@ -256,7 +256,7 @@ def test_torchruns_variables_place_a_rank_without_keepstep() -> None:
 
 @pytest.mark.slow
 def test_importing_workers_imports_no_framework() -> None:
-    code = "import sys, workers, keepstep.run, workers.checkpoint.catalog, workers.checkpoint.writer, keepstep.snapshot.formats.slots;"
+    code = "import sys, workers, keepstep.run.api, workers.checkpoint.catalog, workers.checkpoint.writer, keepstep.snapshot.formats.slots;"
     code += "print([m for m in ('ray','torch','tensorflow','keras','jax','sqlalchemy','fastapi','pydantic') if m in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"

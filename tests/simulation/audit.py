@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.adapters.db.repositories.ledger import SqlLedger
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.ledger.booking import BILLED_STATES, SHORTFALL_S, UNWATCHED_START_S

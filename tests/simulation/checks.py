@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.adapters.db.tables import LEASES
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import Attempt, Job

@@ -17,7 +17,7 @@ from transformers import BertTokenizer
 from trl import pack_dataset
 
 from keepstep.dataloading.streams import ExactStream, can_seek
-from keepstep.rank.stages.restore import find_indivisible_part
+from keepstep.run.stages.restore import find_indivisible_part
 from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
 
 ROWS = 600

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import keepstep
-from keepstep.checkpoint import CheckpointWarning
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
+from keepstep.snapshot.checkpoints.checkpoint import CheckpointWarning
 from keepstep.snapshot.formats.checkpoint_format import MANIFEST, parse_manifest
 from tests.workers.local_agents import led_spec
 from workers.contract.messages import Origin, Outcome

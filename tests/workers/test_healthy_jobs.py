@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.reasons import RECURRING
+from keepstep.protocol.reasons import RECURRING
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import Outcome

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.nodes.suspects import gives_strike
 from tests.workers.local_ranks import ranked
 from tests.workers.make import NOW, group

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 HELPERS = """
 import os, signal, time, keepstep
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.rank.step_down import leave_trainer, step_down
+from keepstep.run.step_down import leave_trainer, step_down
 generation = int(os.environ["KEEPSTEP_GENERATION"])
 def fall_back():
     step_down(ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "The trainer is too old", "Upgrade it"))
@@ -32,9 +32,9 @@ def train_with_snapshots():
             os.kill(os.getpid(), signal.SIGKILL)
 """
 TRAINER_WITHOUT_ROOM = """
-import shutil, types, keepstep.run
+import shutil, types, keepstep.run.start
 shutil.disk_usage = lambda _: types.SimpleNamespace(free=0)
-run = keepstep.run.current_or_start("plain")
+run = keepstep.run.start.current_or_start("plain")
 for fold in range(2):
     run.restore(state={"w": 0})
     while run.steps < 6:
@@ -114,7 +114,7 @@ def test_a_crash_in_a_rank_is_ours(run_job: Any, command: tuple[str, ...]) -> No
     report = run_job("run = keepstep.start()\ndel run._snapshots\nrun.step()", command=command, max_user_errors=3)
     (incident,) = report.incidents
     assert (report.reason, incident.kind, report.failures) == ("InternalError", "internal", ())
-    assert ("(run.py:" in report.message, "keepstep/run.py" in incident.excerpt) == (True, True)
+    assert ("(api.py:" in report.message, "keepstep/run/api.py" in incident.excerpt) == (True, True)
 
 
 @pytest.mark.exhaustive

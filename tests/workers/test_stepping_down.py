@@ -34,11 +34,11 @@ if (name, generation) in (("b", 0), ("a", 1)):
     wait("steps-b1" if generation else "go")
 """
 SMALL_TRAINER = """
-import keepstep.run
+import keepstep.run.start
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.claim import CONCURRENT_TRAININGS, claim_for_trainer
-from keepstep.rank.step_down import step_down
-if claim_for_trainer(read_environment()) and (got := (run := keepstep.run.current_or_start("plain")).restore(state={"of": name})):
+from keepstep.run.claim import CONCURRENT_TRAININGS, claim_for_trainer
+from keepstep.run.step_down import step_down
+if claim_for_trainer(read_environment()) and (got := (run := keepstep.run.start.current_or_start("plain")).restore(state={"of": name})):
     assert got.state["of"] == name
     while run.steps < 5:
         before_step(run.steps)

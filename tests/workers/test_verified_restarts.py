@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from safetensors.numpy import load_file
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from keepstep.snapshot.formats.checkpoint_format import rank_file
 from keepstep.snapshot.formats.slots import iter_headers
 from tests.workers.local_agents import led_spec

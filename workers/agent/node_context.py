@@ -9,7 +9,7 @@ from pathlib import Path
 
 from keepstep.common.validation.secret_masking import SecretMask
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from workers.agent.storage_probe import StorageMonitor
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from workers.agent.files.node_folders import NodeFolders
 from workers.agent.isolation import IsolationResult
 from workers.agent.node_context import NodeContext

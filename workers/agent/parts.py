@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from workers.agent.files.compiled_kernels import CompiledKernels
 from workers.agent.files.job_files import JobFileManager
 from workers.agent.files.node_folders import NodeFolders

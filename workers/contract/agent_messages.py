@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from keepstep.protocol.peer_address import PeerAddress
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.replicas import RankDigests
 from keepstep.protocol.report import ErrorReport, Identifier, Source
 from keepstep.protocol.verification import SketchHeader, StepVerdict
-from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.slots import StoredSnapshot
 from workers.contract.messages import FailureClass, RankReport, SaveProgress
 

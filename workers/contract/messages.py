@@ -12,11 +12,11 @@ from enum import StrEnum
 from typing import Annotated
 
 from keepstep.protocol.protection import ProtectionReport
+from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
 from keepstep.protocol.roles import is_serving_role
 from keepstep.protocol.sanitizing import MetricValue, ValueLimits
 from keepstep.protocol.verification import Verification
-from keepstep.reasons import Reason
 from workers.contract.health import NodeFault
 from workers.contract.names import short_id
 from workers.contract.protection import ProtectionState

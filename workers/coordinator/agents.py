@@ -17,7 +17,7 @@ from typing import Any
 
 from ray.exceptions import ActorDiedError, OutOfMemoryError, RayActorError, RayTaskError
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from workers.agent.address import NodeGone, find_node_address
 from workers.agent.leader import StaleLeader
 from workers.contract.agent_messages import AgentStatus

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
-from keepstep.reasons import EventReason
 from workers.contract.assignment import Assignment, Revision
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import (

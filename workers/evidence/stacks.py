@@ -54,7 +54,7 @@ _OUTER_FRAMES = (
     "keepstep/launcher/start.py",
     "keepstep/launcher/launcher.py",
     "keepstep/launcher/rank_process.py",
-    "keepstep/command/program.py",
+    "keepstep/launcher/command/program.py",
     "<frozen runpy>",
 )
 # These wrap calls of the script, in any of its threads.

@@ -18,7 +18,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from keepstep.accelerators.vendors import NVIDIA, GpuVendor, detect_vendor
+from keepstep.system.accelerators.vendors import NVIDIA, GpuVendor, detect_vendor
 from workers.health.child_client import ChildCallError, ProbeProcess
 from workers.network.tcp_ports import PortBlock
 from workers.system.private_files import ownership_problem

@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 
-from keepstep.accelerators.vendors import NVIDIA, detect_vendor
+from keepstep.system.accelerators.vendors import NVIDIA, detect_vendor
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus
 from workers.health.child_client import ChildCallError, ProbeProcess
 from workers.health.rules import HealthConfig

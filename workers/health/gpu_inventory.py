@@ -7,7 +7,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from keepstep.accelerators.vendors import NVIDIA, VENDORS
+from keepstep.system.accelerators.vendors import NVIDIA, VENDORS
 
 IN_USE_BYTES = 2 << 30  # more than the driver and this process take
 

@@ -18,7 +18,7 @@ import time
 from dataclasses import dataclass, fields, replace
 from importlib.util import find_spec
 
-from keepstep.accelerators.vendors import NVIDIA, detect_vendor
+from keepstep.system.accelerators.vendors import NVIDIA, detect_vendor
 from workers.contract.health import (
     RECORDED_DRILL,
     RECORDED_MARK,

@@ -8,8 +8,6 @@ import zlib
 from collections.abc import Mapping
 from pathlib import Path
 
-from keepstep.accelerators.confinement import assigned_gpus, confine_variables
-from keepstep.accelerators.vendors import NUMBERING
 from keepstep.common.validation.env_expansion import VariableExpansion
 from keepstep.frameworks.gpu_presence import encode_gpu_assignment
 from keepstep.frameworks.registry import FRAMEWORKS, find_strategy
@@ -18,6 +16,8 @@ from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.rank_config import TORCHRUN_VARIABLE, RankConfig, RankPosition, RestoreConfig
 from keepstep.protocol.report import Source
 from keepstep.protocol.roles import is_serving_role
+from keepstep.system.accelerators.confinement import assigned_gpus, confine_variables
+from keepstep.system.accelerators.vendors import NUMBERING
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.group_spec import GroupSpec
 from workers.preparation.runtime import NODE_RUNTIME, PreparedRuntime

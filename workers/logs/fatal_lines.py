@@ -8,9 +8,9 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from keepstep.accelerators.error_texts import ABORTED_BY_GLOO
-from keepstep.accelerators.vendors import VENDORS
 from keepstep.frameworks.registry import LOST_PEER_ABORTS
+from keepstep.system.accelerators.error_texts import ABORTED_BY_GLOO
+from keepstep.system.accelerators.vendors import VENDORS
 
 # Bytes kept around a marker.
 BYTES_BEFORE = 400

@@ -28,7 +28,7 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 
 from keepstep.protocol.status_page import MAX_STEP
-from keepstep.rank.reporting.metric_buffer import MAX_NAMES
+from keepstep.run.reporting.metric_buffer import MAX_NAMES
 from workers.metrics.segment import (
     MAX_POINTS,
     DamagedSegmentError,

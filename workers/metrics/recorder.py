@@ -24,7 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from keepstep.protocol.node_files import NodeFiles, open_job_file
-from keepstep.rank.reporting.metric_buffer import (
+from keepstep.run.reporting.metric_buffer import (
     CAPACITY,
     FIRST_STEP,
     FREED,

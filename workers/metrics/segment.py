@@ -16,7 +16,7 @@ from itertools import accumulate
 import numpy as np
 
 from keepstep.protocol.status_page import MAX_STEP
-from keepstep.rank.reporting.metric_buffer import MAX_NAME_BYTES, MAX_NAMES
+from keepstep.run.reporting.metric_buffer import MAX_NAME_BYTES, MAX_NAMES
 from workers.metrics.series import (
     COUNT,
     EMPTY,

@@ -6,8 +6,8 @@ import signal
 from dataclasses import replace
 
 from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.protocol.reasons import EventReason, Reason
 from keepstep.protocol.report import RankPhase
-from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FollowUp, Outcome, RankReport
 from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
 from workers.policy.diagnosis.incidents import put_incident

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.protocol.reasons import EventReason, Reason
 from workers.contract.group_spec import grace_period
 from workers.contract.messages import Outcome, RankReport
 from workers.policy.bookkeeping import add_background_work, record_news

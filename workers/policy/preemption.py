@@ -8,7 +8,7 @@ To vacate is to give up nodes. A rung is the step at which a sweep stops its job
 
 from __future__ import annotations
 
-from keepstep.reasons import COPIES_BLOCK, EventReason, Reason
+from keepstep.protocol.reasons import COPIES_BLOCK, EventReason, Reason
 from workers.contract.messages import Outcome
 from workers.policy.model.group import Group, Stop
 from workers.policy.model.observation import GroupObservation

@@ -24,9 +24,9 @@ from pathlib import Path
 from uv import find_uv_bin
 
 import keepstep
-from keepstep.accelerators.vendors import AMD, detect_vendor
 from keepstep.launcher.container import NOT_STARTED, ContainerCommand
 from keepstep.protocol.node_files import read_job_text
+from keepstep.system.accelerators.vendors import AMD, detect_vendor
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import container_engines
 from workers.preparation.container_engines import (

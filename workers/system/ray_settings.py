@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from keepstep.accelerators.vendors import NVIDIA, detect_vendor
+from keepstep.system.accelerators.vendors import NVIDIA, detect_vendor
 
 RAYLET_PID = "RAY_RAYLET_PID"  # Ray sets it in each worker
 

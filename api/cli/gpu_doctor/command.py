@@ -25,8 +25,8 @@ from api.cli.gpu_doctor.checks import (
 )
 from api.cli.gpu_doctor.jobs import build_job_spec, run_job
 from api.cli.temporary_server import ServerStartError, ServerStopError, temporary_server, time_limit
-from keepstep.accelerators.vendors import NUMBERING, VENDORS
 from keepstep.cli.output import show
+from keepstep.system.accelerators.vendors import NUMBERING, VENDORS
 from keepstep.system.free_memory import free_bytes
 
 TIME_LIMIT_S = 25 * 60  # more than the limits of all steps together

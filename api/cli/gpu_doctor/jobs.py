@@ -12,7 +12,7 @@ from typing import Any
 from api.cli.gpu_doctor.checks import EXPECTED_INCIDENTS, HANG_LIMIT_S, DoctorJobResult
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import ClientError
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from keepstep.schemas.drills import FAULTS
 
 JOB_LIMIT_S = 240

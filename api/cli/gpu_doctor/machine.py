@@ -20,9 +20,9 @@ from typing import Any
 import psutil
 
 from api.cli.gpu_doctor.checks import DetectedGpu
-from keepstep.accelerators.vendors import VISIBILITY
 from keepstep.common.formatting.units import format_bytes
 from keepstep.common.validation.secret_detection import find_secrets
+from keepstep.system.accelerators.vendors import VISIBILITY
 from orchestrator.adapters.ray.cluster.local_gpus import usable_gpus
 from workers.health.child_client import ChildCallError, ProbeProcess
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from api.pages.charts.strips import draw_progress_bar
 from api.pages.formats import ago, count, plural
 from keepstep.common.formatting.speed import format_speed
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.ledger.cost_forecast import (
     CostForecast,
     ProjectedCostStop,

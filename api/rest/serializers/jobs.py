@@ -8,8 +8,8 @@ from typing import Any
 
 from api.http.timestamps import format_optional_utc, format_utc
 from keepstep import schemas
+from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import StepTimes
-from keepstep.reasons import Reason
 from orchestrator.core.insights import job_warnings
 from orchestrator.core.insights.bottleneck import mean_step
 from orchestrator.core.insights.failure_advice import advise_after_failure

@@ -33,11 +33,11 @@ from keepstep.cli.output import show
 from keepstep.cli.output.follow import follow_logs
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import BadInput
-from keepstep.command import command_line
-from keepstep.command.translation import find_tool
 from keepstep.common.formatting.speed import format_speed
 from keepstep.common.validation.secret_detection import find_secrets
 from keepstep.frameworks.registry import base_framework
+from keepstep.launcher.command import command_line
+from keepstep.launcher.command.translation import find_tool
 from keepstep.schemas.drills import FAULTS
 
 if TYPE_CHECKING:

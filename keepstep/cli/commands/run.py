@@ -67,7 +67,7 @@ def run(
     """
     from keepstep.cli import spec_overrides
     from keepstep.client.submission import default_folder, job_file
-    from keepstep.command import command_line
+    from keepstep.launcher.command import command_line
 
     try:
         # A single argument is a whole command line, such as "python train.py | tee log".

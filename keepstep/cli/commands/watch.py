@@ -22,7 +22,7 @@ from keepstep.cli.output.follow import follow_events, format_log_time, sort_even
 from keepstep.cli.output.follow import follow_logs as follow_log
 from keepstep.cli.output.terminal import LogPrinter
 from keepstep.common.formatting.units import format_duration
-from keepstep.reasons import mark_if_from_job
+from keepstep.protocol.reasons import mark_if_from_job
 
 if TYPE_CHECKING:
     from keepstep.schemas import Incident

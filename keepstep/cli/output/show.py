@@ -24,7 +24,7 @@ from keepstep.cli.output.layout import (
 )
 from keepstep.cli.output.terminal import RESET, escape_controls, raw_stream
 from keepstep.common.formatting.units import format_bytes, format_duration
-from keepstep.reasons import RECURRING, mark_if_from_job
+from keepstep.protocol.reasons import RECURRING, mark_if_from_job
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.client.errors import BadInput
-from keepstep.command import command_line
-from keepstep.command.translation import rank_command
 from keepstep.common.validation.file_paths import is_plain_path
 from keepstep.common.validation.secret_detection import find_written_secret
+from keepstep.launcher.command import command_line
+from keepstep.launcher.command.translation import rank_command
 
 
 def needs_folder(spec: Mapping[str, Any], folder: Path) -> bool:

@@ -9,11 +9,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from keepstep.command.command_line import find_python_program, split_command
-from keepstep.command.import_scan import ImportScan
-from keepstep.command.translation import find_tool
 from keepstep.frameworks import registry
 from keepstep.frameworks.registry import BASES
+from keepstep.launcher.command.command_line import find_python_program, split_command
+from keepstep.launcher.command.import_scan import ImportScan
+from keepstep.launcher.command.translation import find_tool
 
 FRAMEWORK_BY_MODULE = {row.module: name for name, row in BASES.items() if row.module}
 FRAMEWORK_BY_LIBRARY = {library: name for name, row in BASES.items() for library in row.implied_by}

@@ -28,7 +28,6 @@ from keepstep.client.submission.yaml_text import (
     RestrictedYamlLoader,
     explain_yaml_error,
 )
-from keepstep.command.translation import DEFAULT_CONFIG, parse_launch
 from keepstep.common.validation.duplicate_keys import TWICE, KeyValuePairs, find_duplicate_keys
 from keepstep.common.validation.env_expansion import escape_dollars
 from keepstep.common.validation.field_paths import (
@@ -38,6 +37,7 @@ from keepstep.common.validation.field_paths import (
     split_field_name,
 )
 from keepstep.common.validation.json_limits import has_more_entries
+from keepstep.launcher.command.translation import DEFAULT_CONFIG, parse_launch
 
 MAX_FILE_CHARACTERS = 1024 * 1024  # characters of a job file; the server accepts as many bytes
 MAX_DUPLICATES = 200  # to report; aliases can repeat one very often

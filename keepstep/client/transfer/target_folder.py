@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from keepstep.client.errors import BadInput
-from keepstep.compat import HAS_DIR_FD
+from keepstep.system.compat import HAS_DIR_FD
 
 # macOS lacks O_PATH.
 _FOLDER_FLAGS = getattr(os, "O_PATH", os.O_RDONLY) | getattr(os, "O_DIRECTORY", 0)

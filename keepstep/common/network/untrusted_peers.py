@@ -16,7 +16,7 @@ from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles, open_owned_file, write_atomically
 from keepstep.protocol.notes import leave_note
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from keepstep.system.tcp_sockets import (
     ESTABLISHED,
     IpAddress,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from itertools import islice
 
-from keepstep.compat import POSSESSIVE
+from keepstep.system.compat import POSSESSIVE
 
 _STRING = rf'"[^"\\]*{POSSESSIVE}(?:\\.[^"\\]*{POSSESSIVE})*{POSSESSIVE}(?:"|\\?\Z)'
 # Matches up to the next comma or opening bracket outside strings, without backtracking, so in

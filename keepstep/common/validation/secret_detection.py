@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from urllib.parse import unquote_plus
 
 from keepstep.common.validation.secret_masking import MIN_BYTES
-from keepstep.compat import POSSESSIVE
+from keepstep.system.compat import POSSESSIVE
 
 _NAMES = "TOKEN|PASSWORD|PASSWD|SECRET|KEY"
 _IN_QUERY = f"{_NAMES}|PASS|PWD|SIG|SIGNATURE|CREDENTIAL"

@@ -38,15 +38,15 @@ from keepstep.frameworks.jax.hyperparameters import JaxHyperparameters
 from keepstep.frameworks.plain import PlainAdapter
 from keepstep.patches.jax import ARRAYS, JOIN
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
+from keepstep.snapshot.verification.selection import MAJOR_ARRAYS, choose_arrays, select_from_state
+from keepstep.snapshot.verification.sketch import LeafSelector, ReadingKind, SelectedLeaves
 from keepstep.state.arrays import NNX_CLASSES, is_array, isinstance_by_name
 from keepstep.state.parts import is_generator
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import load_tree
 from keepstep.state.sequences import DEQUE, pack_sequences, unpack_sequences
 from keepstep.state.tree import MAPPINGS, StateError, are_scalars, flatten_tree
-from keepstep.verification.selection import MAJOR_ARRAYS, choose_arrays, select_from_state
-from keepstep.verification.sketch import LeafSelector, ReadingKind, SelectedLeaves
 
 STALE_ARRAYS_WARNING = (
     "The arrays of {names} are still those passed to run.restore, "

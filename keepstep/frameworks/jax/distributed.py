@@ -24,7 +24,6 @@ from typing import Any
 import jax
 from jax.experimental.multihost_utils import sync_global_devices
 
-from keepstep.accelerators.vendors import listed_gpus
 from keepstep.common import exit_status
 from keepstep.common.network.untrusted_peers import cut_untrusted_peers
 from keepstep.frameworks.gpu_presence import read_gpu_assignment, require_gpus
@@ -32,6 +31,7 @@ from keepstep.frameworks.jax.compilation_cache import use_job_cache
 from keepstep.patches.jax import COMPILE_CACHE, GLOO_INTERFACE, GPU_CHECK, JOIN
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.rank_config import read_environment
+from keepstep.system.accelerators.vendors import listed_gpus
 
 # For JAX's time limits, which would abort the healthy ranks; the job's own limits apply instead.
 NEVER_S = 7 * 24 * 3600

@@ -108,6 +108,7 @@ from keepstep.patches.pytorch import (
 )
 from keepstep.protocol.rank_config import RankConfig, RankPosition
 from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
+from keepstep.snapshot.verification.sketch import LeafSelector
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.in_place import is_tree
 from keepstep.state.parts import (
@@ -124,7 +125,6 @@ from keepstep.state.saved_arrays import load_tree
 from keepstep.state.sequences import pack_sequences, unpack_sequences
 from keepstep.state.shards import ENGINE
 from keepstep.state.tree import StateError
-from keepstep.verification.sketch import LeafSelector
 
 LOCAL_SGD = "torch.distributed.optim.PostLocalSGDOptimizer"  # its replicas differ on purpose
 SCALER = "keepstep:scaler"  # in the state of an optimizer from accelerate

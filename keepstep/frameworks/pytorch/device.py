@@ -7,9 +7,9 @@ from typing import Any
 
 import torch
 
-from keepstep.accelerators.torch_build import accelerator_type
-from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.frameworks.pytorch.gpus import count_visible_gpus
+from keepstep.system.accelerators.torch_build import accelerator_type
+from keepstep.system.accelerators.vendors import NO_GPUS
 
 CPU = torch.device("cpu")
 

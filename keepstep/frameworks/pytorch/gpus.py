@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 
-from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.frameworks.gpu_presence import read_gpu_assignment, require_gpus
 from keepstep.patches.pytorch import MISSING_GPUS
+from keepstep.system.accelerators.torch_build import accelerator_type
 
 
 def count_visible_gpus() -> int:

@@ -64,17 +64,17 @@ HOOKS = {
         "keepstep.integrations.lightning.entry:hook_lightning", trains="Trainer.fit"
     ),
     "torch.distributed.rendezvous": LibraryHook(
-        "keepstep.integrations.launch_tools:hook_rendezvous",
+        "keepstep.launcher.launch_tools:hook_rendezvous",
         "keep the script's own process groups apart from the job's",
     ),
     "torch.distributed.launcher.api": LibraryHook(
-        "keepstep.integrations.launch_tools:hook_torchrun", _OWN_PROCESS
+        "keepstep.launcher.launch_tools:hook_torchrun", _OWN_PROCESS
     ),
     "accelerate.commands.launch": LibraryHook(
-        "keepstep.integrations.launch_tools:hook_accelerate", _OWN_PROCESS
+        "keepstep.launcher.launch_tools:hook_accelerate", _OWN_PROCESS
     ),
     "deepspeed.launcher.runner": LibraryHook(
-        "keepstep.integrations.launch_tools:hook_deepspeed", _OWN_PROCESS
+        "keepstep.launcher.launch_tools:hook_deepspeed", _OWN_PROCESS
     ),
     "keras": LibraryHook("keepstep.integrations.keras.entry:hook_keras", trains="Model.fit"),
     "tf_keras": LibraryHook("keepstep.integrations.keras.entry:hook_keras", trains="Model.fit"),
@@ -93,7 +93,7 @@ _WATCHED = {**SEED_FUNCTIONS, **HOOKS}
 _OLDEST_PYTHON = (3, 10)
 _STEP_DOWN = """import sys
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.rank.step_down import step_down
+from keepstep.run.step_down import step_down
 step_down(ProtectionReport(ProtectionLevel.NONE, *sys.argv[1:]))"""
 
 
@@ -242,8 +242,8 @@ def _report_crash() -> None:
     if error is None or "keepstep" not in sys.modules:
         return
     import_module("keepstep.common.training_exit").record_uncaught(error)
-    if import_module("keepstep.rank.reporting.crashes").is_crash(error):
-        import_module("keepstep.rank.reporting.errors").report_crash(error)
+    if import_module("keepstep.run.reporting.crashes").is_crash(error):
+        import_module("keepstep.run.reporting.errors").report_crash(error)
 
 
 if __name__ == "sitecustomize":

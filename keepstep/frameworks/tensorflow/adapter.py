@@ -41,6 +41,8 @@ from keepstep.frameworks.tensorflow.keras_variables import (
 from keepstep.frameworks.tensorflow.multi_worker import join_workers
 from keepstep.patches.tensorflow import MODULES, UNEVEN_BATCHES
 from keepstep.protocol.rank_config import RankConfig
+from keepstep.snapshot.verification.selection import choose_arrays
+from keepstep.snapshot.verification.sketch import LeafSelector, ReadingKind, SelectedLeaves
 from keepstep.state.parts import (
     capture_part,
     get_random_state,
@@ -52,8 +54,6 @@ from keepstep.state.parts import (
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import load_tree
 from keepstep.state.tree import StateError
-from keepstep.verification.selection import choose_arrays
-from keepstep.verification.sketch import LeafSelector, ReadingKind, SelectedLeaves
 
 MULTI_WORKER = "multi_worker_mirrored"
 OPTIMIZER_PREFIX = "optimizer#"  # starts the paths of an optimizer's variables

@@ -16,11 +16,11 @@ from keepstep.integrations.trainers.auto_callback import find_limit
 from keepstep.integrations.trainers.hyperparameters import describe_keras
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.rank.stages.caller import find_caller
-from keepstep.rank.step_down import find_run
-from keepstep.rank.training import TrainerOptions
-from keepstep.reasons import EventReason
-from keepstep.run import current_or_start
+from keepstep.protocol.reasons import EventReason
+from keepstep.run.stages.caller import find_caller
+from keepstep.run.start import current_or_start
+from keepstep.run.step_down import find_run
+from keepstep.run.training import TrainerOptions
 from keepstep.state.tree import StateError, flatten_tree
 
 if TYPE_CHECKING:

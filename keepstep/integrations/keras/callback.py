@@ -38,9 +38,9 @@ from keepstep.integrations.keras.timing import get_fetch_timer
 from keepstep.integrations.trainers.attribute_tracking import AttributeTracker, name_by_class
 from keepstep.patches.tensorflow import CALLBACK_ORDER
 from keepstep.protocol.protection import ProtectionReport
-from keepstep.rank.training import TrainerOptions, Training
-from keepstep.reasons import EventReason
-from keepstep.run import Run
+from keepstep.protocol.reasons import EventReason
+from keepstep.run.api import Run
+from keepstep.run.training import TrainerOptions, Training
 from keepstep.state.tree import StateError
 
 if TYPE_CHECKING:

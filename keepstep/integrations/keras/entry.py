@@ -29,8 +29,8 @@ from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.tensorflow import FIT, LEGACY_RESUME, RESUME
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.claim import CONCURRENT_TRAININGS, claim_for_trainer, find_other_launcher
-from keepstep.rank.step_down import step_down
+from keepstep.run.claim import CONCURRENT_TRAININGS, claim_for_trainer, find_other_launcher
+from keepstep.run.step_down import step_down
 from keepstep.state.arrays import isinstance_by_name
 
 if TYPE_CHECKING:

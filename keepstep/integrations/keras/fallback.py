@@ -21,8 +21,8 @@ from keepstep.integrations.trainers.fallback import CheckpointFallback, OwnCheck
 from keepstep.integrations.trainers.hyperparameters import describe_keras
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.stages.caller import find_caller
-from keepstep.rank.step_down import step_down, warn_started_over
+from keepstep.run.stages.caller import find_caller
+from keepstep.run.step_down import step_down, warn_started_over
 
 if TYPE_CHECKING:
     import keras

@@ -17,8 +17,8 @@ from keepstep.integrations.trainers.hyperparameters import describe_lightning
 from keepstep.integrations.trainers.support import TrainerPatches, Unsupported, is_in_job
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.protection import ProtectionReport
-from keepstep.rank.stages.caller import find_caller
-from keepstep.rank.step_down import step_down
+from keepstep.run.stages.caller import find_caller
+from keepstep.run.step_down import step_down
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer

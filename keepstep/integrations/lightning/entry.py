@@ -38,7 +38,7 @@ def _fit_with_callback(
     from keepstep.common.user_code import note_trainer_caller
     from keepstep.integrations.lightning.callback import KeepStep
     from keepstep.integrations.trainers.support import remove_patches
-    from keepstep.rank.step_down import leave_trainer, note_termination
+    from keepstep.run.step_down import leave_trainer, note_termination
 
     has_script_callback = any(
         isinstance(callback, KeepStep) and not is_added_callback(callback)

@@ -19,7 +19,7 @@ from keepstep.integrations.trainers.support import TrainerPatches
 from keepstep.patches.lightning import OWN_RESUME
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.protection import ProtectionReport
-from keepstep.rank.stages.caller import StageCaller
+from keepstep.run.stages.caller import StageCaller
 
 if TYPE_CHECKING:
     from lightning.pytorch import Callback, Trainer

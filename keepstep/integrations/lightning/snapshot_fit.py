@@ -40,7 +40,7 @@ from keepstep.integrations.trainers.training import (
 )
 from keepstep.patches.data import WORKER_SEEDS
 from keepstep.patches.lightning import FIT_LOOP
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from keepstep.state.model_files import (
     GONE,
     SOURCES,

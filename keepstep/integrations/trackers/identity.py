@@ -16,7 +16,7 @@ import socket
 import sys
 from collections import Counter
 
-from keepstep.rank.stages.arguments import read_arguments, stable_words
+from keepstep.common.arguments import read_arguments, stable_words
 
 _MONTHS = "Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec"
 _CLOCK = r"(?:[-_T ]+\d\d(?:[-_:]?\d\d){1,2})?"

@@ -23,7 +23,7 @@ from keepstep.integrations.trainers.attribute_rules import (
     read_fields,
 )
 from keepstep.integrations.trainers.attribute_watches import OwnerWatch, Watch, WatchScope
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.model_files import (
     SUFFIXES,

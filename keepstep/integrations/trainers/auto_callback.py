@@ -7,7 +7,7 @@ from typing import Any
 from weakref import WeakSet
 
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.rank.step_down import find_run, step_down
+from keepstep.run.step_down import find_run, step_down
 
 MAX_UNASKED_STAGES = 10  # each snapshot holds them all
 _HOLDS_TRAINER = "holds_trainer"  # name of the attached state

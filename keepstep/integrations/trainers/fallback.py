@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 from keepstep.protocol.node_files import write_atomically
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.claim import is_worker
-from keepstep.rank.stages.caller import StageCaller
-from keepstep.rank.stages.records import CONCURRENT, find_record, has_record
-from keepstep.rank.step_down import warn_started_over
+from keepstep.run.claim import is_worker
+from keepstep.run.stages.caller import StageCaller
+from keepstep.run.stages.records import CONCURRENT, find_record, has_record
+from keepstep.run.step_down import warn_started_over
 from keepstep.state.stage_keys import StageKey, StageSummary, find_saved_stage
 
 

@@ -12,7 +12,7 @@ from inspect import signature
 from typing import TYPE_CHECKING, Any
 
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.stages.caller import hash_value
+from keepstep.run.stages.caller import hash_value
 
 if TYPE_CHECKING:
     import keras

@@ -26,11 +26,11 @@ from keepstep.integrations.trainers.auto_callback import find_limit
 from keepstep.integrations.trainers.support import Unsupported
 from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.claim import CONCURRENT_TRAININGS, claim_for_trainer, find_other_launcher
-from keepstep.rank.stages.caller import StageCaller
-from keepstep.rank.training import TrainerOptions
-from keepstep.reasons import EventReason
-from keepstep.run import current_or_start
+from keepstep.protocol.reasons import EventReason
+from keepstep.run.claim import CONCURRENT_TRAININGS, claim_for_trainer, find_other_launcher
+from keepstep.run.stages.caller import StageCaller
+from keepstep.run.start import current_or_start
+from keepstep.run.training import TrainerOptions
 from keepstep.state.tree import StateError
 
 # Limits for the scores of a validation, so that they fit on the status page.

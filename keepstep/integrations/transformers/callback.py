@@ -40,7 +40,7 @@ from keepstep.integrations.transformers.trainer_loop import LoopPosition, Traine
 from keepstep.patches.data import WORKER_SEEDS
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.transformers import FIRST_STEP, LOOP
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from keepstep.state.model_files import (
     GONE,
     SOURCES,

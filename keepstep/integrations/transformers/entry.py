@@ -26,8 +26,8 @@ from keepstep.integrations.transformers.fallback import (
 )
 from keepstep.patches.transformers import ENTRY, OUTPUT_DIR
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.rank.stages.caller import find_caller
-from keepstep.rank.step_down import leave_trainer, step_down
+from keepstep.run.stages.caller import find_caller
+from keepstep.run.step_down import leave_trainer, step_down
 from keepstep.state.arrays import isinstance_by_name
 
 if TYPE_CHECKING:

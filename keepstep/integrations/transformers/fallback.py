@@ -22,9 +22,9 @@ from keepstep.integrations.trainers.fallback import CheckpointFallback
 from keepstep.integrations.trainers.support import is_in_job
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.stages.caller import StageCaller, hash_value
-from keepstep.rank.stages.records import has_record, leave_record
-from keepstep.rank.step_down import step_down
+from keepstep.run.stages.caller import StageCaller, hash_value
+from keepstep.run.stages.records import has_record, leave_record
+from keepstep.run.step_down import step_down
 
 if TYPE_CHECKING:
     from transformers import Trainer, TrainingArguments

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from importlib.machinery import BuiltinImporter, FrozenImporter, PathFinder
 from types import ModuleType
 
-from keepstep.command.program import PythonProgram
+from keepstep.launcher.command.program import PythonProgram
 
 
 def cold_start_reason(

@@ -19,7 +19,7 @@ from keepstep.frameworks.registry import BASES
 from keepstep.launcher.preload.cold_start import find_shadowed_module
 from keepstep.launcher.preload.side_effects import ARGV
 from keepstep.patches.python import IMPORT_ORDER
-from keepstep.rank.claim import has_joined
+from keepstep.run.claim import has_joined
 
 MODULE_PATH = "sys.path"  # reported like a variable
 _MATH_PREFIXES = (

@@ -14,8 +14,7 @@ from dataclasses import replace
 from importlib import import_module
 from typing import Any
 
-from keepstep.accelerators.vendors import NO_GPUS
-from keepstep.command.translation import (
+from keepstep.launcher.command.translation import (
     ACCELERATE,
     DEFAULT_CONFIG,
     BadCommand,
@@ -26,6 +25,7 @@ from keepstep.launcher.preload.side_effects import call_in_fork
 from keepstep.launcher.preload.started_device import find_started_device
 from keepstep.patches.launch_tools import ACCELERATE_SETTINGS
 from keepstep.protocol.messages import LauncherConfig
+from keepstep.system.accelerators.vendors import NO_GPUS
 
 _SET_BY_KEEPSTEP = ("MASTER_", "KMP_", "OMP_NUM_THREADS", *NO_GPUS)  # KeepStep places the ranks
 

@@ -19,9 +19,9 @@ from importlib.util import find_spec
 from itertools import chain, groupby
 from pathlib import Path
 
-from keepstep.command.import_scan import ImportScan
-from keepstep.command.program import PythonProgram
 from keepstep.frameworks.registry import BASES
+from keepstep.launcher.command.import_scan import ImportScan
+from keepstep.launcher.command.program import PythonProgram
 from keepstep.launcher.preload.cold_start import find_shadowed_module, program_folders
 from keepstep.launcher.preload.side_effects import call_in_fork, record_environment_reads
 from keepstep.launcher.preload.started_device import find_started_device

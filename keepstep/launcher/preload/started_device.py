@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from keepstep.accelerators.vendors import VENDORS, GpuVendor
 from keepstep.patches.patch import LibraryPatch
 from keepstep.patches.python import JAX_STARTED, TENSORFLOW_STARTED, TORCH_STARTED
+from keepstep.system.accelerators.vendors import VENDORS, GpuVendor
 
 
 def find_started_device(vendors: Iterable[GpuVendor] = VENDORS) -> str | None:

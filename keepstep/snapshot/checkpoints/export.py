@@ -19,12 +19,12 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from keepstep.compat import HAS_DIR_FD
 from keepstep.snapshot.checkpoints.consolidation import dotted_name
 from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning, StoredArray
 from keepstep.snapshot.checkpoints.lora import BASE, LoraAdapter
 from keepstep.snapshot.formats.layout import plan_layout
 from keepstep.state.tree import SAFETENSORS_TYPES, StateError, bytes_node, safetensors_type
+from keepstep.system.compat import HAS_DIR_FD
 
 if TYPE_CHECKING:
     import torch

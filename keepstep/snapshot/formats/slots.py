@@ -29,12 +29,12 @@ from typing import Any
 
 import xxhash
 
-from keepstep.compat import StrEnum
 from keepstep.protocol.node_files import NodeFiles, open_job_file
 from keepstep.snapshot.formats.blocks import BLOCK, checksums_size, matches_checksums
 from keepstep.snapshot.formats.checkpoint_format import SavedTree
 from keepstep.snapshot.formats.layout import read_extents
 from keepstep.state.tree import StateError, fill_skeleton
+from keepstep.system.compat import StrEnum
 
 MAGIC = b"KEEPSNAP"
 VERSION = 4

@@ -13,11 +13,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.compat import call_after_fork
 from keepstep.snapshot.formats.layout import LARGE
 from keepstep.snapshot.formats.slots import PACKED_HEADER, SlotHeader, parse_header, view_slot
 from keepstep.state.saved_arrays import ArrayRange
 from keepstep.state.tree import StateError, StateUnavailable
+from keepstep.system.compat import call_after_fork
 
 POPULATE_READ = 22  # for madvise, since Linux 5.14
 

@@ -16,9 +16,9 @@ from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from keepstep.accelerators import vendors
-from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.snapshot.transfer.host_copy import ArrayCopier
+from keepstep.system.accelerators import vendors
+from keepstep.system.accelerators.torch_build import accelerator_type
 
 if TYPE_CHECKING:
     import torch

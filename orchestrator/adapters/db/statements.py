@@ -14,7 +14,7 @@ from typing import Any
 from sqlalchemy import Connection, Table, and_, bindparam, delete, insert, or_, select, update
 from sqlalchemy.dialects import postgresql, sqlite
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from orchestrator.adapters.db.rows import encode_row, escape_for_text_column
 from orchestrator.adapters.db.tables import CHECKPOINTS, EVENTS, JOBS, LABELS, REFERENCES, SECRETS
 from orchestrator.adapters.db.wakeups import wake_servers

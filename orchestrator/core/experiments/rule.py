@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from keepstep.reasons import Reason, mark_if_from_job
+from keepstep.protocol.reasons import Reason, mark_if_from_job
 from orchestrator.core.experiments import sweep
 from orchestrator.core.experiments.decision import ExperimentDecision, ExperimentView
 from orchestrator.core.experiments.studies import rule as study

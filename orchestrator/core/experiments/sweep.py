@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.core.experiments.decision import (
     ExperimentDecision,
     ExperimentView,

@@ -12,8 +12,8 @@ from functools import cached_property
 from statistics import fmean, median
 from typing import Any, NamedTuple
 
+from keepstep.protocol.reasons import Reason, mark_if_from_job
 from keepstep.protocol.trial_facts import TrialFacts, read_facts
-from keepstep.reasons import Reason, mark_if_from_job
 from orchestrator.core.insights.bottleneck import MeanStep, mean_step
 from orchestrator.core.ledger.totals import LedgerTotals
 from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
 from workers.contract.messages import FailureClass

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import NamedTuple
 
-from keepstep.reasons import CONTROL, WARNINGS, EventReason, Reason
+from keepstep.protocol.reasons import CONTROL, WARNINGS, EventReason, Reason
 from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.records import NodeReason
 

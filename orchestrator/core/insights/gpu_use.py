@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import NamedTuple
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from orchestrator.core.insights.bottleneck import USE_ALL_GPUS
 from orchestrator.core.model.entities import Attempt, ClusterView, IdleGpus, JobEvent, Node
 from orchestrator.core.model.resources import format_quantity

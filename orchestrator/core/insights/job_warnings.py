@@ -12,8 +12,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+from keepstep.protocol.reasons import RECURRING, WARNINGS, EventReason, WarningScope
 from keepstep.protocol.verification import Verification
-from keepstep.reasons import RECURRING, WARNINGS, EventReason, WarningScope
 from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.states import JobState
 from workers.contract.messages import FollowUp, Incident

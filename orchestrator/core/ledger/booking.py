@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.insights.gpu_use import IDLE_AFTER_S, warn_of_idle_gpus
 from orchestrator.core.ledger.idle_gpus import LabelPairs

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from keepstep.common.formatting.units import format_duration, format_money
-from keepstep.reasons import EventReason, Reason
+from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.core.model.cost_limits import CostLimit, CurrentSpending
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.holds import advise_raising_limit

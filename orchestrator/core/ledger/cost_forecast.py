@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from keepstep.common.formatting.units import format_money
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.model.cost_limits import CostLimit, CurrentSpending, round_limit_up
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.holds import advise_raising_limit

@@ -6,7 +6,7 @@ the next attempt needs a higher number.
 
 from __future__ import annotations
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.verification import give_up_verdicts

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.actions import JobUpdate, RemoveGroup
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.model.entities import Attempt, ClusterView, Job

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import AwaitedJob, Job, JobDependencies, JobEvent
 from orchestrator.core.model.states import FINAL, JobState

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from keepstep.reasons import CONTROL, Reason
+from keepstep.protocol.reasons import CONTROL, Reason
 from orchestrator.core.actions import JobUpdate, ReconcilerAction
 from orchestrator.core.model.entities import Attempt, Job, JobEvent, attempt_source
 from orchestrator.core.model.holds import JobHold

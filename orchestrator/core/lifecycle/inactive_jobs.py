@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.group_spec import StorageLayout, plan_group_creation

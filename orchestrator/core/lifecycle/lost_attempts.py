@@ -13,8 +13,8 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import UTC, datetime
 
+from keepstep.protocol.reasons import EventReason, Reason
 from keepstep.protocol.report import Source
-from keepstep.reasons import EventReason, Reason
 from orchestrator.core.actions import RemoveGroup
 from orchestrator.core.insights.failure_advice import REPEATED_FAILURE_REASONS
 from orchestrator.core.lifecycle.decision import JobDecision

@@ -16,8 +16,8 @@ from dataclasses import replace
 
 from keepstep.common.formatting.failure_cost import describe_lost_work
 from keepstep.protocol.protection import ProtectionLevel
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.sanitizing import cut_text
-from keepstep.reasons import EventReason
 from keepstep.snapshot.writing.interval import SHARE
 from orchestrator.core.insights.work_at_risk import estimate_work_at_risk
 from orchestrator.core.lifecycle.decision import JobDecision

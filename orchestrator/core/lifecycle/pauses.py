@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.reasons import CONTROL, EventReason, Reason
+from keepstep.protocol.reasons import CONTROL, EventReason, Reason
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import Job, JobEvent, JobPause
 from orchestrator.core.model.states import DesiredJobState, JobState

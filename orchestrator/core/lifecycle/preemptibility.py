@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.reasons import WARNINGS, Reason, WarningScope
+from keepstep.protocol.reasons import WARNINGS, Reason, WarningScope
 from orchestrator.core.model.claims import SchedulingStatus
 from orchestrator.core.model.entities import Attempt, Job
 from workers.contract.messages import GroupPhase, GroupReport

@@ -15,8 +15,8 @@ from pathlib import PurePosixPath
 from typing import Any, TypeVar
 
 from keepstep.protocol.notes import NOTE_REASONS
+from keepstep.protocol.reasons import EventReason, Reason
 from keepstep.protocol.sanitizing import sanitize
-from keepstep.reasons import EventReason, Reason
 from orchestrator.core.lifecycle.lost_attempts import REQUEUED
 from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Job
 from workers.contract.messages import (

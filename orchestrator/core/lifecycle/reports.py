@@ -15,7 +15,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TypeVar
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.overdue_saves import watch_saving
 from orchestrator.core.lifecycle.preemptibility import update_scheduling_status

@@ -13,7 +13,7 @@ from dataclasses import replace
 from statistics import median
 
 from keepstep.common.formatting.units import format_duration
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from orchestrator.core.insights.bottleneck import BottleneckVerdict, find_bottleneck, mean_step
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.model.entities import Job

@@ -30,7 +30,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.core.actions import AssignGroup, JobUpdate, RemoveGroup
 from orchestrator.core.insights.missing_files import explain_missing_files
 from orchestrator.core.lifecycle.decision import JobDecision

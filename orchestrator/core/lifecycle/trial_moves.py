@@ -20,8 +20,8 @@ from itertools import pairwise
 from statistics import median
 
 from keepstep.common.formatting.units import format_duration
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.status_page import RING_STEPS
-from keepstep.reasons import EventReason
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.slowdowns import (
     ENOUGH_SAMPLES,

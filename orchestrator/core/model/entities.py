@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Literal
 
-from keepstep.reasons import CONTROL
+from keepstep.protocol.reasons import CONTROL
 from orchestrator.core.model.absence import GroupAbsence
 from orchestrator.core.model.claims import SchedulingStatus
 from orchestrator.core.model.cost_limits import CostLimit

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.projects import Project
 from orchestrator.core.model.states import DesiredJobState, JobState

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
 
+from keepstep.protocol.reasons import CONTROL, EventReason, Reason
 from keepstep.protocol.sanitizing import cut_text
-from keepstep.reasons import CONTROL, EventReason, Reason
 from orchestrator.core.access.permissions import AuditRecord
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.pauses import is_long_pause

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.lifecycle.inactive_jobs import run_deadline
 from orchestrator.core.model.entities import Attempt, Job, is_training
 from orchestrator.core.model.resources import NodeRequirements, node_requirements

@@ -24,7 +24,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from orchestrator.core.actions import AssignGroup, JobUpdate
 from orchestrator.core.lifecycle.group_spec import StorageLayout, build_group_spec
 from orchestrator.core.lifecycle.preemptibility import asks_again_at

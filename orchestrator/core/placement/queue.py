@@ -12,7 +12,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.model.claims import CapacityClaim
 from orchestrator.core.model.entities import Attempt, ClusterView, Job
 from orchestrator.core.model.rule_errors import guard_rule

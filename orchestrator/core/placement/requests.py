@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.lifecycle.inactive_jobs import run_deadline, waiting_since
 from orchestrator.core.lifecycle.preemptibility import cannot_save, has_overstayed
 from orchestrator.core.model.entities import Attempt, ClusterView, Job, Node, Wish

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import cache, partial
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.model.claims import CapacityClaim, EvictionKind
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.resources import format_quantity, node_requirements

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.model.node_labels import GPU_TYPE, RAY_GPU_TYPE, NodeSelector
 from orchestrator.core.model.resources import NodeRequirements, describe_capacity, format_quantity
 from orchestrator.core.scheduling.pool import NodePool

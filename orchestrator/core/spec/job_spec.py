@@ -21,9 +21,6 @@ from pydantic import (
     model_validator,
 )
 
-from keepstep.accelerators.confinement import confinement_caveat
-from keepstep.command.command_line import add_arguments
-from keepstep.command.translation import BadCommand, parse_launch
 from keepstep.common.validation.file_paths import is_plain_path
 from keepstep.common.validation.secret_detection import find_secrets
 from keepstep.frameworks.registry import (
@@ -33,6 +30,9 @@ from keepstep.frameworks.registry import (
     format_choices,
     sharing_caveat,
 )
+from keepstep.launcher.command.command_line import add_arguments
+from keepstep.launcher.command.translation import BadCommand, parse_launch
+from keepstep.system.accelerators.confinement import confinement_caveat
 from orchestrator.core.spec.experiments import After, Study, Sweep
 from orchestrator.core.spec.inputs import InputLocation, InputName
 from orchestrator.core.spec.runtime import Runtime

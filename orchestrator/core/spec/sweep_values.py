@@ -13,8 +13,8 @@ from functools import lru_cache
 from itertools import pairwise
 from random import Random
 
-from keepstep.command.command_line import SHELL, split_command
 from keepstep.common.validation.env_expansion import escape_dollars
+from keepstep.launcher.command.command_line import SHELL, split_command
 from orchestrator.core.spec.experiments import Sweep, SweepParameter, list_choices
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.spec.value_types import MAX_TEXT_BYTES

@@ -15,10 +15,10 @@ from pydantic import (
 )
 from pydantic_core import PydanticCustomError
 
-from keepstep.command.command_line import split_command
 from keepstep.common.validation.invisible_characters import is_hidden
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.frameworks.site.sitecustomize import CALLBACKS_VARIABLE
+from keepstep.launcher.command.command_line import split_command
 from keepstep.patches.patch import OPTIONAL_PATCHES_VARIABLE
 from keepstep.protocol.rank_config import ARRAY_VARIABLE, BACKGROUND_VARIABLE
 

@@ -8,9 +8,9 @@ import shlex
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from keepstep.command.command_line import find_python_program
-from keepstep.command.translation import rank_command
 from keepstep.common.validation.file_paths import is_plain_path
+from keepstep.launcher.command.command_line import find_python_program
+from keepstep.launcher.command.translation import rank_command
 from orchestrator.core.insights.missing_files import REMEDY, find_ignore_rule
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.spec.sweep_values import find_extreme_values, with_values

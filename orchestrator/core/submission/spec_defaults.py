@@ -24,16 +24,16 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from keepstep.command.command_line import SHELL, find_python_program, is_python
-from keepstep.command.translation import (
+from keepstep.common.validation.invisible_characters import is_hidden
+from keepstep.frameworks.registry import FRAMEWORKS, find_strategy
+from keepstep.launcher.command.command_line import SHELL, find_python_program, is_python
+from keepstep.launcher.command.translation import (
     BadCommand,
     find_tool,
     is_launcher,
     parse_launch,
     rank_command,
 )
-from keepstep.common.validation.invisible_characters import is_hidden
-from keepstep.frameworks.registry import FRAMEWORKS, find_strategy
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.core.model.resources import node_requirements
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError, list_field_errors

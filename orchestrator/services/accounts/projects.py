@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.access import inspect_isolation, open_passages
 from orchestrator.core.access.isolation import isolation_gaps

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass, field, replace
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from keepstep.snapshot.formats.checkpoint_format import PINNED
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints

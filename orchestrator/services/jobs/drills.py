@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from dataclasses import replace
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from keepstep.schemas.drills import DrillFault
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore

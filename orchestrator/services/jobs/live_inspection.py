@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from itertools import zip_longest
 from typing import Annotated, Any
 
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.sanitizing import ValueLimits, escape_text
-from keepstep.reasons import EventReason
 from orchestrator.core.access.permissions import Permission
 from orchestrator.core.lifecycle.report_validation import validate_response
 from orchestrator.core.model.entities import Job, JobEvent

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from dataclasses import replace
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.lifecycle import chains
 from orchestrator.core.lifecycle.inactive_jobs import is_waiting_for_nodes

@@ -18,7 +18,7 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.common.formatting.units import format_money
-from keepstep.reasons import EventReason, Reason
+from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints

@@ -16,7 +16,7 @@ from dataclasses import replace
 from secrets import token_bytes
 from typing import Any
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.access.user_limits import UserLimits

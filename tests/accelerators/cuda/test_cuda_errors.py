@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.accelerators import error_texts as texts
-from keepstep.accelerators.error_texts import GpuFault
+from keepstep.system.accelerators import error_texts as texts
+from keepstep.system.accelerators.error_texts import GpuFault
 from tests.accelerators.gpu_jobs import build_driver, ends_of
 from workers.policy.diagnosis.gpu_faults import MEANINGS
 from workers.policy.diagnosis.verdict import is_secondary_failure, judge_failure

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.reasons import COPIES_BLOCK
+from keepstep.protocol.reasons import COPIES_BLOCK
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.waits import check_download, check_steps_do_not_wait, check_trace, train_in_background
 from tests.keepstep.warm import Warm

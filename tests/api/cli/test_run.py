@@ -11,7 +11,7 @@ import pytest
 from keepstep.cli.commands.run import parse_gpus
 from keepstep.client.errors import BadInput
 from keepstep.client.submission import framework_detection
-from keepstep.command.command_line import SHELL, split_command
+from keepstep.launcher.command.command_line import SHELL, split_command
 from orchestrator.core.submission.spec_defaults import derive_name
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from keepstep.reasons import RECURRING
+from keepstep.protocol.reasons import RECURRING
 from tests.cluster.conftest import EXAMPLES, Server
 
 FILES = sorted({str(file.relative_to(EXAMPLES)) for file in EXAMPLES.rglob("*.yaml")} - {"fine_tune/job.yaml", "char_lm/sweep.yaml"})

@@ -55,7 +55,7 @@ def test_a_script_without_autocast_must_read_force_fp32(script: str, warns: bool
 
 @pytest.mark.slow
 def test_a_callback_keeps_the_seed_of_the_script() -> None:
-    script = "import random, keepstep.run; old = random.getstate(); keepstep.run.current_or_start('plain'); assert old == random.getstate()"
+    script = "import random, keepstep.run.start as s; old = random.getstate(); s.current_or_start('plain'); assert old == random.getstate()"
     subprocess.run([sys.executable, "-c", script], env=CLEAN | trial(False), check=True)
 
 

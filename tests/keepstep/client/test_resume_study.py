@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from keepstep.frameworks.pytorch.loaders.replay import warn_state_lost
-from keepstep.rank.reporting.fingerprints import LINE_BYTES, fingerprint_state, format_fingerprints, parse_fingerprints
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
+from keepstep.run.reporting.fingerprints import LINE_BYTES, fingerprint_state, format_fingerprints, parse_fingerprints
 from orchestrator.core.experiments.studies.resume import (
     ResumeStudyResult,
     TrialTrace,

@@ -6,7 +6,7 @@ import json
 from itertools import pairwise
 from pathlib import Path
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from orchestrator.core.experiments.studies.resume import TrialTrace, read_trace
 from tests.keepstep.warm import Warm
 

@@ -13,7 +13,7 @@ import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from keepstep.data import Batches, set_prefetch_depth
-from keepstep.run import Run
+from keepstep.run.api import Run
 from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps
 from orchestrator.core.experiments.studies.resume import choose_pause_steps
 from tests.keepstep.dataloading.prefetchers import delayed, threaded

@@ -22,7 +22,7 @@ from keepstep.frameworks.plain import PlainAdapter
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
-from keepstep.run import Run
+from keepstep.run.api import Run
 from keepstep.snapshot.formats.slots import list_snapshots
 from tests.keepstep.dataloading.prefetchers import delayed, moved, threaded
 from tests.keepstep.frameworks.torch_runs import torch_run

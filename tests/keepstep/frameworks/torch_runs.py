@@ -7,7 +7,7 @@ from pathlib import Path
 from keepstep.frameworks.pytorch.adapter import TorchAdapter
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
-from keepstep.run import Run
+from keepstep.run.api import Run
 
 
 def torch_run(shm: Path, restored: int | None = None) -> Run:

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from keepstep.integrations.trainers.attribute_tracking import FILES_KEY, AttributeTracker
-from keepstep.run import Run
+from keepstep.run.api import Run
 from keepstep.state.tree import LeafSpec, StateError, check_spec
 from tests.keepstep.local_runs import plain_run, resumed_run
 

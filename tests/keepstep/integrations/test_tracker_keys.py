@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
+from keepstep.common.arguments import RESUME_VARIABLE, stable_words
 from keepstep.integrations.trackers.identity import stable_name
-from keepstep.rank.stages.arguments import RESUME_VARIABLE, stable_words
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.command.program import parse_python
+from keepstep.launcher.command.program import parse_python
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.reporting.errors import TRACEBACK_BYTES
+from keepstep.run.reporting.errors import TRACEBACK_BYTES
 from tests.keepstep.launcher.launcher_process import Launched
 
 

@@ -12,7 +12,7 @@ import pytest
 import tensorflow as tf
 
 import keepstep.keras
-import keepstep.run
+import keepstep.run.start
 from keepstep.data import Batches
 from keepstep.frameworks.tensorflow.adapter import TensorFlowAdapter
 from keepstep.frameworks.tensorflow.legacy_keras import PACKAGES
@@ -86,7 +86,7 @@ def train(kind, step=0, fails_after=None, package=keras, seed=1, is_automatic=Fa
     environment = read_environment({"KEEPSTEP_SHM": str(Path.cwd()), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore})
     adapter = TensorFlowAdapter("none", None)
     adapter.strategy = tf.distribute.MirroredStrategy(["CPU:0", "CPU:1"]) if is_mirrored else tf.distribute.get_strategy()
-    run = keepstep.run.current_run = keepstep.run.Run(environment, adapter)
+    run = keepstep.run.start.current_run = keepstep.Run(environment, adapter)
     with adapter.strategy.scope():
         layers = [package.layers.Dense(14), package.layers.Dropout(0.2 if package is keras else 0.0)]
         model = package.Sequential(layers if is_automatic else [package.Input((14,)), *layers])
@@ -191,7 +191,7 @@ def test_a_new_stage_keeps_its_initial_epoch_after_a_restart(package):
     train("arrays", 1, package=package)
     model, data = package.Sequential([package.Input((14,)), package.layers.Dense(14)]), Batches((X, X), 7)
     model.compile("sgd", "mse")
-    callback = keepstep.keras.KeepStep(keepstep.run.current_run, data=data)
+    callback = keepstep.keras.KeepStep(keepstep.run.start.current_run, data=data)
     assert model.fit(data.dataset(), initial_epoch=5, epochs=7, callbacks=[callback], verbose=0).epoch == [5, 6]
 
 
@@ -205,7 +205,7 @@ def test_a_py_dataset_warns_and_makes_no_more_updates(monkeypatch):
     train("rotating", 0, 6)
     assert "Rotating" in warnings()
     assert [batch for batch, _, _ in train("rotating", 6)[0]] == [2, 3, 0, 1, 2, 3]
-    assert keepstep.run.current_run.parts["model"].optimizer.iterations.numpy() == 12
+    assert keepstep.run.start.current_run.parts["model"].optimizer.iterations.numpy() == 12
 
 
 def test_data_that_positions_itself_differs(monkeypatch):

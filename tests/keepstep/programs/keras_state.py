@@ -20,7 +20,7 @@ from keepstep.keras import KeepStep
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
-from keepstep.run import Run
+from keepstep.run.api import Run
 from keepstep.snapshot.formats.slots import list_snapshots
 from keepstep.state.tree import StateError
 

@@ -13,7 +13,7 @@ from keepstep.frameworks.registry import load_adapter_class
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
-from keepstep.run import Run
+from keepstep.run.api import Run
 
 library, shm = sys.argv[1], Path(sys.argv[2])
 

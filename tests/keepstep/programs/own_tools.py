@@ -11,7 +11,7 @@ import keepstep
 from keepstep.frameworks.pytorch.monitoring import profiler as torch_profiling
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.reporting.tracing import RESULT, STEPS
+from keepstep.run.reporting.tracing import RESULT, STEPS
 
 
 class Scheduled(torch.profiler.profile):

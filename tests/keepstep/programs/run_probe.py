@@ -1,5 +1,5 @@
-"""Does what ``python -m keepstep.probe`` does."""
+"""Does what ``python -m keepstep.run.probe`` does."""
 
 import runpy
 
-runpy.run_module("keepstep.probe", run_name="__main__")
+runpy.run_module("keepstep.run.probe", run_name="__main__")

@@ -11,7 +11,7 @@ import time
 import torch
 from torch import nn
 
-import keepstep.run
+import keepstep.run.api
 
 options = os.environ["ARGS"].split()
 OUT, RANK, RANKS = os.environ["OUT"], int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
@@ -81,7 +81,7 @@ def report(model, *facts):
     print("\nresult=", digest, *facts, flush=True)
 
 
-def step_and_fail(run, step=keepstep.run.Run.step, **values):
+def step_and_fail(run, step=keepstep.run.api.Run.step, **values):
     time.sleep(0.25 * any(option.startswith("term:") for option in options))
     step(run, **values)
     print(f"\nstep={run.job_steps} {float(values['loss'].detach())}", flush=True)
@@ -95,7 +95,7 @@ def step_and_fail(run, step=keepstep.run.Run.step, **values):
         os.kill(os.getpid(), signal.SIGTERM)
 
 
-keepstep.run.Run.step = step_and_fail
+keepstep.run.api.Run.step = step_and_fail
 if "skips" in options:  # as a rank does whose last copy is slow
     os.environ["KEEPSTEP_SNAPSHOT_EVERY"] = str(1 + 3 * RANK)
 if "background" in options:

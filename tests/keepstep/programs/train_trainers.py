@@ -21,7 +21,7 @@ from torchmetrics import MeanMetric
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments, set_seed
 
 import keepstep.lightning
-import keepstep.run
+import keepstep.run.api
 import keepstep.transformers
 
 library, *options = os.environ["ARGS"].split()
@@ -37,7 +37,7 @@ if "background" in options:
     os.environ["KEEPSTEP_BACKGROUND_MB"] = "0"
 
 
-def step_and_fail(run, step=keepstep.run.Run.step, **values):
+def step_and_fail(run, step=keepstep.run.api.Run.step, **values):
     np.testing.assert_allclose(float(values["loss"]), np.mean(losses), rtol=1e-5)
     losses.clear()
     step(run, **values)
@@ -258,7 +258,7 @@ def with_transformers():
     return result.global_step, result.training_loss, trainer.state.best_metric, counts, logged, diary.facts()
 
 
-keepstep.run.Run.step = step_and_fail
+keepstep.run.api.Run.step = step_and_fail
 set_seed(1)
 net, train, held_out = Net(), Noisy(28 * RANKS), Noisy(8, noise=0)
 train = Stream(train) if "stream" in options else train

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.notes import read_notes
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.status_page import StatusPage
-from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.slots import list_snapshots
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm

@@ -7,8 +7,8 @@ from math import inf, nan
 import numpy as np
 import pytest
 
-from keepstep.verification.nan_watch import NanWatch
-from keepstep.verification.sketch import ReadingKind, SampleReading
+from keepstep.snapshot.verification.nan_watch import NanWatch
+from keepstep.snapshot.verification.sketch import ReadingKind, SampleReading
 
 
 @pytest.mark.parametrize(

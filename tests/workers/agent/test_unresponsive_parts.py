@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import Source
-from keepstep.reasons import Reason
 from keepstep.system.process_tree import read_process_state
 from tests.workers.local_ranks import ranked
 from tests.workers.make import NOW, ended, group, look, rank, short, spec, status

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from tests.workers.make import GENERATION, NOW, STORAGE_30, group, spec
 from workers.checkpoint.catalog import CheckpointRef
 from workers.contract.agent_messages import CatalogEntry, CheckpointProblem, RestoreRejection

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Actor, Group, coordinated
 from workers.contract.assignment import Assignment

@@ -15,7 +15,7 @@ from pathlib import Path
 import fsspec
 import pytest
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from keepstep.state.tree import StateError
 from orchestrator.adapters.storage import logs
 from orchestrator.errors import RefusedError

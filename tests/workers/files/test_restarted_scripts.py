@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.command.command_line import split_command
+from keepstep.launcher.command.command_line import split_command
 from orchestrator.services.jobs.results.files import JobFileReader
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.local_agents import led_spec
@@ -134,7 +134,7 @@ def test_a_later_training_without_snapshots_gets_the_arguments(jobs: Jobs) -> No
     script = """
 import keepstep
 from keepstep.protocol.protection import NEVER_RESTORES
-from keepstep.rank.step_down import step_down
+from keepstep.run.step_down import step_down
 run = keepstep.start()
 state = run.restore(state={"w": 1}).state
 assert (run.steps, sys.argv[1:]) == (generation, ["--continue"] * generation)

@@ -15,8 +15,8 @@ import pytest
 from pydantic import ValidationError
 from safetensors.numpy import save
 
-from keepstep.command.command_line import add_arguments, split_command
 from keepstep.common.file_formats import is_complete_file
+from keepstep.launcher.command.command_line import add_arguments, split_command
 from orchestrator.core.spec.job_spec import JobSpec
 from tests.workers.make import spec
 from workers.agent.files.script_resume import ScriptResume

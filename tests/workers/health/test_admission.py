@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.accelerators.vendors import NVIDIA, detect_vendor
+from keepstep.system.accelerators.vendors import NVIDIA, detect_vendor
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from workers.health import admission
 from workers.health.admission import AdmissionError, run_check

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.accelerators import vendors
-from keepstep.accelerators.vendors import AMD, NVIDIA
+from keepstep.system.accelerators import vendors
+from keepstep.system.accelerators.vendors import AMD, NVIDIA
 from workers.health import tracking
 from workers.health.config_files import load_config
 from workers.health.monitor import idle_gpus

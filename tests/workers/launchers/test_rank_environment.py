@@ -11,9 +11,9 @@ from typing import Any
 import psutil
 import pytest
 
-from keepstep.accelerators.vendors import listed_gpus
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.report import Source
+from keepstep.system.accelerators.vendors import listed_gpus
 from tests.workers.make import GENERATION, NOTHING, order, spec
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import Origin

@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 
 from keepstep.common.validation.secret_masking import SecretMask, StreamMasker
 from keepstep.protocol.peer_address import PeerAddress
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import ErrorReport
-from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.slots import StoredSnapshot
 from orchestrator.core.spec.job_spec import MAX_SECRETS_BYTES
 from tests.workers.local_agents import led, led_spec

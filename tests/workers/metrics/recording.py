@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.common.validation.secret_masking import SecretMask
 from keepstep.protocol.status_page import MAX_STEP
-from keepstep.rank.reporting.metric_buffer import MetricBuffer
+from keepstep.run.reporting.metric_buffer import MetricBuffer
 from workers.metrics.history import SegmentStore
 from workers.metrics.recorder import MetricRecorder
 from workers.metrics.series import SeriesArray

@@ -17,7 +17,7 @@ import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
 from keepstep.protocol.status_page import MAX_STEP
-from keepstep.rank.reporting.metric_buffer import CAPACITY, MAX_NAMES
+from keepstep.run.reporting.metric_buffer import CAPACITY, MAX_NAMES
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.metrics.recording import Node
 from tests.workers.metrics.recording import node as node  # a fixture

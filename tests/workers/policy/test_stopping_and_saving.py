@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import Source
-from keepstep.reasons import Reason
 from tests.workers.make import (
     DIED,
     END,

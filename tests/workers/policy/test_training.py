@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
-from keepstep.reasons import EventReason
 from tests.workers.make import (
     DIED,
     END,

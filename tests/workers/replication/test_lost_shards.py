@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
-from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.checkpoint_format import rank_file
 from keepstep.snapshot.formats.slots import iter_headers
 from tests.workers.local_agents import led_spec

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
 from keepstep.protocol.round_files import RoundFiles, RoundVerdict
-from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.slots import SectionKind, list_snapshots
 from keepstep.state.tree import StateError
 from keepstep.system import free_memory

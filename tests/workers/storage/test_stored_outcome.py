@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from workers.contract.messages import Outcome, RunEnded
 from workers.storage.outcome import read_outcome, write_outcome
 

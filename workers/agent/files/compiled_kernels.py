@@ -18,7 +18,7 @@ import asyncio
 import contextlib
 import time
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses
 from workers.evidence.out_of_memory import is_exiting

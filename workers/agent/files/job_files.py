@@ -22,7 +22,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from workers.agent.files.script_resume import ScriptResume
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses

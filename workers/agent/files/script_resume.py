@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from workers.agent.node_context import NodeContext
 from workers.contract.group_spec import SAVED_PREFIX, ResumePolicy
 from workers.contract.orders import PrepareFiles

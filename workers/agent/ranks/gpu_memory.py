@@ -18,8 +18,8 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
-from keepstep.accelerators.vendors import GpuVendor, detect_vendor, identify_gpus
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
+from keepstep.system.accelerators.vendors import GpuVendor, detect_vendor, identify_gpus
 from keepstep.system.process_tree import read_process_state
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.launcher_client import LauncherClient

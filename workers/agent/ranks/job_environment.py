@@ -6,12 +6,12 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.accelerators.confinement import confine_variables
-from keepstep.accelerators.nccl_config import configures_interface
 from keepstep.common.validation.env_expansion import VariableExpansion
 from keepstep.common.validation.secret_detection import find_secrets
 from keepstep.protocol.messages import StartRank
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
+from keepstep.system.accelerators.confinement import confine_variables
+from keepstep.system.accelerators.nccl_config import configures_interface
 from workers.agent.node_context import NodeContext
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.secrets import Secrets

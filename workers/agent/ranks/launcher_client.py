@@ -11,14 +11,14 @@ import contextlib
 from pathlib import Path
 from typing import Protocol
 
-from keepstep.command.program import parse_python
-from keepstep.command.translation import rank_command
 from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.launcher.command.program import parse_python
+from keepstep.launcher.command.translation import rank_command
 from keepstep.protocol import messages
 from keepstep.protocol.node_files import read_job_text
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import ErrorReport
-from keepstep.rank.reporting.errors import read_error
-from keepstep.reasons import EventReason
+from keepstep.run.reporting.errors import read_error
 from keepstep.system.process_tree import adopt_orphans, end_orphans
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.job_environment import JobEnvironment

@@ -18,13 +18,13 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.accelerators.vendors import NUMBERING, NVIDIA, detect_vendor, identify_gpus
 from keepstep.launcher.drills import inject_fault, remove_cgroup
 from keepstep.protocol.notes import read_notes
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.sanitizing import cut_text
 from keepstep.protocol.status_page import StatusPage
-from keepstep.reasons import EventReason
+from keepstep.system.accelerators.vendors import NUMBERING, NVIDIA, detect_vendor, identify_gpus
 from keepstep.system.process_tree import send_signal
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.job_environment import JobEnvironment

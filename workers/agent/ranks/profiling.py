@@ -1,6 +1,6 @@
 """Asks a rank for a trace and moves it to storage, so that training never waits for storage.
 
-``keepstep.rank.reporting.tracing`` is the other end.
+``keepstep.run.reporting.tracing`` is the other end.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from keepstep.protocol.node_files import read_rank_json
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.reporting.tracing import RESULT
+from keepstep.run.reporting.tracing import RESULT
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses
 from workers.contract.profiles import FOLDER, INTERRUPTED, SUFFIXES, Profile, ProfileState

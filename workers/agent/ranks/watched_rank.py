@@ -20,8 +20,8 @@ from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from keepstep.protocol.status_page import KILLED, StatusPage, StatusView, TrainingProcess
 from keepstep.protocol.verification import read_verdict
-from keepstep.rank.claim import NestedLauncher
-from keepstep.rank.reporting.errors import read_error
+from keepstep.run.claim import NestedLauncher
+from keepstep.run.reporting.errors import read_error
 from keepstep.system.process_tree import read_process_state
 from workers.agent.ranks.rank_reports import (
     StepTimeWindow,

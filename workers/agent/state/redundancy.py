@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.round_files import RoundFiles
-from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.slots import iter_headers
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses

@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.replicas import RankDigests, group_ranks, read_digests
 from keepstep.protocol.verification import SketchHeader
-from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.slots import (
     StoredSnapshot,
     list_snapshots,

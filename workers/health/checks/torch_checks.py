@@ -12,9 +12,9 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from keepstep.accelerators.nccl_config import configures_interface
-from keepstep.accelerators.vendors import NVIDIA, VENDORS, detect_vendor
 from keepstep.protocol.peer_address import address_family
+from keepstep.system.accelerators.nccl_config import configures_interface
+from keepstep.system.accelerators.vendors import NVIDIA, VENDORS, detect_vendor
 from workers.contract.health import CheckStatus
 from workers.health.checks.known_results import (
     MB,

@@ -10,7 +10,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from keepstep.accelerators.vendors import detect_vendor
+from keepstep.system.accelerators.vendors import detect_vendor
 from workers.health.child_client import IsolatedProbe
 from workers.health.probes.kernel_log import KernelLog
 from workers.health.recording import PlaybackState

@@ -19,7 +19,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import CheckpointRecord
 from workers.policy.checkpoints.retention import count_older_to_keep, plan_pruning

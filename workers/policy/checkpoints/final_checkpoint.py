@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from workers.contract.agent_messages import RestoreOrder
 from workers.policy.checkpoints.checkpointing import (
     has_running_task,

@@ -11,8 +11,8 @@ from __future__ import annotations
 import re
 import signal
 
-from keepstep.accelerators.error_texts import GpuFault
-from keepstep.accelerators.faults import GpuFaultMatch, find_fault
+from keepstep.system.accelerators.error_texts import GpuFault
+from keepstep.system.accelerators.faults import GpuFaultMatch, find_fault
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.model.causes import FailureCause
 

@@ -14,9 +14,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
-from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FirstRestore, FollowUp, Incident, RankReport
 from workers.policy.diagnosis.gpu_faults import EXCERPT_CHARS

@@ -17,7 +17,7 @@ from keepstep.protocol.protection import (
     ProtectionLevel,
     ProtectionReport,
 )
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.causes import FailureCause

@@ -13,8 +13,8 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import RankPhase
-from keepstep.reasons import Reason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import RankReport
 from workers.policy.diagnosis.hang_proof import STOPPED, GroupSilence

@@ -14,10 +14,10 @@ import signal as signals
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from keepstep.accelerators.error_texts import ABORTED_BY_GLOO, GpuFault
-from keepstep.accelerators.faults import GpuFaultMatch
 from keepstep.frameworks.registry import BASES, KERAS_3_FIT, LOST_PEER_ABORTS
 from keepstep.snapshot.writing.admission import UNPROTECTED, NoRoomForSnapshots
+from keepstep.system.accelerators.error_texts import ABORTED_BY_GLOO, GpuFault
+from keepstep.system.accelerators.faults import GpuFaultMatch
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis import gpu_faults
 from workers.policy.diagnosis.gpu_faults import find_gpu_fault

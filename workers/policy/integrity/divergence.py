@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.protocol.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.diagnosis.verdict import FailureVerdict, has_failed, judge_failure
 from workers.policy.integrity.rollback import (

@@ -17,8 +17,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import replace
 
+from keepstep.protocol.reasons import EventReason, Reason
 from keepstep.protocol.replicas import ReplicaDigest
-from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, Outcome
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.integrity.rollback import (

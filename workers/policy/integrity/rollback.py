@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.protocol.reasons import EventReason, Reason
 from workers.contract.agent_messages import CatalogEntry, RestoreOrder
 from workers.contract.messages import FailureClass, FollowUp, Incident, Outcome
 from workers.contract.protection import KEPT_ROLLBACKS, Rollback

@@ -7,8 +7,8 @@ with it.
 
 from __future__ import annotations
 
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.verification import SketchHeader
-from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass
 from workers.policy.integrity.verification import find_exemption, is_resume_proven

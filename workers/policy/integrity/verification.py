@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import SketchHeader, Verification
-from keepstep.reasons import EventReason
 from workers.contract.agent_messages import MergedVerdict, RestoreOrder
 from workers.contract.messages import Incident, RankReport, ResumeResult
 from workers.policy.integrity.rollback import keep_good_checkpoint

@@ -17,7 +17,7 @@ from collections import Counter, deque
 from collections.abc import Mapping
 from dataclasses import replace
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from workers.contract.assignment import Assignment
 from workers.contract.messages import NodePlace, NodeReport
 from workers.policy.membership.lost_nodes import find_lost_nodes

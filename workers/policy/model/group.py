@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from keepstep.reasons import WARNINGS, EventReason, Reason, WarningScope
+from keepstep.protocol.reasons import WARNINGS, EventReason, Reason, WarningScope
 from workers.contract.agent_messages import CatalogEntry, RestoreOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import (

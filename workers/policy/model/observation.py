@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from workers.contract.agent_messages import AgentStatus, CatalogEntry, OutputsResult
 from workers.contract.assignment import Assignment
 from workers.contract.health import NodeFault

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import Outcome
 

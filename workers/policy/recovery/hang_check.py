@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from workers.contract.agent_messages import RankStacks
 from workers.contract.messages import RankReport
 from workers.policy.diagnosis.hang_proof import (

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.protocol.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, FollowUp, NodePlace
 from workers.policy.checkpoints.final_checkpoint import find_unsaved_step, is_worth_saving
 from workers.policy.diagnosis.incidents import amend_incident

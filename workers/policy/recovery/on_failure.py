@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.protocol.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, FollowUp, Outcome
 from workers.policy.diagnosis.gpu_faults import EXCERPT_CHARS
 from workers.policy.diagnosis.incidents import (

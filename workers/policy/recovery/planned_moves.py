@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import RankPhase
-from keepstep.reasons import EventReason
 from workers.contract.messages import RankReport
 from workers.policy.checkpoints.checkpointing import decide_checkpointing, has_running_task
 from workers.policy.checkpoints.schedule import choose_future_step, find_common_pin

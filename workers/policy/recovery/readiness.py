@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from workers.contract.messages import FailureClass
 from workers.policy.endings import lose_attempt
 from workers.policy.membership.lost_nodes import find_lost_nodes, list_link_failures

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from keepstep.protocol.reasons import EventReason, Reason
 from keepstep.protocol.report import Source
-from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import CatalogEntry, RestoreOrder, RestoreRejection
 from workers.contract.messages import Outcome
 from workers.policy.diagnosis.incidents import count_lost_steps, describe_lost_steps, name_source

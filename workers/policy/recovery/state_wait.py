@@ -16,8 +16,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
-from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RestoreOrder
 from workers.policy.diagnosis.incidents import amend_incident
 from workers.policy.model.actions import AllowRestore, FetchState, LaunchGeneration

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.protocol.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass
 from workers.policy.checkpoints.final_checkpoint import (
     find_unsaved_step,

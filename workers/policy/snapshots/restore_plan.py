@@ -23,8 +23,8 @@ from dataclasses import dataclass, field, replace
 from itertools import cycle
 
 from keepstep.protocol.peer_address import PeerAddress
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import Source
-from keepstep.reasons import EventReason
 from workers.contract.agent_messages import (
     CatalogEntry,
     FetchPlan,

@@ -18,7 +18,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from keepstep.accelerators.vendors import VENDORS
 from keepstep.common.network.untrusted_peers import cut_untrusted_peers
 from keepstep.frameworks.pytorch.distributed.flight_recorder import answer_questions
 from keepstep.frameworks.pytorch.distributed.timeouts import note_timeout
@@ -27,6 +26,7 @@ from keepstep.frameworks.pytorch.monitoring.profiler import watch_profilers
 from keepstep.frameworks.pytorch.monitoring.step_counter import count_steps
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.pytorch import FLIGHT_RECORDER, GROUP_GUARD, MISSING_GPUS, TIMEOUTS
+from keepstep.system.accelerators.vendors import VENDORS
 
 
 def watch_collectives(world_size: int) -> None:

@@ -25,7 +25,7 @@ from sqlalchemy import (
     true,
 )
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.engine import read_transaction
 from orchestrator.adapters.db.tables import EVENTS, JOBS, NODE_EVENTS

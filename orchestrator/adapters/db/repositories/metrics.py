@@ -23,7 +23,7 @@ from sqlalchemy import (
     union_all,
 )
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.adapters.db.engine import read_transaction
 from orchestrator.adapters.db.tables import (
     ATTEMPTS,

@@ -12,7 +12,7 @@ from pydantic import TypeAdapter
 from pydantic_core import from_json
 from sqlalchemy import Engine, delete, exists, func, or_, select, update
 
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.results import name_columns
 from orchestrator.adapters.db.rows import decode_columns, encode_row

@@ -22,7 +22,7 @@ from sqlalchemy import (
     select,
 )
 
-from keepstep.reasons import WARNINGS
+from keepstep.protocol.reasons import WARNINGS
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.engine import read_transaction
 from orchestrator.adapters.db.repositories.feed import SqlFeed

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from keepstep.accelerators.vendors import AMD, NVIDIA
+from keepstep.system.accelerators.vendors import AMD, NVIDIA
 
 CUDA = NVIDIA.visible
 HIP = AMD.visible

@@ -2,7 +2,7 @@
 
 PURE. Noise is whatever differs without a restart. If the weights and the loss have none, then noise
 is harmless, like a clock, and everything else must be equal in every bit. Otherwise a step must
-differ by the measure of ``keepstep.verification``, and stand out from the noise.
+differ by the measure of ``keepstep.snapshot.verification``, and stand out from the noise.
 
 The disturbed trial was killed and suspended, and has resumed each time. An entry is one named part
 of a rank's state, such as a tensor or a metric. After each step, it has a fingerprint: a digest
@@ -23,7 +23,7 @@ from itertools import zip_longest
 
 import numpy as np
 
-from keepstep.rank.reporting.fingerprints import (
+from keepstep.run.reporting.fingerprints import (
     MAX_FINGERPRINTS,
     FingerprintKey,
     FingerprintKind,
@@ -31,8 +31,8 @@ from keepstep.rank.reporting.fingerprints import (
     StateFingerprints,
     ValueFingerprint,
 )
-from keepstep.verification import sketch
-from keepstep.verification.comparison import DIFFERS, DIFFERS_ALONE, measure_distance
+from keepstep.snapshot.verification import sketch
+from keepstep.snapshot.verification.comparison import DIFFERS, DIFFERS_ALONE, measure_distance
 
 TrialStates = dict[tuple[int, int], StateFingerprints]  # by (step, rank)
 

@@ -13,7 +13,7 @@ from statistics import fmean
 from typing import Literal
 
 from keepstep.common.formatting.units import format_percent
-from keepstep.reasons import EventReason, mark_if_from_job
+from keepstep.protocol.reasons import EventReason, mark_if_from_job
 from keepstep.schemas import Chart, Findings
 from orchestrator.core.experiments.findings import build_findings, build_line, build_table
 from orchestrator.core.experiments.trials import (

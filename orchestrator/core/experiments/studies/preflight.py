@@ -16,8 +16,8 @@ from typing import Literal
 
 from keepstep.common.formatting.units import format_decimal_bytes, format_money, format_number
 from keepstep.frameworks.registry import base_framework
+from keepstep.protocol.reasons import EventReason, mark_if_from_job
 from keepstep.protocol.trial_facts import PROBE_COMMAND, PreflightProbe, combine_probes
-from keepstep.reasons import EventReason, mark_if_from_job
 from keepstep.schemas import Chart, Findings
 from orchestrator.core.experiments.findings import (
     build_findings,

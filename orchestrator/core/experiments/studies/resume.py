@@ -15,14 +15,14 @@ from functools import cached_property
 from itertools import pairwise
 from typing import Literal
 
-from keepstep.rank.reporting.fingerprints import (
+from keepstep.protocol.reasons import WARNINGS, EventReason, Reason, mark_if_from_job
+from keepstep.run.reporting.fingerprints import (
     MAX_FINGERPRINTS,
     FingerprintKind,
     FingerprintLimitError,
     ValueFingerprint,
     parse_fingerprints,
 )
-from keepstep.reasons import WARNINGS, EventReason, Reason, mark_if_from_job
 from keepstep.schemas import Findings
 from orchestrator.core.experiments.findings import build_findings, build_table
 from orchestrator.core.experiments.studies.differences import (

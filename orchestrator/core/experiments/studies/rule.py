@@ -14,8 +14,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
+from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import RankPhase
-from keepstep.reasons import Reason
 from keepstep.schemas import Findings
 from orchestrator.core.experiments.decision import ExperimentDecision, ExperimentView, MemberStart
 from orchestrator.core.experiments.findings import build_findings

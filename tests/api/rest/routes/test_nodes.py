@@ -11,7 +11,7 @@ import pytest
 
 from keepstep import Client
 from keepstep.client import ApiError
-from keepstep.reasons import EventReason, Reason
+from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.model.entities import JobEvent

@@ -11,10 +11,10 @@ import torch
 from keepstep.frameworks.plain import PlainAdapter
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.training import describe_differences
-from keepstep.reasons import EventReason
-from keepstep.run import Run
+from keepstep.run.api import Run
+from keepstep.run.training import describe_differences
 from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.warm import Warm

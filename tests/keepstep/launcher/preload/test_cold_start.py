@@ -12,7 +12,7 @@ from types import ModuleType
 
 import pytest
 
-from keepstep.command.program import parse_python
+from keepstep.launcher.command.program import parse_python
 from keepstep.launcher.preload.cold_start import cold_start_reason
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.launcher.launcher_process import Launched

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.command.program import PythonProgram
+from keepstep.launcher.command.program import PythonProgram
 from keepstep.launcher.preload.libraries import find_libraries
 from keepstep.launcher.preload.side_effects import record_environment_reads
 from keepstep.protocol.notes import read_notes

@@ -19,7 +19,7 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankPosition, RestoreConfig
 from keepstep.protocol.report import RankPhase, Source
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.stages.restore import read_state, resize_stages
+from keepstep.run.stages.restore import read_state, resize_stages
 from keepstep.snapshot.formats.slots import SectionKind, copy_path
 from keepstep.snapshot.reading.reader import open_copies
 from keepstep.snapshot.writing.writer import SnapshotWriter

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.rank.stages.restore import resize_stages
+from keepstep.run.stages.restore import resize_stages
 from keepstep.snapshot.reading import reader
 from keepstep.snapshot.reading.remote_shards import DESCRIPTION, SUMMARY, RemoteCopies
 from keepstep.snapshot.writing.writer import SnapshotWriter

@@ -16,9 +16,9 @@ import pytest
 from keepstep.frameworks.plain import PlainAdapter
 from keepstep.protocol.notes import leave_note, read_notes
 from keepstep.protocol.rank_config import RankPosition, RestoreConfig, read_environment
+from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.status_page import StatusPage
-from keepstep.reasons import EventReason
-from keepstep.run import Run
+from keepstep.run.api import Run
 from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps, slot_path, unpin_snapshots
 from keepstep.snapshot.writing.admission import NoRoomForSnapshots, count_fitting_slots
 from keepstep.snapshot.writing.writer import SnapshotWriter

@@ -23,7 +23,7 @@ from keepstep.frameworks.pytorch.adapter import TorchAdapter
 from keepstep.frameworks.pytorch.state.modules import module_state
 from keepstep.frameworks.pytorch.state.sharded import tensor_to_node
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.rank.reporting.fingerprints import fingerprint_state
+from keepstep.run.reporting.fingerprints import fingerprint_state
 from keepstep.snapshot.formats.blocks import BLOCK
 from keepstep.snapshot.formats.layout import LARGE, plan_layout
 from keepstep.snapshot.formats.slots import list_snapshots

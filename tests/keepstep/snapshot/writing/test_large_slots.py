@@ -15,8 +15,8 @@ from keepstep.frameworks.plain import PlainAdapter
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.round_files import RoundFiles, RoundVerdict
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.stages.handover import StageHandover
-from keepstep.run import Run
+from keepstep.run.api import Run
+from keepstep.run.stages.handover import StageHandover
 from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps, unpin_snapshots
 
 

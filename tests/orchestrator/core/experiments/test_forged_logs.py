@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from keepstep.rank.reporting.fingerprints import (
+from keepstep.run.reporting.fingerprints import (
     MARK,
     FingerprintKey,
     FingerprintKind,

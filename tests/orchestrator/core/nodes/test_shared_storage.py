@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.adapters.storage import node_proofs
 from orchestrator.adapters.storage.location_check import MARKERS_FOLDER
 from orchestrator.core.model.entities import ClusterView

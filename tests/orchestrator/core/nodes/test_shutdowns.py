@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.model.entities import ClusterView, NodeState, Wish
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.nodes.availability import apply_cordons, name_closed_nodes

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.actions import AssignGroup
 from orchestrator.core.model.entities import ClusterView
 from orchestrator.core.model.states import JobState

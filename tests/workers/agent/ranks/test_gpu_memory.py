@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.accelerators import vendors
-from keepstep.accelerators.vendors import AMD, NVIDIA, GpuVendor
+from keepstep.system.accelerators import vendors
+from keepstep.system.accelerators.vendors import AMD, NVIDIA, GpuVendor
 from tests.workers.local_agents import Led, led, led_spec
 from workers.agent import generations
 from workers.agent.ranks import gpu_memory

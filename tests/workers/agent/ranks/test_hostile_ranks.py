@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.notes import leave_note, read_notes
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from tests.workers.local_ranks import Ranked, ranked
 
 PRELUDE = """

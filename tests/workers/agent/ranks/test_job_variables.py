@@ -12,7 +12,7 @@ import pytest
 
 from keepstep.cli import spec_overrides
 from keepstep.common.validation.env_expansion import MAX_INSERTED, VariableExpansion
-from keepstep.reasons import EventReason
+from keepstep.protocol.reasons import EventReason
 from tests.workers.local_agents import SCRIPT, led, led_spec
 from workers.contract.execs import ExecOrder
 from workers.contract.secrets import Secrets

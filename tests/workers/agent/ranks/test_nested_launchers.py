@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.command.command_line import split_command
+from keepstep.launcher.command.command_line import split_command
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.rank.claim import find_rank_mismatch
+from keepstep.run.claim import find_rank_mismatch
 from tests.workers.agent.shell_jobs import run_job
 from tests.workers.local_ranks import ranked
 from workers.contract.messages import FailureClass, RankReport
@@ -72,7 +72,7 @@ torch.multiprocessing.start_processes(train, nprocs=2, start_method="fork")
 """
 LAUNCHES = """
 import os, sys
-from keepstep.integrations.nested_launch import run_rank_process
+from keepstep.launcher.nested_launch import run_rank_process
 run_rank_process(sys.argv[1:], os.environ)
 """
 exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
@@ -204,7 +204,7 @@ def test_a_trainer_behind_torchrun_resumes_without_framework(tmp_path: Path, ran
 
 ASKS = """
 import multiprocessing, subprocess, sys, keepstep
-QUESTION = "from keepstep.protocol.rank_config import read_environment; from keepstep.rank.claim import find_other_launcher; "
+QUESTION = "from keepstep.protocol.rank_config import read_environment; from keepstep.run.claim import find_other_launcher; "
 QUESTION += "print(find_other_launcher(read_environment()) is None)"
 (worker := multiprocessing.get_context("fork").Process(target=exec, args=(QUESTION,))).start()
 worker.join()

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.insights.recovery_advice import advise_on_recovery
 from tests.workers.make import NOW, group, look, rank, ranks_seen, recovery, silent, spec, stacks, status
 from workers.contract.agent_messages import KernelWait

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.protection import NEVER_RESTORES, ProtectionLevel, ProtectionReport
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from tests.workers.make import (
     GENERATION,
     NOW,

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from tests.workers.make import (
     GENERATION,
     KILLED,

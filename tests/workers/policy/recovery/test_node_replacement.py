@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.peer_address import PeerAddress
+from keepstep.protocol.reasons import COPIES_BLOCK, EventReason
 from keepstep.protocol.report import RankPhase
-from keepstep.reasons import COPIES_BLOCK, EventReason
 from tests.workers.make import (
     GENERATION,
     NOW,

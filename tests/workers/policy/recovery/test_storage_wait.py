@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.reasons import Reason
+from keepstep.protocol.reasons import Reason
 from orchestrator.core.nodes.suspects import gives_strike
 from tests.workers.make import (
     END,

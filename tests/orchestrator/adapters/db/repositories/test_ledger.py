@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import StepTimes
-from keepstep.reasons import Reason
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.ledger.booking import classify_extra_nodes

@@ -1,1 +1,0 @@
-"""What stands behind a ``Run`` in each training process. Start at ``session``."""

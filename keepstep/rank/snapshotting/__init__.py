@@ -1,1 +1,0 @@
-"""Decides when a rank takes a snapshot, and checks its state. Start at ``snapshots``."""

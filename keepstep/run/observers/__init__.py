@@ -1,0 +1,1 @@
+"""Observers see each finished step, and change no state of the training."""

@@ -1,0 +1,528 @@
+"""Copies a training's state into shared memory, and keeps the interval between those snapshots.
+
+With little shared memory, a rank takes fewer snapshots. With too little for one, it ends.
+
+Each snapshot walks the state again. A cached list of tensors would miss hooks of ``state_dict``,
+and keep memory alive that the script has freed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import time
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from keepstep.common.network.agreement import LAG_STEPS, RankAgreement
+from keepstep.common.protection_reports import publish_protection
+from keepstep.common.stopwatch import CHECKPOINT, STOPWATCH
+from keepstep.frameworks.base import FrameworkAdapter
+from keepstep.patches.patch import PatchMismatch
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.protocol.rank_config import RankConfig
+from keepstep.protocol.reasons import EventReason
+from keepstep.run.agent_link import AgentLink
+from keepstep.run.background_copy import BackgroundCopier
+from keepstep.run.observers.replica_digests import ReplicaDigester
+from keepstep.run.observers.verifier import ResumeVerifier
+from keepstep.run.reporting.metrics import MetricPublisher
+from keepstep.run.stages.sequence import LastSnapshots
+from keepstep.run.step_plan import Save, SnapshotStatus, StepPlan
+from keepstep.run.training import Training
+from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
+from keepstep.snapshot.formats.slots import SLOTS
+from keepstep.snapshot.transfer.device_to_host import has_pinned_tensor
+from keepstep.snapshot.writing.admission import (
+    NoRoomForSnapshots,
+    no_capacity_error,
+    shortage_warning,
+)
+from keepstep.snapshot.writing.draft import SnapshotDraft
+from keepstep.snapshot.writing.interval import SnapshotInterval, is_decision_step
+from keepstep.snapshot.writing.slot_rule import is_behind
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.tree import CAPTURE_ERRORS, StateError
+
+PIN_LEAD = 2  # steps before a checkpoint at which we begin to create its slot
+INTERVAL = "interval"  # name of the attached state
+SAVE_ERRORS = (*CAPTURE_ERRORS, PatchMismatch)  # what a state that cannot be saved may raise
+NO_SLOT = (
+    "Step {step} is not saved, because all snapshot slots are in use. "
+    "The newest snapshot has step {newest}. Enlarge shared memory"
+)
+
+
+@contextlib.contextmanager
+def _without_gc() -> Iterator[None]:
+    """Pause the garbage collector.
+
+    A large state's tree has thousands of short-lived containers.
+    They would soon trigger a full collection, which takes far longer.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+def describe_save_error(error: Exception) -> ProtectionReport:
+    """Return why a training goes on without snapshots after one of the SAVE_ERRORS."""
+    cause = str(error).partition("\n")[0]
+    if isinstance(error, NoRoomForSnapshots):
+        reason = "No snapshot fits into the node's shared memory"
+        return ProtectionReport(ProtectionLevel.NONE, reason, "Enlarge shared memory")
+    remedy = "Use another version of that library, or the newest KeepStep"
+    if isinstance(error, StateError):
+        remedy = "Keep only tensors and plain values in it"
+    elif not isinstance(error, PatchMismatch):
+        cause = repr(error)
+    reason = f"KeepStep cannot save the trainer's state ({cause})"
+    return ProtectionReport(ProtectionLevel.NONE, reason, remedy)
+
+
+class Snapshotter:
+    """Takes the snapshots of one training in a job, and discards those after its current step.
+
+    A pinned snapshot is kept until it is stored as a checkpoint. A regular one is taken in
+    ``run.step``, before other code can change the state. ``restored`` is the state that the
+    training has loaded. ``needs_room``: it must fail if no snapshot fits into memory.
+    """
+
+    def __init__(
+        self,
+        config: RankConfig,
+        framework: FrameworkAdapter,
+        training: Training,
+        agreement: RankAgreement,
+        agent: AgentLink,
+        restored: RankLocalState | None,
+        needs_room: bool,
+    ) -> None:
+        assert config.shm is not None
+        self._config = config
+        self._shm = config.shm
+        self._framework = framework
+        self._training = training
+        self._agreement = agreement
+        self._agent = agent
+        self._needs_room = needs_room
+        self.writer = SnapshotWriter(config.shm, config.position, training.job_steps)
+        self.interval = SnapshotInterval(
+            config.snapshot_every, agreed=agreement.is_shared_by_all_ranks
+        )
+        # The job's step of this training's newest snapshot, and of its newest regular one.
+        self.newest_step = 0
+        self._regular_step = 0
+        # The restored state is freed after the first step. Only a new snapshot keeps other stages.
+        self._owed = Save.SNAPSHOT if training.stage.others else Save.NOTHING
+        self._undecided_step: int | None = None  # step whose interval decision has not arrived yet
+        self._shape_changes = 0  # writer.shape_changes when the structure was last compared
+        self._reported_slot_limit = SLOTS  # how many fit into memory
+        self.background = BackgroundCopier(framework)
+        self.verifier = ResumeVerifier(config, framework, training, agent.status_page, restored)
+        self.digester = ReplicaDigester(config, framework, training)
+        self._background_start_s = 0.0  # how long it took to start the newest copy
+        # This is set only if the restart has kept the interval.
+        self._first_step_after_resume: int | None = None
+        if restored:
+            self._resume(restored)
+
+    def _resume(self, restored: RankLocalState) -> None:
+        """Go on with the snapshot interval and the replica settings from before the restart.
+
+        Rank 0 confirms the interval after the first step, because ranks may have saved different
+        ones.
+        """
+        self.digester.resume(restored)
+        saved_interval = restored.attached.get(INTERVAL)
+        if self.interval.auto and saved_interval:
+            self.interval.every = saved_interval
+            self._first_step_after_resume = self._training.job_steps + 1
+            # After a restore from storage or a resize, other nodes protect none of this state yet.
+            self._owed = Save.SNAPSHOT
+
+    # -- after each step
+
+    def poll(self, checkpoint_at: int) -> SnapshotStatus:
+        """Catch up with the copy in the background and the other ranks, and return what is due.
+
+        ``checkpoint_at`` is the step at which the agent wants a checkpoint.
+        """
+        step = self._training.job_steps
+        checkpoint_every = self._config.every_steps
+        self.interval.observe_step(self._training.step_seconds)
+        self._agree_on_interval()
+        async_copy = self.background.async_copy
+        # Finish a pinned copy now: the coordinator gives up on a pin that is two steps late.
+        if async_copy and (async_copy.has_ended or async_copy.draft.header.pinned):
+            self.wait_for_copy()
+        if not self.background.async_copy:
+            # A large state gets its third slot only around a checkpoint.
+            is_near = checkpoint_every is not None and -step % checkpoint_every <= PIN_LEAD
+            self.writer.manage_third_slot(is_near or checkpoint_at >= step)
+        verdict = self.writer.read_round_verdict()
+        # In rounds, ranks may skip snapshots. So one stays due until the safe step has caught up.
+        is_due = self.interval.due(step) or (
+            verdict is not None and is_behind(verdict, step, self.interval.every)
+        )
+        may_drift = bool(is_due or self._owed) and self._framework.ranks_may_drift(
+            self._training.parts
+        )
+        return SnapshotStatus(self._owed, is_due, checkpoint_every, verdict is not None, may_drift)
+
+    def _agree_on_interval(self) -> None:
+        """Keep an automatic interval the same on all ranks.
+
+        Rank 0 publishes a decision at certain steps. All ranks read it LAG_STEPS later, and ask
+        again after each step until it has arrived.
+        """
+        if not self.interval.auto:
+            return
+        step = self._training.job_steps
+        if is_decision_step(step) or step == self._first_step_after_resume:
+            self._agreement.post_interval(step, self.interval.decide())
+        lagged_step = step - LAG_STEPS
+        if lagged_step > 0 and (
+            is_decision_step(lagged_step) or lagged_step == self._first_step_after_resume
+        ):
+            self._undecided_step = lagged_step
+        if self._undecided_step is not None:
+            every = self._agreement.interval(self._undecided_step)
+            if every:
+                self.interval.every = every
+                self._undecided_step = None
+
+    def carry_out(self, plan: StepPlan) -> None:
+        """Take the planned snapshot. Raises StateError, unless training may go on without any."""
+        self._owed = plan.owed
+        if not plan.save:
+            return
+        # Ask before the snapshot, because the agent may free the restored checkpoint at any time.
+        restore = self._config.restore
+        has_staged_checkpoint = restore and restore.staged and (self._shm / restore.staged).exists()
+        try:
+            self._take_snapshot(plan.save is Save.CHECKPOINT, is_regular=True, is_last=plan.stops)
+        except NoRoomForSnapshots as error:
+            if has_staged_checkpoint:
+                self._owed = Save.SNAPSHOT
+            elif self._needs_room:
+                raise
+            else:
+                self.give_up(error)
+        except SAVE_ERRORS as error:
+            self._give_up_or_raise(error)
+
+    # -- before a pause or the end
+
+    def take_last(self, is_regular: bool, is_final: bool) -> None:
+        """Take and pin a snapshot of the last step. If it does not fit, only warn.
+
+        ``is_regular``: no other code has run since the step. ``is_final``: no resume will repeat
+        the step, so it must get a slot.
+        """
+        writer = self.writer
+        step = self._training.job_steps
+        try:
+            self._take_snapshot(pin=True, is_regular=is_regular, is_last=True)
+            if is_final and writer.slot_limit and writer.newest_step < step:
+                writer.force_free_slot()
+                self._take_snapshot(pin=True, is_regular=is_regular, is_last=True)
+        except NoRoomForSnapshots as error:
+            self._disable(str(error).splitlines()[0])
+        except SAVE_ERRORS as error:
+            self._give_up_or_raise(error)
+        if writer.slot_limit and writer.newest_step < step:
+            text = NO_SLOT.format(step=step, newest=writer.newest_step)
+            self._agent.warn(EventReason.SNAPSHOTS_DEGRADED, f"last {step}", text)
+
+    def has_last_step(self) -> bool:
+        """Wait for a copy in the background, and return whether the last step is saved."""
+        self.wait_for_copy()
+        return self.writer.newest_step >= self._training.job_steps
+
+    def pin_newest(self) -> None:
+        """Keep the newest snapshot for a checkpoint."""
+        self.digest_last_step()
+        self.writer.pin_newest()
+
+    def digest_last_step(self) -> None:
+        """Let the coordinator compare the ranks' replicas at the last step, if that is saved."""
+        if self.has_last_step() and self._training.has_stepped:
+            self.digester.check_last_step()
+
+    def close(self) -> LastSnapshots:
+        """End the snapshots, and return which ones the next stage can read."""
+        self.wait_for_copy()
+        self.background.close()
+        self.writer.close()
+        # Weights that the script has changed after its last step are not the training's result.
+        is_edited = self._training.weights.changed_since_step()
+        final = self._regular_step if is_edited else self.newest_step
+        return LastSnapshots(final, self._regular_step, self.writer.agreed_step())
+
+    # -- going on without snapshots
+
+    def _give_up_or_raise(self, error: Exception) -> None:
+        trainer = self._training.trainer
+        # A study's trial that has had a state must fail, so that the study shows the error.
+        must_fail = self._config.trial and (self._config.restore or self.newest_step)
+        if must_fail or not (trainer and trainer.fall_back):
+            raise error
+        self.give_up(error)
+
+    def give_up(self, error: Exception) -> None:
+        """Let the training go on without snapshots, and report the protection that is left.
+
+        Raises ProtectionTooLow.
+        """
+        training = self._training
+        report = describe_save_error(error)
+        has_saved_state = self.newest_step or training.stage.saved_steps
+        # A restart prefers a saved state, so the trainer's checkpoints serve only without one.
+        if training.trainer and training.trainer.fall_back and not has_saved_state:
+            report = training.trainer.fall_back(report)
+        is_lack_of_room = isinstance(error, NoRoomForSnapshots)
+        self._disable(str(error).splitlines()[0] if is_lack_of_room else f"{report.text}.")
+        publish_protection(self._config, report)
+
+    def _disable(self, why: str) -> None:
+        self.writer.slot_limit = 0
+        text = f"{why} Until the next restart, this training goes on without snapshots"
+        self._agent.warn(EventReason.SNAPSHOTS_DEGRADED, "0", text)
+
+    # -- copying
+
+    def wait_for_copy(self) -> None:
+        """Wait for the copy in the background, if there is one, and recreate removed slots.
+
+        Only then is ``writer`` up to date.
+        """
+        async_copy = self.background.wait_for_copy()
+        if async_copy:
+            step = async_copy.draft.header.step
+            if self.writer.newest_step == step:  # the copy was committed
+                self.newest_step = step
+                self._regular_step = step
+            elif async_copy.draft.header.pinned:
+                # The copy for a checkpoint was dropped, so pin a later step. Scripts like to swap
+                # weights for an evaluation just when a checkpoint is due.
+                self._owed = Save.CHECKPOINT
+            # Tell the automatic interval what the copy has cost. The backlog is the wait for a
+            # device's queued work. The stall is how long training stood still. A "cold" copy had to
+            # reserve memory first, so its time is not typical.
+            if async_copy.download:
+                self.interval.observe_backlog(async_copy.backlog_s)
+            if self.background.is_typical and not async_copy.draft.cold:
+                self.interval.observe_stall(self._background_start_s + async_copy.stall_s)
+        self._warn_if_copies_block()
+
+    def _warn_if_copies_block(self) -> None:
+        if self.background.problem:
+            self._agent.warn(EventReason.SNAPSHOTS_DEGRADED, "blocking", self.background.problem)
+
+    def _take_snapshot(self, pin: bool, is_regular: bool, is_last: bool) -> None:
+        """Take a snapshot of the current step, in the background if possible, or skip it.
+
+        ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step.
+        ``is_last``: no step follows, so the copy must block. Raises NoRoomForSnapshots, StateError.
+        """
+        writer = self.writer
+        is_required = pin or is_last
+        if (
+            self.background.async_copy
+            and not is_required
+            and writer.read_round_verdict() is not None
+        ):
+            return  # the previous copy still runs, so its round has not even begun
+        self.wait_for_copy()
+        if not writer.accepts_snapshot(self._training.job_steps, pin, is_last):
+            return
+        # Begin a sketch, with which a restart from this snapshot can verify itself. A last snapshot
+        # has no next step to record, so its sample only checks the weights for NaN.
+        if is_last:
+            self.verifier.sample_weights()
+        else:
+            self.verifier.snapshot_begins(writer.list_steps(), pin)
+            # A sketch takes two samples: one now, and one after the next step.
+            self.interval.observe_sketch(
+                2 * self.verifier.sample_seconds if self._config.verifies else 0.0
+            )
+        started_at = time.perf_counter()
+        # A thread can copy the "steady" tensors, which only an optimizer's update changes. Without
+        # any, the copy blocks.
+        optimizer_tensors = (
+            None
+            if is_last
+            else self.background.find_steady_tensors(self._training.parts, writer.shape_changes)
+        )
+        self._warn_if_copies_block()
+        if optimizer_tensors and self._start_background_copy(pin, optimizer_tensors, started_at):
+            return
+        if self._agent.device_queue:
+            self._wait_for_device()
+            # Publish the metrics that were still on the device, because a restart from this
+            # snapshot never reports these steps again.
+            self._agent.settle_metrics()
+        self.verifier.store_sketches()
+        self._save_blocking(pin, is_regular, is_last)
+
+    def _wait_for_device(self) -> float:
+        """Wait until the device has finished its queued work, and return the seconds.
+
+        The device still trains meanwhile, so they count as training time.
+        """
+        assert self._agent.device_queue is not None
+        started_at = time.perf_counter()
+        self._agent.device_queue.drain()
+        waited_s = time.perf_counter() - started_at
+        self.interval.observe_backlog(waited_s)
+        return waited_s
+
+    @partial(STOPWATCH.timed, CHECKPOINT)
+    @_without_gc()
+    def _start_background_copy(
+        self, pin: bool, optimizer_tensors: OptimizerTensors, started_at: float
+    ) -> bool:
+        """Start a copy in the background. Return False if the snapshot must block.
+
+        ``started_at`` is when the snapshot began, by ``perf_counter``. We move it forward by the
+        waits that must not count as the snapshot's cost.
+        """
+        writer = self.writer
+        metrics = self._agent.metrics
+        step = self._training.job_steps
+        assert metrics is not None
+        shared, rank_local = self._capture()
+        # A draft has the snapshot's layout and its slot, but no data yet. None: no slot is free.
+        with self._require_capacity():
+            draft = writer.draft(
+                step,
+                *self._training.stage.pack(shared, rank_local, self._training.steps),
+                pin,
+                large=True,
+            )
+        # The device may still write to a tensor in pinned host memory.
+        if draft and self._agent.device_queue and has_pinned_tensor(draft.arrays):
+            started_at += self._wait_for_device()
+        if draft is None:
+            return False
+        # If this snapshot needs it, publish a digest with which the ranks' replicas are compared.
+        started_at += self.digester.check_snapshot(shared, draft.header.pinned)
+        commit = partial(
+            _commit_background_copy,
+            writer,
+            draft,
+            metrics,
+            self.verifier,
+            rank_local.nonfinite_since,
+        )
+        if not self.background.start(draft, optimizer_tensors, commit):
+            return False
+        self._background_start_s = time.perf_counter() - started_at
+        self._warn_about_findings(shared, rank_local)
+        return True
+
+    @partial(STOPWATCH.timed, CHECKPOINT)
+    @_without_gc()
+    def _save_blocking(self, pin: bool, is_regular: bool, is_last: bool) -> None:
+        """Copy the state into a slot now, and tell the automatic interval what that has cost."""
+        training = self._training
+        writer = self.writer
+        started_at = time.perf_counter()
+        shared, rank_local = self._capture()
+        # A draft has the snapshot's layout and its slot, but no data yet. None: no slot is free.
+        with self._require_capacity():
+            draft = writer.draft(
+                training.job_steps,
+                *self._training.stage.pack(shared, rank_local, training.steps),
+                pin,
+                self.background.is_large,
+            )
+            if draft:
+                may_be_stored = draft.header.pinned or is_last
+                # Before a snapshot may become a checkpoint, publish a digest with which the
+                # replicas are compared. That time does not count as the snapshot's cost.
+                started_at += self.digester.check_snapshot(shared, may_be_stored, is_regular)
+            written = draft and writer.copy(draft)
+        if written is not None:
+            self.newest_step = training.job_steps
+            if is_regular:
+                self._regular_step = training.job_steps
+            # A "cold" copy had to reserve memory first, so its time is not typical.
+            if not written.cold:
+                self.interval.observe_stall(time.perf_counter() - started_at)
+        self._warn_about_findings(shared, rank_local)
+
+    def _capture(self) -> tuple[dict[str, Any], RankLocalState]:
+        """Return the replicated and the rank-local state, with our own records attached."""
+        shared, rank_local = self._training.capture()
+        metrics = self._agent.metrics
+        rank_local.nonfinite_since = metrics.nonfinite_since if metrics else 0
+        self.verifier.mark_snapshot(rank_local)
+        self.digester.mark_snapshot(shared, rank_local)
+        if self.interval.auto:
+            rank_local.attached[INTERVAL] = self.interval.every
+        return shared, rank_local
+
+    def _warn_about_findings(self, shared: dict[str, Any], rank_local: RankLocalState) -> None:
+        """Warn about what a snapshot has revealed: a new structure, few slots, or unsaved state."""
+        training = self._training
+        writer = self.writer
+        # The writer counts how often the state's layout has changed. After a change, the verifier
+        # must choose its samples again, and a trial must measure the state's size again.
+        if writer.shape_changes != self._shape_changes:
+            self._shape_changes = writer.shape_changes
+            training.warn_if_structure_changed()
+            self.verifier.forget_selections()
+            if self._agent.tracer:
+                self._agent.tracer.state_changed(
+                    *self._training.stage.pack(shared, rank_local, training.steps)
+                )
+        if writer.slot_limit < self._reported_slot_limit:
+            self._reported_slot_limit = writer.slot_limit
+            text = shortage_warning(self._reported_slot_limit, writer.size, self._shm)
+            self._agent.warn(EventReason.SNAPSHOTS_DEGRADED, str(self._reported_slot_limit), text)
+
+    @contextlib.contextmanager
+    def _require_capacity(self) -> Iterator[None]:
+        """Raise NoRoomForSnapshots if the writer finds no memory."""
+        writer = self.writer
+        failure = None
+        try:
+            yield
+            if writer.slot_limit > 0:  # at least one slot fits
+                return
+        except OSError as error:
+            failure = error
+        refusal = no_capacity_error(
+            self._shm, writer.size, self._config.position.local_world_size, failure
+        )
+        # Reset the writer's limit, so that the next snapshot looks for free memory again.
+        writer.readmit()
+        raise refusal
+
+
+def _commit_background_copy(
+    writer: SnapshotWriter,
+    draft: SnapshotDraft,
+    metrics: MetricPublisher,
+    verifier: ResumeVerifier,
+    nonfinite_since: int,
+) -> None:
+    """Mark a background copy as complete, in its thread.
+
+    ``nonfinite_since`` is the step since which the metrics were NaN or infinite, or 0, as the copy
+    has recorded it. Metrics arrive late from a device. If those that have arrived meanwhile change
+    that step, the copy's record is wrong, so we drop the copy.
+    """
+    # Publish the metrics first: a restart from this snapshot never reports these steps again.
+    metrics.settle_until(draft.header.step)
+    verifier.store_sketches()
+    if metrics.nonfinite_since == nonfinite_since:
+        writer.commit(draft)

@@ -1,0 +1,419 @@
+"""Leads one rank through the stages of its job, and finds the saved state of each.
+
+A stage is one training. A restart runs the script from the top, so each snapshot holds all stages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, NamedTuple
+
+from keepstep.common.protection_reports import FOLLOWS_STEP_DOWN
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.rank_config import RankConfig, RestoreConfig
+from keepstep.protocol.reasons import EventReason
+from keepstep.protocol.report import Source
+from keepstep.run.stages.caller import NAME_VARIABLE, StageCaller
+from keepstep.run.stages.handover import (
+    StageHandover,
+    StageOutcome,
+    hold_checkpoint,
+    read_handover,
+)
+from keepstep.run.stages.records import CONCURRENT, has_record, leave_record, name_finished_record
+from keepstep.run.stages.restore import read_state, unpack_rank_stages
+from keepstep.snapshot.reading.reader import RestoredState
+from keepstep.state.parts import is_generator
+from keepstep.state.rank_local import RankLocalState
+from keepstep.state.saved_stages import SOURCE_FOLDERS, SavedStage, pack_stages, unpack_stages
+from keepstep.state.stage_keys import StageKey, StageSummary, find_saved_stage
+from keepstep.state.tree import StateError, StateUnavailable
+
+PENDING_POLL_S = 0.002
+_NAME_IT = f"name each training with the variable {NAME_VARIABLE}"
+BROKEN_OFF = (
+    "keepstep.start: an earlier process of this rank failed or was killed during training, "
+    "but the job's shell script went on. "
+    "Put `set -e` at the top of that script, so that KeepStep sees the failure and can resume"
+)
+STARTED = "Stage {number} ({label}) starts after step {step} of the job"
+REPLAYED = (
+    "keepstep: Stage {number} ({label}) finished before the restart. "
+    "It gets its final state back, from its step {steps}"
+)
+NOT_RESUMED = (
+    "Stage {number} had not finished at its step {steps}, but the script went on with another "
+    "training ({label}), which starts from scratch. The state of stage {number} stays. "
+    f"If both are the same training, {_NAME_IT}"
+)
+KEY_CHANGED = (
+    "The command or the settings of this training ({label}) differ from before the restart. "
+    "It gets the job's only saved state, from step {steps}. "
+    f"If that belongs to another training, the result is wrong: {_NAME_IT}"
+)
+BY_ORDER = (
+    "Several trainings ({label}) have the same command, place and loop values, so they get their "
+    f"saved states in order. If the script skips one or changes their order, {_NAME_IT}"
+)
+AMBIGUOUS = (  # an incident shows 300 characters
+    "restore: no stage of {job} has this command and place, so KeepStep cannot tell which state to "
+    "load. Keep both as they were. To continue a job's only training anyway, use `start_from`. "
+    f"If it has several, name each from the start: {NAME_VARIABLE}=tune python train.py"
+)
+DROPS_REPLICAS = (
+    "Each rank had its own weights at step {step}, and the job now has fewer ranks. "
+    "Training goes on without the replicas of the ranks from {count} on. "
+    "If you need them, run the job with its old size from an earlier checkpoint"
+)
+
+
+class AmbiguousStage(StateError):
+    """The state that another job has saved may belong to another training."""
+
+
+@dataclass
+class Stage:
+    """The place of the current training among those of its job."""
+
+    caller: StageCaller = field(default_factory=StageCaller)
+    first_job_step: int = 0  # the job's step when this process began the stage
+    saved_steps: int = 0  # how many of those are its own
+    generators: list[str] = field(default_factory=list)  # the parts that are random generators
+    earlier: list[SavedStage] = field(default_factory=list)
+    later: list[SavedStage] = field(default_factory=list)
+    had_finished: bool = False  # before the restart
+    # Another stage has saved the newest state, and this one has made no step since.
+    is_replayed: bool = False
+
+    @property
+    def number(self) -> int:
+        return len(self.earlier) + 1
+
+    @property
+    def others(self) -> list[SavedStage]:
+        return [*self.earlier, *self.later]
+
+    def load_others(self) -> None:
+        """Read the arrays of the other stages, before their source is freed or overwritten."""
+        self.earlier = [stage.loaded() for stage in self.earlier]
+        self.later = [stage.loaded() for stage in self.later]
+
+    def pack(
+        self, shared: dict[str, Any], rank_local: RankLocalState, steps: int
+    ) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the trees of a snapshot, from those of this stage after ``steps`` steps."""
+        current = SavedStage(self.caller.key, steps, self.generators, shared, rank_local)
+        return pack_stages([*self.earlier, current, *self.later], len(self.earlier))
+
+
+class LastSnapshots(NamedTuple):
+    """The job's steps at which a stage has left snapshots. 0 means that there is none."""
+
+    final: int = 0  # it holds the stage's final state
+    regular: int = 0  # the newest one that ``run.step`` took, before other code could run
+    agreed: int | None = None  # if ranks may skip snapshots: a step that all have had
+
+
+class StageSequence:
+    """The stages of a rank since its start. They may run in several processes, one after the other.
+
+    ``started_at`` is when the rank was started, in Unix seconds. ``store`` is the adapter's. Raises
+    StateError if an earlier process broke off, and SystemExit if it was stopped.
+    """
+
+    def __init__(
+        self,
+        config: RankConfig,
+        started_at: float,
+        store: Any,
+        warn: Callable[[EventReason, str, str], None],
+    ) -> None:
+        position = config.position
+        handover = config.shm and read_handover(config.shm, position.rank, position.generation)
+        if not handover or handover.started_at != started_at:
+            handover = StageHandover(position.generation, started_at)
+        if handover.outcome == StageOutcome.OPEN:
+            raise StateError(BROKEN_OFF)
+        self._config = config
+        self._store = store
+        self._warn = warn
+        self._handover = handover
+        self._restored_state: RestoredState | None = None  # opened before its stage begins
+        self._exit_if_stopped()
+
+    @property
+    def job_steps(self) -> int:
+        """The job's step when the newest stage began or ended."""
+        return self._handover.step
+
+    @property
+    def begun_count(self) -> int:
+        return len(self._handover.begun)
+
+    # -- looking ahead, without waiting for other ranks
+
+    def saved_steps(self, caller: StageCaller) -> int:
+        """Return the restored steps that a stage would get if ``caller`` began it now."""
+        restored = self._list_restored()
+        index = self._find(caller, restored)
+        return 0 if index is None else restored[index].steps
+
+    def next_saved_steps(self, caller: StageCaller) -> int:
+        """Like ``saved_steps``, for a script that asks on another line than ``run.restore``."""
+        for index, stage in enumerate(self._list_restored()):
+            is_same_iteration = caller.key.loops in ("", stage.key.loops)
+            is_waiting = index not in self._handover.resumed
+            if is_waiting and is_same_iteration and stage.key.command == caller.key.command:
+                return stage.steps
+        return self.saved_steps(caller)
+
+    def would_ignore_state(self, caller: StageCaller) -> bool:
+        """Return whether a training without snapshots would start over despite a saved state."""
+        if not self.saved_steps(caller):
+            return False
+        # A state with this mark belongs to the training after this one.
+        return FOLLOWS_STEP_DOWN not in self._peek_restored()[0].rank_local.attached
+
+    def _list_restored(self) -> list[StageSummary]:
+        if self._handover.restored is None and self._config.restore:
+            self._remember_restored(self._peek_restored())
+        return [
+            StageSummary(StageKey(**fields), steps, is_finished)
+            for fields, steps, is_finished in self._handover.restored or ()
+        ]
+
+    def _peek_restored(self) -> list[SavedStage]:
+        """Return the restored stages, not adapted to a resize. Raises StateUnavailable."""
+        assert self._config.restore is not None
+        state = self._open_restored(self._config.restore)
+        own = state.own
+        if state.ranks:
+            own = state.ranks[self._config.position.rank % len(state.ranks)]
+        stages, _ = unpack_stages(state.step, state.shared, own)
+        return stages
+
+    def _remember_restored(self, stages: list[SavedStage]) -> None:
+        self._handover.restored = [
+            (asdict(key), steps, is_finished)
+            for key, steps, is_finished in map(self._summarize, stages)
+        ]
+
+    def _summarize(self, stage: SavedStage) -> StageSummary:
+        # Of concurrent trainings, any may come first, so only an equal key must get such a state.
+        records = (name_finished_record(stage.key), CONCURRENT)
+        is_recorded = any(has_record(self._config, name, stage.key.job) for name in records)
+        return StageSummary(stage.key, stage.steps, stage.finished or is_recorded)
+
+    def _next_key(self, caller: StageCaller) -> StageKey:
+        return caller.key.after([StageKey(**fields) for fields in self._handover.begun])
+
+    def _find(self, caller: StageCaller, saved: list[StageSummary]) -> int | None:
+        for index, stage in enumerate(saved):
+            is_waiting = index not in self._handover.resumed
+            if is_waiting and replace(stage.key, repeat=0) == caller.key_in_0_3:
+                return index
+        restore = self._config.restore
+        return find_saved_stage(
+            self._next_key(caller),
+            saved,
+            is_first=not self._handover.begun,
+            is_retry=bool(restore and restore.is_retry),
+        )
+
+    # -- the beginning
+
+    @contextlib.contextmanager
+    def begin(
+        self, caller: StageCaller, parts: Mapping[str, Any], elastic: bool
+    ) -> Iterator[tuple[Stage, SavedStage | None]]:
+        """Begin the next stage, and yield it with its saved state, if it has one.
+
+        Read the arrays of its parts before the block ends. Raises StateError, and SystemExit if the
+        job is being stopped.
+        """
+        self._exit_if_stopped()
+        if self._config.shm is None:
+            yield Stage(first_job_step=self.job_steps), None
+            return
+        try:
+            yield self._begin_in_job(caller, parts, elastic)
+        except StateError as error:
+            # An adapter may have wrapped a StateUnavailable in an error with advice for the script.
+            # The script is not to blame for an unreadable state, so raise the cause itself.
+            cause: BaseException | None = error
+            while cause is not None and not isinstance(cause, StateUnavailable):
+                cause = cause.__cause__
+            if cause is None or cause is error:
+                raise
+            raise cause from None
+        # Wait until all ranks of the node have read the previous stage's snapshot, because each
+        # overwrites its share once it trains again.
+        if self._handover.snapshot:
+            self._handover.wait_for_node(self._config.shm, self._config.position)
+
+    def _begin_in_job(
+        self, caller: StageCaller, parts: Mapping[str, Any], elastic: bool
+    ) -> tuple[Stage, SavedStage | None]:
+        handover = self._handover
+        stages, saving_index, is_resized = self._read_newest_stages(elastic)
+        summaries = list(map(self._summarize, stages))
+        index = self._find(caller, summaries)
+        stage = Stage(
+            replace(caller, key=self._next_key(caller)),
+            first_job_step=handover.step,
+            generators=[name for name, part in parts.items() if is_generator(part)],
+            earlier=stages[:index],
+        )
+        saved = None
+        if index is None:
+            self._check_fresh_start(stage, summaries)
+        else:
+            # The adapter reads the arrays of the parts straight into the script's objects.
+            saved = stages[index].loaded(parts=False)
+            _check_part_names(saved, parts)
+            stage.later = stages[index + 1 :]
+            stage.saved_steps = saved.steps
+            stage.had_finished = saved.finished
+            stage.is_replayed = index != saving_index
+            handover.resumed.append(index)
+            self._announce_resume(stage, saved)
+        # After a resize, the other stages are slow to read, and a replayed stage rarely needs them.
+        if not (stage.is_replayed and is_resized):
+            stage.load_others()
+        handover.begun.append(asdict(stage.caller.key))
+        self._write_handover(StageOutcome.OPEN)
+        return stage, saved
+
+    def _check_fresh_start(self, stage: Stage, saved: list[StageSummary]) -> None:
+        """Tell the user that a stage gets none of the ``saved`` states. Raises AmbiguousStage."""
+        if not saved:
+            return
+        label = stage.caller.label
+        newest_job = saved[-1].key.job
+        if newest_job != stage.caller.key.job and len(saved) - 1 not in self._handover.resumed:
+            raise AmbiguousStage(AMBIGUOUS.format(job=newest_job))
+        text = STARTED.format(number=stage.number, label=label, step=self.job_steps)
+        self._warn_on_first_rank(EventReason.STAGE_STARTED, f"stage {stage.number}", text)
+        for index, other in enumerate(saved):
+            if not other.is_finished and index not in self._handover.resumed:
+                text = NOT_RESUMED.format(number=index + 1, steps=other.steps, label=label)
+                self._warn_on_first_rank(EventReason.STATE_CHANGED, f"unused {index}", text)
+
+    def _announce_resume(self, stage: Stage, saved: SavedStage) -> None:
+        caller = stage.caller
+        values = {"number": stage.number, "label": caller.label, "steps": saved.steps}
+        is_exact = saved.key == caller.key or replace(saved.key, repeat=0) == caller.key_in_0_3
+        if not is_exact and saved.key.job == caller.key.job:  # another job differs on purpose
+            self._warn_on_first_rank(EventReason.STATE_CHANGED, "key", KEY_CHANGED.format(**values))
+        if caller.key.repeat and caller.key.place:
+            text = BY_ORDER.format(**values)
+            self._warn_on_first_rank(EventReason.STATE_CHANGED, caller.key.place, text)
+        if saved.finished and self._config.position.rank == 0:
+            print(REPLAYED.format(**values), flush=True)
+
+    def _warn_on_first_rank(self, reason: EventReason, key: str, text: str) -> None:
+        if self._config.position.rank == 0:
+            self._warn(reason, key, text)
+
+    def _exit_if_stopped(self) -> None:
+        if self._handover.outcome == StageOutcome.STOPPED:
+            raise SystemExit(0)  # the next stage would build on a half-trained one
+
+    def _read_newest_stages(self, elastic: bool) -> tuple[list[SavedStage], int | None, bool]:
+        """Return (all stages, the index of the one that saved them, whether the size has changed).
+
+        They come from the previous stage's snapshot, or else from the state to restore.
+        """
+        handover = self._handover
+        restore = self._config.restore
+        position = self._config.position
+        assert self._config.shm is not None
+        # Ranks may have ended the previous stage with different snapshots, but must read the same.
+        if handover.outcome == StageOutcome.FINISHED and position.world_size > 1:
+            handover.agree_on_snapshot(self._store, position.world_size)
+        if handover.snapshot:
+            # Each rank of the node holds a share, so wait until they have all come this far.
+            handover.wait_for_node(self._config.shm, position)
+            state = read_state(self._config, RestoreConfig(handover.snapshot, Source.MEMORY, None))
+        elif restore is not None:
+            state = self._open_restored(restore)
+        else:
+            return [], None, False
+        self._restored_state = None
+        handover.step = max(handover.step, state.step)
+        stages, saving_index = unpack_rank_stages(self._config, state, elastic)
+        has_shrunk = len(state.ranks or ()) > position.world_size
+        if has_shrunk and any(stage.rank_local.has_own_replica for stage in stages):
+            text = DROPS_REPLICAS.format(step=state.step, count=position.world_size)
+            self._warn_on_first_rank(EventReason.STATE_CHANGED, DROPS_REPLICAS, text)
+        if not handover.snapshot and restore is not None and restore.source_folders is not None:
+            _mark_foreign(stages, restore.source_folders)
+        if handover.restored is None and not handover.snapshot:
+            self._remember_restored(stages)
+        # The saving stage has finished if it has ended at the very step of this state.
+        is_finished = handover.trained_to == state.step
+        stages[saving_index] = replace(stages[saving_index], finished=is_finished)
+        return stages, saving_index, bool(state.ranks)
+
+    def _open_restored(self, restore: RestoreConfig) -> RestoredState:
+        """Open the state to restore, once the agents have completed and verified it."""
+        if self._restored_state is None:
+            assert self._config.shm is not None
+            # If the state cannot be had, the agent ends this rank.
+            while NodeFiles(self._config.shm).restore_pending().exists():
+                time.sleep(PENDING_POLL_S)
+            # Keep the agent from freeing a checkpoint while a later stage may need it.
+            if restore.staged:
+                hold_checkpoint(self._config.shm, restore.staged)
+            self._restored_state = read_state(self._config, restore)
+        return self._restored_state
+
+    # -- the end
+
+    def end(
+        self, stage: Stage, job_steps: int, snapshots: LastSnapshots, outcome: StageOutcome
+    ) -> None:
+        """End a stage after ``job_steps``, and tell the next one where its state is."""
+        handover = self._handover
+        has_trained = job_steps > stage.first_job_step
+        if has_trained:
+            handover.fallback = snapshots.regular or handover.snapshot
+            handover.snapshot = snapshots.final or handover.snapshot
+            handover.agreed = snapshots.agreed
+        has_state = has_trained or stage.saved_steps
+        if outcome is StageOutcome.FINISHED and has_state and self._config.shm:
+            leave_record(self._config, name_finished_record(stage.caller.key))
+            if not stage.is_replayed:
+                handover.trained_to = job_steps
+        if outcome is StageOutcome.STOPPED:
+            handover.stopped_from = handover.step
+        handover.step = job_steps
+        self._write_handover(outcome)
+
+    def _write_handover(self, outcome: StageOutcome) -> None:
+        self._handover.outcome = outcome
+        if self._config.shm is not None:
+            # Full shared memory must not end training; the next snapshot reports it.
+            with contextlib.suppress(OSError):
+                self._handover.write(self._config.shm, self._config.position.rank)
+
+
+def _check_part_names(saved: SavedStage, parts: Mapping[str, Any]) -> None:
+    saved_names = set(saved.shared) | set(saved.rank_local.parts)
+    if saved_names != set(parts):
+        raise StateError(
+            f"restore: step {saved.steps} has the parts {sorted(saved_names)}, "
+            f"but the script passes {sorted(parts)}. Pass the same parts"
+        )
+
+
+def _mark_foreign(stages: list[SavedStage], folders: list[str]) -> None:
+    """Record from which folders the state of ``start_from`` may name files."""
+    for stage in stages:
+        # An empty list marks a state from outside the project. It may name no folder, even after
+        # it has passed through one of the project's jobs.
+        if stage.rank_local.attached.get(SOURCE_FOLDERS) != []:
+            stage.rank_local.attached[SOURCE_FOLDERS] = folders

@@ -1,0 +1,194 @@
+"""The hooks that protect a copy in the background do not disturb the script that runs into them."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
+
+from keepstep.run.api import Run
+from keepstep.run.snapshots import Snapshotter
+from keepstep.snapshot.formats.slots import list_snapshots
+from tests.keepstep.frameworks.torch_runs import torch_run
+
+BATCH = torch.ones(2, 8)
+
+
+class Scaled(torch.nn.Linear):
+    def forward(self, batch: torch.Tensor) -> torch.Tensor:
+        result = batch @ self.weight.t() * self.weight.data.abs().mean()
+        return torch.cat([result, result]).sin()
+
+
+def selectively_checkpointed(model: Scaled) -> Any:
+    contexts = partial(create_selective_checkpoint_contexts, [torch.ops.aten.cat.default])
+    return checkpoint(model, BATCH, use_reentrant=False, context_fn=contexts)
+
+
+def estimated_first(model: Scaled) -> Any:
+    with FakeTensorMode(allow_non_fake_inputs=True):
+        model(BATCH)
+    return model(BATCH)
+
+
+def traced(model: Scaled) -> Any:
+    return torch.jit.trace(model, BATCH)(BATCH)
+
+
+@pytest.fixture
+def run(shm: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
+    monkeypatch.setenv("KEEPSTEP_BACKGROUND_MB", "0")
+    yield (made := torch_run(shm))
+    made._snapshots.background.close()
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.trace")
+@pytest.mark.parametrize("forward", [selectively_checkpointed, estimated_first, traced])
+def test_a_forward_pass_that_uses_data_sees_nothing_of_the_probation(run: Run, forward: Callable[[Scaled], Any]) -> None:
+    model = Scaled(8, 8)
+    optimizer = torch.optim.SGD(model.parameters())
+    run.restore(model=model, optimizer=optimizer)
+    for _ in range(3):
+        forward(model).sum().backward()
+        optimizer.step()
+        run.step()
+    background = run._snapshots.background
+    assert (background.is_typical, background.problem) == (True, None)
+
+
+def test_a_closure_keeps_its_attributes(run: Run) -> None:
+    class Asks(torch.optim.SGD):
+        def step(self, closure: Any = None) -> Any:
+            return closure.func
+
+    model = Scaled(8, 8)
+    optimizer = Asks(model.parameters())
+    run.restore(model=model, optimizer=optimizer)
+    run.step()
+    closure: Any = lambda: None  # noqa: E731
+    closure.func = model
+    assert optimizer.step(closure) is model
+
+
+class Tabled(torch.Tensor):
+    """Knows only the functions that torch had when the class was made."""
+
+    KNOWN = frozenset({torch.Tensor.data.__get__, torch.Tensor.numpy})  # type: ignore[attr-defined]
+
+    @classmethod
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), options: Any = None) -> Any:
+        return function in cls.KNOWN
+
+
+class Marked(torch.Tensor):
+    pass
+
+
+@pytest.mark.slow
+def test_subclasses_and_the_compiler_see_the_original_attributes(run: Run) -> None:
+    model = Scaled(8, 8)
+    run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
+    run.step()
+    tabled: Any = BATCH.as_subclass(Tabled)
+    assert (tabled.data, tabled.numpy()) == (True, True)
+    added = torch.compile(lambda one, other: one.data + (other * 1).data + torch.from_numpy(one.numpy()), backend="eager", fullgraph=True)
+    assert added(BATCH, BATCH.as_subclass(Marked)).sum() == 3 * BATCH.sum()
+
+
+def test_a_tensor_that_moves_is_read_at_its_new_place_and_its_old_memory_is_freed(run: Run) -> None:
+    model = Scaled(8, 8)
+    optimizer = torch.optim.AdamW(model.parameters())
+    run.restore(model=model, optimizer=optimizer)
+    snapshots, entry = run._snapshots, optimizer.state[model.weight]
+    for step in range(1, 8):
+        model(BATCH).sum().backward()
+        optimizer.step()
+        entry.setdefault("wide", torch.rand(8, 16))
+        if step == 4:
+            old = weakref.ref(entry["exp_avg"].untyped_storage())
+            entry["exp_avg"] = entry["exp_avg"] + 1
+            assert old() is None
+        if step == 6:  # the same address with other strides
+            entry["wide"] = entry["wide"].as_strided((8, 16), (1, 8))
+        run.step()
+        assert snapshots.background.async_copy
+        snapshots.wait_for_copy()
+        assert (snapshots.newest_step, snapshots.background.problem) == (step, None)
+
+
+@pytest.mark.timeout(30)
+def test_a_signal_handler_may_read_weights_while_the_update_waits_for_the_copy(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keepstep.snapshot.async_copy.copy_thread.SLOWEST_WRITE", 1.0)  # or the thread may compare the versions first
+    model, read = Scaled(8, 8), []
+    optimizer = torch.optim.SGD(model.parameters())
+    run.restore(model=model, optimizer=optimizer)
+    run.step()
+    before = signal.signal(signal.SIGUSR2, lambda *_: read.append(model.weight.detach().numpy()))
+    sys.setprofile(lambda frame, *_: frame.f_code.co_name == "counted_change" and not read and signal.raise_signal(signal.SIGUSR2))
+    try:
+        optimizer.step()
+    finally:
+        sys.setprofile(None)
+        signal.signal(signal.SIGUSR2, before)
+    run._snapshots.wait_for_copy()
+    assert (len(read), run._snapshots.newest_step) == (1, 1)
+
+
+@pytest.mark.parametrize("kind", [TorchDispatchMode, TorchFunctionMode])
+def test_a_mode_that_inspects_tensors_gets_none_that_reaches_into_other_memory(run: Run, kind: Any) -> None:
+    model, sizes = Scaled(8, 8), set()
+
+    def inspect(_: Any, function: Any, types: Any, args: Any = (), options: Any = None) -> Any:
+        sizes.update(one.numel() for one in args if isinstance(one, torch.Tensor) and one.dtype == torch.int32)
+        return function(*args, **options or {})
+
+    run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
+    with type("Inspecting", (kind,), {"__torch_dispatch__" if kind is TorchDispatchMode else "__torch_function__": inspect})():
+        run.step()
+    assert run._snapshots.background.async_copy
+    assert max(sizes) <= model.weight.numel()
+
+
+def take_first_snapshot(run: Run) -> Snapshotter:
+    model = Scaled(8, 8)
+    run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
+    run.step()
+    assert run._snapshots.background.async_copy
+    run._snapshots.wait_for_copy()
+    return run._snapshots
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_a_fork_does_not_leave_its_snapshots_to_the_thread_of_its_parent(run: Run, shm: Path) -> None:
+    take_first_snapshot(run)
+    if (child := os.fork()) == 0:
+        try:
+            torch.set_num_threads(1)  # OpenMP does not survive a fork
+            run.step()
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+    assert max(one.step for one in list_snapshots(shm, [0], verify=True) if one.valid) == 2
+
+
+def test_a_flight_ends_whatever_it_raises(run: Run) -> None:
+    snapshots = take_first_snapshot(run)
+    background, writer, parts = snapshots.background, snapshots.writer, run.parts
+    assert writer is not None
+    assert (owned := background.find_steady_tensors(parts, writer.shape_changes))
+    assert (draft := writer.draft(2, parts["model"].state_dict(), {}, pin=False))
+    assert background.start(draft, owned, commit=sys.exit)
+    background.wait_for_copy()
+    assert "SystemExit" in str(background.problem)

@@ -1,0 +1,290 @@
+"""Several trainings in one job: each resumes from its own state, and a finished one is not trained again."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from keepstep.common.script_loops import read_surroundings
+from keepstep.common.user_code import UserFrame
+from keepstep.frameworks.plain import PlainAdapter
+from keepstep.frameworks.pytorch.adapter import TorchAdapter
+from keepstep.protocol.notes import read_notes
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.status_page import StatusPage
+from keepstep.run.api import Run
+from keepstep.state.stage_keys import StageKey, StageSummary, find_saved_stage
+from keepstep.state.tree import StateError
+from tests.keepstep.frameworks.exact_resume import step_lines
+from tests.keepstep.local_runs import note_texts, store_checkpoint
+from tests.keepstep.warm import Warm
+from workers.checkpoint.catalog import stage_checkpoint
+from workers.metrics.history import SegmentStore
+from workers.metrics.recorder import MetricRecorder
+
+# -- recognizing a stage
+
+A = StageKey("a", "place", job="job-1", script="train")
+B = replace(A, command="b")
+FOLD1, FOLD2 = replace(A, loops="1"), replace(A, loops="2")
+RETRY = replace(B, job="job-2")
+
+
+def unfinished(*keys: StageKey) -> list[StageSummary]:
+    return [StageSummary(key, 5, is_finished=False) for key in keys]
+
+
+def finished(*keys: StageKey) -> list[StageSummary]:
+    return [StageSummary(key, 5, is_finished=True) for key in keys]
+
+
+@pytest.mark.parametrize(
+    ("key", "saved", "found"),
+    [
+        pytest.param(B, finished(A, B), 1, id="the script skips a finished stage"),
+        pytest.param(A.after([A, B]), finished(A, A.after([A])), 1, id="order decides between equal keys"),
+        pytest.param(B, unfinished(A), 0, id="the only stage is unfinished"),
+        pytest.param(B, finished(A), None, id="the only stage has finished"),
+        pytest.param(FOLD2, unfinished(FOLD1), None, id="another fold"),
+        pytest.param(StageKey("tune"), unfinished(StageKey("pretrain")), None, id="another name"),
+        pytest.param(replace(A, place="edited"), finished(B) + unfinished(A), None, id="a similar key is not enough"),
+        pytest.param(RETRY, finished(A), 0, id="a retry runs the script with other options"),
+        pytest.param(replace(RETRY, script="tune"), finished(A), None, id="a retry runs another script"),
+        pytest.param(replace(RETRY, script=""), finished(replace(A, script="")), None, id="a retry runs a shell script"),
+    ],
+)
+def test_which_saved_stage_the_first_training_continues(key: StageKey, saved: list[StageSummary], found: int | None) -> None:
+    assert find_saved_stage(key, saved, is_first=True, is_retry=True) == found
+
+
+def test_a_later_training_needs_an_equal_key() -> None:
+    assert find_saved_stage(B, unfinished(A), is_first=False, is_retry=False) is None
+
+
+def test_both_ways_to_resume_are_one_place_and_loops_over_steps_make_no_stages(tmp_path: Path) -> None:
+    source = "for i, (a, b) in folds:\n for s in range(run.steps, 9):\n  if c:\n   fit(c)\n  else:\n   fit()"
+    (script := tmp_path / "train.py").write_text(source)
+    for line in (4, 6):
+        assert read_surroundings(UserFrame(str(script), line, {}, {})) == (3, [(1, ["i", "a", "b"])])
+
+
+# -- in this process
+
+
+@pytest.fixture(autouse=True)
+def in_a_job(monkeypatch: pytest.MonkeyPatch, alone: None) -> None:
+    monkeypatch.setenv("KEEPSTEP_JOB_ID", "job-1")
+
+
+def start(shm: Path, after: int = 0, every: int = 1, restarts: bool = True, with_torch: bool = False) -> Run:
+    """Return the run of a new process. ``restarts``: it is the first one of its rank."""
+    if restarts:
+        StatusPage.create(shm / "board-0", 0, 0)
+    restore = json.dumps({"step": after, "source": "memory"} if after else None)
+    environment = read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": str(every), "KEEPSTEP_RESTORE": restore})
+    return Run(environment, TorchAdapter(environment.position, launched=False) if with_torch else PlainAdapter())
+
+
+def add_up(run: Run, amounts: list[int], length: int = 3) -> list[int]:
+    """Add each amount in a stage of its own. Return the sums."""
+    sums = []
+    for amount in amounts:
+        total = run.restore(total=np.zeros(1)).total
+        while run.steps < length:
+            total = total + amount
+            run.step(total=total, **{f"sum{amount}": total[0]})
+        sums.append(int(total[0]))
+    return sums
+
+
+def restarted(shm: Path, afters: list[int], script: Callable[[Run], Any], **options: Any) -> Any:
+    """Run the script from each of these steps, always from the same place. Return its last result."""
+    return [script(start(shm, after, **options)) for after in afters][-1]
+
+
+@pytest.mark.slow
+def test_the_last_step_of_a_stage_is_kept_between_two_regular_snapshots(shm: Path) -> None:
+    assert restarted(shm, [0, 4], lambda run: (add_up(run, [1, 10]), run.job_steps), every=100) == ([3, 30], 6)
+    assert "Stage 2 (" in note_texts(shm, "StageStarted")
+    assert "amount=10) starts after step 3 of the job" in note_texts(shm, "StageStarted")
+    assert not note_texts(shm, "StateChanged") + note_texts(shm, "LoopStartsOver")
+
+
+def test_an_unfinished_stage_that_the_script_leaves_out_is_named_and_kept(shm: Path) -> None:
+    def script(run: Run) -> list[int]:
+        return add_up(run, amounts.pop(0))
+
+    amounts = [[1], [10], [1]]
+    start_from_one_place = [script(start(shm, after)) for after in (0, 2, 5)]
+    assert start_from_one_place == [[3], [30], [3]]
+    assert "Stage 1 had not finished at its step 2" in note_texts(shm, "StateChanged")
+
+
+def test_stages_that_differ_only_in_their_order_resume_with_a_warning(shm: Path) -> None:
+    assert restarted(shm, [0, 5], lambda run: add_up(run, [1, 1])) == [3, 3]
+    assert "saved states in order" in note_texts(shm, "StateChanged")
+
+
+@pytest.mark.parametrize(("finished", "total"), [(False, 12), (True, 30)])
+def test_another_command_resumes_only_a_broken_off_stage(shm: Path, monkeypatch: pytest.MonkeyPatch, finished: bool, total: int) -> None:
+    def script(run: Run) -> int:
+        amount = 10 if (shm / "snap-0-0").exists() else 1
+        monkeypatch.setattr(sys, "orig_argv", ["python", "train.py", "--amount", str(amount)])
+        found = run.restore(total=0).total
+        while run.steps < 3:
+            run.step(total=(found := found + amount))
+        if finished:
+            run.close()
+        return found
+
+    assert restarted(shm, [0, 2], script) == total
+    assert ("only saved state" in note_texts(shm, "StateChanged")) is not finished
+    assert "had not finished" not in note_texts(shm, "StateChanged")
+
+
+def test_steps_after_another_start_need_another_restore(shm: Path) -> None:
+    add_up(run := start(shm), [1])
+    run.finish()
+    with pytest.raises(StateError, match=r"call run\.restore next"):
+        run.step()
+
+
+def test_a_name_keeps_a_stage_when_all_else_changes(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KEEPSTEP_STAGE", "main")
+    add_up(start(shm), [1])
+    assert add_up(start(shm, after=2), [10]) == [12]
+
+
+@pytest.mark.slow
+def test_a_finished_stage_that_trains_on_says_so(shm: Path) -> None:
+    assert restarted(shm, [0, 6], lambda run: add_up(run, [1, 10], 4 if run.steps else 3)) == [4, 40]
+    assert "had finished at its step 3, but it trains on" in note_texts(shm, "LoopStartsOver")
+
+
+@pytest.mark.slow
+def test_a_model_that_changes_after_its_stage_does_not_pass_for_its_result(shm: Path) -> None:
+    results = []
+
+    def script(run: Run) -> None:
+        model = torch.nn.Linear(1, 1, bias=False)
+        for _ in range(2):
+            torch.nn.init.zeros_(model.weight)
+            run.restore(model=model)
+            while run.steps < 3:
+                torch.nn.init.constant_(model.weight, model.weight.item() + 1)
+                run.step()
+            results.append(model.weight.item())
+        torch.distributed.destroy_process_group()
+
+    restarted(shm, [0, 6], script, every=2, with_torch=True)
+    assert results == [3, 3, 3, 3]
+
+
+@pytest.mark.slow
+def test_processes_continue_the_steps_and_the_metrics_of_the_job(shm: Path, tmp_path: Path) -> None:
+    for amount in (1, 10):
+        run = start(shm, restarts=amount == 1)
+        add_up(run, [amount])
+        run.close()
+    MetricRecorder(shm, str(tmp_path), 1, str).flush()
+    curves = {name: series[:, 0].tolist() for name, series in SegmentStore(str(tmp_path)).overview((), 1, 9, 9).items()}
+    assert curves == {"sum1": [1, 2, 3], "sum10": [4, 5, 6], "stage": [4, 5, 6]}
+    assert StatusPage.open(shm / "board-0").read().times.steps == 4
+
+
+def test_no_stage_follows_one_that_was_stopped(shm: Path) -> None:
+    run = start(shm)
+    add_up(run, [1])
+    run._stop.request()
+    with pytest.raises(SystemExit, match="0"):
+        add_up(run, [10])
+    with pytest.raises(SystemExit, match="0"):
+        start(shm, restarts=False)
+
+
+def test_no_stage_follows_one_that_died(shm: Path) -> None:
+    add_up(start(shm), [1])
+    with pytest.raises(StateError, match="Put `set -e`"):
+        start(shm, restarts=False)
+
+
+# -- real ranks
+
+
+@dataclass
+class Seeds:
+    warm: Warm
+    shm: Path
+    out: Path
+
+    def run(self, args: str, restore: Any = None, ranks: int = 2, **more: str) -> dict[str, str]:
+        """Return the lines of rank 0. ``restore`` may be the step of a snapshot."""
+        for folder in () if restore else (self.shm, self.out):
+            shutil.rmtree(folder)
+            folder.mkdir()
+        restore = {"step": restore, "source": "memory"} if isinstance(restore, int) else restore
+        codes = [-9 * ("kill" in args)] * ranks
+        variables = {"OUT": str(self.out), "KEEPSTEP_JOB_ID": "job-1"}
+        lines = self.warm.run(self.shm, ranks, f"train_seeds.py {args}", codes, restore, **variables | more)[0]
+        return {first: rest for first, rest in lines.items() if first != "keepstep:"}
+
+    def assert_exact(self, args: str, kills: list[int]) -> None:
+        straight, seen = self.run(args.replace("processes", "").replace("own_group", "")), []
+        for after, kill in zip([None, *kills], [*kills, None], strict=True):
+            lines = self.run(f"{args} kill:{kill}" if kill else args, after)
+            assert lines.items() <= straight.items()
+            seen += step_lines(lines)
+        assert seen == list(step_lines(straight))
+        assert list(lines)[-1] == list(straight)[-1]
+
+
+@pytest.fixture
+def seeds(warm: Warm, shm: Path, tmp_path: Path) -> Seeds:
+    return Seeds(warm, shm, tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("args", "kills"),
+    [
+        ("1,2,3", [2, 5, 6, 13]),
+        pytest.param("1,2,3 skip", [7, 15], marks=pytest.mark.exhaustive),
+        pytest.param("1,2 processes", [7], marks=pytest.mark.exhaustive),
+        pytest.param("1,2,3 processes skip own_group", [2, 5, 6, 13], marks=pytest.mark.exhaustive),
+    ],
+)
+def test_kills_in_each_stage_and_between_them(seeds: Seeds, args: str, kills: list[int]) -> None:
+    seeds.assert_exact(args, kills)
+    assert {kind for _, kind, _ in read_notes(seeds.shm, ()).values()} == {"StageStarted"}
+
+
+@pytest.mark.slow
+def test_ranks_agree_on_the_last_snapshot_if_only_one_changes_its_model(seeds: Seeds) -> None:
+    straight = seeds.run("1,2 reload", KEEPSTEP_SNAPSHOT_EVERY="2")
+    seeds.run("1,2 reload kill:8", KEEPSTEP_SNAPSHOT_EVERY="2")
+    lines = seeds.run("1,2 reload", 8, KEEPSTEP_SNAPSHOT_EVERY="2")
+    assert [lines[f"weights{seed}="] for seed in (1, 2)] == [straight[f"weights{seed}="] for seed in (1, 2)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [2, 1])
+def test_a_checkpoint_has_the_finished_stages_too(seeds: Seeds, ranks: int, tmp_path_factory: pytest.TempPathFactory) -> None:
+    straight = seeds.run("1,2,3")
+    seeds.run("1,2,3 kill:10")
+    url = store_checkpoint(seeds.shm, tmp_path_factory.mktemp("storage"), 10, 2)
+    for file in (*seeds.shm.glob("snap-*"), *seeds.out.iterdir()):
+        file.unlink()
+    assert stage_checkpoint(url, seeds.shm, "staged", list(range(ranks)), ranks) is None
+    lines = seeds.run("1,2,3 unstage", {"step": 10, "source": "storage", "staged": "staged"}, ranks)
+    assert not [*seeds.shm.glob("held-*")]
+    assert list(step_lines(lines)) == list(step_lines(straight))[10:]
+    assert [lines[f"weights{seed}="] == straight[f"weights{seed}="] for seed in (1, 2, 3)] == [True, True, ranks == 2]
