@@ -130,6 +130,8 @@ class AgentLink:
         self.status_page.times(job_steps, STOPWATCH.finish_step())
         self.status_page.finish_step(job_steps, unix_time(), self._phases_s)
         self._phases_s = 0.0
+        if self.tracer:
+            self.tracer.step_finished()
 
     def settle_metrics(self) -> None:
         """Wait for the metrics that are still on the device, and publish them."""

@@ -373,7 +373,6 @@ class Run:
             self._snapshots.verifier,
             self._snapshots.digester,
             UnsavedStateWatch(training, warn_unsaved),
-            *filter(None, [self._agent.tracer]),
         ]
         # The report lets the agent free the restored state, which a later stage may still need.
         if not training.stage.is_replayed:
@@ -396,7 +395,6 @@ class Run:
             require_protection(NEVER_RESTORES)
             stage = Stage(first_job_step=self.job_steps)
             self._unsaved_training = Training(self.adapter, self._agent, stage, parts={})
-            self._observers = [*filter(None, [self._agent.tracer])]
         return self._unsaved_training
 
     def _prepare_first_step(self, training: Training) -> None:

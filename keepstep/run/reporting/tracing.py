@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Mapping
 from pathlib import Path
 from threading import get_ident, main_thread
 from typing import Any
@@ -36,7 +35,7 @@ class StepTracer:
         self._traced_steps: int | None = None  # None while the profiler is off
         self._profiler_thread: int | None = None  # the one that started the profiler
 
-    def step_finished(self, metrics: Mapping[str, Any]) -> None:
+    def step_finished(self) -> None:
         """Count a traced step and stop after STEPS, or start a trace if the agent asks for one."""
         if self._traced_steps is not None:
             self._traced_steps += 1

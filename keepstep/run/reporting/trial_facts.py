@@ -12,7 +12,7 @@ import contextlib
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial, wraps
 from pathlib import Path
@@ -44,9 +44,9 @@ class TrialTracer(StepTracer):
         super().__init__(framework, status_page, folder)
         self._facts = facts
 
-    def step_finished(self, metrics: Mapping[str, Any]) -> None:
+    def step_finished(self) -> None:
         self._facts.step_finished()
-        super().step_finished(metrics)
+        super().step_finished()
 
     def state_changed(self, shared: Any, own: Any) -> None:
         self._facts.state_changed(shared, own)

@@ -53,6 +53,7 @@ def break_off(train: Callable[[], Any]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("dies_after", "resumes_after"), [(2, 2), (3, 2), (4, 4), (6, 5)])
+@pytest.mark.usefixtures("named_stage")
 def test_the_work_between_two_epochs_survives_a_restart(shm: Path, dies_after: int, resumes_after: int) -> None:
     break_off(lambda: epochs(plain_run(shm), dies_after))
     assert newest(shm) == resumes_after
