@@ -33,8 +33,8 @@ class StageLoop(NamedTuple):
 class CallSurroundings(NamedTuple):
     """The place of a call in the source, and the loops around it.
 
-    ``line`` identifies the call. All branches of an ``if`` with ``else``, or of a ``try``, share
-    the line of that statement, because a restart may take another branch.
+    ``line`` is that of the ``if`` with ``else``, or of the ``try``, that directly holds the call.
+    Scripts write ``if resume: train(checkpoint)`` and ``else: train()``. Otherwise it is the call's.
     """
 
     line: int
@@ -49,20 +49,15 @@ def read_surroundings(user_frame: UserFrame) -> CallSurroundings:
     left out, because it counts the steps of a training, and not stages.
     """
     _, enclosing = _read_statement_path(user_frame)
-    branch_lines = [
-        node.lineno
-        for node in enclosing
-        if (isinstance(node, ast.If) and node.orelse)
-        or (isinstance(node, ast.Try) and node.handlers)
-    ]
     loops = []
     for loop in enclosing:
         if isinstance(loop, ast.For) and not reads_steps(loop.iter, user_frame.variables):
             names = [node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)]
             loops.append(StageLoop(loop.lineno, names))
-    # A restart may take another branch, so the outermost branching statement stands for the call.
-    line = branch_lines[0] if branch_lines else user_frame.line
-    return CallSurroundings(line, loops)
+    match enclosing:
+        case [*_, (ast.If(orelse=[_, *_]) | ast.Try(handlers=[_, *_])) as branching, _]:
+            return CallSurroundings(branching.lineno, loops)
+    return CallSurroundings(user_frame.line, loops)
 
 
 def reads_steps(code: ast.AST, variables: Mapping[str, Any]) -> bool:

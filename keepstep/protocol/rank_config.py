@@ -189,6 +189,7 @@ class _EnvironmentVariable(NamedTuple):
 BACKGROUND_VARIABLE = "KEEPSTEP_BACKGROUND_MB"
 BACKGROUND_MB = 32
 STOP_VARIABLE = "KEEPSTEP_STOP_AT"
+RECORDS_VARIABLE = "KEEPSTEP_RECORDS_DIR"  # see ``keepstep.run.stages.records``
 ARRAY_VARIABLE = "KEEPSTEP_ARRAY_INDEX"
 # torchrun's variables for this rank as JSON, for a launch tool inside the job's command.
 TORCHRUN_VARIABLE = "KEEPSTEP_TORCHRUN"

@@ -86,7 +86,7 @@ def _leave_status_page(
         from keepstep.run.stages.sequence import StageSequence
 
         stages = StageSequence(config, status.started_at, store=None, warn=lambda *_: None)
-        if stages.would_ignore_state(caller or find_caller()):
+        if stages.saved_steps(caller or find_caller()):
             raise StateError(STATE_IGNORED.format(step=config.restore.step, reason=report.reason))
     publish_protection(config, report)
     page.detach()

@@ -15,7 +15,7 @@ from typing import NamedTuple
 class StageKey:
     """Identifies a stage across restarts. The texts are hashes, because a command may hold secrets.
 
-    A named stage has only its name, in ``command``. ``job`` and ``script`` describe the stage, but
+    A named stage has its name as ``command``, and no place. ``job`` and ``script`` describe the stage, but
     are no part of its identity.
     """
 
@@ -39,6 +39,8 @@ class StageSummary(NamedTuple):
     key: StageKey
     steps: int
     is_finished: bool
+    # False if a training without snapshots has run before it, or at the same time.
+    was_first: bool = True
 
 
 def find_saved_stage(
@@ -64,7 +66,7 @@ def _continues_only_stage(key: StageKey, only: StageSummary, is_retry: bool) -> 
         return True
     is_other_iteration = key.loops and only.key.loops and key.loops != only.key.loops
     has_other_name = not key.place and not only.key.place
-    if is_other_iteration or has_other_name:
+    if is_other_iteration or has_other_name or not only.was_first:
         return False
     retries_script = is_other_job and bool(key.script) and key.script == only.key.script
     return retries_script or not only.is_finished

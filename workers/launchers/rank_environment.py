@@ -13,7 +13,13 @@ from keepstep.frameworks.gpu_presence import encode_gpu_assignment
 from keepstep.frameworks.registry import FRAMEWORKS, find_strategy
 from keepstep.frameworks.site.sitecustomize import SEED_VARIABLE
 from keepstep.protocol.protection import ProtectionLevel
-from keepstep.protocol.rank_config import TORCHRUN_VARIABLE, RankConfig, RankPosition, RestoreConfig
+from keepstep.protocol.rank_config import (
+    RECORDS_VARIABLE,
+    TORCHRUN_VARIABLE,
+    RankConfig,
+    RankPosition,
+    RestoreConfig,
+)
 from keepstep.protocol.report import Source
 from keepstep.protocol.roles import is_serving_role
 from keepstep.system.accelerators.confinement import assigned_gpus, confine_variables
@@ -146,6 +152,9 @@ def rank_environment(
     nodes_share_cache = local_path(spec.storage_url) or spec.resources.nodes == 1
     if nodes_share_cache or not spec.resources.gpus_per_node:
         env["KEEPSTEP_CACHE_DIR"] = os.path.join(os.path.dirname(saved), "cache")
+    # An object store gets no copy of the cache, so there the records stay with the saved files.
+    if local_path(spec.storage_url):
+        env[RECORDS_VARIABLE] = env["KEEPSTEP_CACHE_DIR"]
     torchrun = {
         name: env[f"KEEPSTEP_{name}"]
         for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import sys
 import time
 import uuid
 from collections.abc import Callable
@@ -101,6 +102,8 @@ class _FitBackups:
         call.model.load_weights(backup.path)
         for variable, seed in zip(self._list_seeds(), details["seeds"], strict=False):
             variable.assign(seed)
+        for generator, state in zip(self._list_generators(), details["generators"], strict=False):
+            generator.set_state(sys.modules["torch"].ByteTensor(state))
         for saver, best in zip(call.callbacks_of("ModelCheckpoint"), details["best"], strict=False):
             saver.best = best  # otherwise a worse model would replace the best one
         for logger in call.callbacks_of("CSVLogger"):
@@ -112,6 +115,13 @@ class _FitBackups:
     def _list_seeds(self) -> list[keras.Variable]:
         weight_ids = set(map(id, self._call.model.weights))
         return [each for each in self._call.model.variables if id(each) not in weight_ids]
+
+    def _list_generators(self) -> list[Any]:
+        """Return torch's global generators on that backend, because Dropout draws from them."""
+        if self._call.package.backend.backend() != "torch":
+            return []
+        torch = sys.modules["torch"]
+        return [torch.default_generator, *torch.cuda.default_generators]
 
     def _end_epoch(self, epoch: int, logs: dict[str, Any]) -> None:
         self._epoch_logs.append((epoch, pick_numbers(logs)))
@@ -135,6 +145,7 @@ class _FitBackups:
                 "next_epoch": next_epoch,
                 "logs": list(self._epoch_logs),
                 "seeds": [variable.numpy().tolist() for variable in self._list_seeds()],
+                "generators": [each.get_state().tolist() for each in self._list_generators()],
                 "best": [None if saver.best is None else float(saver.best) for saver in savers],
             }
             self._fallback.add(path, details)

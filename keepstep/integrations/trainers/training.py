@@ -209,9 +209,8 @@ class TrainerStage:
         """Count the last update, if there is one. Raise SystemExit if the job is being stopped."""
         if not self.has_uncounted_update:
             return
-        # Validation clears this flag of DDP. To ``run.step``, that would look like unfinished
-        # gradient accumulation, and delay the snapshot. So set the flag during the step, and put
-        # its real value back afterward.
+        # Validation clears this flag of DDP. To ``run.step``, that would look like ranks that
+        # drift apart, and delay the snapshot. So set the flag during the step.
         self._syncs_buffers = self._ddp.require_forward_param_sync
         self._ddp.require_forward_param_sync = True
         metrics: dict[str, Any] = dict(islice(self._scores.items(), MAX_SCORES))

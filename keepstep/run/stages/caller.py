@@ -6,17 +6,23 @@ import json
 import os
 import re
 import sys
-from dataclasses import dataclass, field
+from argparse import Namespace
+from collections.abc import Callable
+from dataclasses import dataclass, field, is_dataclass
+from datetime import date
+from enum import Enum
 from hashlib import blake2b
 from itertools import takewhile
 from numbers import Number
 from pathlib import Path, PurePath
+from types import SimpleNamespace
 from typing import Any
 
 from keepstep.common.arguments import read_arguments
 from keepstep.common.script_loops import read_surroundings
 from keepstep.common.user_code import find_calls
 from keepstep.protocol.rank_config import LAUNCH_VARIABLE, TORCHRUN_VARIABLE
+from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.stage_keys import StageKey
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
@@ -26,6 +32,7 @@ _OPTION_OR_NUMBER = re.compile(r"^--|=|^[-+.\de]*\d$")
 # Limits for reading a loop's value, which may be a dataset.
 _MAX_DEPTH = 3
 _MAX_ITEMS = 32
+_Describe = Callable[[Any], str | None]
 
 
 @dataclass(frozen=True)
@@ -41,24 +48,29 @@ class StageCaller:
 def find_caller(hyperparameters: str = "") -> StageCaller:
     """Describe the command and the place in the user's script that have led to this call.
 
-    A name in KEEPSTEP_STAGE replaces all of that, and the hash of a trainer's ``hyperparameters``.
+    A name in KEEPSTEP_STAGE replaces both, and the hash of a trainer's ``hyperparameters``.
     """
     call_lines = []
     places = []
-    loop_values = []
+    variables_of_loops = []
     loops = set()
     for frame in find_calls(with_trainer_caller=True):
         file_name = os.path.basename(frame.file)
         surroundings = read_surroundings(frame)
         call_lines.append(f"{file_name}:{frame.line}")
-        places.append(f"{file_name}:{surroundings.line}")
+        # Further out, two branches may call one function for two different trainings.
+        places.append(f"{file_name}:{frame.line if places else surroundings.line}")
         for loop in surroundings.loops:
             loops.add((frame.file, loop.line))
-            loop_values += _describe_loop_values(frame.local_variables or {}, loop.variables)
+            values = frame.local_variables or {}
+            variables_of_loops += [(name, values.get(name)) for name in loop.variables]
+    loop_values = _describe_loop_values(variables_of_loops, _describe_value)
+    loops_hash = _hash_unless_empty(loop_values)
     job = os.environ.get("KEEPSTEP_JOB_ID", "")
     name = os.environ.get(NAME_VARIABLE, "")
     if name:
-        return StageCaller(StageKey(hash_value(name), job=job), None, name, frozenset(loops))
+        key = StageKey(hash_value(name), loops=loops_hash, job=job)
+        return StageCaller(key, StageKey(key.command), name, frozenset(loops))
     # Leave out the local rank, because all ranks need the same key.
     argv = [
         word for word in read_arguments() if not word.startswith(("--local_rank=", "--local-rank="))
@@ -69,13 +81,16 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
     key = StageKey(
         command=hash_value(_remove_own_values([*variables, *argv], job)),
         place=hash_value(places),
-        loops=hash_value(loop_values) if loop_values else "",
+        loops=loops_hash,
         hyperparameters=hyperparameters,
         job=job,
         script=hash_value(_words_before_options(argv)) if is_direct else "",
     )
-    key_in_0_3 = StageKey(hash_value([variables, argv, call_lines]), "0.3", key.loops)
-    short_values = [value for value in loop_values[:4] if len(value) <= 60]
+    scalars = _describe_loop_values(variables_of_loops, _describe_scalar)
+    key_in_0_3 = StageKey(
+        hash_value([variables, argv, call_lines]), "0.3", _hash_unless_empty(scalars)
+    )
+    short_values = [value for value in scalars[:4] if len(value) <= 60]
     label = ", ".join(call_lines[-1:] + short_values) or os.path.basename(sys.argv[0])
     return StageCaller(key, key_in_0_3, label, frozenset(loops))
 
@@ -94,25 +109,37 @@ def _words_before_options(words: list[str]) -> list[str]:
     return list(takewhile(lambda word: not _OPTION_OR_NUMBER.search(word), words))
 
 
-def _describe_loop_values(variables: dict[str, Any], names: list[str]) -> list[str]:
-    """Return "name=value" for each of ``names`` whose value is the same in every process."""
-    values = []
-    for name in names:
-        text = _stable_text(variables.get(name), _MAX_DEPTH)
-        if text is not None:
-            values.append(f"{name}={text}")
-    return values
+def _describe_loop_values(variables: list[tuple[str, Any]], describe: _Describe) -> list[str]:
+    """Return "name=value" for each variable whose value is the same in every process."""
+    texts = [(name, _describe_tree(value, describe, _MAX_DEPTH)) for name, value in variables]
+    return [f"{name}={text}" for name, text in texts if text is not None]
 
 
-def _stable_text(value: Any, depth: int) -> str | None:
-    """Return the parts of a loop's value that are the same in every process, if there are any."""
-    if isinstance(value, Number | str | PurePath):
-        return str(value)
+def _describe_tree(value: Any, describe: _Describe, depth: int) -> str | None:
     if depth and isinstance(value, dict | list | tuple) and len(value) <= _MAX_ITEMS:
         items = value.items() if isinstance(value, dict) else value
-        texts = [_stable_text(item, depth - 1) for item in items]
+        texts = [_describe_tree(item, describe, depth - 1) for item in items]
         return f"({', '.join(filter(None, texts))})" if any(texts) else None
-    return None
+    return describe(value)
+
+
+def _describe_scalar(value: Any) -> str | None:
+    return str(value) if isinstance(value, Number | str | PurePath) else None
+
+
+def _describe_value(value: Any) -> str | None:
+    """Describe a scalar, a date, a set of options, or an array of indices such as a fold's."""
+    if isinstance(value, date | Enum):
+        return str(value)
+    if is_dataclass(value) or isinstance(value, Namespace | SimpleNamespace):
+        return _describe_tree(getattr(value, "__dict__", None), _describe_scalar, _MAX_DEPTH)
+    if isinstance_by_name(value, "numpy.ndarray") and value.dtype.kind in "iu":
+        return blake2b(value.tobytes(), digest_size=8).hexdigest()
+    return _describe_scalar(value)
+
+
+def _hash_unless_empty(texts: list[str]) -> str:
+    return hash_value(texts) if texts else ""
 
 
 def _list_added_variables(rank_pid: int) -> list[str]:

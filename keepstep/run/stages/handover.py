@@ -55,8 +55,8 @@ class StageHandover:
     trained_to: int | None = None  # the job's step when the stage that saved it ended
     begun: list[dict[str, Any]] = field(default_factory=list)  # the keys of the stages so far
     resumed: list[int] = field(default_factory=list)  # the saved stages that these have got
-    # Key, steps and whether it has finished, for each restored stage, once they have been read.
-    restored: list[tuple[dict[str, Any], int, bool]] | None = None
+    # The ``StageSummary`` of each restored stage, once they have been read.
+    restored: list[list[Any]] | None = None
     barriers: int = 0  # how often this rank has called ``wait_for_node``
     # If a stop has interrupted the newest stage: ``step`` when that began.
     stopped_from: int | None = None

@@ -6,7 +6,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from keepstep.protocol.rank_config import RankConfig
+from keepstep.protocol.rank_config import RECORDS_VARIABLE, RankConfig
 from keepstep.run.stages.caller import hash_value
 from keepstep.state.stage_keys import StageKey
 
@@ -16,7 +16,7 @@ CONCURRENT = "concurrent"  # a rank has run several trainings at the same time
 def find_record(config: RankConfig, name: str, job: str | None = None) -> Path:
     """Return the path of a record of this job, or of the ``job`` from which it has started."""
     own_job = os.environ.get("KEEPSTEP_JOB_ID", "")
-    root = os.environ.get("KEEPSTEP_CACHE_DIR") or os.environ.get("KEEPSTEP_CHECKPOINT_DIR")
+    root = os.environ.get(RECORDS_VARIABLE) or os.environ.get("KEEPSTEP_CHECKPOINT_DIR")
     folder = f"{root or config.shm}/.stages-{own_job}"
     return Path(folder.replace(own_job, job) if job and own_job else folder, name)
 

@@ -33,7 +33,7 @@ from keepstep.state.stage_keys import StageKey, StageSummary, find_saved_stage
 from keepstep.state.tree import StateError, StateUnavailable
 
 PENDING_POLL_S = 0.002
-_NAME_IT = f"name each training with the variable {NAME_VARIABLE}"
+_NAME_IT = f"give each training its own name in the variable {NAME_VARIABLE}"
 BROKEN_OFF = (
     "keepstep.start: an earlier process of this rank failed or was killed during training, "
     "but the job's shell script went on. "
@@ -47,7 +47,7 @@ REPLAYED = (
 NOT_RESUMED = (
     "Stage {number} had not finished at its step {steps}, but the script went on with another "
     "training ({label}), which starts from scratch. The state of stage {number} stays. "
-    f"If both are the same training, {_NAME_IT}"
+    f"If both are the same training, give it a name in the variable {NAME_VARIABLE}"
 )
 KEY_CHANGED = (
     "The command or the settings of this training ({label}) differ from before the restart. "
@@ -55,8 +55,8 @@ KEY_CHANGED = (
     f"If that belongs to another training, the result is wrong: {_NAME_IT}"
 )
 BY_ORDER = (
-    "Several trainings ({label}) have the same command, place and loop values, so they get their "
-    f"saved states in order. If the script skips one or changes their order, {_NAME_IT}"
+    "KeepStep can tell the trainings at {label} apart only by their order, so they get the saved "
+    f"states in order. If the script skips one or changes their order, {_NAME_IT}"
 )
 AMBIGUOUS = (  # an incident shows 300 characters
     "restore: no stage of {job} has this command and place, so KeepStep cannot tell which state to "
@@ -170,20 +170,11 @@ class StageSequence:
                 return stage.steps
         return self.saved_steps(caller)
 
-    def would_ignore_state(self, caller: StageCaller) -> bool:
-        """Return whether a training without snapshots would start over despite a saved state."""
-        if not self.saved_steps(caller):
-            return False
-        # A state with this mark belongs to the training after this one.
-        return FOLLOWS_STEP_DOWN not in self._peek_restored()[0].rank_local.attached
-
     def _list_restored(self) -> list[StageSummary]:
         if self._handover.restored is None and self._config.restore:
             self._remember_restored(self._peek_restored())
-        return [
-            StageSummary(StageKey(**fields), steps, is_finished)
-            for fields, steps, is_finished in self._handover.restored or ()
-        ]
+        rows = self._handover.restored or ()
+        return [StageSummary(StageKey(**fields), *rest) for fields, *rest in rows]
 
     def _peek_restored(self) -> list[SavedStage]:
         """Return the restored stages, not adapted to a resize. Raises StateUnavailable."""
@@ -196,16 +187,15 @@ class StageSequence:
         return stages
 
     def _remember_restored(self, stages: list[SavedStage]) -> None:
-        self._handover.restored = [
-            (asdict(key), steps, is_finished)
-            for key, steps, is_finished in map(self._summarize, stages)
-        ]
+        summaries = map(self._summarize, stages)
+        self._handover.restored = [[asdict(key), *rest] for key, *rest in summaries]
 
     def _summarize(self, stage: SavedStage) -> StageSummary:
-        # Of concurrent trainings, any may come first, so only an equal key must get such a state.
-        records = (name_finished_record(stage.key), CONCURRENT)
-        is_recorded = any(has_record(self._config, name, stage.key.job) for name in records)
-        return StageSummary(stage.key, stage.steps, stage.finished or is_recorded)
+        key = stage.key
+        is_finished = stage.finished or has_record(self._config, name_finished_record(key), key.job)
+        follows_other = FOLLOWS_STEP_DOWN in stage.rank_local.attached
+        is_concurrent = has_record(self._config, CONCURRENT, key.job)
+        return StageSummary(key, stage.steps, is_finished, not (follows_other or is_concurrent))
 
     def _next_key(self, caller: StageCaller) -> StageKey:
         return caller.key.after([StageKey(**fields) for fields in self._handover.begun])
@@ -306,11 +296,19 @@ class StageSequence:
         caller = stage.caller
         values = {"number": stage.number, "label": caller.label, "steps": saved.steps}
         is_exact = saved.key == caller.key or replace(saved.key, repeat=0) == caller.key_in_0_3
-        if not is_exact and saved.key.job == caller.key.job:  # another job differs on purpose
+        restore = self._config.restore
+        is_retry = restore is not None and restore.is_retry
+        # ``start_from``, or a retry of the very script, differs on purpose.
+        retries_script = bool(caller.key.script) and caller.key.script == saved.key.script
+        is_intended = saved.key.job != caller.key.job and (retries_script or not is_retry)
+        if not (is_exact or is_intended):
             self._warn_on_first_rank(EventReason.STATE_CHANGED, "key", KEY_CHANGED.format(**values))
-        if caller.key.repeat and caller.key.place:
+        has_twin = any(
+            replace(other.key, repeat=0) == replace(caller.key, repeat=0) for other in stage.others
+        )
+        if has_twin or (caller.loops and not caller.key.loops and caller.key.place):
             text = BY_ORDER.format(**values)
-            self._warn_on_first_rank(EventReason.STATE_CHANGED, caller.key.place, text)
+            self._warn_on_first_rank(EventReason.STATE_CHANGED, text, text)
         if saved.finished and self._config.position.rank == 0:
             print(REPLAYED.format(**values), flush=True)
 

@@ -156,6 +156,7 @@ def test_keepstep_variables_of_a_rank() -> None:
     assert {name: value for name, value in env.items() if name.startswith("KEEPSTEP_")} == {
         "KEEPSTEP_MIN_PROTECTION": "none",
         "KEEPSTEP_CACHE_DIR": "/cache",
+        "KEEPSTEP_RECORDS_DIR": "/cache",
         "KEEPSTEP_RANK": "3",
         "KEEPSTEP_WORLD_SIZE": "4",
         "KEEPSTEP_LOCAL_RANK": "1",

@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import shutil
 import sys
+from argparse import Namespace
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from datetime import date
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +57,7 @@ def finished(*keys: StageKey) -> list[StageSummary]:
         pytest.param(B, unfinished(A), 0, id="the only stage is unfinished"),
         pytest.param(B, finished(A), None, id="the only stage has finished"),
         pytest.param(FOLD2, unfinished(FOLD1), None, id="another fold"),
+        pytest.param(B, [StageSummary(A, 5, False, was_first=False)], None, id="a training without snapshots came before it"),
         pytest.param(StageKey("tune"), unfinished(StageKey("pretrain")), None, id="another name"),
         pytest.param(replace(A, place="edited"), finished(B) + unfinished(A), None, id="a similar key is not enough"),
         pytest.param(RETRY, finished(A), 0, id="a retry runs the script with other options"),
@@ -151,6 +154,35 @@ def test_another_command_resumes_only_a_broken_off_stage(shm: Path, monkeypatch:
     assert "had not finished" not in note_texts(shm, "StateChanged")
 
 
+@pytest.mark.parametrize("name", ["", "folds"])
+@pytest.mark.parametrize(
+    "values",
+    [[date(2026, 3, 1), date(2026, 3, 2)], [Namespace(rate=0.1), Namespace(rate=0.2)], [np.arange(2), np.arange(1, 3)]],
+    ids=["dates", "options", "indices"],
+)
+def test_a_loop_may_skip_a_finished_value(shm: Path, monkeypatch: pytest.MonkeyPatch, values: list[Any], name: str) -> None:
+    def script(run: Run) -> int:
+        for _value in values[1:] if run.config.restore else values:
+            restored = run.restore(total=0).step
+            while run.steps < 3:
+                run.step()
+        return restored
+
+    monkeypatch.setenv("KEEPSTEP_STAGE", name)
+    assert restarted(shm, [0, 5], script) == 2
+
+
+def test_two_trainings_inside_one_try_are_two_stages(shm: Path) -> None:
+    def script(run: Run) -> list[int]:
+        try:
+            run.config.restore or add_up(run, [1])
+            return add_up(run, [1], length=0 if run.config.restore else 2)
+        except KeyboardInterrupt:
+            return []
+
+    assert restarted(shm, [0, 5], script) == [2]
+
+
 def test_steps_after_another_start_need_another_restore(shm: Path) -> None:
     add_up(run := start(shm), [1])
     run.finish()
@@ -158,10 +190,10 @@ def test_steps_after_another_start_need_another_restore(shm: Path) -> None:
         run.step()
 
 
-def test_a_name_keeps_a_stage_when_all_else_changes(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_name_keeps_a_stage_at_another_place(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEEPSTEP_STAGE", "main")
     add_up(start(shm), [1])
-    assert add_up(start(shm, after=2), [10]) == [12]
+    assert add_up(start(shm, after=2), [1], length=0) == [2]
 
 
 @pytest.mark.slow
