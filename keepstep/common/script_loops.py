@@ -34,7 +34,7 @@ class CallSurroundings(NamedTuple):
     """The place of a call in the source, and the loops around it.
 
     ``line`` is that of the ``if`` with ``else``, or of the ``try``, that directly holds the call.
-    Scripts write ``if resume: train(checkpoint)`` and ``else: train()``. Otherwise it is the call's.
+    That is because scripts write ``if resume: train(checkpoint)``, and ``else: train()``.
     """
 
     line: int

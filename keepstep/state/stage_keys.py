@@ -15,8 +15,8 @@ from typing import NamedTuple
 class StageKey:
     """Identifies a stage across restarts. The texts are hashes, because a command may hold secrets.
 
-    A named stage has its name as ``command``, and no place. ``job`` and ``script`` describe the stage, but
-    are no part of its identity.
+    A named stage has its name as ``command``, and no place. ``job`` and ``script`` describe the
+    stage, but are no part of its identity.
     """
 
     command: str = ""  # with the variables that a shell script has set

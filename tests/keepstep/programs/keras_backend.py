@@ -12,7 +12,6 @@ import pytest
 
 import keepstep
 from keepstep.data import Batches
-from keepstep.integrations.keras import fallback
 from keepstep.keras import KeepStep
 from keepstep.state.tree import StateError
 
@@ -24,9 +23,8 @@ X = np.random.default_rng(0).random((8, 2), np.float32)
 def train(folder, generation, fails_in=None, **parts):
     """Return (the epochs that began, the history and the weights), as in a new process."""
     os.environ.update(KEEPSTEP_CHECKPOINT_DIR=folder, KEEPSTEP_GENERATION=generation, KEEPSTEP_STAGE="one")
-    fallback._fit_counts.clear()
     keras.utils.set_random_seed(1)
-    model, data, epochs = keras.Sequential([keras.layers.Dense(2)]), Batches((X, X), 4), []
+    model, data, epochs = keras.Sequential([keras.layers.Dense(2), keras.layers.Dropout(0.5)]), Batches((X, X), 4), []
     model.compile("adam", "mse")
     watch = keras.callbacks.LambdaCallback(on_epoch_begin=lambda epoch, logs: 1 / 0 if epoch == fails_in else epochs.append(epoch))
     history = model.fit(data.dataset(), epochs=3, callbacks=[watch, KeepStep(run, data=data, **parts)], verbose=0).history
