@@ -33,31 +33,45 @@ class StageLoop(NamedTuple):
 class CallSurroundings(NamedTuple):
     """The place of a call in the source, and the loops around it.
 
-    ``line`` is that of the ``if`` with ``else``, or of the ``try``, that directly holds the call.
-    That is because scripts write ``if resume: train(checkpoint)``, and ``else: train()``.
+    ``place`` is the source of its statement, which an edit elsewhere leaves alone. If the file has
+    that statement twice, it is the line's number. Scripts write ``if resume: train(checkpoint)``
+    and ``else: train()``, so ``branching_place`` stands for the branches right around the call.
     """
 
-    line: int
+    place: str
+    branching_place: str
     loops: list[StageLoop]
 
 
 def read_surroundings(user_frame: UserFrame) -> CallSurroundings:
-    """Return the line and the enclosing loops of a call that begins a stage.
+    """Return the place and the enclosing loops of a call that begins a stage.
 
     The caller uses them to recognize the same stage after a restart. It lists only the ``for``
     loops that may begin a new stage in each iteration. A loop that counts from ``run.steps`` is
     left out, because it counts the steps of a training, and not stages.
     """
-    _, enclosing = _read_statement_path(user_frame)
+    source, enclosing = _read_statement_path(user_frame)
+    if source is None or len(enclosing) < 2:
+        return CallSurroundings(str(user_frame.line), str(user_frame.line), [])
+    *_, parent, statement = enclosing
     loops = []
-    for loop in enclosing:
-        if isinstance(loop, ast.For) and not reads_steps(loop.iter, user_frame.variables):
+    for loop in (*enclosing, *ast.walk(getattr(statement, "value", None) or ast.Pass())):
+        if isinstance(loop, ast.For | ast.comprehension) and not reads_steps(
+            loop.iter, user_frame.variables
+        ):
             names = [node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)]
-            loops.append(StageLoop(loop.lineno, names))
-    match enclosing:
-        case [*_, (ast.If(orelse=[_, *_]) | ast.Try(handlers=[_, *_])) as branching, _]:
-            return CallSurroundings(branching.lineno, loops)
-    return CallSurroundings(user_frame.line, loops)
+            loops.append(StageLoop(loop.target.lineno, names))
+    is_branch = isinstance(parent, ast.Try) or (isinstance(parent, ast.If) and parent.orelse)
+    place = _name_statement(statement, source)
+    return CallSurroundings(place, _name_statement(parent, source) if is_branch else place, loops)
+
+
+@lru_cache(maxsize=64)
+def _name_statement(statement: Any, source: str) -> str:
+    text = ast.unparse(statement)
+    alike = [node for node in ast.walk(_parse(source)) if type(node) is type(statement)]
+    is_unique = list(map(ast.unparse, alike)).count(text) == 1
+    return text if is_unique else str(statement.lineno)
 
 
 def reads_steps(code: ast.AST, variables: Mapping[str, Any]) -> bool:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from keepstep.state.hyperparameters import PartHyperparameters
+from keepstep.state.parts import get_random_state
 
 if TYPE_CHECKING:
     from keepstep.common.network.agreement import KeyValueStore
@@ -90,6 +91,10 @@ class FrameworkAdapter(ABC):
 
         ``names`` is empty unless this rank is new, because the job now has more ranks.
         """
+
+    def random_state(self) -> dict[str, Any]:
+        """Return the states of the global generators, as ``capture`` has them."""
+        return get_random_state()
 
     def settings(self, parts: dict[str, Any]) -> PartHyperparameters:
         """Return settings such as the learning rate, as the script made them.

@@ -173,7 +173,8 @@ class Run:
         # Treat the caller as the user's code, even if it is an installed package.
         adopt_calling_package()
         self._check_restore(parts, elastic)
-        self.finish()
+        # The script may have prepared such a part for the next training, as by resetting it.
+        self.finish(saves=not (self.training and self.training.shares_objects_with(parts)))
         saved = self._begin_training(parts, elastic, trainer=None)
         source = self.config.restore.source if saved and self.config.restore else Source.NONE
         return SimpleNamespace(step=self.steps, source=str(source), **self.parts)
@@ -245,15 +246,15 @@ class Run:
         """Take a snapshot now. Call it right after ``step``, if no further step follows."""
         self._save_last_step(is_regular=True)
 
-    def finish(self) -> None:
-        """End the current training, if there is one, and save its last step."""
+    def finish(self, saves: bool = True) -> None:
+        """End the current training, if there is one. ``saves``: also save its last step."""
         self._agent.settle_metrics()
         if self.training is None:
             if self._activity is Activity.AFTER_TRAINER:
                 self._agent.set_phase(RankPhase.START)
             return
         # Weights that the script has changed since are not the state of that step.
-        if self._snapshots and not self.training.weights.changed_since_step():
+        if self._snapshots and saves and not self.training.weights.changed_since_step():
             self._save_last_step(is_regular=False)
             self._snapshots.digest_last_step()
         self._end_training(StageOutcome.FINISHED)

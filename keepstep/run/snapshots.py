@@ -121,6 +121,7 @@ class Snapshotter:
         self._regular_step = 0
         # The restored state is freed after the first step. Only a new snapshot keeps other stages.
         self._owed = Save.SNAPSHOT if training.stage.others else Save.NOTHING
+        self._random_after_step: dict[str, Any] = {}
         self._undecided_step: int | None = None  # step whose interval decision has not arrived yet
         self._shape_changes = 0  # writer.shape_changes when the structure was last compared
         self._reported_slot_limit = SLOTS  # how many fit into memory
@@ -201,6 +202,8 @@ class Snapshotter:
     def carry_out(self, plan: StepPlan) -> None:
         """Take the planned snapshot. Raises StateError, unless training may go on without any."""
         self._owed = plan.owed
+        # Before a later snapshot of this step, the script may draw numbers for its next training.
+        self._random_after_step = self._framework.random_state()
         if not plan.save:
             return
         # Ask before the snapshot, because the agent may free the restored checkpoint at any time.
@@ -398,7 +401,7 @@ class Snapshotter:
         metrics = self._agent.metrics
         step = self._training.job_steps
         assert metrics is not None
-        shared, rank_local = self._capture()
+        shared, rank_local = self._capture(is_regular=True)
         # A draft has the snapshot's layout and its slot, but no data yet. None: no slot is free.
         with self._require_capacity():
             draft = writer.draft(
@@ -435,7 +438,7 @@ class Snapshotter:
         training = self._training
         writer = self.writer
         started_at = time.perf_counter()
-        shared, rank_local = self._capture()
+        shared, rank_local = self._capture(is_regular)
         # A draft has the snapshot's layout and its slot, but no data yet. None: no slot is free.
         with self._require_capacity():
             draft = writer.draft(
@@ -459,9 +462,11 @@ class Snapshotter:
                 self.interval.observe_stall(time.perf_counter() - started_at)
         self._warn_about_findings(shared, rank_local)
 
-    def _capture(self) -> tuple[dict[str, Any], RankLocalState]:
+    def _capture(self, is_regular: bool) -> tuple[dict[str, Any], RankLocalState]:
         """Return the replicated and the rank-local state, with our own records attached."""
         shared, rank_local = self._training.capture()
+        if not is_regular:
+            rank_local.random = self._random_after_step or rank_local.random
         metrics = self._agent.metrics
         rank_local.nonfinite_since = metrics.nonfinite_since if metrics else 0
         self.verifier.mark_snapshot(rank_local)

@@ -26,6 +26,7 @@ from keepstep.run.stages.caller import StageCaller, find_caller
 from keepstep.run.stages.records import CONCURRENT, has_record
 from keepstep.state.tree import StateError
 
+MAY_START_OVER = "A training got no saved state, so it may have started over. {}"
 STATE_IGNORED = (
     "KeepStep has saved step {step}, but this training would ignore that state and start over. "
     "{reason}. Use the script and the libraries that saved the state, or submit a new job"
@@ -67,11 +68,8 @@ def _report_in_notes(config: RankConfig, report: ProtectionReport) -> None:
     unprotected_thread_ids.add(threading.get_native_id())
     text = f"A training has no snapshots, and its protection is {report.level}. {report.text}"
     leave_note(config.shm, config.position.rank, EventReason.SNAPSHOTS_DEGRADED, text, text)
-    # The coordinator cannot notice this, because it sees only the other training's steps.
     if report.level is ProtectionLevel.NONE and config.restore:
-        warn_started_over(
-            f"A training got no saved state, so it may have started over. {report.text}"
-        )
+        leave_warning(EventReason.STARTED_OVER, MAY_START_OVER.format(report.text))
 
 
 def _leave_status_page(
@@ -81,7 +79,9 @@ def _leave_status_page(
     if run is not None:
         run.release()
     status = page.read()
-    if config.restore and not status.restored_at and not has_record(config, CONCURRENT):
+    if config.restore and has_record(config, CONCURRENT):
+        leave_warning(EventReason.STARTED_OVER, MAY_START_OVER.format(report.text))
+    elif config.restore and not status.restored_at:
         # Import it here, because most scripts that step down never need it.
         from keepstep.run.stages.sequence import StageSequence
 
@@ -92,13 +92,13 @@ def _leave_status_page(
     page.detach()
 
 
-def warn_started_over(text: str) -> None:
-    """Report that a training whose steps the agent cannot see has lost its progress."""
+def leave_warning(reason: EventReason, text: str) -> None:
+    """Print a warning without a ``Run``, and add it to the job's events, once for each start."""
     print(f"keepstep: {text}", file=sys.stderr, flush=True)
     config = read_environment()
     if config.shm:
         key = str(config.position.generation)
-        leave_note(config.shm, config.position.rank, EventReason.STARTED_OVER, key, text)
+        leave_note(config.shm, config.position.rank, reason, key, text)
 
 
 @lru_cache(maxsize=1)

@@ -20,11 +20,12 @@ from keepstep.run.stages.restore import FIXED_SHARDS, KEEPS_SIZE, find_indivisib
 from keepstep.run.stages.sequence import Stage
 from keepstep.run.weights_watch import WeightsWatch
 from keepstep.run.window_watch import WindowWatch
-from keepstep.state.in_place import OriginalArrays
+from keepstep.state.in_place import OriginalArrays, iter_leaves
 from keepstep.state.model_files import SOURCES, FolderRelocation, current_folders
 from keepstep.state.parts import is_new_state, refill_container
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_stages import SOURCE_FOLDERS, SavedStage
+from keepstep.state.tree import SCALARS
 
 CHANGED = (
     "The state has changed since run.restore: {found}. "
@@ -238,6 +239,14 @@ class Training:
             self._adapter.begin(self.parts)
             self.settings.follow(self.parts)
             self._follow_parts()
+
+    def shares_objects_with(self, parts: dict[str, Any]) -> bool:
+        """Whether the parts of the next training include an object or an array of this one."""
+        own, other = (
+            {id(leaf) for _, leaf in iter_leaves(tree) if type(leaf) not in SCALARS}
+            for tree in (self.parts, parts)
+        )
+        return not own.isdisjoint(other)
 
     def next_step_has_begun(self) -> bool:
         """Whether a batch was taken or an optimizer has stepped since the last ``run.step``."""

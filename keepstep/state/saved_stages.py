@@ -112,7 +112,7 @@ def _read_key_of_0_3(fields: list[str]) -> StageKey:
     """Return the exact part of a key that release 0.3 has saved. See ``StageCaller.key_in_0_3``."""
     job, name, place, loops, command_and_lines, program, shell = fields[:7]
     if not place:
-        return StageKey(name, job=job)
+        return StageKey(name, hyperparameters="0.3", job=job)
     return StageKey(command_and_lines, "0.3", loops, job=job, script="" if shell else program)
 
 

@@ -10,6 +10,13 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+_WORDS = {
+    "command": "its name, command or variables",
+    "place": "the code that calls it",
+    "loops": "its loop values",
+    "hyperparameters": "its hyperparameters",
+}
+
 
 @dataclass(frozen=True)
 class StageKey:
@@ -20,7 +27,7 @@ class StageKey:
     """
 
     command: str = ""  # with the variables that a shell script has set
-    place: str = ""  # the lines that have led to ``run.restore``
+    place: str = ""  # the statements that have led to ``run.restore``
     loops: str = ""  # the values of the loops around that place
     hyperparameters: str = ""  # of a trainer
     repeat: int = 0  # how many earlier stages of this start agree in all of the above
@@ -68,5 +75,17 @@ def _continues_only_stage(key: StageKey, only: StageSummary, is_retry: bool) -> 
     has_other_name = not key.place and not only.key.place
     if is_other_iteration or has_other_name or not only.was_first:
         return False
-    retries_script = is_other_job and bool(key.script) and key.script == only.key.script
-    return retries_script or not only.is_finished
+    return is_retry_of_script(key, only.key) or not only.is_finished
+
+
+def is_retry_of_script(key: StageKey, saved: StageKey) -> bool:
+    """Return whether another job runs the same script directly, with other options or settings."""
+    is_same_script = bool(key.script) and key.script == saved.script
+    is_other_call = key.command == saved.command and key.place != saved.place
+    return key.job != saved.job and is_same_script and not is_other_call
+
+
+def name_differences(key: StageKey, other: StageKey) -> str:
+    """Return in what two stages differ, such as "its loop values and its hyperparameters"."""
+    names = [words for name, words in _WORDS.items() if getattr(key, name) != getattr(other, name)]
+    return " and ".join(names) or "its order"

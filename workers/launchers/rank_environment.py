@@ -222,7 +222,8 @@ def _rank_config(
         staged,
         restore.world_size,
         folders,
-        is_retry=spec.parent_url is not None,
+        # A retry may begin where its parent did, at the state of ``start_from``.
+        is_retry=spec.parent_url is not None and folders is None,
     )
     return RankConfig(
         position=RankPosition(

@@ -311,7 +311,7 @@ class TorchAdapter(FrameworkAdapter):
         }
         rank_state = RankLocalState(
             own,
-            self._random_state(),
+            self.random_state(),
             unsynced=list_unsynced(parts),
             buckets=bucket_orders,
             # After a resize, all ranks take these modules from rank 0.
@@ -636,7 +636,7 @@ class TorchAdapter(FrameworkAdapter):
             if not isinstance(param, DTensor) and id(param) not in ids_ignored_by_ddp
         )
 
-    def _random_state(self) -> dict[str, Any]:
+    def random_state(self) -> dict[str, Any]:
         return (
             get_random_state() | {"torch": torch.get_rng_state()} | device_random_state(self.device)
         )

@@ -22,8 +22,9 @@ from keepstep.integrations.trainers.fallback import CheckpointFallback, OwnCheck
 from keepstep.integrations.trainers.hyperparameters import describe_keras
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.reasons import EventReason
 from keepstep.run.stages.caller import find_caller
-from keepstep.run.step_down import step_down, warn_started_over
+from keepstep.run.step_down import leave_warning, step_down
 
 if TYPE_CHECKING:
     import keras
@@ -56,8 +57,9 @@ def tolerate_torn_backup(begin: Callable[[Any], None], logs: Any = None) -> None
     try:
         begin(logs)
     except (OSError, KeyError, json.JSONDecodeError) as error:
-        warn_started_over(
-            f"BackupAndRestore cannot read its backup, so training goes on without it: {error!r}"
+        leave_warning(
+            EventReason.STARTED_OVER,
+            f"BackupAndRestore cannot read its backup, so training goes on without it: {error!r}",
         )
 
 

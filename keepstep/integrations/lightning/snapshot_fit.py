@@ -450,9 +450,7 @@ class SnapshotFit(TrainerStage):
                 and "best_model_path" in saved
             )
             if is_model_checkpoint:
-                saved = self._relocate_checkpoints(
-                    callback, saved, FolderRelocation(state["location"])
-                )
+                saved = self._relocate_checkpoints(callback, saved, state["location"])
             callback.load_state_dict(saved)
 
     def _load_restart_rules(self, state: dict[str, Any]) -> None:
@@ -486,22 +484,22 @@ class SnapshotFit(TrainerStage):
             )
 
     def _relocate_checkpoints(
-        self, callback: ModelCheckpoint, saved: dict[str, Any], relocation: FolderRelocation
+        self, callback: ModelCheckpoint, saved: dict[str, Any], location: dict[str, str]
     ) -> dict[str, Any]:
         """Bring the files of a ModelCheckpoint to its present folder, and return its new state.
 
         Lightning would forget the best model if the folder is a new one. So after a plain restart,
         the callback gets its old folder back. Otherwise we copy the files, and rewrite the paths in
-        ``saved``. ``relocation`` is true if the job's folders have changed since the snapshot, as
-        in a retry.
+        ``saved``. ``location`` has the job's folders at the time of the snapshot.
         """
         old_folder = str(saved.get("dirpath"))
-        can_keep_folder = not SOURCES.is_foreign and not relocation and os.path.isdir(old_folder)
+        has_moved = SOURCES.is_foreign or FolderRelocation(location)
+        can_keep_folder = not has_moved and os.path.isdir(old_folder)
         # Rank 0 decides, because other nodes may not see its folder.
         if self.trainer.strategy.broadcast(can_keep_folder):
             callback.dirpath = old_folder  # even if the logger has begun a new version
 
-        relocate = partial(self._relocate_file, callback, old_folder)
+        relocate = partial(self._relocate_file, callback, location["work"], old_folder)
         best_models = {
             relocate(path, is_model=True): score
             for path, score in saved.get("best_k_models", {}).items()
@@ -525,7 +523,7 @@ class SnapshotFit(TrainerStage):
         return state
 
     def _relocate_file(
-        self, callback: ModelCheckpoint, old_folder: str, path: Any, is_model: bool
+        self, callback: ModelCheckpoint, old_work: str, old_folder: str, path: Any, is_model: bool
     ) -> Any:
         """Copy one checkpoint to the callback's folder, and return its new path.
 
@@ -542,7 +540,8 @@ class SnapshotFit(TrainerStage):
         else:
             return path
         # We copy no remote files, so such a file is there only if its path has stayed the same.
-        is_there = new_path == path if is_remote else copy_named_file(str(path), new_path)
+        source = os.path.join(old_work, str(path))  # a logger's folder may be relative
+        is_there = new_path == path if is_remote else copy_named_file(source, new_path)
         if not is_there and self.trainer.is_global_zero:
             self._missing_checkpoints[new_path] = callback
         return new_path

@@ -56,6 +56,10 @@ def is_module(value: Any) -> bool:
     return isinstance_by_name(value, "torch.nn.Module")
 
 
+def is_callback(kind: type) -> bool:
+    return any(base.__name__.endswith("Callback") for base in kind.__mro__)
+
+
 def is_file_writer(value: Any) -> bool:
     return isinstance_by_name(value, *_FILE_WRITERS)
 
@@ -80,8 +84,7 @@ def _is_tool_class(kind: type) -> bool:
     ):
         return True
     # The user's own callback may hold state, although its base class is a library's.
-    is_callback = any(base.__name__.endswith("Callback") for base in kind.__mro__)
-    classes = [kind] if is_callback else kind.__mro__
+    classes = [kind] if is_callback(kind) else kind.__mro__
     return any(f"{each.__module__}.".startswith(_TOOL_MODULES) for each in classes)
 
 

@@ -16,6 +16,7 @@ from keepstep.integrations.trainers.attribute_rules import (
     KERAS,
     TRAINERS,
     has_state_dict,
+    is_callback,
     is_file_writer,
     is_module,
     list_managed,
@@ -145,6 +146,9 @@ class AttributeTracker:
 
         node = watch.save(name, report)
         changes: dict[Any, Any] = node["fields"] if node else {}
+        # A flag such as ``is_set_up`` would keep a restarted callback from connecting again.
+        if is_callback(type(owner)) and watch.has_new_connection():
+            changes = {key: node for key, node in changes.items() if node.get("value") is not True}
         if _has_own_state_dict(owner):
             changes = {key: node for key, node in changes.items() if not _is_large(node)}
         if self._saves_state_dict_of(owner):

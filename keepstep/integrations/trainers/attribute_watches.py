@@ -295,6 +295,15 @@ class OwnerWatch(FieldsWatch):
         is_constant = all(type(watch) is Watch for watch in self.watches.values())
         self._constants = list(vars(value).values()) if is_constant and is_module(value) else []
 
+    def has_new_connection(self) -> bool:
+        """Whether training has put a file, a logger or the like into an attribute."""
+        initial_ids = {id(watch.value) for watch in self.watches.values()}
+        new_items = (item for item in self._read().values() if id(item) not in initial_ids)
+        return any(
+            isinstance(item, io.IOBase) or (is_tool(item) and not callable(item))
+            for item in new_items
+        )
+
     def is_untouched(self) -> bool:
         if not self._constants or self._assigned or self.value._non_persistent_buffers_set:
             return False
@@ -354,7 +363,9 @@ class WatchScope:
         """Whether it holds only tools, or references to models and other parts."""
         items = [leaf for _, leaf in iter_leaves(value) if leaf is not None]
         return bool(items) and all(
-            is_tool(item) or (self.is_saved_elsewhere(item) and not is_torch_tensor(item))
+            is_tool(item)
+            or isinstance(item, io.IOBase)
+            or (self.is_saved_elsewhere(item) and not is_torch_tensor(item))
             for item in items
         )
 

@@ -18,11 +18,13 @@ from typing import Any, NamedTuple
 from keepstep.protocol.node_files import write_atomically
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.reasons import EventReason
 from keepstep.run.claim import is_worker
 from keepstep.run.stages.caller import StageCaller
 from keepstep.run.stages.records import CONCURRENT, find_record, has_record
-from keepstep.run.step_down import warn_started_over
-from keepstep.state.stage_keys import StageKey, StageSummary, find_saved_stage
+from keepstep.run.stages.sequence import KEY_CHANGED
+from keepstep.run.step_down import leave_warning
+from keepstep.state.stage_keys import StageKey, StageSummary, find_saved_stage, name_differences
 
 
 class OwnCheckpoint(NamedTuple):
@@ -72,6 +74,10 @@ class CheckpointFallback:
         if index is None:
             return _Record(f"{uuid.uuid4().hex}.json", asdict(key), start)
         self._has_run_before = True
+        if records[index].checkpoints and saved[index].key != key:
+            differences = name_differences(key, saved[index].key)
+            text = KEY_CHANGED.format(label=caller.label, differences=differences)
+            leave_warning(EventReason.STATE_CHANGED, text)
         return replace(records[index], key=asdict(key), start=start)
 
     def _is_possible(self) -> bool:
@@ -97,7 +103,9 @@ class CheckpointFallback:
             remedy = f"{missing_setting}. For snapshots: {obstacle.remedy}"
             return ProtectionReport(ProtectionLevel.NONE, reason, remedy)
         if self._has_run_before and not self.list_checkpoints():
-            warn_started_over("A training started over, because it had no checkpoint yet")
+            leave_warning(
+                EventReason.STARTED_OVER, "A training had no checkpoint yet, and started over"
+            )
         level = ProtectionLevel.OWN_CHECKPOINTS if self._is_possible() else ProtectionLevel.NONE
         return replace(obstacle, level=level)
 

@@ -51,7 +51,7 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
     A name in KEEPSTEP_STAGE replaces both, and the hash of a trainer's ``hyperparameters``.
     """
     call_lines = []
-    places = []
+    places: list[tuple[str, str]] = []
     variables_of_loops = []
     loops = set()
     for frame in find_calls(with_trainer_caller=True):
@@ -59,7 +59,7 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
         surroundings = read_surroundings(frame)
         call_lines.append(f"{file_name}:{frame.line}")
         # Further out, two branches may call one function for two different trainings.
-        places.append(f"{file_name}:{frame.line if places else surroundings.line}")
+        places.append((file_name, surroundings.place if places else surroundings.branching_place))
         for loop in surroundings.loops:
             loops.add((frame.file, loop.line))
             values = frame.local_variables or {}
@@ -70,7 +70,9 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
     name = os.environ.get(NAME_VARIABLE, "")
     if name:
         key = StageKey(hash_value(name), loops=loops_hash, job=job)
-        return StageCaller(key, StageKey(key.command), name, frozenset(loops))
+        return StageCaller(
+            key, StageKey(key.command, hyperparameters="0.3"), name, frozenset(loops)
+        )
     # Leave out the local rank, because all ranks need the same key.
     argv = [
         word for word in read_arguments() if not word.startswith(("--local_rank=", "--local-rank="))
@@ -78,8 +80,9 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
     # The job's command leads this process's session. It may be a shell script.
     is_direct = os.getsid(0) == os.getpid()
     variables = [] if is_direct else _list_added_variables(os.getsid(0))
+    folder = [] if is_direct else [os.path.basename(os.environ.get("PWD", ""))]
     key = StageKey(
-        command=hash_value(_remove_own_values([*variables, *argv], job)),
+        command=hash_value(_remove_own_values([*folder, *variables, *argv], job)),
         place=hash_value(places),
         loops=loops_hash,
         hyperparameters=hyperparameters,

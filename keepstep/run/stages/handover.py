@@ -54,7 +54,8 @@ class StageHandover:
     agreed: int | None = None
     trained_to: int | None = None  # the job's step when the stage that saved it ended
     begun: list[dict[str, Any]] = field(default_factory=list)  # the keys of the stages so far
-    resumed: list[int] = field(default_factory=list)  # the saved stages that these have got
+    # For those that have got a saved stage: its index, and their key.
+    resumed: list[tuple[int, dict[str, Any]]] = field(default_factory=list)
     # The ``StageSummary`` of each restored stage, once they have been read.
     restored: list[list[Any]] | None = None
     barriers: int = 0  # how often this rank has called ``wait_for_node``

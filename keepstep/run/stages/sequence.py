@@ -29,10 +29,17 @@ from keepstep.snapshot.reading.reader import RestoredState
 from keepstep.state.parts import is_generator
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_stages import SOURCE_FOLDERS, SavedStage, pack_stages, unpack_stages
-from keepstep.state.stage_keys import StageKey, StageSummary, find_saved_stage
+from keepstep.state.stage_keys import (
+    StageKey,
+    StageSummary,
+    find_saved_stage,
+    is_retry_of_script,
+    name_differences,
+)
 from keepstep.state.tree import StateError, StateUnavailable
 
 PENDING_POLL_S = 0.002
+SAVED_PREFIX = "saved-"  # a name such as "saved-2" chooses a stage of another job by its number
 _NAME_IT = f"give each training its own name in the variable {NAME_VARIABLE}"
 BROKEN_OFF = (
     "keepstep.start: an earlier process of this rank failed or was killed during training, "
@@ -45,23 +52,22 @@ REPLAYED = (
     "It gets its final state back, from its step {steps}"
 )
 NOT_RESUMED = (
-    "Stage {number} had not finished at its step {steps}, but the script went on with another "
-    "training ({label}), which starts from scratch. The state of stage {number} stays. "
-    f"If both are the same training, give it a name in the variable {NAME_VARIABLE}"
+    "Stage {number} had not finished at its step {steps}, but the script went on with a training "
+    "({label}) that differs in {differences}. That one starts from scratch, and the saved state "
+    f"stays. If both are the same training, give it a name in the variable {NAME_VARIABLE}"
 )
 KEY_CHANGED = (
-    "The command or the settings of this training ({label}) differ from before the restart. "
-    "It gets the job's only saved state, from step {steps}. "
-    f"If that belongs to another training, the result is wrong: {_NAME_IT}"
+    "The training at {label} gets the job's only saved state, although it differs in "
+    f"{{differences}}. If that state is another training's, the result is wrong: {_NAME_IT}"
 )
 BY_ORDER = (
     "KeepStep can tell the trainings at {label} apart only by their order, so they get the saved "
     f"states in order. If the script skips one or changes their order, {_NAME_IT}"
 )
 AMBIGUOUS = (  # an incident shows 300 characters
-    "restore: no stage of {job} has this command and place, so KeepStep cannot tell which state to "
-    "load. Keep both as they were. To continue a job's only training anyway, use `start_from`. "
-    f"If it has several, name each from the start: {NAME_VARIABLE}=tune python train.py"
+    "restore: this training differs from stage {number} of {job} in {differences}. "
+    f"To continue that stage anyway, set {NAME_VARIABLE}={SAVED_PREFIX}{{number}} for it. "
+    f"In new jobs, name each training: {NAME_VARIABLE}=tune"
 )
 DROPS_REPLICAS = (
     "Each rank had its own weights at step {step}, and the job now has fewer ranks. "
@@ -153,6 +159,11 @@ class StageSequence:
     def begun_count(self) -> int:
         return len(self._handover.begun)
 
+    @property
+    def _resumed(self) -> dict[int, StageKey]:
+        """For each saved stage that has begun again, by index, the key that it has now."""
+        return {index: StageKey(**fields) for index, fields in self._handover.resumed}
+
     # -- looking ahead, without waiting for other ranks
 
     def saved_steps(self, caller: StageCaller) -> int:
@@ -165,7 +176,7 @@ class StageSequence:
         """Like ``saved_steps``, for a script that asks on another line than ``run.restore``."""
         for index, stage in enumerate(self._list_restored()):
             is_same_iteration = caller.key.loops in ("", stage.key.loops)
-            is_waiting = index not in self._handover.resumed
+            is_waiting = index not in self._resumed
             if is_waiting and is_same_iteration and stage.key.command == caller.key.command:
                 return stage.steps
         return self.saved_steps(caller)
@@ -202,8 +213,10 @@ class StageSequence:
 
     def _find(self, caller: StageCaller, saved: list[StageSummary]) -> int | None:
         for index, stage in enumerate(saved):
-            is_waiting = index not in self._handover.resumed
-            if is_waiting and replace(stage.key, repeat=0) == caller.key_in_0_3:
+            is_waiting = index not in self._resumed
+            is_other_job = stage.key.job != caller.key.job
+            is_chosen = is_other_job and caller.label == f"{SAVED_PREFIX}{index + 1}"
+            if is_waiting and (is_chosen or replace(stage.key, repeat=0) == caller.key_in_0_3):
                 return index
         restore = self._config.restore
         return find_saved_stage(
@@ -268,7 +281,7 @@ class StageSequence:
             stage.saved_steps = saved.steps
             stage.had_finished = saved.finished
             stage.is_replayed = index != saving_index
-            handover.resumed.append(index)
+            handover.resumed.append((index, asdict(stage.caller.key)))
             self._announce_resume(stage, saved)
         # After a resize, the other stages are slow to read, and a replayed stage rarely needs them.
         if not (stage.is_replayed and is_resized):
@@ -282,15 +295,25 @@ class StageSequence:
         if not saved:
             return
         label = stage.caller.label
-        newest_job = saved[-1].key.job
-        if newest_job != stage.caller.key.job and len(saved) - 1 not in self._handover.resumed:
-            raise AmbiguousStage(AMBIGUOUS.format(job=newest_job))
+        key = stage.caller.key
+        waiting = {
+            index + 1: other for index, other in enumerate(saved) if index not in self._resumed
+        }
+        if len(saved) in waiting and saved[-1].key.job != key.job:
+            number, other = next(iter(waiting.items()))
+            differences = name_differences(key, other.key)
+            raise AmbiguousStage(
+                AMBIGUOUS.format(number=number, job=other.key.job, differences=differences)
+            )
         text = STARTED.format(number=stage.number, label=label, step=self.job_steps)
         self._warn_on_first_rank(EventReason.STAGE_STARTED, f"stage {stage.number}", text)
-        for index, other in enumerate(saved):
-            if not other.is_finished and index not in self._handover.resumed:
-                text = NOT_RESUMED.format(number=index + 1, steps=other.steps, label=label)
-                self._warn_on_first_rank(EventReason.STATE_CHANGED, f"unused {index}", text)
+        for number, other in waiting.items():
+            if not other.is_finished:
+                differences = name_differences(key, other.key)
+                text = NOT_RESUMED.format(
+                    number=number, steps=other.steps, label=label, differences=differences
+                )
+                self._warn_on_first_rank(EventReason.STATE_CHANGED, f"unused {number}", text)
 
     def _announce_resume(self, stage: Stage, saved: SavedStage) -> None:
         caller = stage.caller
@@ -298,11 +321,11 @@ class StageSequence:
         is_exact = saved.key == caller.key or replace(saved.key, repeat=0) == caller.key_in_0_3
         restore = self._config.restore
         is_retry = restore is not None and restore.is_retry
-        # ``start_from``, or a retry of the very script, differs on purpose.
-        retries_script = bool(caller.key.script) and caller.key.script == saved.key.script
-        is_intended = saved.key.job != caller.key.job and (retries_script or not is_retry)
-        if not (is_exact or is_intended):
-            self._warn_on_first_rank(EventReason.STATE_CHANGED, "key", KEY_CHANGED.format(**values))
+        starts_from = saved.key.job != caller.key.job and not is_retry
+        is_chosen = caller.label.startswith(SAVED_PREFIX)
+        if not (is_exact or starts_from or is_chosen or is_retry_of_script(caller.key, saved.key)):
+            text = KEY_CHANGED.format(**values, differences=name_differences(caller.key, saved.key))
+            self._warn_on_first_rank(EventReason.STATE_CHANGED, "key", text)
         has_twin = any(
             replace(other.key, repeat=0) == replace(caller.key, repeat=0) for other in stage.others
         )
@@ -351,6 +374,10 @@ class StageSequence:
             _mark_foreign(stages, restore.source_folders)
         if handover.restored is None and not handover.snapshot:
             self._remember_restored(stages)
+        # A stage that has made no step here still has the key of the job that saved it.
+        for index, key in self._resumed.items():
+            if stages[index].key.job != key.job:
+                stages[index] = replace(stages[index], key=key)
         # The saving stage has finished if it has ended at the very step of this state.
         is_finished = handover.trained_to == state.step
         stages[saving_index] = replace(stages[saving_index], finished=is_finished)

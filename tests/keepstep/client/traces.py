@@ -16,7 +16,7 @@ EVENTS = (EventReason.DRILL_INJECTED, EventReason.RESUME_REQUESTED)
 def trace_of(warm: Warm, shm: Path, ranks: int, command: str, ends: list[int], **variables: str) -> TrialTrace:
     """Run a trial in generations that end after the given steps."""
     logs = {}
-    for file in shm.iterdir():
+    for file in filter(Path.is_file, shm.iterdir()):
         file.unlink()
     for generation, (after, last) in enumerate(pairwise([0, *ends])):
         trial = json.dumps({"last_step": last, "seed": 0, "fp32": False, "fingerprints": True})

@@ -171,7 +171,7 @@ def test_a_hook_that_runs_again_leaves_no_trace() -> None:
     assert after.first_batch is False
 
 
-@pytest.mark.parametrize("tool", [logging.getLogger("training"), csv.writer(sys.stdout)])
+@pytest.mark.parametrize("tool", [logging.getLogger("training"), csv.writer(sys.stdout), io.StringIO()])
 def test_constants_parts_and_tools_are_neither_saved_nor_named(tool: object) -> None:
     model, table = network(), np.zeros((2000, 2000))
     rows = [{"x": torch.ones(2)} for _ in range(5000)]
@@ -195,7 +195,6 @@ def test_constants_parts_and_tools_are_neither_saved_nor_named(tool: object) -> 
         ({Callback(): 1}, "type Callback"),
         (network(), "type Sequential"),
         (list(network().parameters()), "type Parameter"),
-        (io.StringIO(), "type StringIO"),
     ],
 )
 def test_what_cannot_be_saved_is_named(value: Any, words: str) -> None:
@@ -204,6 +203,12 @@ def test_what_cannot_be_saved_is_named(value: Any, words: str) -> None:
     assert tracked.snapshot()["Callback"]["inner"]["fields"]["count"] == {"value": 1}
     assert tracked.warnings.keys() == {"Callback.inner.extra", "Callback.order"}
     assert words in tracked.warnings["Callback.inner.extra"]
+
+
+def test_a_flag_that_came_with_a_file_starts_over() -> None:
+    tracked = Tracked(callback := Callback(is_set_up=False, file=None, lines=0))
+    callback.is_set_up, callback.file, callback.lines = True, io.StringIO(), 1
+    assert tracked.snapshot() == {"Callback": {"lines": {"value": 1}}}
 
 
 def test_a_saved_value_that_no_longer_fits_is_named() -> None:

@@ -40,6 +40,7 @@ class Script:
         restore = {"step": after, "source": "memory", "staged": None, "source_folders": self.source_folders} if after else None
         variables = {"OUT": str(self.out), "TORCHELASTIC_RUN_ID": self.job or "test", "KEEPSTEP_FRAMEWORK": self.framework}
         variables |= {"KEEPSTEP_JOB_ID": self.job, "KEEPSTEP_CHECKPOINT_DIR": str(self.out)} if self.job else {}
+        variables |= {"OUT": "logs", "CWD": str(self.out)} if "relative" in args else {}
         variables["KEEPSTEP_MIN_PROTECTION"] = self.min_protection
         return self.launcher.run(self.shm if in_job else None, ranks, f"train_trainers.py {args}", [code] * ranks, restore, **variables)
 
@@ -131,7 +132,7 @@ def files(folder: Path) -> dict[Path, bytes]:
 
 @pytest.mark.exhaustive
 @both
-@pytest.mark.parametrize("options", ["worsens", "improves"])
+@pytest.mark.parametrize("options", ["worsens", "improves", "worsens relative"])
 def test_a_retry_exports_the_best_model_and_leaves_the_earlier_job_alone(
     script: Script, library: str, options: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

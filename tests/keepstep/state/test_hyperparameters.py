@@ -248,7 +248,10 @@ def test_a_loop_may_set_its_rate_by_hand(shm: Path) -> None:
     def warm_up_and_cycle(step: int, _: float) -> float:
         return 0.1 * min(step / 2, math.cos((step - 2) % 3))
 
-    used = [train(shm, range(step, step + 1), by_hand=warm_up_and_cycle)[0][0] for step in range(7)]
+    def restart_at(step: int) -> float:
+        return train(shm, range(step, step + 1), by_hand=warm_up_and_cycle)[0][0]
+
+    used = list(map(restart_at, range(7)))
     assert used == [warm_up_and_cycle(step, 0) for step in range(7)]
     assert not events(shm)
 

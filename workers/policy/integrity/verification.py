@@ -32,7 +32,8 @@ LOOP_REMEDY = (
     "and draw random numbers in the loop, not in the prefetcher. "
     "3. A loader is read before run.restore: create its iterator afterward. "
     "4. A loader's workers draw random numbers: use Batches.loader. "
-    "5. A generator such as default_rng(), a sampler or a stream's shuffle has no seed: "
+    "5. A script below a shell script, a generator such as default_rng(), a sampler "
+    "or a stream's shuffle has no seed: "
     "give it one. "
     "If the script reads live data, set `restart.verification: skip`"
 )
@@ -202,7 +203,8 @@ def _record_verdict(group: Group, now: float, verification: Verification, detail
         return group.with_event(now, reason, detail, generation=resume.generation)
     if group.restore is not None:
         group = keep_good_checkpoint(group, group.restore.step)
-    remedy = TRAINER_REMEDY if group.spec.framework in _TRAINERS else LOOP_REMEDY
+    is_trainer = group.protection.is_unasked or group.spec.framework in _TRAINERS
+    remedy = TRAINER_REMEDY if is_trainer else LOOP_REMEDY
     return group.with_event(
         now, EventReason.RESUME_DIFFERS, f"{detail}. {remedy}", generation=resume.generation
     )

@@ -37,6 +37,7 @@ class Rank:
         config = read_environment({"KEEPSTEP_SHM": str(self.shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore})
         restored = []
         for command in commands:
+            self.patch.setenv("KEEPSTEP_STAGE", command if command.startswith("saved-") else "")
             self.patch.setattr(sys, "orig_argv", ["python", "train.py", *command.split()])
             run = Run(config, PlainAdapter())
             restored.append(run.restore(total=0).step)
@@ -99,6 +100,17 @@ def test_a_retry_with_other_options_for_one_of_two_stages_is_refused(rank: Rank)
     rank.start("pretrain", "finetune --lr 1")
     with pytest.raises(AmbiguousStage):
         rank.start("pretrain", "finetune --lr 2", **RETRY)
+
+
+def test_a_retry_can_choose_a_stage_by_its_number(rank: Rank) -> None:
+    rank.start("pretrain", "finetune --lr 1")
+    assert rank.start("pretrain", "saved-2", **RETRY) == [STEPS, STEPS]
+
+
+def test_a_finished_stage_keeps_the_state_that_start_from_has_given_it(rank: Rank) -> None:
+    rank.start("pretrain")
+    rank.start("other", "finetune", job="job-2")
+    assert rank.start("other", "finetune", job="job-2") == [STEPS, STEPS]
 
 
 def test_start_from_gives_the_only_state_to_any_command(rank: Rank) -> None:

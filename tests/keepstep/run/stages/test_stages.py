@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import shutil
 import sys
 from argparse import Namespace
@@ -27,7 +28,7 @@ from keepstep.run.api import Run
 from keepstep.state.stage_keys import StageKey, StageSummary, find_saved_stage
 from keepstep.state.tree import StateError
 from tests.keepstep.frameworks.exact_resume import step_lines
-from tests.keepstep.local_runs import note_texts, store_checkpoint
+from tests.keepstep.local_runs import note_texts, plain_run, store_checkpoint
 from tests.keepstep.warm import Warm
 from workers.checkpoint.catalog import stage_checkpoint
 from workers.metrics.history import SegmentStore
@@ -61,6 +62,7 @@ def finished(*keys: StageKey) -> list[StageSummary]:
         pytest.param(StageKey("tune"), unfinished(StageKey("pretrain")), None, id="another name"),
         pytest.param(replace(A, place="edited"), finished(B) + unfinished(A), None, id="a similar key is not enough"),
         pytest.param(RETRY, finished(A), 0, id="a retry runs the script with other options"),
+        pytest.param(replace(A, job="job-2", place="next"), finished(A), None, id="a retry skips to the next call"),
         pytest.param(replace(RETRY, script="tune"), finished(A), None, id="a retry runs another script"),
         pytest.param(replace(RETRY, script=""), finished(replace(A, script="")), None, id="a retry runs a shell script"),
     ],
@@ -76,8 +78,22 @@ def test_a_later_training_needs_an_equal_key() -> None:
 def test_both_ways_to_resume_are_one_place_and_loops_over_steps_make_no_stages(tmp_path: Path) -> None:
     source = "for i, (a, b) in folds:\n for s in range(run.steps, 9):\n  if c:\n   fit(c)\n  else:\n   fit()"
     (script := tmp_path / "train.py").write_text(source)
-    for line in (4, 6):
-        assert read_surroundings(UserFrame(str(script), line, {}, {})) == (3, [(1, ["i", "a", "b"])])
+    first, second = (read_surroundings(UserFrame(str(script), line, {}, {})) for line in (4, 6))
+    assert first.branching_place == second.branching_place
+    assert first.loops == [(1, ["i", "a", "b"])]
+
+
+@pytest.mark.parametrize(("source", "is_same"), [("import json\nfit(a)", True), ("import json\nfit(b)", False), ("fit(a)\nfit(a)", False)])
+def test_a_place_survives_edits_elsewhere(tmp_path: Path, source: str, is_same: bool) -> None:
+    (script := tmp_path / "train.py").write_text("fit(a)")
+    before = read_surroundings(UserFrame(str(script), 1, {}, {})).place
+    script.write_text(source)
+    assert (read_surroundings(UserFrame(str(script), 2, {}, {})).place == before) is is_same
+
+
+def test_a_comprehension_is_a_loop_over_stages(tmp_path: Path) -> None:
+    (script := tmp_path / "train.py").write_text("scores = [fit(fold) for fold in folds]")
+    assert read_surroundings(UserFrame(str(script), 1, {}, {})).loops == [(1, ["fold"])]
 
 
 # -- in this process
@@ -111,7 +127,7 @@ def add_up(run: Run, amounts: list[int], length: int = 3) -> list[int]:
 
 def restarted(shm: Path, afters: list[int], script: Callable[[Run], Any], **options: Any) -> Any:
     """Run the script from each of these steps, always from the same place. Return its last result."""
-    return [script(start(shm, after, **options)) for after in afters][-1]
+    return list(map(script, (start(shm, after, **options) for after in afters)))[-1]
 
 
 @pytest.mark.slow
@@ -127,8 +143,8 @@ def test_an_unfinished_stage_that_the_script_leaves_out_is_named_and_kept(shm: P
         return add_up(run, amounts.pop(0))
 
     amounts = [[1], [10], [1]]
-    start_from_one_place = [script(start(shm, after)) for after in (0, 2, 5)]
-    assert start_from_one_place == [[3], [30], [3]]
+    assert restarted(shm, [0, 2, 5], script) == [3]
+    assert StatusPage.open(shm / "board-0").read().step == 6
     assert "Stage 1 had not finished at its step 2" in note_texts(shm, "StateChanged")
 
 
@@ -181,6 +197,30 @@ def test_two_trainings_inside_one_try_are_two_stages(shm: Path) -> None:
             return []
 
     assert restarted(shm, [0, 5], script) == [2]
+
+
+def test_what_a_script_prepares_for_the_next_stage_is_not_the_last_ones_state(shm: Path) -> None:
+    def script(run: Run) -> list[tuple[float, float]]:
+        random.seed(0)
+        results, weight = [], np.zeros(1)
+        for fold in (1, 2):
+            weight[:], draw = 0, random.random()
+            run.restore(weight=weight)
+            while run.steps < 3:
+                weight += fold
+                run.step()
+            results.append((weight.item(), draw))
+        return results
+
+    assert restarted(shm, [0, 4], script, every=2) == script(plain_run(None))
+
+
+def test_a_draw_between_two_stages_repeats_after_a_restart(shm: Path) -> None:
+    def script(run: Run) -> list[float]:
+        random.seed(0)
+        return [random.random() + sum(add_up(run, [fold])) for fold in (1, 2)]
+
+    assert restarted(shm, [0, 4], script, every=100) == script(plain_run(None))
 
 
 def test_steps_after_another_start_need_another_restore(shm: Path) -> None:
