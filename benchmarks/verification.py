@@ -135,6 +135,7 @@ def count_verdicts(setup: Setup, rounds: int, right_per_round: int = RIGHT_PER_R
         for _ in range(rounds):
             training.train(STEPS_APART, kernels)
             for fault in (*FAULTS, *["none"] * right_per_round):
+                os.environ["KEEPSTEP_STAGE"] = "training"  # these loops stand for restarts
                 counts[fault][str(repeat_step(Path(shm), training.run.steps, setup, fault, kernels).verification)] += 1
     return counts
 

@@ -28,6 +28,7 @@ class StageLoop(NamedTuple):
 
     line: int
     variables: list[str]  # the names of its loop variables
+    source: str
 
 
 class CallSurroundings(NamedTuple):
@@ -55,15 +56,24 @@ def read_surroundings(user_frame: UserFrame) -> CallSurroundings:
         return CallSurroundings(str(user_frame.line), str(user_frame.line), [])
     *_, parent, statement = enclosing
     loops = []
-    for loop in (*enclosing, *ast.walk(getattr(statement, "value", None) or ast.Pass())):
+    for loop in (*enclosing, *_list_calling_comprehensions(statement)):
         if isinstance(loop, ast.For | ast.comprehension) and not reads_steps(
             loop.iter, user_frame.variables
         ):
             names = [node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)]
-            loops.append(StageLoop(loop.target.lineno, names))
+            loops.append(StageLoop(loop.target.lineno, names, ast.unparse(loop)))
     is_branch = isinstance(parent, ast.Try) or (isinstance(parent, ast.If) and parent.orelse)
     place = _name_statement(statement, source)
     return CallSurroundings(place, _name_statement(parent, source) if is_branch else place, loops)
+
+
+def _list_calling_comprehensions(statement: ast.AST) -> Iterator[ast.comprehension]:
+    """Yield the ``for`` clauses of code such as ``scores = [train(fold) for fold in folds]``."""
+    for node in ast.walk(getattr(statement, "value", None) or ast.Pass()):
+        if isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
+            element = node.value if isinstance(node, ast.DictComp) else node.elt
+            if any(isinstance(inner, ast.Call) for inner in ast.walk(element)):
+                yield from node.generators
 
 
 @lru_cache(maxsize=64)
@@ -114,10 +124,8 @@ def find_step_loops(
         # Walk outward from the call. At each level, collect the work that follows it in the same
         # block, because a restart from this step would skip that work. Each loop gets the first.
         for parent, child in reversed(list(pairwise(enclosing))):
-            for statement in _siblings_after(parent, child):
-                for node in ast.walk(statement):
-                    if isinstance(node, ast.stmt) and _is_work(node, user_frame.variables, parts):
-                        work_places.append(f"{file_name}:{node.lineno}")
+            work_lines = _find_work(_siblings_after(parent, child), user_frame.variables, parts)
+            work_places += [f"{file_name}:{line}" for line in work_lines]
             if not isinstance(parent, ast.For | ast.While):
                 continue
             if (user_frame.file, parent.lineno) in over_stages:
@@ -228,6 +236,14 @@ def _calls_restore(code: ast.AST) -> bool:
     return any(
         isinstance(node, ast.Attribute) and node.attr == "restore" for node in ast.walk(code)
     )
+
+
+def _find_work(
+    statements: Sequence[ast.stmt], variables: Mapping[str, Any], parts: Collection[Any]
+) -> list[int]:
+    """Return the lines inside the statements that a restart must not skip."""
+    inner = [node for top in statements for node in ast.walk(top) if isinstance(node, ast.stmt)]
+    return [statement.lineno for statement in inner if _is_work(statement, variables, parts)]
 
 
 def _is_work(statement: ast.stmt, variables: Mapping[str, Any], parts: Collection[Any]) -> bool:

@@ -238,7 +238,7 @@ class Run:
                 raise
             self._begin_training({}, elastic, trainer)
             assert self._snapshots is not None
-            self._snapshots.give_up(error)
+            self._snapshots.continue_without_snapshots(error)
         else:
             self._begin_training(parts, elastic, trainer)
 

@@ -217,7 +217,7 @@ class Snapshotter:
             elif self._needs_room:
                 raise
             else:
-                self.give_up(error)
+                self.continue_without_snapshots(error)
         except SAVE_ERRORS as error:
             self._give_up_or_raise(error)
 
@@ -277,9 +277,9 @@ class Snapshotter:
         must_fail = self._config.trial and (self._config.restore or self.newest_step)
         if must_fail or not (trainer and trainer.fall_back):
             raise error
-        self.give_up(error)
+        self.continue_without_snapshots(error)
 
-    def give_up(self, error: Exception) -> None:
+    def continue_without_snapshots(self, error: Exception) -> None:
         """Let the training go on without snapshots, and report the protection that is left.
 
         Raises ProtectionTooLow.

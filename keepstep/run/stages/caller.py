@@ -48,7 +48,8 @@ class StageCaller:
 def find_caller(hyperparameters: str = "") -> StageCaller:
     """Describe the command and the place in the user's script that have led to this call.
 
-    A name in KEEPSTEP_STAGE replaces both, and the hash of a trainer's ``hyperparameters``.
+    A name in KEEPSTEP_STAGE replaces both, and the hash of a trainer's ``hyperparameters``. It also
+    replaces the values of the loops inside which the script sets it.
     """
     call_lines = []
     places: list[tuple[str, str]] = []
@@ -62,8 +63,9 @@ def find_caller(hyperparameters: str = "") -> StageCaller:
         places.append((file_name, surroundings.place if places else surroundings.branching_place))
         for loop in surroundings.loops:
             loops.add((frame.file, loop.line))
-            values = frame.local_variables or {}
-            variables_of_loops += [(name, values.get(name)) for name in loop.variables]
+            if NAME_VARIABLE not in loop.source:
+                values = frame.local_variables or {}
+                variables_of_loops += [(name, values.get(name)) for name in loop.variables]
     loop_values = _describe_loop_values(variables_of_loops, _describe_value)
     loops_hash = _hash_unless_empty(loop_values)
     job = os.environ.get("KEEPSTEP_JOB_ID", "")

@@ -176,15 +176,14 @@ class SnapshotWriter:
         shared_text_size = checksums_size(shared_size) + len(texts[0])
         own_text_size = checksums_size(own_size) + len(texts[1])
         slot_bytes = padded_size(HEADER + shared_size + own_size + shared_text_size + own_text_size)
-        # ``_admit`` checks how many slots of this size fit into memory. A slot has SPARE extra
-        # bytes, so a little growth needs no new check.
+        # A slot has SPARE extra bytes, so a little growth needs no new check of the memory.
         if slot_bytes - SPARE > self.size:
-            self._admit(slot_bytes)
+            self._limit_slots_to_memory(slot_bytes)
         slot = self._choose_slot(pin)
         # Check again before we create a slot, because other processes may have taken memory since.
         # That may lower ``slot_limit``, so choose again too.
         if slot is not None and not slot.exists:
-            self._admit(max(slot_bytes, self.size))
+            self._limit_slots_to_memory(max(slot_bytes, self.size))
             slot = self._choose_slot(pin)
         if slot is None:
             return None
@@ -235,7 +234,7 @@ class SnapshotWriter:
         self.newest_step = draft.header.step
         self.bytes_written = draft.written_bytes
 
-    def _admit(self, size: int) -> None:
+    def _limit_slots_to_memory(self, size: int) -> None:
         """Lower ``slot_limit`` to the slots of ``size`` bytes that fit, and drop those beyond it.
 
         Call it before a slot is created or grows.

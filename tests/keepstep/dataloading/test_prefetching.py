@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import multiprocessing
+import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -35,7 +36,7 @@ Wrap = Callable[[Any], Iterator[Any]]
 
 @pytest.fixture(autouse=True)
 def one_stage(alone: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Restarts in a loop of the test would otherwise count as stages."""
+    """Restarts from another line of the test would otherwise count as stages."""
     monkeypatch.setenv("KEEPSTEP_STAGE", "training")
 
 
@@ -125,6 +126,7 @@ def check_restarts(shm: Path, wrap: Wrap, way: str, kills: Any) -> int:
     (shm / "undisturbed").mkdir()
     undisturbed, step, repeated = train(shm / "undisturbed", 0, STEPS, wrap, way), 0, 0
     for kill in kills:
+        os.environ["KEEPSTEP_STAGE"] = "training"  # this loop stands for restarts
         assert train(shm, step, kill, wrap, way).items() <= undisturbed.items(), f"from step {step}"
         step = newest(shm)
         repeated += kill - step

@@ -55,6 +55,7 @@ def play(run: Any, last: int) -> list[Any]:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("start", [torch_run, lambda shm, step: resumed_run(shm, step) if step else plain_run(shm)])
+@pytest.mark.usefixtures("named_stage")
 def test_buffers_are_restored_in_place(shm: Path, tmp_path: Path, start: Any) -> None:
     play(start(shm, 0), 1)
     play(start(shm, 1), 4)

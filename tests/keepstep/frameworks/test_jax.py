@@ -26,6 +26,7 @@ def test_state_in_one_process(tmp_path: Path) -> None:
 
 def test_flax_and_optax_resume_exactly_also_with_other_ranks(shm: Path, tmp_path: Path) -> None:
     variables = {"KEEPSTEP_FRAMEWORK": "jax", "KEEPSTEP_CACHE_DIR": str(tmp_path / "cache"), "GLOO_SOCKET_IFNAME": "lo"}
+    variables["KEEPSTEP_STAGE"] = "training"  # the command changes
     two = Group(shm, 2, KEEPSTEP_EVERY_STEPS="4", JAX_NUM_CPU_DEVICES="2", **variables)
     one = Group(shm, 1, JAX_NUM_CPU_DEVICES="3", **variables)
     with ExitStack() as stack:

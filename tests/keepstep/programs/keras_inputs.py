@@ -1,9 +1,11 @@
 """Checks in one process that a fit continues inside the epoch of the script's own data. $CASES selects tests."""
 
 import contextlib
+import itertools
 import json
 import os
 import sys
+from functools import partial
 from pathlib import Path
 
 import keras
@@ -102,6 +104,7 @@ def train(kind, step=0, fails_after=None, package=keras, seed=1, is_automatic=Fa
     callbacks += [] if is_automatic else [keepstep.keras.KeepStep(run)]
     with contextlib.suppress(InterruptedError):
         for first, end in fits:
+            os.environ["KEEPSTEP_STAGE"] = f"until epoch {end}"
             histories.append(model.fit(**arguments, initial_epoch=first, epochs=end, callbacks=callbacks, verbose=0).history)
     return steps, histories
 
@@ -113,10 +116,10 @@ def warnings():
 def assert_exact(kind, failures, **options):
     whole, histories = train(kind, **options)
     assert len(whole) >= 12
-    for step, failure in zip((0, *failures), (*failures, None), strict=True):
-        steps, resumed = train(kind, step, failure, **options)
-        assert steps == whole[step : failure and failure + 1]
-    assert resumed == histories
+    spans = list(zip((0, *failures), (*failures, None), strict=True))
+    results = list(itertools.starmap(partial(train, kind, **options), spans))  # in a loop, each would be a new stage
+    assert [steps for steps, _ in results] == [whole[step : failure and failure + 1] for step, failure in spans]
+    assert results[-1][1] == histories
 
 
 def assert_unseeded_arrays_resume(**options):
@@ -211,6 +214,7 @@ def test_a_py_dataset_warns_and_makes_no_more_updates(monkeypatch):
 def test_data_that_positions_itself_differs(monkeypatch):
     monkeypatch.setitem(INPUTS, "skipping", lambda: {"x": ordered().repeat().skip(step), "steps_per_epoch": 4})
     for step in (0, 5):
+        monkeypatch.setenv("KEEPSTEP_STAGE", "one")  # this loop stands for restarts
         train("skipping", step, 6)
     assert json.loads(Path("verification-0.json").read_text())["verification"] == "differs"
 

@@ -73,8 +73,8 @@ def test_the_best_model_replaces_a_stale_upload_in_a_retry(package) -> None:
 
 
 def test_a_module_saves_the_keras_objects_in_it(monkeypatch):
-    monkeypatch.setenv("KEEPSTEP_STAGE", "one")  # this loop stands for restarts
     for step in (0, 1):
+        monkeypatch.setenv("KEEPSTEP_STAGE", "one")  # this loop stands for restarts
         run, model, _ = start(keras, step)
         module, noise, scale = tf.Module(), tf.random.Generator.from_seed(1), keras.Variable(1.0)
         module.inner = tf.Module()
@@ -112,12 +112,13 @@ def test_forgotten_data_and_late_parts_are_named():
 
 
 @both
-def test_the_fine_tuning_of_the_guide_resumes_in_its_second_fit(package):
+def test_the_fine_tuning_of_the_guide_resumes_in_its_second_fit(package, monkeypatch):
+    monkeypatch.setenv("KEEPSTEP_STAGE", "one")  # it resumes from another line
     (recipe,) = (block for block in re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.S) if "trainable = False" in block)
 
     def train(step, fails_after=None):
         run, model, data = start(package, step)
-        run.strategy = tf.distribute.get_strategy()
+        run.adapter.strategy = tf.distribute.get_strategy()
         run.step = lambda **metrics: 1 / 0 if run.steps == fails_after else Run.step(run, **metrics)
         with contextlib.suppress(ZeroDivisionError):
             exec(recipe, {"run": run, "model": model, "base": model.layers[0], "data": data, "keras": package, "KeepStep": KeepStep})
@@ -169,15 +170,15 @@ def test_a_step_that_never_ended_is_not_kept(half, kept):
     assert max(h.step for h in list_snapshots(Path.cwd(), [0], verify=True)) == kept
 
 
-if __name__ == "__main__":
-    sys.exit(pytest.main(["-c", "/dev/null", "-p", "no:cacheprovider", "--noconftest", "--tb=short", "--basetemp=tmp", __file__]))
-
-
 def test_a_model_that_was_built_outside_our_strategy_resumes(monkeypatch):
-    monkeypatch.setenv("KEEPSTEP_STAGE", "one")
     for step in (0, 1):
+        monkeypatch.setenv("KEEPSTEP_STAGE", "one")  # this loop stands for restarts
         run, model, data = start(keras, step)
         run.adapter.strategy = tf.distribute.MirroredStrategy(["/cpu:0"])
         model.compile("adam", "mse")
         model.fit(data.dataset(), verbose=0, callbacks=[KeepStep(run, data=data)])
         assert int(model.optimizer.iterations.numpy()) == 2
+
+
+if __name__ == "__main__":
+    sys.exit(pytest.main(["-c", "/dev/null", "-p", "no:cacheprovider", "--noconftest", "--tb=short", "--basetemp=tmp", __file__]))

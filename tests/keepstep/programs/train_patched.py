@@ -26,7 +26,7 @@ while run.steps < int(sys.argv[1]):
     optimizer.step()
     optimizer.zero_grad()
     run.step()
-    assert not run._snapshots.background.async_copy
+    assert not (run._snapshots and run._snapshots.background.async_copy)  # a bare run has no snapshots
     print(f"step={run.steps} {loss.item()}", flush=True)
     if f"kill:1:{run.steps}" in sys.argv:
         dist.barrier()

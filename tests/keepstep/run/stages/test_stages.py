@@ -80,7 +80,7 @@ def test_both_ways_to_resume_are_one_place_and_loops_over_steps_make_no_stages(t
     (script := tmp_path / "train.py").write_text(source)
     first, second = (read_surroundings(UserFrame(str(script), line, {}, {})) for line in (4, 6))
     assert first.branching_place == second.branching_place
-    assert first.loops == [(1, ["i", "a", "b"])]
+    assert [(loop.line, loop.variables) for loop in first.loops] == [(1, ["i", "a", "b"])]
 
 
 @pytest.mark.parametrize(("source", "is_same"), [("import json\nfit(a)", True), ("import json\nfit(b)", False), ("fit(a)\nfit(a)", False)])
@@ -91,9 +91,10 @@ def test_a_place_survives_edits_elsewhere(tmp_path: Path, source: str, is_same: 
     assert (read_surroundings(UserFrame(str(script), 2, {}, {})).place == before) is is_same
 
 
-def test_a_comprehension_is_a_loop_over_stages(tmp_path: Path) -> None:
-    (script := tmp_path / "train.py").write_text("scores = [fit(fold) for fold in folds]")
-    assert read_surroundings(UserFrame(str(script), 1, {}, {})).loops == [(1, ["fold"])]
+@pytest.mark.parametrize(("source", "variables"), [("[fit(fold) for fold in folds]", [["fold"]]), ("fit([x for x in data if x])", [])])
+def test_a_comprehension_that_calls_is_a_loop_over_stages(tmp_path: Path, source: str, variables: list[list[str]]) -> None:
+    (script := tmp_path / "train.py").write_text(source)
+    assert [loop.variables for loop in read_surroundings(UserFrame(str(script), 1, {}, {})).loops] == variables
 
 
 # -- in this process
@@ -185,6 +186,18 @@ def test_a_loop_may_skip_a_finished_value(shm: Path, monkeypatch: pytest.MonkeyP
         return restored
 
     monkeypatch.setenv("KEEPSTEP_STAGE", name)
+    assert restarted(shm, [0, 5], script) == 2
+
+
+def test_a_name_that_a_loop_sets_replaces_its_values(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def script(run: Run) -> int:
+        for _position, day in enumerate(["tuesday"] if run.config.restore else ["monday", "tuesday"]):
+            monkeypatch.setenv("KEEPSTEP_STAGE", day)
+            restored = run.restore(total=0).step
+            while run.steps < 3:
+                run.step()
+        return restored
+
     assert restarted(shm, [0, 5], script) == 2
 
 
