@@ -30,6 +30,7 @@ NodeConverter = Callable[[Any], Any]
 
 
 def identity(value: Any) -> Any:
+    """The default ``NodeConverter``, for frameworks whose values need no conversion."""
     return value
 
 

@@ -94,4 +94,5 @@ class JaxHyperparameters(PartHyperparameters):
 
 
 def _read_scalar(leaf: jax.Array) -> float:
+    """Return a scalar as a snapshot reads it. Raises StateError if a step has donated it."""
     return float(array_to_node(leaf)["data"])

@@ -356,7 +356,8 @@ class SnapshotWriter:
     def _choose_slot(self, pin: bool) -> SlotFile | None:
         """Return the slot for the next snapshot, or None. ``pin``: it is for a checkpoint.
 
-        Only a checkpoint waits for a third slot that is being created.
+        The slot's file may not exist yet. A thread, the allocator, creates the third one in the
+        background, and only a checkpoint waits for that.
         """
         is_allocator_busy = self._third_slot.is_busy
         slot = self._find_best_slot(pin)
