@@ -76,7 +76,7 @@ def test_the_model_of_an_earlier_stage_is_a_part(runs: ShardedRuns, options: str
     runs.run(f"{options} kill:17", code=-9)
     resumed = runs.run(options, after=17)
     assert (resumed["result="], len(step_lines(resumed))) == (straight["result="], 7)
-    expected = ("Stage 2", "The script trains several times")  # one line begins both stages, so only their order tells them apart
+    expected = ("Stage 2", "KeepStep can tell the trainings")  # one line begins both stages, so only their order tells them apart
     assert all(line.startswith(expected) for line in runs.warnings().splitlines()), runs.warnings()
 
 

@@ -73,6 +73,12 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 
 @pytest.fixture
+def named_stage(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For a test that resumes from another line."""
+    monkeypatch.setenv("KEEPSTEP_STAGE", "test")
+
+
+@pytest.fixture
 def stream(files: Any) -> Any:
     return files.map(tokenize, remove_columns="n")
 
@@ -121,6 +127,7 @@ def train(run: Any, data: Any, workers: int, steps: int) -> list[Any]:
 
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("shuffled", [False, True])
+@pytest.mark.usefixtures("named_stage")
 def test_a_stateful_loader_continues_its_stream(shm: Path, stream: Any, workers: int, shuffled: bool) -> None:
     data = stream.shuffle(seed=1, buffer_size=10) if shuffled else stream
     epoch = list(StatefulDataLoader(data, 10, collate_fn=list, num_workers=workers))
@@ -132,6 +139,7 @@ def test_a_stateful_loader_continues_its_stream(shm: Path, stream: Any, workers:
     assert not note_texts(shm, "StateNotSaved")
 
 
+@pytest.mark.usefixtures("named_stage")
 def test_another_order_after_the_restart_is_reported(shm: Path, stream: Any) -> None:
     train(plain_run(shm), stream.shuffle(seed=1), 0, 5)
     train(resumed_run(shm, 5), stream.shuffle(seed=2), 0, 6)

@@ -400,9 +400,10 @@ class WatchScope:
 def _iter_saved_objects(model: Any) -> Iterator[Any]:
     for module in model.modules():
         yield module
-        weights = module._parameters | module._buffers
-        names = weights.keys() - module._non_persistent_buffers_set
-        yield from (weights[name] for name in names if weights[name] is not None)
+        # Under ZeRO 3, ``_parameters`` is a dict of DeepSpeed's that cannot be copied or merged.
+        for name, weight in (*module._parameters.items(), *module._buffers.items()):
+            if weight is not None and name not in module._non_persistent_buffers_set:
+                yield weight
 
 
 def _can_watch_each_item(container: Any) -> bool:
