@@ -116,7 +116,8 @@ def test_a_trusted_network_admits_no_local_socket_that_hides_behind_a_device(tmp
 
 def test_a_reset_connection_is_distinguished_from_ours_on_the_same_port(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        with socket.create_connection(listener.getsockname()) as theirs:
+        # Bind first: a port that `connect` picks may serve other connections too, and could not be bound below.
+        with socket.create_connection(listener.getsockname(), source_address=("127.0.0.1", 0)) as theirs:
             source = theirs.getsockname()
             theirs.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         with socket.create_connection(listener.getsockname(), source_address=source), listener.accept()[0] as dead:
