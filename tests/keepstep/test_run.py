@@ -202,9 +202,9 @@ def test_phases(shm: Path) -> None:
 def test_a_restart_keeps_the_interval_that_rank_0_confirms(
     shm: Path, monkeypatch: pytest.MonkeyPatch, confirmed: int, expected: list[int]
 ) -> None:
-    monkeypatch.setenv("KEEPSTEP_STAGE", "same in both runs")
     variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "auto", "KEEPSTEP_RANK": "1", "KEEPSTEP_WORLD_SIZE": "2"}
     for restore, posted, last in ((None, (8, 5), 15), ({"step": 15, "source": "memory"}, (16, confirmed), 25)):
+        monkeypatch.setenv("KEEPSTEP_STAGE", "same in both runs")
         framework = PlainAdapter()
         framework.store = LocalStore()
         RankAgreement(framework.store, 0, 2, "/0").post_interval(*posted)
