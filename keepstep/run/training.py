@@ -140,7 +140,7 @@ class Training:
         saved_folders = self.attach("location", partial(dict, current_folders()))
         is_same_job = FolderRelocation(saved_folders or current_folders()).is_same_job
         saved_settings = self.attach("settings", self.settings.state)
-        # A script may compute its settings from the step. That is no change by the user.
+        # If a script computes its settings from the step, they differ without any edit.
         if not (steps_were_read and is_same_job):
             self.settings.load(saved_settings, not is_same_job)
         return self.settings.merge(parts)
