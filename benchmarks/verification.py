@@ -26,6 +26,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from keepstep.common.save_intervals import FIRST_CHECKPOINT_S
 from keepstep.data import Batches
 from keepstep.frameworks.pytorch.adapter import TorchAdapter
 from keepstep.protocol.node_files import NodeFiles
@@ -33,7 +34,6 @@ from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.verification import StepVerdict, read_verdict
 from keepstep.run.api import Run
-from workers.policy.checkpoints.interval import FIRST_S
 
 TEXT = torch.tensor(list(" ".join(topics.values()).encode()))
 LENGTH, BATCH, STEPS_APART = 8, 16, 7
@@ -183,7 +183,7 @@ def measure_cost(layers: int, every: str) -> tuple[dict[str, float], int]:
         shares = {label: seconds / COST_STEPS / STEP_S for label, seconds in meter.seconds.items()}
         meter.call("digest", replica._capture_and_publish)
         assert replica._last_digest is not None
-        shares["replicas"] += meter.seconds["digest"] / FIRST_S  # `auto` seldom saves more often
+        shares["replicas"] += meter.seconds["digest"] / FIRST_CHECKPOINT_S  # `auto` seldom saves more often
         run.finish()
     return shares | {"both checks": shares["NaN"] + shares["replicas"]}, snapshots.interval.every
 

@@ -15,6 +15,7 @@ from typing import Any
 from keepstep.protocol.sanitizing import parse_json, sanitize
 
 MAX_FILE_BYTES = 1 << 20
+DISK_SLOT = 3  # follows the slots in memory
 _PROC_DEVICE = os.stat("/proc/self").st_dev if os.path.exists("/proc/self") else None
 
 
@@ -54,6 +55,10 @@ class NodeFiles:
     def staged(self, checkpoint: str) -> Path:
         """A folder with a checkpoint from storage, for a restart."""
         return self.shm / f"staged-{checkpoint}"
+
+    def disk(self) -> Path:
+        """A link to a folder on the node's disk, for a state that does not fit into memory."""
+        return self.shm / "disk"
 
     def trace(self, rank: int) -> Path:
         """A link to the folder for a profile.
@@ -96,7 +101,8 @@ class NodeFiles:
         return self.shm / f"protection-{rank}.json"
 
     def snapshot(self, rank: int | str, slot: int | str) -> Path:
-        return self.shm / f"snap-{rank}-{slot}"
+        folder = self.disk() if slot == DISK_SLOT else self.shm
+        return folder / f"snap-{rank}-{slot}"
 
     def sketch(self, rank: int | str, slot: int | str) -> Path:
         """A summary of the step after a snapshot, with which a resume is verified."""

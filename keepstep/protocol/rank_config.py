@@ -82,6 +82,7 @@ class RankConfig:
     stop_at: int | None = None  # the launcher asks the rank to pause after this step
     min_protection: ProtectionLevel = ProtectionLevel.NONE  # the rank refuses to train with less
     verifies: bool = True  # the rank records sketches, and compares a repeated step
+    failure_gap_s: float | None = None  # the mean time between the job's recent failures
 
     @property
     def launched(self) -> bool:
@@ -222,6 +223,7 @@ _VARIABLES = {  # by field of RankConfig
     "full_world_size": _EnvironmentVariable(
         "KEEPSTEP_FULL_WORLD_SIZE", _parse_whole_number, _WHOLE_NUMBER, default=0
     ),
+    "failure_gap_s": _EnvironmentVariable("KEEPSTEP_FAILURE_GAP_S", float),
     "role": _EnvironmentVariable("KEEPSTEP_ROLE"),
     "stop_at": _EnvironmentVariable(STOP_VARIABLE, _parse_whole_number, _WHOLE_NUMBER),
     "min_protection": _EnvironmentVariable(

@@ -68,3 +68,12 @@ class ErrorReport:
     def summary(self) -> str:
         first_line = next(iter(self.message.strip().splitlines()), "")
         return f"{self.type}: {first_line[:300]} ({self.place})"
+
+
+@dataclass(frozen=True)
+class SavingReport:
+    """What a rank has measured about its saves."""
+
+    snapshot_every: int  # steps
+    checkpoint_s: float  # by which one checkpoint delays training
+    lost_share: float  # of the training's time, to snapshots and checkpoints

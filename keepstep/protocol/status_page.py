@@ -22,7 +22,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from keepstep.protocol.report import RankPhase, StepTimes
+from keepstep.protocol.report import RankPhase, SavingReport, StepTimes
 from keepstep.protocol.sanitizing import LATEST_TIME, MAX_INTEGER, MetricValue, parse_json, sanitize
 
 MAGIC = 0x4B53424F41524431  # "KSBOARD1"
@@ -40,6 +40,7 @@ _TIME = struct.Struct("<d")
 _STEP = struct.Struct("<Qdd")  # step, time of its end, seconds in announced phases before it
 _TIMES = struct.Struct("<QQ6d")  # step, then the fields of StepTimes with NaN for None
 _TRAINING = struct.Struct("<QQB7x")  # the fields of TrainingProcess
+_SAVING = struct.Struct("<Qdd")  # the fields of SavingReport
 # The byte offsets of the fields.
 _AT_MAGIC = 0
 _AT_GENERATION = 8
@@ -73,7 +74,8 @@ _AT_TERMINATED = SIZE - 24
 _AT_FINITE_STEP = SIZE - 32
 _AT_NAN_STEP = SIZE - 40
 _AT_TRAINING = _AT_NAN_STEP - _TRAINING.size
-_METRICS_CAPACITY = _AT_TRAINING - _AT_METRICS_TEXT
+_AT_SAVING = _AT_TRAINING - _SAVING.size
+_METRICS_CAPACITY = _AT_SAVING - _AT_METRICS_TEXT
 
 
 class TrainingProcess(NamedTuple):
@@ -123,6 +125,7 @@ class StatusView:
     finite_step: int = 0  # see ``StatusPage.mark_weights``
     nan_step: int = 0
     training: TrainingProcess = field(default_factory=TrainingProcess)
+    saving: SavingReport | None = None
 
 
 def metrics_fit(values: dict[str, float], nonfinite: dict[str, int]) -> bool:
@@ -280,6 +283,9 @@ class StatusPage:
         # Write the step last, so that a reader who sees it also finds its entry in the ring.
         self._put_word(_AT_STEP, step)
 
+    def saving(self, report: SavingReport) -> None:
+        _SAVING.pack_into(self._memory, _AT_SAVING, *vars(report).values())
+
     def failed(self) -> None:
         """Record that the script raised an exception and is exiting."""
         self._put_time(_AT_FAILED_AT, unix_time())
@@ -414,7 +420,13 @@ class StatusPage:
             finite_step=self._read_step(_AT_FINITE_STEP),
             nan_step=self._read_step(_AT_NAN_STEP),
             training=self.training,
+            saving=self._read_saving(),
         )
+
+    def _read_saving(self) -> SavingReport | None:
+        every, checkpoint_s, share = _SAVING.unpack_from(self._memory, _AT_SAVING)
+        is_valid = 0 < every <= MAX_STEP and 0 <= checkpoint_s < LATEST_TIME and 0 <= share <= 1
+        return SavingReport(every, checkpoint_s, share) if is_valid else None
 
     def _read_recent_steps(self, newest_step: int) -> list[tuple[int, float, float]]:
         """Return (step, Unix time, seconds in phases) for the valid entries, oldest first."""

@@ -423,8 +423,8 @@ class Run:
         status = SnapshotStatus()
         step_seconds = training.step_seconds
         if self._snapshots:
-            status = self._snapshots.poll(requests.checkpoint_at)
-            step_seconds += self._snapshots.interval.backlog_s  # the host did not see that time
+            status = self._snapshots.poll()
+            step_seconds += self._snapshots.backlog_s  # the host did not see that time
         if self._stop.is_requested:
             stop_at = self._stop.agree_on_step(training.job_steps, step_seconds)
             requests = requests._replace(pause_at=0, stop_at=stop_at)

@@ -59,7 +59,6 @@ class BackgroundCopier:
         self.is_large = False
         self.problem: str | None = None
         self.async_copy: AsyncCopy | None = None
-        self.is_typical = False  # the newest flight costs what later ones will
         self._thread: CopyThread | None = None
         self._probation_updates_left = PROBATION_UPDATES
         self._copy_on_probation: tuple[int, MutationGuard] | None = None  # (step, guard)
@@ -141,7 +140,6 @@ class BackgroundCopier:
         except RuntimeError:
             # Out of memory or threads. A broken device fails in the blocking copy too.
             return False
-        self.is_typical = not checks_all_values
         self._copy_on_probation = (
             (draft.header.step, guard) if self._probation_updates_left else None
         )

@@ -1,6 +1,6 @@
 """Copies a training's state into shared memory, and keeps the interval between those snapshots.
 
-With little shared memory, a rank takes fewer snapshots. With too little for one, it ends.
+With little shared memory, a rank takes fewer snapshots. With too little for one, it uses the disk.
 
 Each snapshot walks the state again. A cached list of tensors would miss hooks of ``state_dict``,
 and keep memory alive that the script has freed.
@@ -17,12 +17,15 @@ from typing import Any
 
 from keepstep.common.network.agreement import LAG_STEPS, RankAgreement
 from keepstep.common.protection_reports import publish_protection
+from keepstep.common.save_intervals import FailureRisk, SaveCost
 from keepstep.common.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.reasons import EventReason
+from keepstep.protocol.report import SavingReport
+from keepstep.protocol.round_files import RoundVerdict
 from keepstep.run.agent_link import AgentLink
 from keepstep.run.background_copy import BackgroundCopier
 from keepstep.run.observers.replica_digests import ReplicaDigester
@@ -32,27 +35,30 @@ from keepstep.run.stages.sequence import LastSnapshots
 from keepstep.run.step_plan import Save, SnapshotStatus, StepPlan
 from keepstep.run.training import Training
 from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
-from keepstep.snapshot.formats.slots import SLOTS
 from keepstep.snapshot.transfer.device_to_host import has_pinned_tensor
 from keepstep.snapshot.writing.admission import (
     NoRoomForSnapshots,
+    describe_shortage,
     no_capacity_error,
     shortage_warning,
 )
 from keepstep.snapshot.writing.draft import SnapshotDraft
-from keepstep.snapshot.writing.interval import SnapshotInterval, is_decision_step
+from keepstep.snapshot.writing.interval import RunningSave, SnapshotInterval, is_decision_step
 from keepstep.snapshot.writing.slot_rule import is_behind
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.tree import CAPTURE_ERRORS, StateError
 
-PIN_LEAD = 2  # steps before a checkpoint at which we begin to create its slot
-INTERVAL = "interval"  # name of the attached state
+INTERVAL = "snapshot_interval"  # name of the attached state
 SAVE_ERRORS = (*CAPTURE_ERRORS, PatchMismatch)  # what a state that cannot be saved may raise
 NO_SLOT = (
     "Step {step} is not saved, because all snapshot slots are in use. "
     "The newest snapshot has step {newest}. Enlarge shared memory"
 )
+
+
+class _MemoryInUse(Exception):
+    """The restored checkpoint takes memory that snapshots need. The agent will soon free it."""
 
 
 @contextlib.contextmanager
@@ -112,91 +118,100 @@ class Snapshotter:
         self._agreement = agreement
         self._agent = agent
         self._needs_room = needs_room
-        self.writer = SnapshotWriter(config.shm, config.position, training.job_steps)
-        self.interval = SnapshotInterval(
-            config.snapshot_every, agreed=agreement.is_shared_by_all_ranks
-        )
+        position = config.position
+        nodes = max(1, position.world_size // max(1, position.local_world_size))
+        risk = FailureRisk(nodes, quiet_s=0.0, recent_gap_s=config.failure_gap_s)
+        self.interval = SnapshotInterval(config.snapshot_every, risk)
+        self.writer = SnapshotWriter(config.shm, position, training.job_steps, self.interval.auto)
+        self._save = RunningSave()  # the newest
+        self._polled_at: float | None = None
+        self._verdict: RoundVerdict | None = None  # as last read
+        self._drained_at_step = training.job_steps
+        self.backlog_s = 0.0  # by how much the device's steps take longer than the host's
         # The job's step of this training's newest snapshot, and of its newest regular one.
         self.newest_step = 0
         self._regular_step = 0
         # The restored state is freed after the first step. Only a new snapshot keeps other stages.
         self._owed = Save.SNAPSHOT if training.stage.others else Save.NOTHING
         self._random_after_step: dict[str, Any] = {}
-        self._undecided_step: int | None = None  # step whose interval decision has not arrived yet
+        self._undecided_step: int | None = None  # whose interval decision has not arrived yet
         self._shape_changes = 0  # writer.shape_changes when the structure was last compared
-        self._reported_slot_limit = SLOTS  # how many fit into memory
+        self._reported_slot_limit = self.writer.slot_limit
         self.background = BackgroundCopier(framework)
         self.verifier = ResumeVerifier(config, framework, training, agent.status_page, restored)
         self.digester = ReplicaDigester(config, framework, training)
-        self._background_start_s = 0.0  # how long it took to start the newest copy
-        # This is set only if the restart has kept the interval.
-        self._first_step_after_resume: int | None = None
         if restored:
             self._resume(restored)
 
     def _resume(self, restored: RankLocalState) -> None:
-        """Go on with the snapshot interval and the replica settings from before the restart.
-
-        Rank 0 confirms the interval after the first step, because ranks may have saved different
-        ones.
-        """
+        """Go on with the snapshot interval and the replica settings from before the restart."""
         self.digester.resume(restored)
-        saved_interval = restored.attached.get(INTERVAL)
-        if self.interval.auto and saved_interval:
-            self.interval.every = saved_interval
-            self._first_step_after_resume = self._training.job_steps + 1
+        if self.interval.auto and INTERVAL in restored.attached:
+            self.interval.every, *cost = restored.attached[INTERVAL]
+            self.interval.snapshots.assume(SaveCost(*cost))
             # After a restore from storage or a resize, other nodes protect none of this state yet.
             self._owed = Save.SNAPSHOT
 
     # -- after each step
 
-    def poll(self, checkpoint_at: int) -> SnapshotStatus:
-        """Catch up with the copy in the background and the other ranks, and return what is due.
-
-        ``checkpoint_at`` is the step at which the agent wants a checkpoint.
-        """
+    def poll(self) -> SnapshotStatus:
+        """Catch up with the copy in the background and the other ranks, and return what is due."""
         step = self._training.job_steps
-        checkpoint_every = self._config.every_steps
-        self.interval.observe_step(self._training.step_seconds)
-        self._agree_on_interval()
         async_copy = self.background.async_copy
         # Finish a pinned copy now: the coordinator gives up on a pin that is two steps late.
         if async_copy and (async_copy.has_ended or async_copy.draft.header.pinned):
             self.wait_for_copy()
-        if not self.background.async_copy:
-            # A large state gets its third slot only around a checkpoint.
-            is_near = checkpoint_every is not None and -step % checkpoint_every <= PIN_LEAD
-            self.writer.manage_third_slot(is_near or checkpoint_at >= step)
-        verdict = self.writer.read_round_verdict()
-        # In rounds, ranks may skip snapshots. So one stays due until the safe step has caught up.
-        is_due = self.interval.due(step) or (
-            verdict is not None and is_behind(verdict, step, self.interval.every)
-        )
+        # The safe step only grows. So most steps need not read it again.
+        if self.interval.snapshots.running or self._lacks_safe_step():
+            self._verdict = self.writer.read_round_verdict()
+        self._measure_step()
+        self._agree_on_interval()
+        is_due = step % self.interval.every == 0 or self._lacks_safe_step()
         may_drift = bool(is_due or self._owed) and self._framework.ranks_may_drift(
             self._training.parts
         )
-        return SnapshotStatus(self._owed, is_due, checkpoint_every, verdict is not None, may_drift)
+        return SnapshotStatus(self._owed, is_due, self._config.every_steps, may_drift)
+
+    def _lacks_safe_step(self) -> bool:
+        """In rounds, ranks may skip snapshots. So one stays due until the safe step catches up."""
+        return self._verdict is not None and is_behind(
+            self._verdict, self._training.job_steps, self.interval.every
+        )
+
+    def _measure_step(self) -> None:
+        """Give the interval the time since the last step, and say which saves still run."""
+        now = time.perf_counter()
+        is_copying = self.background.async_copy is not None
+        is_in_round = self._verdict is not None and self._verdict.safe < self.newest_step
+        has_pin = self.interval.checkpoints.running is not None and self.writer.has_pin()
+        if self._polled_at is not None:
+            self.interval.observe_step(now - self._polled_at, is_copying or is_in_round, has_pin)
+        self._polled_at = now
 
     def _agree_on_interval(self) -> None:
-        """Keep an automatic interval the same on all ranks.
+        """Keep an automatic interval the same on all ranks, and report what saving costs.
 
         Rank 0 publishes a decision at certain steps. All ranks read it LAG_STEPS later, and ask
         again after each step until it has arrived.
         """
-        if not self.interval.auto:
-            return
+        interval = self.interval
         step = self._training.job_steps
-        if is_decision_step(step) or step == self._first_step_after_resume:
-            self._agreement.post_interval(step, self.interval.decide())
-        lagged_step = step - LAG_STEPS
-        if lagged_step > 0 and (
-            is_decision_step(lagged_step) or lagged_step == self._first_step_after_resume
-        ):
-            self._undecided_step = lagged_step
+        new_steps = step - self._training.stage.first_job_step
+        if is_decision_step(new_steps):
+            if self._agent.status_page:
+                self._agent.status_page.saving(
+                    SavingReport(
+                        interval.every, interval.checkpoints.cost.lost_s, interval.lost_share
+                    )
+                )
+            if interval.auto:
+                self._agreement.post_interval(step, interval.decide())
+        if interval.auto and is_decision_step(new_steps - LAG_STEPS):
+            self._undecided_step = step - LAG_STEPS
         if self._undecided_step is not None:
             every = self._agreement.interval(self._undecided_step)
             if every:
-                self.interval.every = every
+                interval.every = every
                 self._undecided_step = None
 
     def carry_out(self, plan: StepPlan) -> None:
@@ -206,18 +221,14 @@ class Snapshotter:
         self._random_after_step = self._framework.random_state()
         if not plan.save:
             return
-        # Ask before the snapshot, because the agent may free the restored checkpoint at any time.
-        restore = self._config.restore
-        has_staged_checkpoint = restore and restore.staged and (self._shm / restore.staged).exists()
         try:
             self._take_snapshot(plan.save is Save.CHECKPOINT, is_regular=True, is_last=plan.stops)
+        except _MemoryInUse:
+            self._owed = plan.save
         except NoRoomForSnapshots as error:
-            if has_staged_checkpoint:
-                self._owed = Save.SNAPSHOT
-            elif self._needs_room:
+            if self._needs_room:
                 raise
-            else:
-                self.continue_without_snapshots(error)
+            self.continue_without_snapshots(error)
         except SAVE_ERRORS as error:
             self._give_up_or_raise(error)
 
@@ -263,7 +274,6 @@ class Snapshotter:
         """End the snapshots, and return which ones the next stage can read."""
         self.wait_for_copy()
         self.background.close()
-        self.writer.close()
         # Weights that the script has changed after its last step are not the training's result.
         is_edited = self._training.weights.changed_since_step()
         final = self._regular_step if is_edited else self.newest_step
@@ -316,13 +326,9 @@ class Snapshotter:
                 # The copy for a checkpoint was dropped, so pin a later step. Scripts like to swap
                 # weights for an evaluation just when a checkpoint is due.
                 self._owed = Save.CHECKPOINT
-            # Tell the automatic interval what the copy has cost. The backlog is the wait for a
-            # device's queued work. The stall is how long training stood still. A "cold" copy had to
-            # reserve memory first, so its time is not typical.
+            self._save.stall_s += async_copy.stall_s
             if async_copy.download:
-                self.interval.observe_backlog(async_copy.backlog_s)
-            if self.background.is_typical and not async_copy.draft.cold:
-                self.interval.observe_stall(self._background_start_s + async_copy.stall_s)
+                self._note_backlog(async_copy.backlog_s)
         self._warn_if_copies_block()
 
     def _warn_if_copies_block(self) -> None:
@@ -346,17 +352,19 @@ class Snapshotter:
         self.wait_for_copy()
         if not writer.accepts_snapshot(self._training.job_steps, pin, is_last):
             return
+        self._save = self.interval.begin_save(is_checkpoint=pin)
+        started_at = time.perf_counter()
+        self._copy_state(pin, is_regular, is_last)
+        self._save.stall_s += time.perf_counter() - started_at
+
+    def _copy_state(self, pin: bool, is_regular: bool, is_last: bool) -> None:
+        writer = self.writer
         # Begin a sketch, with which a restart from this snapshot can verify itself. A last snapshot
         # has no next step to record, so its sample only checks the weights for NaN.
         if is_last:
             self.verifier.sample_weights()
         else:
             self.verifier.snapshot_begins(writer.list_steps(), pin)
-            # A sketch takes two samples: one now, and one after the next step.
-            self.interval.observe_sketch(
-                2 * self.verifier.sample_seconds if self._config.verifies else 0.0
-            )
-        started_at = time.perf_counter()
         # A thread can copy the "steady" tensors, which only an optimizer's update changes. Without
         # any, the copy blocks.
         optimizer_tensors = (
@@ -365,7 +373,7 @@ class Snapshotter:
             else self.background.find_steady_tensors(self._training.parts, writer.shape_changes)
         )
         self._warn_if_copies_block()
-        if optimizer_tensors and self._start_background_copy(pin, optimizer_tensors, started_at):
+        if optimizer_tensors and self._start_background_copy(pin, optimizer_tensors):
             return
         if self._agent.device_queue:
             self._wait_for_device()
@@ -375,35 +383,32 @@ class Snapshotter:
         self.verifier.store_sketches()
         self._save_blocking(pin, is_regular, is_last)
 
-    def _wait_for_device(self) -> float:
-        """Wait until the device has finished its queued work, and return the seconds.
-
-        The device still trains meanwhile, so they count as training time.
-        """
+    def _wait_for_device(self) -> None:
+        """Wait until the device has finished its queued work, which counts as training time."""
         assert self._agent.device_queue is not None
         started_at = time.perf_counter()
         self._agent.device_queue.drain()
         waited_s = time.perf_counter() - started_at
-        self.interval.observe_backlog(waited_s)
-        return waited_s
+        self._save.stall_s -= waited_s
+        self._note_backlog(waited_s)
+
+    def _note_backlog(self, waited_s: float) -> None:
+        """Spread a wait for the device over the steps since the last one."""
+        step = self._training.job_steps
+        self.backlog_s = waited_s / max(1, step - self._drained_at_step)
+        self._drained_at_step = step
 
     @partial(STOPWATCH.timed, CHECKPOINT)
     @_without_gc()
-    def _start_background_copy(
-        self, pin: bool, optimizer_tensors: OptimizerTensors, started_at: float
-    ) -> bool:
-        """Start a copy in the background. Return False if the snapshot must block.
-
-        ``started_at`` is when the snapshot began, by ``perf_counter``. We move it forward by the
-        waits that must not count as the snapshot's cost.
-        """
+    def _start_background_copy(self, pin: bool, optimizer_tensors: OptimizerTensors) -> bool:
+        """Start a copy in the background. Return False if the snapshot must block."""
         writer = self.writer
         metrics = self._agent.metrics
         step = self._training.job_steps
         assert metrics is not None
         shared, rank_local = self._capture(is_regular=True)
         # A draft has the snapshot's layout and its slot, but no data yet. None: no slot is free.
-        with self._require_capacity():
+        with self._require_capacity(can_wait=True):
             draft = writer.draft(
                 step,
                 *self._training.stage.pack(shared, rank_local, self._training.steps),
@@ -412,11 +417,11 @@ class Snapshotter:
             )
         # The device may still write to a tensor in pinned host memory.
         if draft and self._agent.device_queue and has_pinned_tensor(draft.arrays):
-            started_at += self._wait_for_device()
+            self._wait_for_device()
         if draft is None:
             return False
         # If this snapshot needs it, publish a digest with which the ranks' replicas are compared.
-        started_at += self.digester.check_snapshot(shared, draft.header.pinned)
+        self.digester.check_snapshot(shared, draft.header.pinned)
         commit = partial(
             _commit_background_copy,
             writer,
@@ -427,39 +432,33 @@ class Snapshotter:
         )
         if not self.background.start(draft, optimizer_tensors, commit):
             return False
-        self._background_start_s = time.perf_counter() - started_at
         self._warn_about_findings(shared, rank_local)
         return True
 
     @partial(STOPWATCH.timed, CHECKPOINT)
     @_without_gc()
     def _save_blocking(self, pin: bool, is_regular: bool, is_last: bool) -> None:
-        """Copy the state into a slot now, and tell the automatic interval what that has cost."""
+        """Copy the state into a slot now."""
         training = self._training
         writer = self.writer
-        started_at = time.perf_counter()
         shared, rank_local = self._capture(is_regular)
         # A draft has the snapshot's layout and its slot, but no data yet. None: no slot is free.
-        with self._require_capacity():
+        with self._require_capacity(can_wait=not is_last):
             draft = writer.draft(
                 training.job_steps,
                 *self._training.stage.pack(shared, rank_local, training.steps),
                 pin,
                 self.background.is_large,
             )
-            if draft:
-                may_be_stored = draft.header.pinned or is_last
-                # Before a snapshot may become a checkpoint, publish a digest with which the
-                # replicas are compared. That time does not count as the snapshot's cost.
-                started_at += self.digester.check_snapshot(shared, may_be_stored, is_regular)
-            written = draft and writer.copy(draft)
-        if written is not None:
+        if draft:
+            # Before a snapshot may become a checkpoint, publish a digest with which the replicas
+            # are compared.
+            self.digester.check_snapshot(shared, draft.header.pinned or is_last, is_regular)
+            with self._require_capacity(can_wait=not is_last):
+                writer.copy(draft)
             self.newest_step = training.job_steps
             if is_regular:
                 self._regular_step = training.job_steps
-            # A "cold" copy had to reserve memory first, so its time is not typical.
-            if not written.cold:
-                self.interval.observe_stall(time.perf_counter() - started_at)
         self._warn_about_findings(shared, rank_local)
 
     def _capture(self, is_regular: bool) -> tuple[dict[str, Any], RankLocalState]:
@@ -472,7 +471,7 @@ class Snapshotter:
         self.verifier.mark_snapshot(rank_local)
         self.digester.mark_snapshot(shared, rank_local)
         if self.interval.auto:
-            rank_local.attached[INTERVAL] = self.interval.every
+            rank_local.attached[INTERVAL] = [self.interval.every, *self.interval.snapshots.cost]
         return shared, rank_local
 
     def _warn_about_findings(self, shared: dict[str, Any], rank_local: RankLocalState) -> None:
@@ -489,28 +488,38 @@ class Snapshotter:
                 self._agent.tracer.state_changed(
                     *self._training.stage.pack(shared, rank_local, training.steps)
                 )
-        if writer.slot_limit < self._reported_slot_limit:
+        if writer.slot_limit < min(writer.wanted_slots, self._reported_slot_limit):
             self._reported_slot_limit = writer.slot_limit
-            text = shortage_warning(self._reported_slot_limit, writer.size, self._shm)
-            self._agent.warn(EventReason.SNAPSHOTS_DEGRADED, str(self._reported_slot_limit), text)
+            slots = 0 if writer.is_on_disk else writer.slot_limit
+            text = shortage_warning(self._describe_shortage(), slots)
+            self._agent.warn(EventReason.SNAPSHOTS_DEGRADED, f"{slots} slots", text)
+
+    def _describe_shortage(self) -> tuple[str, str]:
+        local_ranks = self._config.position.local_world_size
+        return describe_shortage(self._shm, self.writer.size, local_ranks, self.writer.wanted_slots)
 
     @contextlib.contextmanager
-    def _require_capacity(self) -> Iterator[None]:
-        """Raise NoRoomForSnapshots if the writer finds no memory."""
+    def _require_capacity(self, can_wait: bool) -> Iterator[None]:
+        """Raise NoRoomForSnapshots if the writer finds no memory.
+
+        ``can_wait``: raise _MemoryInUse instead if there will soon be more.
+        """
         writer = self.writer
+        # Ask before the writer counts, because the agent may free that checkpoint at any time.
+        restore = self._config.restore
+        staged = restore.staged if restore and can_wait else None
+        will_get_more = staged and (self._shm / staged).exists()
         failure = None
         try:
             yield
-            if writer.slot_limit > 0:  # at least one slot fits
+            if writer.slot_limit >= (writer.wanted_slots if will_get_more else 1):
                 return
         except OSError as error:
             failure = error
-        refusal = no_capacity_error(
-            self._shm, writer.size, self._config.position.local_world_size, failure
-        )
+        refusal = no_capacity_error(self._describe_shortage(), failure)
         # Reset the writer's limit, so that the next snapshot looks for free memory again.
         writer.readmit()
-        raise refusal
+        raise _MemoryInUse if will_get_more else refusal
 
 
 def _commit_background_copy(

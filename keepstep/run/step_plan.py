@@ -24,7 +24,6 @@ class SnapshotStatus(NamedTuple):
     owed: Save = Save.NOTHING  # from earlier steps
     is_due: bool = False  # by the interval
     checkpoint_every: int | None = None  # in steps
-    has_rounds: bool = False  # the agents protect this state in rounds
     ranks_may_drift: bool = False  # they may be steps apart, so no step would be complete on all
 
 
@@ -54,9 +53,7 @@ def plan_step(
     if not is_safe_point:
         return StepPlan(owed=wanted)
     if 0 < requests.stop_at <= step:
-        # With rounds, only a pinned snapshot is sure to get a slot.
-        last = Save.CHECKPOINT if status.has_rounds else Save.SNAPSHOT
-        return StepPlan(save=max(wanted, last), stops=True)
+        return StepPlan(save=Save.CHECKPOINT, stops=True)
     pauses = 0 < requests.pause_at <= step
     if wanted is Save.SNAPSHOT and status.ranks_may_drift:
         return StepPlan(owed=wanted, pauses=pauses)

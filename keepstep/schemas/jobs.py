@@ -222,7 +222,7 @@ class Job(TypedDict):
     protection_reason: str | None
     """Why it has this level. The text comes from the job."""
     protection_cost: str | None
-    """What a failure would cost at this level, in words. `rank_loss` has the numbers."""
+    """What saving costs and what a failure would cost, in words. See also `rank_loss`."""
     protection_remedy: str | None
     """The change that would raise the level. null if there is none. The text comes from the job."""
     rank_loss: Loss | None

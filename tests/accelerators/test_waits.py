@@ -52,6 +52,12 @@ def test_a_copy_in_the_background_skips_frozen_tensors_and_gets_over_a_damaged_o
     assert (rank["downloads="], rank["in_background="]) == ("1 1 1 1 0 0 1 0 0 0", "True")
 
 
+@pytest.mark.parametrize(("case", "pieces"), [("", "1"), ("hurried", "16")])
+def test_a_download_leaves_gaps_until_the_update_waits_for_it(simulated: Warm, shm: Path, case: str, pieces: str) -> None:
+    (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/download_in_pieces.py {case}", [0], KEEPSTEP_BACKGROUND_MB="0")
+    assert rank["pieces="] == pieces
+
+
 @pytest.mark.parametrize("case", ["", "side"])
 def test_only_the_updates_stream_waits_for_a_copy_in_the_background(simulated: Warm, shm: Path, case: str) -> None:
     rank = train_in_background(simulated, shm, case)

@@ -228,7 +228,7 @@ def test_an_interval_that_is_posted_late_counts_from_then_on(shm: Path) -> None:
     taken = []
     for step in range(1, 25):
         if step == 13:
-            RankAgreement(framework.store, 0, 2, "/0").post_interval(8, 5)
+            RankAgreement(framework.store, 0, 2, "/0").post_interval(10, 5)
         run.step()
         taken += [h.step for h in list_snapshots(shm, [1], verify=False) if h.step == step]
     assert taken == [*range(1, 13), 15, 20]

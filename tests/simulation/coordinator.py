@@ -280,6 +280,6 @@ class SimCoordinator:
                 agent.saving = SaveProgress(task.step, int(SHARE_BYTES * for_s / storage.write_s), SHARE_BYTES)
             return None
         if group.dice.fault(0.1) or spec.job_id in storage.full:
-            return tasks.TaskFailed(task, "storage is full", is_full=True)
+            return tasks.TaskFailed(task, "storage is full")
         record = group.describe_checkpoint(task.generation, task.step, now)
         return tasks.CheckpointSaved(group.commit(record, writers))

@@ -86,7 +86,7 @@ def replicas_are_not_compared(patch: pytest.MonkeyPatch) -> None:
 
 def retention_ignores_nan(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("workers.policy.machine.handle_divergence", lambda *_: None)
-    patch.setattr("workers.policy.checkpoints.retention._find_ways_back", lambda *_: ())
+    patch.setattr("workers.policy.checkpoints.retention._rank_by_worth", lambda _, valid: [entry.url for entry in valid])
 
 
 def a_spare_has_any_type(patch: pytest.MonkeyPatch) -> None:

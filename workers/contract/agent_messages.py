@@ -327,6 +327,7 @@ class LaunchOrder:
     # Only for a resize: all nodes, because each keeps a share of the old ranks' state.
     holders: tuple[PeerAddress, ...] = ()
     arguments: tuple[str, ...] = ()  # of ``restart.resume``
+    failure_gap_s: float | None = None  # the mean time between the job's recent failures
 
 
 class RestoreRejection(StrEnum):

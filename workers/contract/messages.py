@@ -13,7 +13,14 @@ from typing import Annotated
 
 from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.reasons import Reason
-from keepstep.protocol.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
+from keepstep.protocol.report import (
+    ErrorReport,
+    Identifier,
+    RankPhase,
+    SavingReport,
+    Source,
+    StepTimes,
+)
 from keepstep.protocol.roles import is_serving_role
 from keepstep.protocol.sanitizing import MetricValue, ValueLimits
 from keepstep.protocol.verification import Verification
@@ -269,6 +276,7 @@ class RankReport:
     has_updates: bool = False  # an optimizer has stepped since the last reported step or restore
     finite_step: int | None = None  # the newest at which a sample of its weights was valid
     nan_step: int | None = None  # the first of the newest series in which it was NaN
+    saving: SavingReport | None = None
 
     @property
     def nan_since(self) -> int:

@@ -62,7 +62,7 @@ from workers.coordinator.peer_addresses import build_launch_orders
 from workers.coordinator.shutdown_watch import POLL_S, ShutdownWatch
 from workers.coordinator.state_store import StateStore
 from workers.policy.checkpoints.checkpointing import committing_generation
-from workers.policy.checkpoints.schedule import sum_save_progress
+from workers.policy.checkpoints.schedule import measure_failure_gap, sum_save_progress
 from workers.policy.machine import refuse_start
 from workers.policy.membership.active_nodes import build_node_report
 from workers.policy.model.actions import (
@@ -380,7 +380,8 @@ class Coordinator:
         if self.group.spec != spec:  # the nodes or settings have changed while we waited
             return
         order = LaunchOrder(action.generation, action.restore, action.await_step, *rendezvous)
-        order = replace(order, peers=peers, arguments=resume_arguments)
+        gap_s = measure_failure_gap(self.group, self.group.history.failures)
+        order = replace(order, peers=peers, arguments=resume_arguments, failure_gap_s=gap_s)
         # Each node gets the addresses of the agents with which it exchanges snapshots and parity.
         addresses = [
             agent.status.peer_address for agent in self._observation().agents if agent.status

@@ -184,7 +184,6 @@ class CheckpointCommitter:
             task,
             _describe_write_error(error, url),
             unwanted=isinstance(error, WriteAbandonedError),
-            is_full=isinstance(error, StorageFull),
             storage_away=_is_from_storage(error, url),
         )
 

@@ -246,6 +246,7 @@ def _rank_config(
         unprotected=checkpoint_every is None and spec.checkpoint.every_seconds is None,
         min_protection=_required_rank_protection(spec),
         verifies=spec.restart.verification != "skip",
+        failure_gap_s=order.failure_gap_s,
     )
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterable
+from pathlib import Path
 
 from workers.system.background import BoundedExecutor
 
@@ -43,3 +44,11 @@ def _describe_if_full(folder: str) -> str | None:
         if usage.f_files and usage.f_favail < MIN_FREE_FILES:
             return f"{folder} has room for {usage.f_favail} more files of {usage.f_files}"
     return None
+
+
+def is_in_memory(folder: Path) -> bool:
+    """Return whether a folder is on a tmpfs, as /tmp is on some systems. Raises OSError."""
+    device = folder.stat().st_dev
+    number = f"{os.major(device)}:{os.minor(device)}"
+    mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
+    return any(line.split()[2] == number and " - tmpfs " in line for line in mounts)

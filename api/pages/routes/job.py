@@ -33,12 +33,10 @@ from api.pages.views.timeline import (
     list_time_ranges,
 )
 from api.rest.dependencies import CursorParam, IncidentNumberParam, InjectedUseCases, JobRefParam
-from keepstep.common.formatting.failure_cost import describe_lost_work
 from orchestrator.core.insights import job_warnings
 from orchestrator.core.insights.failure_advice import advise_after_failure
 from orchestrator.core.insights.work_at_risk import (
     describe_cost,
-    estimate_work_at_risk,
 )
 from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.states import JobState
@@ -325,10 +323,6 @@ def _render_overview(
         gpu_chart=gpu_chart,
         chosen=chosen_values(job.spec, job.chosen),
         protection_cost=describe_cost(job),
-        losses=[
-            describe_lost_work(loss.steps, loss.seconds, loss.source, loss.shares_machine)
-            for loss in estimate_work_at_risk(job) or ()
-        ],
     )
 
 

@@ -22,7 +22,6 @@ framework: pytorch
 command: [python, train.py]
 working_dir: .
 resources: {nodes: 1, gpus_per_node: 0}
-checkpoint: {every_steps: 100}
 """
 NO_CODE = (
     "a web page cannot read your folder; "

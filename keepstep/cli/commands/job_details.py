@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from keepstep.cli.commands import costs
 from keepstep.cli.output import show
-from keepstep.common.formatting.failure_cost import describe_lost_work
 from keepstep.common.formatting.speed import format_speed
 
 if TYPE_CHECKING:
@@ -134,16 +133,6 @@ def _describe_recovery(job: Job) -> FactRows:
     if saving:
         percent = 100 * saving["bytes"] // max(1, saving["total_bytes"])
         yield "saving", f"step {saving['step']:,}, {percent} % written"
-    losses = {"if a rank fails": job["rank_loss"], "if a node fails": job["node_loss"]}
-    # For a job without protection, the line "protection" already says what a failure costs.
-    if job["protection"] != "none":
-        for label, loss in losses.items():
-            if loss:
-                shares_machine = loss.get("shares_machine", False)
-                text = describe_lost_work(
-                    loss["steps"], loss["seconds"], loss["source"], shares_machine
-                )
-                yield label, text
     yield "restarts", job["restarts"]
     # Each class of failure has its own budget of restarts. Show only those that the job has drawn
     # on.

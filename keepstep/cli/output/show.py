@@ -283,13 +283,12 @@ def format_message(job: Mapping[str, Any]) -> str:
 
 
 def format_protection(job: Mapping[str, Any]) -> str:
-    """Return the job's level of protection, such as "snapshots".
+    """Return the job's level of protection with its cost, or nothing until the level is known.
 
-    A lower level also gets its cost, reason and remedy. The text is empty until the level is
-    known.
+    A level below "snapshots" also gets its reason and remedy.
     """
     level: str = job["protection"] or ""
     if level in ("", "snapshots"):
-        return level
+        return f"{level}. {job['protection_cost']}" if job["rank_loss"] else level
     explanation = ". ".join(filter(None, (job["protection_reason"], job["protection_remedy"])))
     return f"{level}. {job['protection_cost']}. {mark_if_from_job(explanation)}"

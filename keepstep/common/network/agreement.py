@@ -63,8 +63,6 @@ class RankAgreement:
         self._secret = secret.encode()
         self._is_decider = rank == 0 or store is None
         self._decides_for_itself_only = world_size == 1 or store is None
-        # Whether all ranks follow one decision.
-        self.is_shared_by_all_ranks = world_size == 1 or store is not None
         self.stop_at: int | None = None
 
     def post_interval(self, step: int, every: int) -> None:

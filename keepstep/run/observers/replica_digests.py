@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -81,17 +80,15 @@ class ReplicaDigester:
 
     def check_snapshot(
         self, shared: dict[str, Any], may_be_stored: bool, is_regular: bool = True
-    ) -> float:
-        """Publish a digest if this snapshot needs one, and return the seconds that this took.
+    ) -> None:
+        """Publish a digest if this snapshot needs one.
 
         It needs one if it may become a checkpoint (``may_be_stored``). ``is_regular``: no other
         code has run since the step. Call it before the snapshot is complete.
         """
-        started_at = time.perf_counter()
         if self._has_replica and may_be_stored:
             with contextlib.suppress(*_UNREADABLE):
                 self._digest_and_publish(shared, is_edited=not is_regular and self._is_edited())
-        return time.perf_counter() - started_at
 
     def check_last_step(self) -> None:
         """Publish a digest for the snapshot of the last finished step, if it has none yet.

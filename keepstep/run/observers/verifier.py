@@ -15,7 +15,6 @@ import json
 import os
 import sys
 import threading
-import time
 from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
@@ -93,8 +92,7 @@ class ResumeVerifier:
     A sketch holds two small samples of the state: one at a snapshot, and one after the next update.
     A restart from that snapshot repeats the update, and compares its result with the sketch.
 
-    ``restored`` is the state that the stage has loaded, if any. ``sample_seconds``: what the newest
-    sample has cost.
+    ``restored`` is the state that the stage has loaded, if any.
     """
 
     def __init__(
@@ -129,7 +127,6 @@ class ResumeVerifier:
         self._base_step_by_slot = [0] * RANK_SLOTS
         # The step of the newest snapshot that was taken for a checkpoint.
         self._pinned_step = 0
-        self.sample_seconds = 0.0
         self._status_page = status_page
         self._nan_watch = NanWatch()
         self._samples_to_check_for_nan: deque[tuple[int, LateSample]] = deque()  # (step, sample)
@@ -317,7 +314,6 @@ class ResumeVerifier:
         Besides values of the state, it holds some of the step's ``metrics`` as hints.
         """
         if self._current_sample is None:
-            started_at = time.perf_counter()
             try:
                 self._current_sample = LateSample([*self._select_leaves(), *_select_hints(metrics)])
             except Exception as error:
@@ -330,7 +326,6 @@ class ResumeVerifier:
                 # The state's structure may have changed, so choose the sampled values again.
                 self.forget_selections()
             self._samples_to_check_for_nan.append((self._training.job_steps, self._current_sample))
-            self.sample_seconds = time.perf_counter() - started_at
         return self._current_sample
 
     def _select_leaves(self) -> SelectedLeaves:

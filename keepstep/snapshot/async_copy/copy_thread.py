@@ -122,7 +122,7 @@ class AsyncCopy:
     def wait(self) -> None:
         """Return once the caller may change the tensors, on its current stream."""
         begun = time.perf_counter()
-        self._update_released.wait()
+        self._await_release()
         # Compare the versions now, because the caller's own changes will raise them.
         self._check_versions_once()
         # The download may still be reading the tensors, so make the caller's stream wait for it.
@@ -139,7 +139,7 @@ class AsyncCopy:
         if self.has_ended:
             return
         begun = time.perf_counter()
-        self._update_released.wait()
+        self._await_release()
         self._check_versions_once()
         if self.download and not self._download_arrived_at and not self.has_ended:
             self.download.wait()
@@ -148,11 +148,18 @@ class AsyncCopy:
         self._ended.wait()
         self.stall_s += time.perf_counter() - begun
 
+    def _await_release(self) -> None:
+        if self.download:
+            self.download.hurry.set()
+        self._update_released.wait()
+
     def abandon(self, patience_s: float) -> None:
         """Let the thread finish, but give up on a device after ``patience_s``.
 
         The device may be stuck in a collective. Work on the host always ends, so it has no limit.
         """
+        if self.download:
+            self.download.hurry.set()
         self._ended.wait(patience_s if self.download else None)
         self._abandoned.set()
         # Once the download has arrived, only work on the host is left.

@@ -23,8 +23,9 @@ def block_checksums(data: memoryview) -> bytes:
 
     Only the last block of an image may be shorter.
     """
+    # Before xxhash 4, only its classes release the GIL, and its functions do not.
     return b"".join(
-        xxhash.xxh3_64_digest(data[at : at + BLOCK]) for at in range(0, len(data), BLOCK)
+        xxhash.xxh3_64(data[at : at + BLOCK]).digest() for at in range(0, len(data), BLOCK)
     )
 
 

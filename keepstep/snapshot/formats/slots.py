@@ -29,7 +29,7 @@ from typing import Any
 
 import xxhash
 
-from keepstep.protocol.node_files import NodeFiles, open_job_file
+from keepstep.protocol.node_files import DISK_SLOT, NodeFiles, open_job_file
 from keepstep.snapshot.formats.blocks import BLOCK, checksums_size, matches_checksums
 from keepstep.snapshot.formats.checkpoint_format import SavedTree
 from keepstep.snapshot.formats.layout import read_extents
@@ -427,7 +427,7 @@ def read_frozen_paths(shm: Path, rank: int, step: int) -> frozenset[str]:
 def iter_headers(shm: Path, ranks: Sequence[int]) -> Iterator[tuple[int, int, Path, SlotHeader]]:
     """Yield (rank, slot, file, header). A file that belongs to another rank is not valid."""
     for rank in ranks:
-        for slot in range(SLOTS):
+        for slot in range(DISK_SLOT + 1):
             path = slot_path(shm, rank, slot)
             header = read_header(path)
             if header is None:

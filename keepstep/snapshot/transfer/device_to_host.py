@@ -12,7 +12,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 SectionCopies = Iterable[tuple[Sequence[Any], ArrayCopier]]  # (arrays, their copier)
 POLL_S = 0.002
+# A GPU has one engine for all downloads. A step that reads a value waits for at most this much.
+PIECE_BYTES = 32 << 20
 NOT_LOCKED = (
     "keepstep: Cannot page-lock the memory of snapshots ({problem}). "
     "Snapshots still work, but pause training for longer. "
@@ -65,11 +67,17 @@ def copy_to_host(parts: SectionCopies, devices: set[torch.device], is_locked: bo
     return result
 
 
-def _queue_copies(parts: SectionCopies, devices: set[torch.device], is_locked: bool) -> list[Any]:
+def _queue_copies(
+    parts: SectionCopies,
+    devices: set[torch.device],
+    is_locked: bool,
+    make_room: Callable[[int], None] = lambda size: None,
+) -> list[Any]:
     """Queue the copy of each tensor on ``devices`` into its slot, on the current streams.
 
     Return the arrays of all parts in one list, in which each copied tensor is replaced by its view
-    of the slot. The copies are asynchronous only if the slot ``is_locked``.
+    of the slot. The copies are asynchronous only if the slot ``is_locked``. Each piece of a tensor
+    is queued after a call of ``make_room`` with its bytes.
     """
     result: list[Any] = []
     for arrays, copier in parts:
@@ -80,10 +88,20 @@ def _queue_copies(parts: SectionCopies, devices: set[torch.device], is_locked: b
             if getattr(arrays[i], "device", None) in devices:
                 # Resolve a lazy negation or conjugation on the device. Otherwise torch would apply
                 # it on the host, before the bytes have arrived.
-                result[part_start + i] = target.copy_(
-                    arrays[i].resolve_neg().resolve_conj(), non_blocking=is_locked
-                )
+                source = arrays[i].resolve_neg().resolve_conj()
+                for target_piece, source_piece in _cut_into_pieces(target, source):
+                    make_room(target_piece.nbytes)
+                    target_piece.copy_(source_piece, non_blocking=is_locked)
+                result[part_start + i] = target
     return result
+
+
+def _cut_into_pieces(target: Any, source: Any) -> Iterable[tuple[Any, Any]]:
+    """Return matching views of two tensors, with at most PIECE_BYTES each if that needs no copy."""
+    if target.nbytes <= PIECE_BYTES or not source.is_contiguous():
+        return [(target, source)]
+    length = PIECE_BYTES // target.element_size()
+    return zip(target.view(-1).split(length), source.view(-1).split(length), strict=True)
 
 
 class SideStreamCopy:
@@ -91,6 +109,9 @@ class SideStreamCopy:
 
     It runs after all that the creating thread has queued so far. For each stream that had to wait
     for it, ``holds`` has a timed event from before and after that wait.
+
+    It goes piece by piece, so that the script's own downloads get in between. Set ``hurry`` once
+    training waits for it.
     """
 
     def __init__(self, devices: set[torch.device]) -> None:
@@ -101,6 +122,8 @@ class SideStreamCopy:
         }
         self._done_events: dict[torch.device, torch.Event] = {}
         self.holds: dict[torch.Stream, tuple[torch.Event, torch.Event]] = {}
+        self.hurry = threading.Event()
+        self._queued_bytes = 0
 
     def enter_side_streams(self) -> None:
         """Move this thread to the side streams, for good."""
@@ -110,18 +133,29 @@ class SideStreamCopy:
             _side_stream(device).wait_event(ready)
 
     def queue(self, parts: SectionCopies, is_locked: bool) -> list[Any]:
-        """Queue the copies of the tensors into their slot, and return the arrays without waiting.
+        """Queue the copies of the tensors into their slot, and return the arrays.
 
         The result must hold no live tensor, which training could still change. So each copied
         tensor is replaced by its view of the slot, and tensors on the CPU are copied too, at once.
         """
-        arrays = _queue_copies(parts, {*self._start_events, self._torch.device("cpu")}, is_locked)
+        devices = {*self._start_events, self._torch.device("cpu")}
+        arrays = _queue_copies(parts, devices, is_locked, self._make_room)
         # What is still on a device is frozen, and in the slot already. Replace it with a meta
         # tensor: if the slot's copy is damaged, it is too late to repair it from the live one.
         return [
             array if getattr(array, "is_cpu", True) else self._torch.empty(0, device="meta")
             for array in arrays
         ]
+
+    def _make_room(self, size: int) -> None:
+        """Wait for the queued copies, if ``size`` more bytes would exceed a piece."""
+        self._queued_bytes += size
+        if self._queued_bytes > PIECE_BYTES:
+            self._queued_bytes = size
+            _poll_events(self._record_events().values(), self.hurry)
+
+    def _record_events(self) -> dict[torch.device, torch.Event]:
+        return {device: _side_stream(device).record_event() for device in self._start_events}
 
     def fetch(self, *lists: Sequence[torch.Tensor]) -> list[list[torch.Tensor]]:
         """Queue copies of these small tensors to the host, and mark the end of the download.
@@ -130,17 +164,12 @@ class SideStreamCopy:
         """
         fetched = [[tensor.to("cpu", non_blocking=True) for tensor in tensors] for tensors in lists]
         self._fetched_tensors = lists  # otherwise another stream could reuse their memory
-        self._done_events = {
-            device: _side_stream(device).record_event() for device in self._start_events
-        }
+        self._done_events = self._record_events()
         return fetched
 
     def poll(self, abandoned: threading.Event) -> bool:
         """Wait without spinning. Return whether the download has arrived."""
-        while not all(event.query() for event in self._done_events.values()):
-            if abandoned.wait(POLL_S):
-                return False
-        return True
+        return _poll_events(self._done_events.values(), abandoned)
 
     def wait(self) -> None:
         for event in self._done_events.values():
@@ -155,6 +184,13 @@ class SideStreamCopy:
                 stream.wait_event(done)
                 ended = stream.record_event(self._torch.Event(device, enable_timing=True))
                 self.holds[stream] = begun, ended
+
+
+def _poll_events(events: Collection[torch.Event], given_up: threading.Event) -> bool:
+    while not all(event.query() for event in events):
+        if given_up.wait(POLL_S):
+            return False
+    return True
 
 
 @cache

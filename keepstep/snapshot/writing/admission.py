@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -16,22 +17,19 @@ from keepstep.snapshot.formats.slots import SLOTS
 from keepstep.state.tree import StateError
 from keepstep.system.free_memory import MARGIN, free_bytes
 
-_EFFECTS = {
-    2: "Training continues, but takes no snapshots while a checkpoint is being written",
-    1: (
-        "Training continues, but takes snapshots only for checkpoints, "
-        "so a failure loses the steps since the last checkpoint"
-    ),
-}
-
-
+_ONLY_CHECKPOINTS = "a failure loses the steps since the last checkpoint"
+_EFFECTS = (  # by the number of slots in memory
+    f"Checkpoints go through the node's disk instead, and {_ONLY_CHECKPOINTS}",
+    f"The job takes snapshots only for checkpoints, so {_ONLY_CHECKPOINTS}",
+    "The job takes no snapshots while a checkpoint is being written",
+)
 UNPROTECTED = (
-    "to train without protection, set checkpoint.every_steps and checkpoint.every_seconds to null"
+    "to train without protection, set checkpoint.every_seconds and checkpoint.every_steps to null"
 )
 
 
 class NoRoomForSnapshots(StateError):
-    """Not even one snapshot fits into memory, so there can be no checkpoint either.
+    """Not even one snapshot fits into memory or on disk, so there can be no checkpoint either.
 
     The script is not to blame.
     """
@@ -48,6 +46,15 @@ def count_fitting_slots(shm: Path, size: int, local_ranks: int) -> int:
     if slots == 0 and _capacity_bytes(shm, evict=True) >= node_bytes:
         return 1
     return slots
+
+
+def fits_on_disk(shm: Path, size: int, local_ranks: int) -> bool:
+    """Return whether the node's disk has room for one slot of ``size`` bytes per local rank."""
+    disk = NodeFiles(shm).disk()
+    if not disk.is_dir():
+        return False
+    capacity = shutil.disk_usage(disk).free / MARGIN + _count_slot_bytes(disk)
+    return capacity >= size * max(1, local_ranks)
 
 
 def check_parity_capacity(shm: Path, sizes: Mapping[int, int], parity: int) -> None:
@@ -88,36 +95,37 @@ def _count_slot_bytes(shm: Path) -> int:
     return total
 
 
-def no_capacity_error(
-    shm: Path, size: int, local_ranks: int, error: OSError | None = None
-) -> NoRoomForSnapshots:
-    """Return the error for a rank that cannot have one slot of ``size`` bytes.
+def describe_shortage(shm: Path, size: int, local_ranks: int, wanted_slots: int) -> tuple[str, str]:
+    """Return (what a snapshot needs and what the node has, the remedy), as sentences.
 
-    ``error``: why writing it failed.
+    ``size``: the bytes of one rank's snapshot.
     """
     # Show real amounts of memory: add the safety margin to the need, and undo its deduction by
     # ``_capacity_bytes``.
     needed_mib = size * max(1, local_ranks) * MARGIN / 2**20
     try:
         availability = f"{_capacity_bytes(shm, evict=True) * MARGIN / 2**20:,.0f} MiB are available"
-    except OSError as unreadable:
-        availability = "its folder cannot be read"
-        error = unreadable
-    cause = f" ({error.strerror})" if error else ""
-    return NoRoomForSnapshots(
-        f"Cannot save the training state{cause}. "
-        f"One snapshot needs {needed_mib:,.0f} MiB on this node, and {availability}. "
-        f"Enlarge shared memory ({shm.parent}) and the memory limit to hold "
-        f"{SLOTS * needed_mib:,.0f} MiB, or use larger nodes. "
-        f"Sharded state needs up to {2 * needed_mib:,.0f} MiB more for parity.\n"
-        f"Or, {UNPROTECTED}"
-    )
-
-
-def shortage_warning(slots: int, size: int, shm: Path) -> str:
-    """Return a warning for the user that only ``slots`` snapshots fit."""
+    except OSError as error:
+        availability = f"its folder cannot be read ({error.strerror})"
     return (
-        f"Memory has room for only {slots} of {SLOTS} snapshots of {size / 2**20:.0f} MiB per "
-        f"rank. {_EFFECTS[slots]}. Enlarge shared memory ({shm.parent}) or the memory limit, "
-        "or use more nodes"
+        f"One snapshot needs {needed_mib:,.0f} MiB of shared memory on this node, "
+        f"and {availability}",
+        f"Enlarge shared memory ({shm.parent}) and the memory limit to hold "
+        f"{wanted_slots * needed_mib:,.0f} MiB, or use larger nodes. "
+        f"Sharded state needs up to {needed_mib:,.0f} MiB more for parity",
     )
+
+
+def no_capacity_error(shortage: tuple[str, str], error: OSError | None) -> NoRoomForSnapshots:
+    """Return the error for a rank that cannot have one slot. ``error``: why writing it failed."""
+    numbers, remedy = shortage
+    cause = error.strerror if error else "the node's disk has no room for it either"
+    return NoRoomForSnapshots(
+        f"Cannot save the training state ({cause}). {numbers}. {remedy}.\nOr, {UNPROTECTED}"
+    )
+
+
+def shortage_warning(shortage: tuple[str, str], slots: int) -> str:
+    """Return the warning that only ``slots`` snapshots fit into memory."""
+    numbers, remedy = shortage
+    return f"{numbers}. {_EFFECTS[slots]}. {remedy}"

@@ -17,8 +17,6 @@ class SnapshotDraft:
 
     ``arrays`` are live, those of the shared part first.
     Nothing happens to the slot until ``open``, which any thread may call.
-
-    ``cold``: memory had to be reserved or page-locked. ``written_bytes`` counts bytes.
     """
 
     def __init__(
@@ -38,12 +36,11 @@ class SnapshotDraft:
         self._texts = texts
         self.specs = plan.shared.specs + plan.own.specs
         self.devices = devices_of(arrays)
-        self.cold = False
         self.written_bytes = 0
 
     def open(self) -> None:
         """Reserve the slot and mark it as WRITING. Raises OSError if shared memory is full."""
-        self.cold = self.slot.reserve(self.header.end, self._plan, self.devices)
+        self.slot.reserve(self.header.end, self._plan, self.devices)
         self.slot.begin(self.header)
 
     def pair_with_copiers(self, arrays: Sequence[Any]) -> list[tuple[Sequence[Any], ArrayCopier]]:

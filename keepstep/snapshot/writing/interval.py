@@ -1,109 +1,142 @@
-"""Chooses how often to take a snapshot, based on what it costs. PURE.
+"""Measures on a rank's steps what its saves cost, and turns that into a snapshot interval. PURE.
 
-"auto" is the smallest number of steps between snapshots that keeps their cost under 1 % of the
-training time. If that skips steps anyway, it aims for 0.5 %, as long as snapshots stay at most 2 s
-apart.
+A save delays training in ways that no timer around it can see: it takes the GIL, a core, the GPU's
+copy engine and the network. So we compare the steps during a save with those in between.
 
-All ranks must take the same steps, because a step counts only if it is complete on all of them. So
-rank 0 decides, at fixed steps (see ``network.agreement``). Ranks without a common store decide
-alone and use powers of two, so that their steps coincide.
+The automatic interval is a power of two. Ranks that switch to another at different times, or that
+decide alone, then still have steps in common.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from statistics import median
+from dataclasses import dataclass
+from statistics import fmean, median_low
 
-SHARE = 0.01  # of the training time that snapshots may take
-# A failure then repeats at most 1 s more, which 200 s of training have saved.
-LOW_SHARE = 0.005
-SHORT_GAP_S = 2.0
-WINDOW = 64  # recent steps considered
-FEWEST_STALLS = 3  # to lengthen the interval; with fewer, one slow snapshot would decide
-FIRST_DECISION_STEP = 8
-STEPS_BETWEEN_DECISIONS = 64
-MAX_INTERVAL = 1 << 20  # steps
+from keepstep.common.save_intervals import FailureRisk, SaveCost, choose_interval
+
+QUIET_STEPS = 64  # the recent steps without a save that we compare with
+MEASURED_SAVES = 5  # the cost is the median of this many
+WARM_UP_SNAPSHOTS = 2  # the first ones also reserve memory, so they say little about later ones
+FEWEST_SNAPSHOTS = 2  # before the first decision; otherwise one slow snapshot would decide
+MAX_STEPS_BETWEEN_DECISIONS = 1024
+
+
+@dataclass
+class RunningSave:
+    """The steps since a save began. ``stall_s``: how long training has visibly waited for it."""
+
+    stall_s: float = 0.0
+    steps: int = 0
+    seconds: float = 0.0
+
+    def estimate_cost(self, quiet_step_s: float | None) -> SaveCost:
+        """Return the cost, given the usual time of a step, if that is known."""
+        usual_s = self.seconds - self.stall_s if quiet_step_s is None else self.steps * quiet_step_s
+        # A delay beyond the steps' usual time has another cause, such as an evaluation.
+        hidden_s = max(0.0, min(self.seconds - self.stall_s - usual_s, usual_s))
+        # The save has ended at some time during the last step.
+        busy_s = max(0.0, usual_s) * (self.steps - 1) / self.steps
+        return SaveCost(self.stall_s + hidden_s, busy_s)
+
+
+class SaveMeter:
+    """Measures one kind of save, of which the first ``warm_up`` do not count."""
+
+    def __init__(self, warm_up: int = 0) -> None:
+        self.costs: deque[SaveCost] = deque(maxlen=MEASURED_SAVES)
+        self.running: RunningSave | None = None
+        self.count = -warm_up  # of the finished saves that count
+
+    @property
+    def cost(self) -> SaveCost:
+        """The typical cost of the recent saves."""
+        if not self.costs:
+            return SaveCost(0.0)
+        lost_times, busy_times = zip(*self.costs, strict=True)
+        return SaveCost(median_low(lost_times), median_low(busy_times))
+
+    def assume(self, cost: SaveCost) -> None:
+        """Begin with the cost from before a restart, if it was known by then."""
+        if cost.lost_s:
+            self.costs.extend([cost] * FEWEST_SNAPSHOTS)
+
+    def finish(self, quiet_step_s: float | None) -> None:
+        if self.running and self.running.steps:
+            self.count += 1
+            if self.count > 0:
+                self.costs.append(self.running.estimate_cost(quiet_step_s))
+        self.running = None
 
 
 class SnapshotInterval:
-    """The snapshot interval ``every``, in steps.
+    """The snapshot interval ``every``, in steps. It is fixed if given, and automatic otherwise.
 
-    It is fixed if given, and otherwise adapts to the observed times (in seconds). A *stall* is the
-    time that a snapshot pauses training. A *sketch* is a sample of the state for verification.
-    ``agreed`` says that rank 0 decides for all ranks.
+    ``risk`` is the job's at the start of this training. All times are in seconds.
     """
 
-    def __init__(self, every: int | None, agreed: bool = True) -> None:
+    def __init__(self, every: int | None, risk: FailureRisk) -> None:
         self.every = every or 1
-        self._is_agreed = agreed
         self.auto = every is None
-        self._step_times: deque[float] = deque(maxlen=WINDOW)
-        self._stall_times: deque[float] = deque(maxlen=WINDOW // 4)
-        self._sketch_times: deque[float] = deque(maxlen=WINDOW // 4)
-        self._steps_since_backlog = 0
-        self.backlog_s = 0.0  # per step
+        self._risk = risk
+        self.snapshots = SaveMeter(WARM_UP_SNAPSHOTS)
+        self.checkpoints = SaveMeter()
+        self._quiet_step_times: deque[float] = deque(maxlen=QUIET_STEPS)
+        self._steps = 0
+        self._age_s = 0.0
 
-    def observe_step(self, seconds: float) -> None:
-        self._step_times.append(seconds)
-        self._steps_since_backlog += 1
+    def begin_save(self, is_checkpoint: bool) -> RunningSave:
+        """Start to measure a save. The caller adds to the result's ``stall_s``."""
+        meter = self.checkpoints if is_checkpoint else self.snapshots
+        meter.finish(self._quiet_step_s())
+        meter.running = RunningSave()
+        return meter.running
 
-    def observe_backlog(self, seconds: float) -> None:
-        """Add a wait for the device to the times of the steps since the last call, in equal parts.
+    def observe_step(self, seconds: float, has_snapshot_work: bool, has_pin: bool) -> None:
+        """Count a step, with the time since the previous one.
 
-        A device runs behind the host, so the measured step times only show how long it took to
-        queue the work. ``seconds`` is how long the device then needed to finish it.
+        ``has_snapshot_work``: a snapshot is still being copied, or protected by other nodes.
+        ``has_pin``: a checkpoint is still being written.
         """
-        # The count is 0 at a second wait in one step.
-        queued_steps = max(1, self._steps_since_backlog)
-        self.backlog_s = seconds / queued_steps
-        for i in range(1, min(queued_steps, len(self._step_times)) + 1):
-            self._step_times[-i] += self.backlog_s
-        self._steps_since_backlog = 0
+        self._steps += 1
+        self._age_s += seconds
+        if not (self.snapshots.running or self.checkpoints.running):
+            self._quiet_step_times.append(seconds)
+        for meter, goes_on in ((self.snapshots, has_snapshot_work), (self.checkpoints, has_pin)):
+            if meter.running:
+                meter.running.steps += 1
+                meter.running.seconds += seconds
+                if not goes_on:
+                    meter.finish(self._quiet_step_s())
 
-    def observe_stall(self, seconds: float) -> None:
-        self._stall_times.append(seconds)
+    def _quiet_step_s(self) -> float | None:
+        return fmean(self._quiet_step_times) if self._quiet_step_times else None
 
-    def observe_sketch(self, seconds: float) -> None:
-        self._sketch_times.append(seconds)
-
-    def due(self, step: int) -> bool:
-        return step % self.every == 0
+    @property
+    def lost_share(self) -> float:
+        """The share of its time that the training now loses to snapshots and checkpoints."""
+        if not self._age_s:
+            return 0.0
+        snapshots_s = self.snapshots.cost.lost_s * self._steps / self.every
+        checkpoints_s = self.checkpoints.cost.lost_s * self.checkpoints.count
+        return min(1.0, (snapshots_s + checkpoints_s) / self._age_s)
 
     def decide(self) -> int:
-        """Return the smallest cheap enough interval; without observations, the current one."""
-        if not self.auto or not self._step_times or not self._stall_times:
+        """Return the best interval, or the current one until enough is measured."""
+        if len(self.snapshots.costs) < FEWEST_SNAPSHOTS or not self._age_s:
             return self.every
-        stall_s = median(self._stall_times)
-        step_s = median(self._step_times)
-        every = smallest_interval(stall_s, step_s * SHARE)
-        if every > 1 and step_s > 0:
-            # Verification samples the state at each snapshot, and again after the next step. With a
-            # snapshot at every step, one sample serves both. Once steps are skipped, each snapshot
-            # needs two of its own, so that cost counts too.
-            stall_s += median(self._sketch_times or [0.0])
-            # Aim for the lower share, as long as snapshots stay close together.
-            relaxed = min(smallest_interval(stall_s, step_s * LOW_SHARE), int(SHORT_GAP_S / step_s))
-            every = max(smallest_interval(stall_s, step_s * SHARE), relaxed)
-        # With so few measurements, one slow snapshot must not lengthen the interval.
-        if len(self._stall_times) < FEWEST_STALLS:
-            every = min(every, self.every)
-        if self._is_agreed:
-            return every
-        # Each rank decides alone. Round up to a power of two, so that their steps still coincide.
-        return 1 << (every - 1).bit_length()
+        interval_s = choose_interval(self.snapshots.cost, self._risk._replace(quiet_s=self._age_s))
+        # Use the mean step, because a GPU may run many steps behind its host.
+        return round_to_steps(interval_s, step_s=self._age_s / self._steps)
 
 
-def smallest_interval(stall: float, allowed: float) -> int:
-    """Return the smallest N for which stall / N is at most ``allowed`` seconds, up to a limit."""
-    if allowed > 0:
-        return max(1, min(MAX_INTERVAL, math.ceil(stall / allowed)))
-    return MAX_INTERVAL
+def round_to_steps(interval_s: float, step_s: float) -> int:
+    """Return the power of two whose steps take about ``interval_s``."""
+    return 1 << round(math.log2(max(1.0, interval_s / step_s)))
 
 
-def is_decision_step(step: int) -> bool:
-    """Whether the interval is decided at this step: at 8, 16, 32, and then every 64 steps."""
-    if step % STEPS_BETWEEN_DECISIONS == 0:
-        return True
-    is_power_of_two = step & (step - 1) == 0
-    return is_power_of_two and FIRST_DECISION_STEP <= step < STEPS_BETWEEN_DECISIONS
+def is_decision_step(steps: int) -> bool:
+    """Whether the interval is decided after so many steps: whenever a quarter more have passed."""
+    gap = 1 << max(0, steps.bit_length() - 3)
+    return steps > 0 and steps % min(gap, MAX_STEPS_BETWEEN_DECISIONS) == 0

@@ -30,6 +30,7 @@ from keepstep.snapshot.formats.slots import (
 from keepstep.snapshot.transfer.device_to_host import PageLock
 from keepstep.snapshot.transfer.host_copy import ArrayCopier
 from keepstep.snapshot.writing.plan import SlotPlan
+from keepstep.system.shared_memory import map_populated
 
 if TYPE_CHECKING:
     import torch
@@ -65,19 +66,17 @@ class SlotFile:
         elif self.exists:
             self.header = read_header(self.path) or NOTHING
 
-    def reserve(self, size: int, plan: SlotPlan, devices: set[torch.device]) -> bool:
+    def reserve(self, size: int, plan: SlotPlan, devices: set[torch.device]) -> None:
         """Map at least ``size`` bytes with the layout ``plan``, for copies from ``devices``.
 
-        Return True if that took or locked memory. Raises OSError if there is none.
+        Raises OSError if there is none.
         """
-        took_memory = False
         if self.memory is None or self.capacity < size:
-            took_memory = self._map(size)
+            self._map(size)
         assert self.memory is not None
         # A device can copy asynchronously only into page-locked memory.
         if devices and self._page_lock is None:
             self._page_lock = PageLock(self.memory, next(iter(devices)))
-            took_memory = True
         if self._plan is not plan:
             # The slot gets a new layout, so readers must no longer use what it holds.
             _WORD.pack_into(self.memory, AT_STATE, WRITING)
@@ -101,7 +100,6 @@ class SlotFile:
                 ),
             )
             self._plan = plan
-        return took_memory
 
     def drop(self) -> None:
         self.path.unlink(missing_ok=True)
@@ -112,8 +110,8 @@ class SlotFile:
         self.capacity = 0
         self.header = NOTHING
 
-    def _map(self, size: int) -> bool:
-        """Map the file, after growing it to hold ``size`` bytes. Return whether it had to grow."""
+    def _map(self, size: int) -> None:
+        """Map the file, after growing it to hold ``size`` bytes."""
         # Drop all that refers to the old mapping, so that it is released.
         self._page_lock = None
         self._plan = None
@@ -126,11 +124,9 @@ class SlotFile:
             if self.capacity > old_size:
                 # Reserve the memory now. Otherwise a full /dev/shm would cause SIGBUS at a write.
                 os.posix_fallocate(fd, 0, self.capacity)
-            populate = getattr(mmap, "MAP_POPULATE", 0)  # saves page faults
-            self.memory = mmap.mmap(fd, self.capacity, mmap.MAP_SHARED | populate)
+            self.memory = map_populated(fd, self.capacity)
         finally:
             os.close(fd)
-        return self.capacity > old_size
 
     @property
     def copiers(self) -> tuple[ArrayCopier, ArrayCopier]:

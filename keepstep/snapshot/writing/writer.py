@@ -1,8 +1,7 @@
 """Copies the newest training state into shared memory, which outlives the process.
 
 - A pinned slot is never overwritten, nor the newest complete one. For large states, ``slot_rule``
-  says which slots stay instead. Only the final state of a stage outranks them: see
-  ``force_free_slot``.
+  says which slots stay instead. Only a rank's last snapshot outranks them.
 - A slot becomes COMPLETE only after its last byte.
 - The ranks of a node divide the shared arrays among themselves, so that their slots of one step
   together hold one copy.
@@ -15,21 +14,18 @@ written.
 
 from __future__ import annotations
 
-import contextlib
-import threading
 import time
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from keepstep.protocol.node_files import DISK_SLOT
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.round_files import RoundFiles, RoundVerdict
 from keepstep.snapshot.formats.blocks import checksums_size
 from keepstep.snapshot.formats.slots import (
     COMPLETE,
     HEADER,
-    NOTHING,
     SLOTS,
     SlotHeader,
     discard_newer,
@@ -40,45 +36,37 @@ from keepstep.snapshot.formats.slots import (
 from keepstep.snapshot.transfer.device_to_host import copy_to_host
 from keepstep.snapshot.transfer.frozen_arrays import FrozenArrayDetector
 from keepstep.snapshot.writing import slot_rule
-from keepstep.snapshot.writing.admission import count_fitting_slots
+from keepstep.snapshot.writing.admission import count_fitting_slots, fits_on_disk
 from keepstep.snapshot.writing.draft import SnapshotDraft
 from keepstep.snapshot.writing.plan import SlotPlan, plan_section
 from keepstep.snapshot.writing.slot_file import SPARE, SlotFile, padded_size
 
-if TYPE_CHECKING:
-    import torch
-
 ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
 ROUND_POLL_S = 0.002
-SLOT_WAIT_S = 120.0  # for a checkpoint or a round, if the last snapshot needs its slot
-
-
-@dataclass(frozen=True)
-class WriteResult:
-    """How a snapshot was written.
-
-    ``cold``: memory had to be reserved or page-locked, so the duration is not typical.
-    """
-
-    pinned: bool
-    cold: bool
+SLOT_WAIT_S = 120.0  # for a checkpoint, if the final snapshot needs the only slot
+# A third slot only lets snapshots go on while a checkpoint is written. If they are rare, it is not
+# worth more bytes than this.
+MAX_THIRD_SLOT = 32 * 10**6
 
 
 class SnapshotWriter:
     """Writes the snapshots of one rank into its slots.
 
     ``restored`` is the newest step from before this generation; newer snapshots are discarded.
-    ``slot_limit`` is the number of slots that fit into memory. In a *round*, the agents make a
-    large snapshot safe, and their *verdict* says which steps a rank must keep.
+    ``slot_limit`` is the number of slots that fit, up to ``wanted_slots``. If none fits into
+    memory, the only slot is on disk. ``are_rare``: the job has the automatic snapshot interval.
+
+    In a *round*, the agents make a large snapshot safe, and their *verdict* says which steps a
+    rank must keep.
     """
 
-    def __init__(self, shm: Path, position: RankPosition, restored: int) -> None:
+    def __init__(
+        self, shm: Path, position: RankPosition, restored: int, are_rare: bool = False
+    ) -> None:
         discard_newer(shm, [position.rank], restored)
         self._position = position
-        self._slots = [SlotFile(slot_path(shm, position.rank, i)) for i in range(SLOTS)]
-        self._third_slot = ThirdSlotAllocator(self._slots)
-        # The accelerators of the newest snapshot. None unless that was a large one.
-        self._large_snapshot_devices: set[torch.device] | None = None
+        self._are_rare = are_rare
+        self._slots = [SlotFile(slot_path(shm, position.rank, i)) for i in range(DISK_SLOT + 1)]
         self._sequence = max(
             (slot.header.sequence for slot in self._slots if slot.header.valid), default=0
         )
@@ -89,8 +77,18 @@ class SnapshotWriter:
         self._rounds = RoundFiles(shm)
         self.shape_changes = 0  # number of times that the state's structure changed
         self.size = 0  # size in bytes of the last slot that was admitted
-        self.slot_limit = SLOTS  # number of slots that fit into memory
+        self.slot_limit = SLOTS
+        self.is_on_disk = self._slots[DISK_SLOT].exists
         self.newest_step = max(self.list_steps(), default=0)
+
+    @property
+    def wanted_slots(self) -> int:
+        return SLOTS - 1 if self._are_rare and self.size > MAX_THIRD_SLOT else SLOTS
+
+    def has_pin(self) -> bool:
+        """Return whether a snapshot still waits for its checkpoint."""
+        self._refresh_headers()
+        return self._has_pinned_slot()
 
     def read_round_verdict(self) -> RoundVerdict | None:
         """Return what the agents' rounds have settled, or None if this rank takes part in none."""
@@ -129,6 +127,9 @@ class SnapshotWriter:
         round or a restart could use it, and a slot is free now. A last snapshot, or one for a
         checkpoint, is worth a wait: a slot becomes free once a round has compared the ranks' steps.
         """
+        if is_last and self.slot_limit > 1 and self._choose_slot(pin) is None and self.has_pin():
+            # A write may take long, and its pinned snapshot can serve a restart meanwhile.
+            self._give_up_unpinned()
         verdict = self.read_round_verdict()
         if verdict is None or self.slot_limit < 2:  # rounds need two slots
             return self._choose_slot(pin) is not None
@@ -145,10 +146,12 @@ class SnapshotWriter:
             time.sleep(ROUND_POLL_S)
         return True
 
-    def write(self, step: int, shared: Any, own: Any, pin: bool) -> WriteResult | None:
-        """Save the state of ``step`` now. See ``draft``."""
+    def write(self, step: int, shared: Any, own: Any, pin: bool) -> SlotHeader | None:
+        """Save the state of ``step`` now, and return its header. See ``draft``."""
         draft = self.draft(step, shared, own, pin)
-        return None if draft is None else self.copy(draft)
+        if draft:
+            self.copy(draft)
+        return draft.header if draft else None
 
     def draft(
         self, step: int, shared: Any, own: Any, pin: bool, large: bool = False
@@ -208,7 +211,7 @@ class SnapshotWriter:
         large = large or self.read_round_verdict() is not None
         return SnapshotDraft(slot, replace(header, large=large), plan, arrays, texts)
 
-    def copy(self, draft: SnapshotDraft) -> WriteResult:
+    def copy(self, draft: SnapshotDraft) -> None:
         """Copy a draft now, and commit it. Raises OSError if shared memory is full."""
         draft.open()
         # Tensors on accelerators go straight into the slot first. ``fill`` then does the rest.
@@ -221,14 +224,10 @@ class SnapshotWriter:
         else:
             draft.fill(draft.arrays)
         self.commit(draft)
-        # ``cold``: memory had to be reserved or page-locked, so this copy's duration is not
-        # typical.
-        return WriteResult(draft.header.pinned, draft.cold)
 
     def commit(self, draft: SnapshotDraft) -> None:
         """Make a filled slot COMPLETE, and announce it."""
         draft.slot.complete(draft.header.pinned)
-        self._large_snapshot_devices = draft.devices if draft.header.large else None
         if draft.header.large:
             self._rounds.ring()  # wake the agent for a round
         self.newest_step = draft.header.step
@@ -246,11 +245,21 @@ class SnapshotWriter:
         # Then at least one slot fits.
         can_reuse = newest is not None and padded_size(newest.header.end) >= size - SPARE
         fewest = 1 if can_reuse else 0
-        self.slot_limit = min(self.slot_limit, max(fewest, fitting))
+        if not (fitting or can_reuse) and self.slot_limit and self._move_to_disk():
+            fewest = 1
+        self.slot_limit = min(self.slot_limit, self.wanted_slots, max(fewest, fitting))
         existing = [slot for slot in self._slots if slot.exists]
         surplus = max(0, len(existing) - max(1, self.slot_limit))
         for slot in self._list_free_slots()[:surplus]:
             slot.drop()
+
+    def _move_to_disk(self) -> bool:
+        """Replace the slots in memory with one on disk. Return False if that has no room."""
+        self.is_on_disk = fits_on_disk(self._shm, self.size, self._position.local_world_size)
+        for slot in self._slots[:DISK_SLOT]:
+            if self.is_on_disk and slot.exists and not slot.header.pinned:
+                slot.drop()
+        return self.is_on_disk
 
     def _list_free_slots(self) -> list[SlotFile]:
         """Return the existing slots that may be overwritten, best first."""
@@ -273,43 +282,11 @@ class SnapshotWriter:
         # Best is a slot without a complete snapshot, and then the one with the oldest.
         return sorted(free, key=lambda slot: (slot.header.complete, slot.header.sequence))
 
-    def manage_third_slot(self, pin_is_near: bool) -> None:
-        """Give a large state a third slot from shortly before a checkpoint until that is written.
-
-        Call it between snapshots.
-
-        Rounds keep two slots busy, so the checkpoint's pinned snapshot needs a third. A thread
-        creates and frees it, so that no step waits for its memory.
-        """
-        if self._large_snapshot_devices is None or self._plan is None:  # the state is not large
-            return
-        # With fewer than two slots, the rank takes part in no rounds.
-        if self.slot_limit < 2 or self._third_slot.is_busy:
-            return
-        self._refresh_headers()
-        existing = sum(1 for slot in self._slots if slot.exists)
-        needs_third_slot = pin_is_near or self._has_pinned_slot()
-        if not needs_third_slot:
-            free_slots = self._list_free_slots() if existing == SLOTS else []
-            if free_slots:
-                self._third_slot.free(free_slots[0])
-        elif existing == SLOTS - 1:
-            with contextlib.suppress(OSError):
-                # Count again how many slots fit, because the agents have reserved memory for parity
-                # since the first count.
-                fitting = count_fitting_slots(self._shm, self.size, self._position.local_world_size)
-                self.slot_limit = max(existing, fitting)
-            if self.slot_limit == SLOTS:
-                self._third_slot.create(self.size - SPARE, self._plan, self._large_snapshot_devices)
-
-    def close(self) -> None:
-        """Wait until no thread works on a slot, so that another writer may follow."""
-        self._third_slot.wait()
-
     def readmit(self) -> None:
         """Make the next ``write`` look for free memory again."""
         self.size = 0
         self.slot_limit = SLOTS
+        self.is_on_disk = self._slots[DISK_SLOT].exists
 
     def pin_newest(self) -> None:
         """Pin the newest complete slot, unless another one is pinned."""
@@ -318,21 +295,23 @@ class SnapshotWriter:
             newest.pin()
 
     def force_free_slot(self) -> None:
-        """Wait for a free slot.
+        """Wait for a free slot, and give up a snapshot if none comes.
 
-        If none comes, give up the newest unpinned snapshot, or else the oldest pinned one. Call it
-        only for the final state of a stage, which matters more than any of them.
+        Call it only for the final state of a stage, which matters more than any of them.
         """
         deadline = time.monotonic() + SLOT_WAIT_S
         while self._choose_slot(pin=True) is None and time.monotonic() < deadline:
             time.sleep(ROUND_POLL_S)
-        complete = [slot.header for slot in self._slots if slot.header.complete]
-        if complete and self._choose_slot(pin=True) is None:
-            unpinned = [header.step for header in complete if not header.pinned]
-            # With rounds, an older unpinned snapshot may be the safe step, which all ranks have in
-            # common.
-            step = max(unpinned) if unpinned else min(header.step for header in complete)
-            invalidate_snapshot(self._shm, self._position.rank, step)
+        if self._choose_slot(pin=True) is None and not self._give_up_unpinned():
+            invalidate_snapshot(self._shm, self._position.rank, min(self.list_steps(), default=0))
+
+    def _give_up_unpinned(self) -> bool:
+        """Invalidate the newest snapshot that is not pinned. Return False if there is none.
+
+        With rounds, an older one may be the safe step, which all ranks have in common.
+        """
+        steps = [header.step for header in self._headers() if header.complete and not header.pinned]
+        return invalidate_snapshot(self._shm, self._position.rank, max(steps, default=0))
 
     def _headers(self) -> list[SlotHeader]:
         return [slot.header for slot in self._slots]
@@ -354,23 +333,7 @@ class SnapshotWriter:
         return any(slot.header.complete and slot.header.pinned for slot in self._slots)
 
     def _choose_slot(self, pin: bool) -> SlotFile | None:
-        """Return the slot for the next snapshot, or None. ``pin``: it is for a checkpoint.
-
-        The slot's file may not exist yet. A thread, the allocator, creates the third one in the
-        background, and only a checkpoint waits for that.
-        """
-        is_allocator_busy = self._third_slot.is_busy
-        slot = self._find_best_slot(pin)
-        if not is_allocator_busy or slot is None or slot.exists:
-            return slot
-        # The missing slot may be the one that the allocator's thread works on.
-        if not pin:
-            return None
-        self._third_slot.wait()
-        return self._find_best_slot(pin)
-
-    def _find_best_slot(self, pin: bool) -> SlotFile | None:
-        """Return the best slot to overwrite or create, without waiting.
+        """Return the slot to overwrite or create, or None. ``pin``: it is for a checkpoint.
 
         With rounds, ``slot_rule`` decides. Otherwise we prefer an existing slot, because its memory
         is warm. So a third one is created only while a slot is pinned. If only one slot fits, we
@@ -387,8 +350,8 @@ class SnapshotWriter:
         if free:
             return free[0]
         missing = [slot for slot in self._slots if not slot.exists]
-        if missing and SLOTS - len(missing) < self.slot_limit:
-            return missing[0]
+        if len(self._slots) - len(missing) < self.slot_limit:
+            return missing[-1] if self.is_on_disk else missing[0]
         if self.slot_limit == 1 and pin and not self._has_pinned_slot():
             return newest
         return None
@@ -413,59 +376,3 @@ class SnapshotWriter:
         self._plan = SlotPlan(shared_part, own_part)
         self.shape_changes += 1
         return self._plan, shared_leaves, own_leaves
-
-
-class ThirdSlotAllocator:
-    """Creates and frees the third slot in a thread, and replaces items of ``slots``.
-
-    While it ``is_busy`` with one, that one does not exist, and must not be used.
-    """
-
-    def __init__(self, slots: list[SlotFile]) -> None:
-        self._slots = slots
-        self._thread: threading.Thread | None = None
-        self._created_slots: dict[int, SlotFile] = {}
-
-    @property
-    def is_busy(self) -> bool:
-        if self._thread is not None and not self._thread.is_alive():
-            self.wait()
-        return self._thread is not None
-
-    def wait(self) -> None:
-        """Wait for the thread, and put the slot that it has created into ``slots``."""
-        if self._thread is not None:
-            self._thread.join()
-        self._thread = None
-        while self._created_slots:
-            index, slot = self._created_slots.popitem()
-            self._slots[index] = slot
-
-    def create(self, size: int, plan: SlotPlan, devices: set[torch.device]) -> None:
-        """Start to create the missing slot. Without memory, it stays missing."""
-        index = next(i for i, slot in enumerate(self._slots) if not slot.exists)
-        slot = SlotFile(self._slots[index].path)
-
-        def reserve() -> None:
-            try:
-                slot.reserve(size, plan, devices)
-            except OSError:
-                slot.drop()
-            slot.refresh()
-            self._created_slots[index] = slot
-
-        self._start(reserve)
-
-    def free(self, slot: SlotFile) -> None:
-        """Replace the slot with a missing one at once, and release its memory in a thread."""
-        missing = SlotFile(slot.path)
-        self._slots[self._slots.index(slot)] = missing
-        missing.header = NOTHING
-        self._start(slot.drop)
-
-    def _start(self, work: Callable[[], None]) -> None:
-        thread = threading.Thread(target=work, name="keepstep-slot", daemon=True)
-        # If no thread is left, a snapshot creates the slot when it needs it.
-        with contextlib.suppress(RuntimeError):
-            thread.start()
-            self._thread = thread

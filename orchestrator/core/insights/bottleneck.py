@@ -186,7 +186,7 @@ def _checkpoint_verdict(share: float, spec: JobSpec) -> BottleneckVerdict:
         "script's own saves."
     )
     if spec.checkpoint.snapshot_every_steps != "auto":
-        advice = "Set checkpoint.snapshot_every_steps to auto, which keeps snapshots near 1 %."
+        advice = "Set checkpoint.snapshot_every_steps to auto, which weighs their cost."
     return _loss_verdict(BottleneckKind.CHECKPOINT, "Saving the training state", share, advice)
 
 

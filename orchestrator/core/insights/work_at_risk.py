@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from keepstep.common.formatting.failure_cost import format_steps
+from keepstep.common.formatting.failure_cost import describe_lost_work, format_steps
+from keepstep.common.formatting.units import format_percent
 from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.report import Source
 from orchestrator.core.model.entities import Job, is_training
@@ -62,17 +63,14 @@ def estimate_work_at_risk(job: Job) -> tuple[WorkAtRisk, WorkAtRisk] | None:
 
 
 def describe_cost(job: Job) -> str | None:
-    """Say what a failure costs at the job's level of protection. The text has no final period."""
+    """Say what the job's protection costs, and a failure. The text has no final period."""
     report = job.protection.report
     if report is None:
         return None
     if not job.spec.restart.enabled:
         return "A failure ends the job, because `restart.enabled` is false"
     if report.level is ProtectionLevel.SNAPSHOTS:
-        return (
-            "A failure repeats only the steps since the newest snapshot, "
-            "or since the newest checkpoint if the snapshots are lost"
-        )
+        return _describe_snapshots(job)
     if report.level is ProtectionLevel.OWN_CHECKPOINTS:
         return "A failure repeats the steps since the script's newest checkpoint"
     loss = _estimate_loss_from_start(job)
@@ -82,6 +80,24 @@ def describe_cost(job: Job) -> str | None:
         f"{text}. A restart may overwrite the script's results. "
         "To forbid restarts, set `restart.enabled: false`"
     )
+
+
+def _describe_snapshots(job: Job) -> str:
+    losses = estimate_work_at_risk(job)
+    if losses is None:
+        return (
+            "A failure repeats only the steps since the newest snapshot, "
+            "or since the newest checkpoint if the snapshots are lost"
+        )
+    rank_loss, node_loss = (
+        describe_lost_work(loss.steps, loss.seconds, loss.source, loss.shares_machine)
+        for loss in losses
+    )
+    text = f"If a rank fails now, the job {rank_loss}. If a node fails, it {node_loss}"
+    if not job.pace.saving_share:
+        return text
+    share = format_percent(max(job.pace.saving_share, 0.0001), decimals=2)
+    return f"Saving takes about {share} of the time. {text}"
 
 
 def _estimate_loss_from_start(job: Job) -> WorkAtRisk | None:

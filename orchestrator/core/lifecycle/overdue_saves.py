@@ -5,8 +5,7 @@ add nothing. A tier is one way of saving: snapshots, their copies or parity on p
 checkpoints.
 
 A tier's lag is the training done since that tier last saved, and ``job.backlog`` has the lags of
-all tiers. In a lag, ``idle_s`` is the training time since a save last made progress, and
-``stall_s`` bounds how long a snapshot stalls the training.
+all tiers. In a lag, ``idle_s`` is the training time since a save last made progress.
 """
 
 from __future__ import annotations
@@ -15,15 +14,20 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from keepstep.common.formatting.failure_cost import describe_lost_work
+from keepstep.common.save_intervals import (
+    FIRST_CHECKPOINT_S,
+    FailureRisk,
+    SaveCost,
+    choose_checkpoint_interval,
+)
 from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.sanitizing import cut_text
-from keepstep.snapshot.writing.interval import SHARE
 from orchestrator.core.insights.work_at_risk import estimate_work_at_risk
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.model.entities import Job, SaveBacklog, SaveLag, SaveTier
 from workers.contract.messages import GroupEvent, GroupPhase, GroupReport
-from workers.policy.checkpoints.interval import auto_interval
+from workers.policy.checkpoints.schedule import checkpoint_delay_s
 
 OVERDUE_INTERVALS = 2  # one save may fail
 GRACE_WRITES = 3  # the next checkpoint waits until the last one is written and read back
@@ -132,14 +136,12 @@ def _add_new_steps(backlog: SaveBacklog, job: Job, report: GroupReport, now: flo
     """
     new_steps = max(0, report.step - backlog.step) if report.step and backlog.step else 0
     step_s = max(rank.step_seconds or 0.0 for rank in report.ranks)
-    stall_s = max(
-        rank.recent_times.checkpoint if rank.recent_times else 0.0 for rank in report.ranks
-    )
     # A long gap between reports counts only in part, because the job may have saved meanwhile.
     trained_s = min(new_steps * step_s, max(MAX_REPORT_GAP_S, step_s))
+    cost = SaveCost(checkpoint_delay_s(report.ranks), backlog.write_s)
     lags = {}
     for tier, lag in backlog.lags.items():
-        new_lag = replace(lag, stall_s=max(lag.stall_s, stall_s))
+        new_lag = lag
         # A write that gets further than any earlier try counts as progress.
         if tier is SaveTier.CHECKPOINTS and report.saving and report.saving.bytes > lag.written:
             new_lag = replace(new_lag, written=report.saving.bytes, idle_s=0.0)
@@ -152,9 +154,9 @@ def _add_new_steps(backlog: SaveBacklog, job: Job, report: GroupReport, now: flo
             )
         new_lag = _without_lost_steps(new_lag, report.step)
         if tier is SaveTier.CHECKPOINTS:
-            is_late = _lacks_checkpoint(job, new_lag, backlog.write_s, now)
+            is_late = _lacks_checkpoint(job, new_lag, cost, now)
         else:
-            is_late = _lacks_snapshot(job, new_lag)
+            is_late = _lacks_snapshot(job, report, new_lag)
         is_past_grace = new_lag.idle_s > GRACE_STEPS * step_s
         lags[tier] = replace(new_lag, is_overdue=lag.is_overdue or (is_late and is_past_grace))
     return replace(backlog, lags=lags, step=report.step)
@@ -174,35 +176,31 @@ def _without_lost_steps(lag: SaveLag, step: int | None) -> SaveLag:
     return replace(lag, steps=unsaved, seconds=lag.seconds * unsaved / lag.steps)
 
 
-def _lacks_snapshot(job: Job, lag: SaveLag) -> bool:
+def _lacks_snapshot(job: Job, report: GroupReport, lag: SaveLag) -> bool:
     """Return whether a tier in memory has missed its snapshots for too long."""
     every = job.spec.checkpoint.snapshot_every_steps
-    # The automatic interval lets snapshots stall training for the fraction ``SHARE`` of the time,
-    # so it lasts ``stall_s / SHARE`` seconds.
-    if every == "auto":
-        is_due = lag.seconds * SHARE > OVERDUE_INTERVALS * lag.stall_s
-    else:
-        is_due = lag.steps > OVERDUE_INTERVALS * every
-    return is_due and lag.seconds > MEMORY_GRACE_S
+    if not isinstance(every, int):
+        every = max((rank.saving.snapshot_every for rank in report.ranks if rank.saving), default=1)
+    return lag.steps > OVERDUE_INTERVALS * every and lag.seconds > MEMORY_GRACE_S
 
 
-def _lacks_checkpoint(job: Job, lag: SaveLag, write_s: float, now: float) -> bool:
+def _lacks_checkpoint(job: Job, lag: SaveLag, cost: SaveCost, now: float) -> bool:
     """Return whether the job has missed its checkpoints for too long, and no write advances.
 
-    ``write_s``: how long its slowest checkpoint took.
+    ``cost``: that of its slowest checkpoint.
     """
     every_steps = job.spec.checkpoint.every_steps
     every_seconds = job.spec.checkpoint.every_seconds
     intervals_s = [every_seconds] if isinstance(every_seconds, int | float) else []
     if "auto" in (every_steps, every_seconds):
-        write_times_s = [write_s] if write_s else []
-        age_s = now - (job.started_at or now)
         # Failures only shorten the automatic interval, so this is its longest value.
-        intervals_s.append(auto_interval(write_times_s, age_s, failures=0))
+        risk = FailureRisk(job.spec.resources.nodes, max(0.0, now - (job.started_at or now)))
+        auto_s = choose_checkpoint_interval(cost, risk) if cost.busy_s else FIRST_CHECKPOINT_S
+        intervals_s.append(auto_s)
     is_due_by_steps = isinstance(every_steps, int) and lag.steps > OVERDUE_INTERVALS * every_steps
     is_due_by_time = any(lag.seconds > OVERDUE_INTERVALS * interval_s for interval_s in intervals_s)
     is_due = is_due_by_steps or is_due_by_time
-    return is_due and lag.idle_s > STORAGE_GRACE_S + GRACE_WRITES * write_s
+    return is_due and lag.idle_s > STORAGE_GRACE_S + GRACE_WRITES * cost.busy_s
 
 
 def _describe_overdue(job: Job, late: dict[SaveTier, SaveLag]) -> str:

@@ -184,8 +184,11 @@ def _record_progress(decision: JobDecision, report: GroupReport) -> None:
         )
     # This is how many steps the job would repeat from its snapshots.
     behind = SnapshotLag.of(ranks)
+    share = next((rank.saving.lost_share for rank in ranks if rank.saving), None)
     decision.update_job(
-        pace=replace(decision.job.pace, behind=behind, counted_step=report.counted_step)
+        pace=replace(
+            decision.job.pace, behind=behind, saving_share=share, counted_step=report.counted_step
+        )
     )
 
 

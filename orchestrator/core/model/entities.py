@@ -86,7 +86,6 @@ class SaveLag:
     seconds: float = 0.0
     written: int = 0  # most bytes of any write
     idle_s: float = 0.0  # since ``written`` grew
-    stall_s: float = 0.0  # no recent snapshot took longer, which bounds the interval `auto`
     cause: str = ""  # the job's last error
     is_overdue: bool = False
 

@@ -94,6 +94,7 @@ class JobPace:
     attempt: int = 0
     ranks: int = 0
     behind: SnapshotLag | None = None
+    saving_share: float | None = None  # of its time that it loses to snapshots and checkpoints
     # For a script that reports no steps; see ``workers.policy.model.group_state.StepProgress``.
     counted_step: int | None = None
 

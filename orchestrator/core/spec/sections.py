@@ -238,29 +238,35 @@ class CheckpointSettings(SpecSection):
         ),
     )
     every_steps: Annotated[int, Field(ge=1, le=10**9)] | Literal["auto"] | None = Field(
-        default=100,
+        default=None,
         description=(
             'Steps between two checkpoints, 1 to 10^9, or "auto": as `every_seconds: auto`; null: '
-            "not by steps. If `every_seconds` is null too, the job may train without memory for a "
-            "snapshot."
+            "not by steps. `every_seconds` applies too."
         ),
     )
     every_seconds: Annotated[AnyNumber, Field(gt=0, le=604800)] | Literal["auto"] | None = Field(
-        default=600.0,
+        default="auto",
         description=(
-            'Seconds between two checkpoints, above 0, up to 604800, or "auto": computed from the '
-            "time of a write and the failure rate of the job (Young/Daly); null: not by time."
+            'Seconds between two checkpoints, above 0, up to 604800, or "auto": by their cost and '
+            "the risk of a failure, from a minute to an hour; null: not by time. If `every_steps` "
+            "is null too, the job may train without room for a snapshot."
         ),
     )
     keep_last: int = Field(
         default=3,
         ge=2,
         le=1000,
-        description="Newest checkpoints to keep, 2 to 1000. Up to 4 older ones stay too.",
+        description=(
+            "Checkpoints to keep, 2 to 1000. They are the newest, but after NaN or a resume that "
+            "differs, the last good one is among them."
+        ),
     )
     snapshot_every_steps: Annotated[int, Field(ge=1, le=10**9)] | Literal["auto"] = Field(
         default="auto",
-        description='Steps between two snapshots in host memory, 1 to 10^9, or "auto".',
+        description=(
+            'Steps between two snapshots in host memory, 1 to 10^9, or "auto": by their cost and '
+            "the risk of a failure."
+        ),
     )
 
     _storage_is_visible = field_validator("storage", mode="before")(refuse_invisible)

@@ -17,6 +17,8 @@ from orchestrator.core.model.states import JobState
 from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
 from tests.api.pages.histories import trained
+from workers.contract.protection import ProtectionState
+from workers.policy.diagnosis.protection import SNAPSHOTS
 
 LONG = "llama_70b_continued_pretraining_lr3e4_warmup2000_seed17"
 
@@ -59,10 +61,12 @@ def test_get_answers_the_first_questions(server: Running) -> None:
 
 
 def test_get_says_what_a_failure_would_cost(server: Running) -> None:
-    job = trained(server, pace=replace(trained(server).pace, behind=SnapshotLag(1, None)), checkpoint_step=1900)
-    shown = facts(job.id)
-    assert shown["if a rank fails"] == "repeats 1 step (about 4 s), and resumes from memory"
-    assert shown["if a node fails"] == "repeats 100 steps (about 6 min), and resumes from the newest checkpoint"
+    pace = replace(trained(server).pace, behind=SnapshotLag(1, None), saving_share=0.0003)
+    job = trained(server, pace=pace, checkpoint_step=1900, protection=ProtectionState(SNAPSHOTS))
+    assert facts(job.id)["protection"] == (
+        "snapshots. Saving takes about 0.03 % of the time. If a rank fails now, the job repeats 1 step (about 4 s), and resumes from "
+        "memory. If a node fails, it repeats 100 steps (about 6 min), and resumes from the newest checkpoint"
+    )
     assert Client().get(job.id)["node_loss"] == {"steps": 100, "seconds": pytest.approx(360), "source": "storage", "shares_machine": False}
 
 

@@ -23,8 +23,10 @@ from tests.api.pages.page_text import missing, page_text
 from tests.api.server_state import set_prices
 from tests.browser import NARROW, browser
 from workers.contract.messages import FollowUp
+from workers.contract.protection import ProtectionState
 from workers.metrics.history import SegmentStore
 from workers.metrics.series import build_series
+from workers.policy.diagnosis.protection import SNAPSHOTS
 
 LISTS = ("/incidents", "/attempts", "/ranks", "/checkpoints", "/events")
 
@@ -47,7 +49,7 @@ def test_a_running_job_and_its_incident(server: Running) -> None:
 
 
 def test_what_a_failure_would_cost(server: Running) -> None:
-    job = trained(server, pace=replace(trained(server).pace, behind=SnapshotLag(0, 1)))
+    job = trained(server, pace=replace(trained(server).pace, behind=SnapshotLag(0, 1)), protection=ProtectionState(SNAPSHOTS))
     expected = "If a rank fails now, the job repeats no finished step", "If a node fails, it repeats 1 step (about 4 s)"
     assert not missing(page_text(server, job.id), *expected)
 

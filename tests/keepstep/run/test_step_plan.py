@@ -23,10 +23,7 @@ NO_REQUEST = StepRequests()
         pytest.param(IDLE, StepRequests(checkpoint_at=STEP - 1), StepPlan(), id="other ranks have passed that step too"),
         pytest.param(IDLE, StepRequests(pause_at=STEP - 1), StepPlan(pauses=True), id="a pause stays requested"),
         pytest.param(IDLE, StepRequests(pause_at=STEP + 1, stop_at=STEP + 1), StepPlan(), id="requests for later steps"),
-        pytest.param(IDLE, StepRequests(stop_at=STEP - 1), StepPlan(Save.SNAPSHOT, stops=True), id="a stop saves"),
-        pytest.param(
-            SnapshotStatus(has_rounds=True), StepRequests(stop_at=STEP), StepPlan(Save.CHECKPOINT, stops=True), id="and pins in rounds"
-        ),
+        pytest.param(IDLE, StepRequests(stop_at=STEP - 1), StepPlan(Save.CHECKPOINT, stops=True), id="a stop saves"),
         pytest.param(DUE._replace(ranks_may_drift=True), NO_REQUEST, StepPlan(owed=Save.SNAPSHOT), id="ranks are steps apart"),
     ],
 )

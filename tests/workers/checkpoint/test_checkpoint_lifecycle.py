@@ -40,12 +40,6 @@ def parts(storage: Path) -> list[str]:
     return [str(p) for p in storage.rglob("*.part")]
 
 
-@pytest.fixture(autouse=True)
-def keep_only_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    """These tests need to know which checkpoint goes next. ``test_retention.py`` covers the older ones."""
-    monkeypatch.setattr("workers.policy.checkpoints.retention.OLDER", (0, 0, 0))
-
-
 def test_a_checkpoint_is_committed_and_checked(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path, nodes=2, every_steps=20, keep_last=2)) as group:
@@ -120,9 +114,8 @@ def test_the_one_that_is_being_restored_outlives_retention(tmp_path: Path) -> No
 
 def test_by_time_at_the_interval_that_cost_and_failures_ask_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schedule, "LEAD_HEARTBEATS", 0.2)
-    monkeypatch.setattr("workers.policy.checkpoints.interval.FIRST_S", 0.2)
-    monkeypatch.setattr("workers.policy.checkpoints.interval.LEAST_S", 0.1)
-    monkeypatch.setattr("workers.policy.checkpoints.interval.PRIOR_S", 0.5)
+    monkeypatch.setattr(schedule, "FIRST_CHECKPOINT_S", 0.2)
+    monkeypatch.setattr(schedule, "choose_checkpoint_interval", lambda cost, risk: cost.busy_s)
 
     async def run() -> None:
         async with led(led_spec(tmp_path, every_seconds="auto")) as group:

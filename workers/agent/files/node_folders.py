@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 
 from workers.agent.node_context import NodeContext
 from workers.agent.ranks.processes import RankProcesses
 from workers.storage.folders import local_path
+from workers.system.disks import is_in_memory
 from workers.system.held_folders import HeldFolders
 from workers.system.private_files import make_private
 from workers.system.processes import LINKS, USERS_TMP, make_folders, temporary_folder
@@ -30,6 +32,9 @@ class NodeFolders:
         self._claim_roots()
         make_folders(self._context.mark)
         make_private(self._context.tmp)
+        if not is_in_memory(self._context.tmp):
+            with contextlib.suppress(FileExistsError):
+                self._context.shm_files.disk().symlink_to(self._context.tmp)
 
     def hold(self) -> None:
         """Keep the job's folders open and locked, so that systemd-tmpfiles skips them.

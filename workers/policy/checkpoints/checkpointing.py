@@ -22,7 +22,7 @@ from typing import Any
 from keepstep.protocol.reasons import EventReason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import CheckpointRecord
-from workers.policy.checkpoints.retention import count_older_to_keep, plan_pruning
+from workers.policy.checkpoints.retention import plan_pruning
 from workers.policy.checkpoints.schedule import (
     checkpoint_backoff_s,
     choose_checkpoint_step,
@@ -227,9 +227,6 @@ def apply_task_results(group: Group, observation: GroupObservation, now: float) 
             case CheckpointsPruned():
                 group = _apply_pruned(group, result, now)
                 tasks = ()
-            # Storage is full, but retention still keeps older checkpoints that it can give up.
-            case TaskFailed(is_full=True) if count_older_to_keep(group, now):
-                group, tasks = _free_storage(_apply_task_failure(group, result, now), now)
             case TaskFailed():
                 group = _apply_task_failure(group, result, now)
                 tasks = ()
@@ -288,27 +285,9 @@ def _apply_read_back(group: Group, result: CheckpointVerified, now: float) -> Gr
         return group, ()
     urls_to_remove: tuple[str, ...] = ()
     if damage is None:
-        urls_to_remove = plan_pruning(group, url, result.found, count_older_to_keep(group, now))
+        urls_to_remove = plan_pruning(group, url, result.found)
     tasks = (PruneCheckpoints(urls_to_remove),) if urls_to_remove else ()
     return _with_checkpointing(group, read_back=url), tasks
-
-
-def _free_storage(group: Group, now: float) -> GroupWithTasks:
-    """Note that storage is full, and start a retention that keeps fewer older checkpoints.
-
-    As always, retention begins by reading the newest checkpoint back. So nothing happens if there
-    is none.
-    """
-    newest = _newest_checkpoint(group)
-    restored_url = group.restore.url if group.restore else None
-    url = newest.url if newest else restored_url
-    if not url:
-        return group, ()
-    # ``full_at`` has the last two times at which storage was full. For each of them that is recent,
-    # retention keeps fewer older checkpoints.
-    last_two_times = (*group.checkpointing.full_at[-1:], now)
-    group = _with_checkpointing(group, full_at=last_two_times)
-    return group, (VerifyCheckpoint(url),)
 
 
 def _apply_pruned(group: Group, result: CheckpointsPruned, now: float) -> Group:

@@ -8,11 +8,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from statistics import median
 
+from keepstep.common.save_intervals import (
+    FIRST_CHECKPOINT_S,
+    FailureRisk,
+    SaveCost,
+    choose_checkpoint_interval,
+)
 from workers.contract.agent_messages import AgentStatus
-from workers.contract.messages import RankReport, SaveProgress
-from workers.policy.checkpoints.interval import auto_interval
+from workers.contract.messages import Failure, RankReport, SaveProgress
 from workers.policy.heartbeats import heartbeat_s
+from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import Group
 from workers.policy.model.observation import AgentObservation
 
@@ -26,6 +33,9 @@ RETRY_S = 10.0
 RETRY_MAX_S = 600.0
 STORAGE_PAUSE_S = 1.0
 STORAGE_PAUSE_MAX_S = 60.0
+MEASURED_WRITES = 5
+MEASURED_GAPS = 4
+RECENT_S = 86_400.0  # failures that are further apart form no series
 
 
 def find_common_pin(
@@ -157,21 +167,42 @@ def has_restart_skipped_checkpoint(group: Group) -> bool:
 def checkpoint_interval_s(group: Group, now: float) -> float | None:
     """Return the seconds from a checkpoint to the next request. None if only steps count.
 
-    If either setting is "auto", the interval follows from the measured write times and the recent
-    real failures. A fixed ``every_seconds`` then is its upper limit.
+    If either setting is "auto", a fixed ``every_seconds`` is the interval's upper limit.
     """
     policy = group.spec.checkpoint
     fixed_s = None if policy.every_seconds == "auto" else policy.every_seconds
     if "auto" not in (policy.every_steps, policy.every_seconds):
         return fixed_s
-    failures = [
-        failure
-        for failure in group.history.failures
-        if failure.at > now - group.spec.restart.window_s and not failure.is_drill
-    ]
-    started_at = group.started_at if group.started_at is not None else now
-    # Failures of earlier attempts count too, so the observed time must reach back to them.
-    observed_since = min([failure.at for failure in failures] + [started_at])
-    write_seconds = [checkpoint.write_seconds for checkpoint in group.inventory.checkpoints]
-    auto_s = auto_interval(write_seconds, now - observed_since, len(failures))
-    return auto_s if fixed_s is None else min(auto_s, fixed_s)
+    return min(_choose_auto_interval(group, now), fixed_s or math.inf)
+
+
+def _choose_auto_interval(group: Group, now: float) -> float:
+    checkpoints = group.inventory.checkpoints[-MEASURED_WRITES:]
+    if not checkpoints:
+        return FIRST_CHECKPOINT_S
+    write_s = median(checkpoint.write_seconds for checkpoint in checkpoints)
+    # Snapshots survive all other failures.
+    losses = [each for each in group.history.failures if each.cause == FailureCause.NODE_LOST]
+    quiet_since = max([group.started_at or now, *(loss.at for loss in losses)])
+    risk = FailureRisk(
+        len(group.spec.nodes), max(0.0, now - quiet_since), measure_failure_gap(group, losses)
+    )
+    return choose_checkpoint_interval(SaveCost(checkpoint_delay_s(group.ranks), write_s), risk)
+
+
+def checkpoint_delay_s(ranks: Sequence[RankReport]) -> float:
+    """Return by how many seconds a checkpoint delays training, as the first rank has measured."""
+    return next((rank.saving.checkpoint_s for rank in ranks if rank.saving), 0.0)
+
+
+def measure_failure_gap(group: Group, failures: Sequence[Failure]) -> float | None:
+    """Return the mean seconds between the newest ``failures``, or None if they form no series.
+
+    The attempt's start counts like a failure. Failures with no new step between them count as one.
+    """
+    time_by_step = {failure.step: failure.at for failure in failures if not failure.is_drill}
+    times = sorted(time_by_step.values())
+    if times and group.started_at is not None and group.started_at < times[0]:
+        times.insert(0, group.started_at)
+    recent = [at for at in times if times[-1] - at < RECENT_S][-MEASURED_GAPS - 1 :]
+    return (recent[-1] - recent[0]) / (len(recent) - 1) if len(recent) > 1 else None

@@ -94,7 +94,7 @@ def warn_if_started_over(group: Group, reached_step: int | None, now: float) -> 
         text = (
             f"Generation {group.generation.number} started over, "
             f"so the job lost {format_steps(reached_step, None)}. "
-            "To have a checkpoint sooner, lower `checkpoint.every_steps`"
+            "To have a checkpoint sooner, set `checkpoint.every_steps`"
         )
     elif rank.restored is None and report and report.level is ProtectionLevel.NONE:
         text = f"Generation {group.generation.number} may have started over. {ADD_RESUME}"

@@ -84,7 +84,6 @@ class TaskFailed:
     # A snapshot of this step is damaged or gone, so only another step can be saved.
     unusable: bool = False
     storage_away: bool = False  # it gave an error, hung, was full or was not mounted
-    is_full: bool = False  # storage has no free space, or the quota is used up
 
 
 @dataclass(frozen=True)
@@ -141,4 +140,3 @@ class CheckpointState:
     retry_at: float = 0.0  # earliest next save
     # URL of the last checkpoint that was read back, whatever its result.
     read_back: str | None = None
-    full_at: tuple[float, ...] = ()  # the last two times at which storage was full

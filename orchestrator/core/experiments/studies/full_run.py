@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from keepstep.common.formatting.units import format_money
+from keepstep.common.save_intervals import FailureRisk, SaveCost, choose_checkpoint_interval
 from orchestrator.core.experiments.trials import (
     ClusterReliability,
     MedianRange,
@@ -84,7 +85,7 @@ def estimate_run(
     ]
 
     # This is the time between two saves, and is infinite if the job starts over after a failure.
-    unsaved_s = _unsaved_seconds(spec, runs, killed, between_failures_s)
+    unsaved_s = _unsaved_seconds(spec, runs, killed)
     # On average, a failure comes halfway between two saves.
     repeated_s = min(unsaved_s, median(undisturbed_s)) / 2
     failures = median(undisturbed_s) / between_failures_s
@@ -111,12 +112,10 @@ def estimate_run(
     )
 
 
-def best_interval(write_s: float, between_failures_s: float) -> float:
-    """Return the best seconds between checkpoints, but at least the time of two writes.
-
-    After Young (1974), that is sqrt(2 x time of a write x mean time between failures).
-    """
-    return max(2 * write_s, math.sqrt(2 * write_s * between_failures_s))
+def best_interval(write_s: float, nodes: int) -> float:
+    """Return the seconds between the automatic checkpoints of a job that has run for long."""
+    risk = FailureRisk(nodes, quiet_s=math.inf)
+    return write_s + choose_checkpoint_interval(SaveCost(0.0, write_s), risk)
 
 
 def checkpoint_interval(spec: JobSpec, step_s: float, auto_s: float) -> float | None:
@@ -144,10 +143,7 @@ def describe_range(trials: int) -> str:
 
 
 def _unsaved_seconds(
-    spec: JobSpec,
-    runs: Sequence[TrialResult],
-    killed: TrialResult | None,
-    between_failures_s: float,
+    spec: JobSpec, runs: Sequence[TrialResult], killed: TrialResult | None
 ) -> float:
     """Return the time between two saves that outlive a node; infinite if the job starts over.
 
@@ -159,14 +155,15 @@ def _unsaved_seconds(
     step_s = median(measure_timing(run).step_s for run in runs)
     if runs[0].job.spec.resources.nodes > 1:  # another node has a replica of the snapshot
         every = spec.checkpoint.snapshot_every_steps
-        # For "auto", the estimate assumes a snapshot after every step.
+        # With "auto", the trial's steps include a young job's frequent snapshots. Those cost more
+        # than the work that rarer ones repeat later.
         return step_s if every == "auto" else every * step_s
     # An "auto" checkpoint interval depends on how long a write takes. If no trial has written a
     # checkpoint, we cannot compute it, and count on no such checkpoints.
     write_times_s = [
         trial.checkpoint.write_seconds for trial in (*runs, killed) if trial and trial.checkpoint
     ]
-    auto_s = best_interval(median(write_times_s), between_failures_s) if write_times_s else math.inf
+    auto_s = best_interval(median(write_times_s), nodes=1) if write_times_s else math.inf
     interval_s = checkpoint_interval(spec, step_s, auto_s)
     return math.inf if interval_s is None else interval_s
 

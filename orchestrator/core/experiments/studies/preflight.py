@@ -64,7 +64,7 @@ WARN = THRESHOLDS[BottleneckKind.DATA]
 CRITICAL = 0.2
 MANY_FILES = 10_000
 SMALL_BYTES = 1_000_000
-SLOTS = 3  # snapshots that a rank keeps in shared memory
+SLOTS = 3  # times its state that a rank keeps in shared memory
 RESUME_STEPS = 40
 HEADROOM = 0.25  # of a limit above the range; about the largest error in docs/benchmarks.md
 UNCHECKED_END = "KeepStep does not check that your script ends at the step that you gave."
@@ -421,11 +421,12 @@ def _check_interval(
             "Pass the state to `run.restore`.",
         )
     write_s = trial.checkpoint.write_seconds
-    best_s = best_interval(write_s, between_failures_s)
+    best_s = best_interval(write_s, context.spec.resources.nodes)
     # An interval of "auto" counts as the best one.
     every_s = checkpoint_interval(context.spec, timing.step_s, best_s)
     remedy = (
-        f"Set checkpoint.every_steps to auto. The best interval is about {format_seconds(best_s)}."
+        "Remove checkpoint.every_steps and checkpoint.every_seconds. "
+        f"KeepStep then saves about every {format_seconds(best_s)}."
     )
     if every_s is None:
         return PreflightCheck(
@@ -510,7 +511,7 @@ def _check_precision(context: StudyContext) -> PreflightCheck:
 def _check_memory(spec: JobSpec, trial: TrialResult, probe: PreflightProbe) -> PreflightCheck:
     """Check that the nodes have enough shared memory for the job's snapshots.
 
-    Each rank keeps two snapshots, and up to ``SLOTS`` while a checkpoint is written. The worst
+    Each rank keeps two snapshots, and a third or the parity of another node. The worst
     case, ``max_bytes``, is a sharded state. If the state is equal on all ranks, a node's ranks
     share it, so two copies of one rank's state may be enough. If only those fit, the check warns.
     """

@@ -65,7 +65,7 @@ def test_a_forward_pass_that_uses_data_sees_nothing_of_the_probation(run: Run, f
         optimizer.step()
         run.step()
     background = run._snapshots.background
-    assert (background.is_typical, background.problem) == (True, None)
+    assert (background._probation_updates_left, background.problem) == (0, None)
 
 
 def test_a_closure_keeps_its_attributes(run: Run) -> None:

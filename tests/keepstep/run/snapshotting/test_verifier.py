@@ -51,7 +51,7 @@ def test_sketches_remember_an_unclear_comparison(shm: Path) -> None:
 
 @pytest.mark.parametrize(
     ("slot_limit", "pinned", "released", "expected"),
-    [(3, (8, 9), 8, [9, 10, 12]), (3, (8, 9), None, [8, 9, 12]), (2, (8,), None, [8, 12]), (2, (8, 9), None, [9, 12])],
+    [(2, (8, 9), 8, [9, 12]), (3, (8, 9), None, [8, 9, 12]), (2, (8,), None, [8, 12]), (2, (8, 9), None, [9, 12])],
 )
 def test_the_final_state_gets_a_slot_whatever_is_pinned(
     shm: Path, monkeypatch: pytest.MonkeyPatch, slot_limit: int, pinned: tuple[int, ...], released: int | None, expected: list[int]

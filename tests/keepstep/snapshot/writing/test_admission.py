@@ -160,7 +160,7 @@ def test_without_room_for_one_snapshot_each_step_fails_until_there_is_room(shm: 
     leave(4)
     training = run(shm, KEEPSTEP_LOCAL_WORLD_SIZE="8")
     for _ in range(2):  # a script may catch the error
-        with pytest.raises(NoRoomForSnapshots, match=r"needs 7 MiB on this node, and 4 MiB are available\. Enlarge .* to hold 22 MiB"):
+        with pytest.raises(NoRoomForSnapshots, match=r"needs 7 MiB of .* and 4 MiB are available\. Enlarge .* to hold 22 MiB"):
             training.step()
     leave(24)
     training.step()
@@ -198,6 +198,32 @@ def test_the_restored_checkpoint_may_take_the_room_until_the_agent_frees_it(shm:
     (shm / "staged-0").rmdir()
     with pytest.raises(NoRoomForSnapshots):
         training.step()
+
+
+def test_the_restored_checkpoint_costs_no_slot_for_good(shm: Path, leave: Leave) -> None:
+    training = run(shm)
+    snapshots = training._snapshots
+    snapshots._config = replace(snapshots._config, restore=RestoreConfig(0, "storage", "staged-0", None))
+    (shm / "staged-0").mkdir()
+    leave(1.5)
+    training.step()
+    (shm / "staged-0").rmdir()
+    leave(3)
+    training.step()
+    assert (snapshots.writer.slot_limit, read_notes(shm, frozenset())) == (3, {})
+
+
+def test_a_state_that_does_not_fit_gets_checkpoints_through_the_disk(shm: Path, tmp_path: Path, leave: Leave) -> None:
+    (shm / "disk").symlink_to(tmp_path)
+    leave(0.5)
+    training = run(shm, KEEPSTEP_EVERY_STEPS="3")
+    training.step()
+    ((_, _, warning),) = read_notes(shm, frozenset()).values()
+    assert warning.startswith("One snapshot needs 1 MiB of shared memory on this node, and 0 MiB are available. Checkpoints go through")
+    for _ in range(3):
+        training.step()
+    assert pinned_steps(shm, [0]) == {0: 3}
+    assert list(shm.glob("snap-*")) == []
 
 
 def test_a_script_that_has_finished_only_warns(shm: Path, leave: Leave, capsys: pytest.CaptureFixture[str]) -> None:

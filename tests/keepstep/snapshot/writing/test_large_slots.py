@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import threading
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -12,12 +9,13 @@ import numpy as np
 import pytest
 
 from keepstep.frameworks.plain import PlainAdapter
-from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.rank_config import RankPosition, read_environment
 from keepstep.protocol.round_files import RoundFiles, RoundVerdict
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
 from keepstep.run.stages.handover import StageHandover
 from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps, unpin_snapshots
+from keepstep.snapshot.writing.writer import MAX_THIRD_SLOT, SnapshotWriter
 
 
 class Rank:
@@ -50,14 +48,12 @@ class Rank:
         return sorted(held.step for held in list_snapshots(self.shm, [0], verify=True) if held.valid)
 
     def slots(self) -> int:
-        self.writer.close()
         return len(list(self.shm.glob("snap-*")))
 
 
 @pytest.fixture
-def rank(shm: Path) -> Iterator[Rank]:
-    yield (made := Rank(shm))
-    made.writer.close()
+def rank(shm: Path) -> Rank:
+    return Rank(shm)
 
 
 def test_each_step_gets_a_snapshot_during_the_first_round(rank: Rank) -> None:
@@ -66,26 +62,22 @@ def test_each_step_gets_a_snapshot_during_the_first_round(rank: Rank) -> None:
     assert (rank.train_to(7, safe=False), rank.slots()) == ([1, 5], 2)
 
 
-def test_a_third_slot_exists_only_around_a_checkpoint(rank: Rank) -> None:
-    counts = []
-    for step in range(2, 16):
-        rank.step_to(step, safe=True)
-        counts.append(rank.slots())  # waits for the thread that frees a slot, so none vanishes while we read it
-        assert step in rank.steps()
-        if step == 13:
-            assert rank.steps() == [10, 12, 13]
-            unpin_snapshots(rank.shm, [0], 10)
-    assert counts == [2] * 6 + [3] * 6 + [2] * 2
+def test_a_third_slot_comes_with_the_first_checkpoint_and_stays(rank: Rank) -> None:
+    assert (rank.train_to(9, safe=True), rank.slots()) == ([8, 9], 2)
+    assert rank.train_to(13, safe=True) == [10, 12, 13]
+    unpin_snapshots(rank.shm, [0], 10)
+    assert (rank.train_to(16, safe=True), rank.slots()) == ([14, 15, 16], 3)
 
 
-def test_training_skips_snapshots_until_the_third_slot_is_ready(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
-    allocate, allowed = os.posix_fallocate, threading.Event()
-    rank.train_to(7, safe=True)
-    monkeypatch.setattr(os, "posix_fallocate", lambda *args: allowed.wait(10) and allocate(*args))
-    assert rank.train_to(14, safe=True) == [10, 11]
-    allowed.set()
-    assert rank.slots() == 3
-    assert rank.train_to(15, safe=True) == [10, 11, 15]
+def test_a_large_state_with_rare_snapshots_has_two_slots_even_for_its_last_step(shm: Path) -> None:
+    writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), restored=0, are_rare=True)
+    state = {"w": np.zeros(MAX_THIRD_SLOT + 1, np.uint8)}
+    writer.write(1, state, {}, pin=True)
+    writer.write(2, state, {}, pin=False)
+    assert not writer.accepts_snapshot(3, pin=False)
+    assert writer.accepts_snapshot(4, pin=True, is_last=True)
+    writer.write(4, state, {}, pin=True)
+    assert sorted(writer.list_steps()) == [1, 4]
 
 
 def test_checkpoints_are_taken_during_a_long_round(rank: Rank) -> None:
@@ -96,26 +88,17 @@ def test_checkpoints_are_taken_during_a_long_round(rank: Rank) -> None:
         unpin_snapshots(rank.shm, [0], step)
 
 
-def test_the_last_step_takes_the_safe_one_s_slot_only_once_all_ranks_have_a_newer_one(rank: Rank) -> None:
-    rank.train_to(10, safe=True)
-    rank.slots()
+def test_the_last_step_takes_the_safe_one_s_slot_if_all_ranks_have_a_newer_one(rank: Rank) -> None:
     rank.train_to(11, safe=True)
     assert rank.train_to(14, safe=False) == [10, 11, 12]
-    with ThreadPoolExecutor() as pool:
-        finish = pool.submit(rank.run.close)
-        with pytest.raises(TimeoutError):
-            finish.result(0.1)
-        assert rank.steps() == [10, 11, 12]
-        rank.files.publish(RoundVerdict(11, 12, 12))
-        finish.result()
+    rank.files.publish(RoundVerdict(11, 12, 12))
+    rank.run.close()
     assert rank.steps() == [10, 12, 14]
 
 
-def test_the_final_state_replaces_a_step_whose_round_never_ends(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_final_state_replaces_a_step_whose_round_never_ends(rank: Rank) -> None:
     rank.train_to(3, safe=True)
     assert rank.train_to(14, safe=False) == [3, 4, 10]
-    monkeypatch.setattr("keepstep.snapshot.writing.writer.ROUND_WAIT_S", 0.0)
-    monkeypatch.setattr("keepstep.snapshot.writing.writer.SLOT_WAIT_S", 0.0)
     rank.run.close()
     assert rank.steps() == [3, 10, 14]
 

@@ -41,8 +41,8 @@ class Figures:
 
 
 def study(kind: str, *others: dict[str, Any], job: dict[str, Any] | None = None, **fields: Any) -> JobSpec:
-    whole = {"success": {"steps": 10_001}}
-    section = {"kind": kind, "others": [dump_spec(make.spec(**other)) for other in others], **fields}
+    whole = {"success": {"steps": 10_001}, "checkpoint": {"every_steps": 100}}
+    section = {"kind": kind, "others": [dump_spec(make.spec(**{"checkpoint": whole["checkpoint"]} | other)) for other in others], **fields}
     return make.spec(study=section, **whole | (job or {}))
 
 

@@ -108,7 +108,6 @@ def test_a_bar_names_hardware_and_price() -> None:
         ({"checkpoint": {"every_steps": 1000, "every_seconds": None}}, 5, 500),
         ({"checkpoint": {"every_steps": 1000, "every_seconds": 60}}, 5, 30),
         ({"checkpoint": {"every_steps": None, "every_seconds": None}}, 5, 5005),
-        ({"checkpoint": {"every_steps": 1000}}, 5, 300),  # by default, it saves every 10 minutes
         ({"checkpoint": {"snapshot_every_steps": 4}, "resources": {"nodes": 2}}, 5, 2),
         ({"resources": {"nodes": 2}}, None, 5005),
     ],

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.protocol.report import StepTimes
+from keepstep.protocol.report import SavingReport
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.insights.job_warnings import select_job_warnings
 from orchestrator.core.lifecycle.report_validation import EVENT_REASONS
@@ -28,15 +28,15 @@ def train(
     written: StepOf = lambda step: 0,
     steps: Iterable[int] = range(20, 1000, 20),
     step_s: float = 1.0,
-    stall_s: float = 0.01,
+    auto_every: int = 1,
     nodes: int = 2,
     level: ProtectionLevel = ProtectionLevel.SNAPSHOTS,
     **checkpoint: Any,
 ) -> list[JobUpdate]:
     """Return the decisions with events. Reports are an hour apart, which must not matter."""
-    decided, found = JobUpdate(running(spec=spec(checkpoint=checkpoint)), attempt()), []
+    decided, found = JobUpdate(running(spec=spec(checkpoint={"every_steps": 100, "every_seconds": 600} | checkpoint)), attempt()), []
     for version, step in enumerate(steps, 1):
-        facts = {"safe": SafeSteps(step, memory(step), peers(step)), "recent_times": StepTimes(9, 9.0, checkpoint=stall_s)}
+        facts = {"safe": SafeSteps(step, memory(step), peers(step)), "saving": SavingReport(auto_every, 0.01, 0.001)}
         ranks = tuple(RankReport(n, n, f"n{n}", 0, 0, 1, RankState.RUNNING, step_seconds=step_s, **facts) for n in range(nodes))
         view = seen(
             version=version, ranks=ranks, step=step, checkpoint_step=stored(step), saving=SaveProgress(1, written(step), 10**6),
@@ -71,7 +71,7 @@ def stops(first: int, last: int = 10**6) -> StepOf:
         pytest.param({"stored": stops(100), "every_steps": None, "every_seconds": None}, [], id="no checkpoints wanted"),
         pytest.param({"stored": stops(100), "every_steps": None, "every_seconds": 300}, [720], id="by time"),
         pytest.param({"stored": stops(0), "every_steps": "auto"}, [100], id="the first of auto"),
-        pytest.param({"memory": stops(100), "stall_s": 9.0}, [], id="auto with slow snapshots"),
+        pytest.param({"memory": stops(100), "auto_every": 512}, [], id="auto with slow snapshots"),
         pytest.param({"memory": stops(100), "snapshot_every_steps": 900}, [], id="rare snapshots"),
         pytest.param({"steps": [20, *[40] * 30, 60]}, [], id="a long evaluation"),
         pytest.param({"steps": [20, 90_000], "memory": stops(0)}, [], id="the server was down"),

@@ -146,7 +146,7 @@ def test_steps_that_are_done_again_are_saved_too() -> None:
 
 LISTED = tuple(found(step) for step in (40, 30, 20, 10))
 EIGHT = (*LISTED, *map(found, (9, 8, 7, 6)))
-OLD = PruneCheckpoints((found(7).url,))
+OLD = PruneCheckpoints(tuple(found(step).url for step in range(6, 11)))
 
 
 @pytest.mark.parametrize(
@@ -236,15 +236,14 @@ def test_storage_that_fails_is_left_alone_for_longer_each_time() -> None:
         pytest.param(
             (*LISTED, found(5)), {"has_progressed": False, "restore": RestoreOrder(Source.STORAGE, 5, found(5).url)}, (10,), id="in use"
         ),
-        pytest.param((found(40), found(30, "torn"), *LISTED[2:]), {}, (), id="damaged ones"),
+        pytest.param((found(40), found(30, "torn"), *LISTED[2:]), {}, (30,), id="a damaged one"),
         pytest.param((found(40), replace(found(30), manifest=False, problem=unfit("torn")), found(20)), {}, (30,), id="a torn write"),
         pytest.param((replace(found(50), manifest=False), *LISTED[:3]), {}, (), id="a newer write may still go on"),
-        pytest.param((*(replace(c, finite=False) for c in LISTED[:3]), found(10)), {}, (), id="a roll-back would need it"),
+        pytest.param((*(replace(c, finite=False) for c in LISTED[:3]), found(10)), {}, (20,), id="a rollback would need the finite one"),
     ],
 )
 def test_pruning_after_the_newest_checkpoint_is_verified(listed: Any, facts: dict[str, Any], gone: tuple[int, ...]) -> None:
     before = trains(AT_40, **facts)
-    before = replace(before, checkpointing=replace(before.checkpointing, full_at=(NOW, NOW)))  # no room for older ones
     actions = decide_group(before, pins(None, None, task_results=(CheckpointVerified(READ, None, 0.1, listed),)), NOW).actions
     assert [a.urls for a in actions if isinstance(a, PruneCheckpoints)] == ([tuple(found(step).url for step in gone)] if gone else [])
 

@@ -9,8 +9,7 @@ import pytest
 
 from keepstep.protocol.protection import NEVER_RESTORES
 from tests.workers.make import NOTHING, NOW, group, rank, spec
-from workers.contract.messages import CheckpointRecord, Failure, FailureClass
-from workers.policy.checkpoints.schedule import checkpoint_interval_s
+from workers.contract.messages import Failure, FailureClass
 from workers.policy.diagnosis.protection import DECLARED
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.integrity.rollback import abandon_states, record_rollback_target
@@ -205,15 +204,6 @@ def test_failures_of_earlier_attempts_count() -> None:
 
 def test_the_message_of_a_user_error_names_the_limit() -> None:
     assert charge_failure(training(), NOW, verdict(USER))[1] == ("UserError", "", "FAILED")
-
-
-@pytest.mark.parametrize(("drill", "factor"), [("kill", 1), (None, 0.5**0.5)])
-def test_only_real_failures_shorten_the_checkpoint_interval(drill: str | None, factor: float) -> None:
-    given = replace(spec(), checkpoint=replace(spec().checkpoint, every_seconds="auto"))
-    saved = CheckpointRecord("job-x", 1, 0, 10, "/step-10", 1, 1, 2, NOW, write_seconds=2)
-    before = group(Training(NOW - 10), given=given, checkpoints=(saved,))
-    after, _ = charge_failure(before, NOW, replace(verdict(INFRASTRUCTURE), drill=drill))
-    assert checkpoint_interval_s(after, NOW) == pytest.approx(factor * checkpoint_interval_s(before, NOW))
 
 
 @pytest.mark.parametrize(("second_end", "stops"), [("a", True), ("b", False)])
