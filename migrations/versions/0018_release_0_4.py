@@ -53,7 +53,7 @@ def _migrate_spec(spec: dict[str, Any]) -> None:
     if spec.get("restart", {}).get("divergence") == "roll_back":
         spec["restart"]["divergence"] = "auto"
     checkpoint = spec.get("checkpoint", {})
-    if (checkpoint.get("every_steps"), checkpoint.get("every_seconds")) == (100, 600):  # defaults
+    if checkpoint.get("every_steps") == 100 and checkpoint.get("every_seconds") is None:  # defaults
         checkpoint.update(every_steps=None, every_seconds="auto")
     # Older jobs lack the sections and fields that came later.
     for section, field in REMOVED_FIELDS:

@@ -15,6 +15,7 @@ import json
 import os
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
@@ -58,6 +59,7 @@ if TYPE_CHECKING:
 
 ORIGIN = "verification"  # name of the attached state
 MAX_METRICS = 4
+NAN_CHECK_S = 60.0  # between two samples of the weights, however rare snapshots are
 NAN_STAGE = (
     "a stage ended with weights that were NaN since step {0}. "
     "The next stage has sound weights, so the job goes on. That is normal in a search. "
@@ -129,6 +131,7 @@ class ResumeVerifier:
         self._pinned_step = 0
         self._status_page = status_page
         self._nan_watch = NanWatch()
+        self._sampled_at = time.monotonic()
         self._samples_to_check_for_nan: deque[tuple[int, LateSample]] = deque()  # (step, sample)
         # The step since which the previous stage was NaN. 0 once this one has valid weights.
         self._earlier_nan_step = 0
@@ -184,9 +187,10 @@ class ResumeVerifier:
         A step may complete the sketch of the newest snapshot. After a restart, it may also be the
         repeated step that we compare with an earlier sketch.
         """
+        # While the weights are NaN, sample each step, because the script may restore them.
+        checks_nan = self._nan_since or time.monotonic() - self._sampled_at > NAN_CHECK_S
         if not self._is_active:
-            # Without verification, only watch whether weights that were NaN become valid again.
-            if self._nan_since:
+            if checks_nan:
                 self.sample_weights()
                 self.store_sketches()
             return
@@ -199,8 +203,7 @@ class ResumeVerifier:
         follows_restore = step > 1 and not self._has_stepped
         follows_snapshot = (step == base.step + 1) if base else follows_restore
         self._is_in_lockstep = follows_snapshot or self._place.world_size == 1
-        # While the weights are NaN, sample each step, because the script may restore them.
-        if follows_snapshot or self._nan_since:
+        if follows_snapshot or checks_nan:
             self._take_sample(metrics)
         if not self._has_stepped:
             self._has_stepped = True
@@ -325,6 +328,7 @@ class ResumeVerifier:
                 )
                 # The state's structure may have changed, so choose the sampled values again.
                 self.forget_selections()
+            self._sampled_at = time.monotonic()
             self._samples_to_check_for_nan.append((self._training.job_steps, self._current_sample))
         return self._current_sample
 

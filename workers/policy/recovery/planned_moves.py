@@ -27,6 +27,7 @@ from workers.policy.recovery.node_faults import blame_fault, describe_faults
 from workers.policy.recovery.node_shutdowns import must_let_script_save
 
 PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has missed the request
+REPEATING_S = 60.0  # for which a move waits until the ranks have repeated their lost steps
 
 
 def plan_move(
@@ -36,8 +37,12 @@ def plan_move(
 
     Ranks without snapshots get SIGTERM, so that their script can save.
     """
-    # No move begins before the first new step, unless the script must save for a shutdown.
-    may_move = group.generation.has_progressed or must_let_script_save(group, observation)
+    has_trained = group.generation.has_progressed
+    if not has_trained and _have_repeated_for_long(group, ranks):
+        has_trained = True
+        group = group.with_membership(last_trained_size=None)
+    # No move begins before the ranks have trained, unless the script must save for a shutdown.
+    may_move = has_trained or must_let_script_save(group, observation)
     if not may_move or any(rank.ended_at for rank in ranks):
         return group, None
     if group.membership.should_vacate:
@@ -50,6 +55,15 @@ def plan_move(
     group = group.with_event(now, EventReason.NODES_CHANGING, f"{_explain_move(group)}, so {how}")
     is_shrinking = 0 < len(chosen) < len(group.spec.nodes)
     return group, Terminating(now) if step is None else Pausing(now, step, save=is_shrinking)
+
+
+def _have_repeated_for_long(group: Group, ranks: Iterable[RankReport]) -> bool:
+    """With rare snapshots, the first new step may be an hour away."""
+    return group.is_stepping and all(
+        (rank.step_at or 0.0) - (rank.first_step_at or 0.0) > REPEATING_S
+        for rank in ranks
+        if rank.step
+    )
 
 
 def _explain_move(group: Group) -> str:

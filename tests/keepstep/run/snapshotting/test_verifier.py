@@ -162,3 +162,14 @@ def test_a_large_branch_does_not_hide_the_others() -> None:
     layer = {str(index): np.zeros((2, 2)) for index in range(16)}
     paths = [path for path, _, _ in select_from_state({"base": dict.fromkeys(range(16), layer), "adapter": layer})]
     assert {path.split("/")[1] for path in paths} == {"base", "adapter"}
+
+
+@pytest.mark.parametrize("verifies", ["True", "False"])
+def test_nan_is_found_between_rare_snapshots(shm: Path, monkeypatch: pytest.MonkeyPatch, verifies: str) -> None:
+    run = plain_run(shm, KEEPSTEP_SNAPSHOT_EVERY="1000", KEEPSTEP_VERIFIES=verifies)
+    state = run.restore(state={"weights": np.ones((40, 40))}).state
+    monkeypatch.setattr("keepstep.run.observers.verifier.NAN_CHECK_S", 0.0)  # a minute has passed
+    for step in range(1, 6):
+        state["weights"] += np.nan if step == 4 else 1.0
+        run.step()
+    assert run._agent.status_page.nan_since == 4
