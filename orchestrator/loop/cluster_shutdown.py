@@ -29,7 +29,7 @@ from orchestrator.errors import Unavailable, VersionConflictError
 from orchestrator.ports import GroupBackend, JobStore, WallClock
 from workers.contract.assignment import Assignment
 from workers.contract.secrets import Secrets
-from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
+from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
 
 RESPONSE_S = 15.0  # for a group to report; its coordinator may be restarting
 POLL_INTERVAL_S = 0.25
@@ -68,13 +68,17 @@ def stop_jobs(
     # To save, a group needs the grace period of its ranks, and time for a final checkpoint.
     grace_s = max((job_grace_s(job, attempts[job.id]) for job in jobs), default=0.0)
     last_response_at = clock.now()
-    deadline = last_response_at + (grace_s + FINAL_SAVE_S + END_MARGIN_S if save else RESPONSE_S)
+    limit_s = grace_s + SAVE_STALL_S + END_MARGIN_S if save else RESPONSE_S
+    deadline = last_response_at + limit_s
     # Give up at the deadline, or once no group has responded for RESPONSE_S.
     while clock.now() < min(deadline, last_response_at + RESPONSE_S):
-        awaited_presences = _decide_once(store, groups, fence, clock.now(), layout, save)
-        if not awaited_presences:
+        awaited = _decide_once(store, groups, fence, clock.now(), layout, save)
+        if not awaited:
             return True
-        if GroupPresence.PRESENT in awaited_presences:
+        for report in filter(None, (view.report for view in awaited)):
+            if save and report.save_idle_s is not None:  # a save that progresses has no deadline
+                deadline = max(deadline, clock.now() - report.save_idle_s + limit_s)
+        if any(view.presence is GroupPresence.PRESENT for view in awaited):
             last_response_at = clock.now()
         sleep(POLL_INTERVAL_S)
     return False
@@ -82,17 +86,17 @@ def stop_jobs(
 
 def _decide_once(
     store: JobStore, groups: GroupBackend, fence: int, now: float, layout: StorageLayout, save: bool
-) -> set[GroupPresence]:
+) -> list[GroupView]:
     """Make one pass of the control loop that starts nothing, and only ends groups.
 
-    Return the presence (such as PRESENT or SILENT) of each group that is worth waiting for. So an
-    empty set means that we are done. A failed pass returns UNKNOWN, so that the caller tries again.
+    Return the view of each group that is worth waiting for, so an empty list means that we are
+    done. A failed pass returns an UNKNOWN one, so that the caller tries again.
     """
     jobs, attempts = list_live_jobs(store)
     try:
         views = groups.observe([(job.id, job.attempt) for job in jobs], None)
     except Unavailable:
-        return {GroupPresence.UNKNOWN}
+        return [GroupView(GroupPresence.UNKNOWN)]
     # Reports come from the jobs, so check them before the rules use them.
     views = validate_views(views, jobs, attempts, layout.folder_of, now)
     cluster = ClusterView(jobs, attempts, views, nodes=None)  # without nodes, no job is placed
@@ -102,8 +106,8 @@ def _decide_once(
         for update in updates:
             store.save_update(update, fence)
     except VersionConflictError:  # a user has just changed the job
-        return {GroupPresence.UNKNOWN}
-    awaited_presences = set()
+        return [GroupView(GroupPresence.UNKNOWN)]
+    awaited = []
     for update in updates:
         for action in update.actions:
             if save and isinstance(action, AssignGroup):
@@ -111,8 +115,8 @@ def _decide_once(
                     groups.assign(action.spec, _without_wait(action.assignment), Secrets(), fence)
         view = views[update.job.id, update.job.attempt]
         if _is_awaited(update, view, save):
-            awaited_presences.add(view.presence)
-    return awaited_presences
+            awaited.append(view)
+    return awaited
 
 
 def _without_wait(assignment: Assignment) -> Assignment:

@@ -76,7 +76,8 @@ def _advance_times(
 ) -> _GroupTimes:
     """Return a group's durations after a new observation. ``last`` is None for the first one.
 
-    - ``in_state_s``: how long its attempt has been in ``state``.
+    - ``in_state_s``: how long its attempt has been in ``state``. For one that ends, only the time
+      since its final save last made progress counts.
     - ``absent_s``: how long Ray has confirmed that the group is gone.
     - ``watched_s``: how long we have observed it without a break.
     """
@@ -94,6 +95,8 @@ def _advance_times(
         in_state_s = last.in_state_s
     else:
         in_state_s = last.in_state_s + passed_s
+    if state is AttemptState.ENDING and view.report and view.report.save_idle_s is not None:
+        in_state_s = min(in_state_s, view.report.save_idle_s)
     absent_s = None
     if is_absent:
         absent_s = 0.0 if last.absent_s is None else last.absent_s + passed_s

@@ -24,7 +24,7 @@ from orchestrator.adapters.ray.cluster.network_node import MachineOptions
 from tests.cluster.conftest import KEEPSTEP, wait_for
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 
-UNITS = {units.SERVER: units.render_server(PROGRAM, ["--nodes=1"], ["mnt.mount"]), units.NODE: units.render_node(PROGRAM, 300, [])}
+UNITS = {units.SERVER: units.render_server(PROGRAM, ["--nodes=1"], ["mnt.mount"]), units.NODE: units.render_node(PROGRAM, [])}
 SAFE_ENOUGH = 8.0  # 10: not protected at all
 ODD = " a \"b\" 'c' \\n \\\n$HOME ${HOME} %h `d` # é ;\\"
 # A program for the server's unit. Like the server, it leaves a process running.
@@ -73,8 +73,8 @@ def test_units_can_lock_memory_and_switch_users_and_outlive_a_process_without_me
 
 
 def test_a_node_has_time_to_drain_while_its_storage_is_mounted() -> None:
-    text = units.render_node(PROGRAM, 600, ["mnt.mount"])
-    assert {"KillMode=mixed", "TimeoutStopSec=630", "Restart=always"} <= set(text.splitlines())
+    text = units.render_node(PROGRAM, ["mnt.mount"])
+    assert {"KillMode=mixed", "TimeoutStopSec=infinity", "Restart=always"} <= set(text.splitlines())
     after = " ".join(re.findall(r"^After=(.*)", text, re.M)).split()
     assert {"network-online.target", "remote-fs.target", "mnt.mount"} <= set(after)
 

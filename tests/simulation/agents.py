@@ -5,6 +5,7 @@ Ranks step together; one that ended or hangs holds up the others, and those that
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
@@ -142,6 +143,7 @@ class SimAgent:
     fetching: FetchStatus | None = None
     reads: dict[str, float] = field(default_factory=dict)  # when it began to stage each checkpoint
     saving: SaveProgress | None = None
+    moved_at: float = -math.inf  # when it last read or wrote bytes of a checkpoint
     stacks_of: float | None = None  # the request for stacks that it has answered
 
     @property
@@ -307,6 +309,8 @@ class SimAgent:
     def status(self, now: float) -> AgentStatus:
         stopped = not self.living
         is_stuck = bool(self.stuck_until) and stopped and self.killed_at is not None
+        if any(now < since + self.storage.read_s < math.inf for since in self.reads.values()):
+            self.moved_at = now
         return AgentStatus(
             index=self.index,
             incarnation=str(self.incarnation),
@@ -322,6 +326,7 @@ class SimAgent:
             replicas=tuple((digest, self.numbers) for digest in self.digests.values()),
             staged={url: None for url, since in self.reads.items() if now >= since + self.storage.read_s},
             saving=self.saving,
+            transfer_idle_s=max(0.0, now - self.moved_at),
             storage=StorageStatus(AWAY, AWAY) if now < self.storage.away_until else StorageStatus(),
             stuck_pids=(100 + self.index,) if is_stuck else (),
             stuck_s=now - (self.killed_at or now) if is_stuck else 0.0,

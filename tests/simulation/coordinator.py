@@ -6,6 +6,7 @@ sees the reports that it publishes, and what its orders do to agents and storage
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
@@ -260,6 +261,8 @@ class SimCoordinator:
             case tasks.NameDifference():
                 return tasks.DifferenceNamed(" in model/weight")
             case tasks.VerifyCheckpoint():
+                for agent in agents if storage.read_s < math.inf else ():
+                    agent.moved_at = now
                 found = storage.found(group.spec.job_id)
                 return tasks.CheckpointVerified(task, None, 0.1 + storage.read_s, found) if for_s >= storage.read_s else None
             case tasks.PruneCheckpoints(urls):
@@ -278,6 +281,7 @@ class SimCoordinator:
         if for_s < storage.write_s:
             for agent in writers:
                 agent.saving = SaveProgress(task.step, int(SHARE_BYTES * for_s / storage.write_s), SHARE_BYTES)
+                agent.moved_at = now if storage.write_s < math.inf else agent.moved_at
             return None
         if group.dice.fault(0.1) or spec.job_id in storage.full:
             return tasks.TaskFailed(task, "storage is full", is_full=True)

@@ -16,7 +16,7 @@ SLOWEST_S = 1000.0  # 1 TB at 1 GB/s
 @dataclass
 class Storage:
     commits: dict[str, dict[str, CheckpointRecord]] = field(default_factory=dict)  # by job id and URL
-    write_s: float = 0.0  # for one checkpoint; a change also applies to transfers that are under way
+    write_s: float = 0.0  # for one checkpoint; a change also applies to transfers that are under way. Infinite: no byte moves
     read_s: float = 0.0
     full: set[str] = field(default_factory=set)  # jobs that cannot write
     away_until: float = 0.0  # no node can use it

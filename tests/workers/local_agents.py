@@ -25,12 +25,11 @@ from workers.coordinator.checkpoint_tasks import CheckpointTasks
 from workers.coordinator.peer_addresses import build_launch_orders
 from workers.policy.checkpoints.checkpointing import apply_task_results, committing_generation, decide_checkpointing
 from workers.policy.checkpoints.final_checkpoint import SaveInProgress, save_final_checkpoint
-from workers.policy.checkpoints.schedule import sum_save_progress
 from workers.policy.endings import SUCCESS
 from workers.policy.model.actions import CoordinatorAction, StopRanks
 from workers.policy.model.checkpoint_actions import CheckpointTask
 from workers.policy.model.group import Group, new_group
-from workers.policy.model.observation import AgentObservation, GroupObservation, list_rank_reports
+from workers.policy.model.observation import AgentObservation, GroupObservation, list_rank_reports, measure_stall_s
 from workers.policy.model.states import Saving, Training
 
 NO_SECRETS = Secrets()
@@ -69,7 +68,9 @@ class Led:
             new_group(given, time.time()), state=Training(time.time()), has_progressed=True, started_at=time.time()
         )
         each = [partial(agent.apply, 1) for agent in self.agents]
-        self.tasks = CheckpointTasks(given, self.call, lambda: each, lambda: sum_save_progress(self.seen().agents), time.time, lambda: None)
+        self.tasks = CheckpointTasks(
+            given, self.call, lambda: each, lambda: measure_stall_s(self.seen(), time.time()), time.time, lambda: None
+        )
         self.generation = -1
 
     async def call(self, order: AgentOrder[Any], without: Collection[int] = ()) -> dict[int, Any]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Awaitable
 
@@ -117,6 +118,10 @@ def collect_status(
         replicas=survey.read_replicas(),
         fetch=snapshots.fetch.status,
         saving=snapshots.shares.progress,
+        # While ranks run, the uploads of their logs would hide a checkpoint that has stalled.
+        transfer_idle_s=min(
+            snapshots.progress.idle_s(), parts.files.progress.idle_s() if stopped else math.inf
+        ),
         fenced_generation=generations.fenced_generation,
         active_nodes_hash=context.spec.active_nodes_hash if stopped else None,
         peer_address=parts.peer_server.address,

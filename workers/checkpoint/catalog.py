@@ -18,9 +18,8 @@ import os
 import re
 import shutil
 import tempfile
-import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from io import RawIOBase
@@ -31,6 +30,7 @@ import xxhash
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.checkpoints.contents import CheckpointContents
+from keepstep.snapshot.formats.blocks import BLOCK
 from keepstep.snapshot.formats.checkpoint_format import (
     COMMITTED,
     FOLDER,
@@ -56,8 +56,16 @@ from workers.checkpoint.staged_share import assign_old_ranks, size_of_share, wri
 from workers.contract.agent_messages import CheckpointProblem, RestoreRejection
 from workers.contract.messages import CheckpointRecord
 from workers.contract.protection import Rollback
-from workers.storage.folders import CHUNK, LocalFolder, RemoteFolder, open_folder, read_small_file
+from workers.storage.folders import (
+    CHUNK,
+    MOST_THREADS,
+    LocalFolder,
+    RemoteFolder,
+    open_folder,
+    read_small_file,
+)
 from workers.storage.owner import read_owner
+from workers.system.background import map_in_threads
 from workers.system.memory_budget import ListTooLarge
 
 MOST_SCANNED = 30_000  # checkpoints of one job
@@ -305,13 +313,18 @@ _REJECTIONS_OF_INTACT_CHECKPOINTS: dict[type[StateError], RestoreRejection] = {
 
 
 def verify_checkpoint(
-    url: str, files: Sequence[FileEntry] | None = None, *, scan: bool = False
+    url: str,
+    files: Sequence[FileEntry] | None = None,
+    report: Callable[[int], None] = lambda size: None,
+    *,
+    scan: bool = False,
 ) -> CheckpointProblem | None:
     """Read a checkpoint and compare it with its checksums. Returns None if all is correct.
 
     By default, it reads every byte. With ``files``, it reads back only those. A frozen file among
     them is read whole only once per generation, and each later check reads the next slice of it.
-    ``scan`` saves memory by not parsing a large manifest in full.
+    ``report`` gets the size of each piece that was read. ``scan`` saves memory by not parsing a
+    large manifest in full.
     """
     try:
         folder = open_checkpoint(url)
@@ -319,22 +332,27 @@ def verify_checkpoint(
         if files is None:
             manifest, _ = read_manifest(folder, scan=scan)
             files = manifest.files
-        for file in files:
+
+        def verify(file: FileEntry) -> None:
             if is_read_back and is_frozen(file.name):
-                FrozenFiles(url).check(file)
+                FrozenFiles(url).check(file, report)
             else:
-                _verify_whole_file(folder, file)
+                _verify_whole_file(folder, file, report)
+
+        map_in_threads(verify, files, MOST_THREADS)
     except Exception as error:
         return classify_read_error(error)
     return None
 
 
-def _verify_whole_file(folder: CheckpointFolder, file: FileEntry) -> None:
+def _verify_whole_file(
+    folder: CheckpointFolder, file: FileEntry, report: Callable[[int], None]
+) -> None:
     """Read a file from storage, and raise StateError if it is missing or damaged."""
     try:
         _drop_from_page_cache(folder, file)
-        for _ in read_verified_chunks(folder, file):
-            pass
+        for chunk in read_verified_chunks(folder, file, BLOCK):
+            report(len(chunk))
     except StateError:
         if is_frozen(file.name):
             # Other checkpoints share this file, so make the next writer check and repair it.
@@ -370,12 +388,12 @@ def stage_checkpoint(
     name: str,
     ranks: Sequence[int],
     world_size: int,
-    abandoned: threading.Event | None = None,
+    report: Callable[[int], None] = lambda size: None,
 ) -> CheckpointProblem | None:
     """Copy this node's share of a checkpoint into shared memory at ``shm/name``, and verify it.
 
     ``ranks`` are the node's ranks, out of ``world_size``. Returns None if it succeeds, else the
-    problem. Setting ``abandoned`` cancels the copy, which also returns a problem.
+    problem. ``report`` gets the size of each piece that was read.
     """
     temporary_folder: Path | None = None
     try:
@@ -396,7 +414,7 @@ def stage_checkpoint(
             )
         # The folder gets a unique name, because an earlier call may still hang in storage.
         temporary_folder = Path(tempfile.mkdtemp(prefix=f".{name}.", dir=shm))
-        write_staged(contents, old_ranks, temporary_folder, abandoned)
+        write_staged(contents, old_ranks, temporary_folder, report)
         shutil.rmtree(shm / name, ignore_errors=True)
         temporary_folder.rename(shm / name)
     except Exception as error:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import xxhash
 
+from keepstep.snapshot.formats.blocks import BLOCK
 from keepstep.snapshot.formats.layout import read_extents
 from keepstep.snapshot.formats.slots import (
     SectionKind,
@@ -26,7 +27,7 @@ from keepstep.snapshot.formats.slots import (
 )
 from keepstep.state.tree import StateError
 
-PIECE_BYTES = 8 << 20  # bytes between two progress reports
+PIECE_BYTES = BLOCK  # so that a piece stays in the CPU's cache while it is hashed and written
 
 
 class UnusableSnapshot(StateError):

@@ -16,7 +16,7 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -53,15 +53,14 @@ from keepstep.state.tree import LeafSpec, StateError, safetensors_type
 from workers.checkpoint.catalog import build_checkpoint_record
 from workers.checkpoint.frozen_files import FrozenFiles
 from workers.checkpoint.pinned_snapshots import (
-    PIECE_BYTES,
     PinnedPart,
     UnusableSnapshot,
     open_pinned,
 )
 from workers.contract.messages import CheckpointRecord
-from workers.storage.folders import LocalFolder, RemoteFolder, open_folder
+from workers.storage.folders import MOST_THREADS, LocalFolder, RemoteFolder, open_folder
 from workers.storage.owner import FolderOwner, check_ownership
-from workers.system.background import start_thread
+from workers.system.background import map_in_threads
 
 SAMPLE_BYTES = 16_384  # of each array; an update with NaN gradients fills whole arrays
 RUINED_SHARE = 0.1  # of all bytes; smaller arrays may use NaN for "no value yet"
@@ -75,7 +74,6 @@ _WIDTH_AND_INFINITY = {
 
 
 MOST_SHARED_FILES = 64  # every node of a restart opens all of them
-MOST_THREADS = 8  # files that a node writes at once
 # A file's frozen arrays get a file of their own only from this size and this share of its bytes.
 MIN_FROZEN_BYTES = 8 << 20
 MIN_FROZEN_SHARE = 0.1
@@ -372,23 +370,9 @@ class _ProgressMeter:
             self._written += size_bytes
             self._progress(self._written, self._total)
 
-    @contextmanager
-    def reading(self) -> Iterator[Callable[[int], None]]:
-        """Yield a callback that counts bytes as progress only until the block ends.
-
-        A pass that only reads uses it, so that it does not look like a stalled write.
-        """
-        counts: list[int] = []
-
-        def add(count: int) -> None:
-            counts.append(count)
-            self.add(count)
-
-        try:
-            yield add
-        finally:
-            with self._lock:
-                self._written -= sum(counts)
+    def tick(self, _size_bytes: int) -> None:
+        """Report progress without counting bytes, so that a pass that only reads is no stall."""
+        self.add(0)
 
 
 def _write_files(
@@ -398,33 +382,22 @@ def _write_files(
     node_index: int,
     progress: ProgressCallback,
 ) -> list[FileEntry]:
-    """Write the files, in threads unless they are small, and return their manifest entries.
+    """Write the files, in threads, and return their manifest entries.
 
     The first error stops all threads, and is raised once they have ended.
     """
     total_bytes = sum(spec.size for file in files for spec in file.specs)
     meter = _ProgressMeter(total_bytes, progress)
-    if total_bytes <= PIECE_BYTES:
-        return [
-            entry
-            for file in files
-            for entry in _write_planned_file(folder, frozen_files, file, node_index, meter)
-        ]
 
-    # Each file gets a thread, but only MOST_THREADS write at once. Once one sets ``meter.failure``,
-    # the others raise at their next report of progress.
-    writer_limit = threading.Semaphore(MOST_THREADS)
-
+    # Once one thread sets ``meter.failure``, the others raise at their next report of progress.
     def write(file: _PlannedFile) -> list[FileEntry]:
         try:
-            with writer_limit:
-                return _write_planned_file(folder, frozen_files, file, node_index, meter)
+            return _write_planned_file(folder, frozen_files, file, node_index, meter)
         except Exception as error:
             meter.failure = meter.failure or error
             return []
 
-    writes = [start_thread(write, file) for file in files]
-    entries = [entry for future in writes for entry in future.result()]
+    entries = [entry for written in map_in_threads(write, files, MOST_THREADS) for entry in written]
     if meter.failure is not None:
         raise meter.failure
     return entries
@@ -457,8 +430,7 @@ def _write_planned_file(
     main_entry = main_content.build_entry(file.name, size, xxh3, node_index)
     for frozen_entry in frozen_entries:
         try:
-            with meter.reading() as report:
-                frozen_files.check(frozen_entry, report)
+            frozen_files.check(frozen_entry, meter.tick)
         except (StateError, OSError):  # it is missing or damaged
             frozen_files.folder.write(frozen_entry.name, frozen_content.chunks(meter.add))
         else:
@@ -504,10 +476,9 @@ class _FileContent:
         """
         digest = xxhash.xxh3_64()
         size = 0
-        with meter.reading() as report:
-            for chunk in self.chunks(report):
-                digest.update(chunk)
-                size += len(chunk)
+        for chunk in self.chunks(meter.tick):
+            digest.update(chunk)
+            size += len(chunk)
         # The name has the checksums of the whole file and of its index, which ``chunks`` has just
         # set as ``self._index``.
         return self.build_entry(

@@ -245,6 +245,8 @@ class AgentStatus:
     replicas: RankDigests = ()  # read after ``pinned``
     fetch: FetchStatus | None = None  # None unless the ranks wait for their state
     saving: SaveProgress | None = None  # this node's share of a checkpoint
+    # Seconds since it last moved bytes of a checkpoint, a fetch, or the files of ended ranks.
+    transfer_idle_s: float = math.inf
     # Who is to blame for ``problem``, as far as one node can tell.
     problem_kind: FailureClass = FailureClass.UNKNOWN
     fenced_generation: int = -1  # generations up to this one were stopped and never start again

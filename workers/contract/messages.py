@@ -490,6 +490,8 @@ class GroupReport:
     # Oldest first, including checkpoints of earlier attempts.
     checks: Annotated[tuple[CheckpointCheck, ...], _RECORDS] = ()
     saving: SaveProgress | None = None  # all nodes together
+    # Seconds since its final save last moved bytes. None without one, or if it keeps failing.
+    save_idle_s: float | None = None
     started_at: float | None = None  # first time RUNNING
     resumed_step: int | None = None  # restored step of the newest generation
     restored_from: Source = Source.NONE  # source of that state

@@ -31,7 +31,7 @@ from workers.contract.agent_messages import LaunchOrder, OutputsResult
 from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec, check_schema
-from workers.contract.messages import GroupReport, Outcome, SaveProgress
+from workers.contract.messages import GroupReport, Outcome
 from workers.contract.orders import (
     AdoptActiveNodes,
     AgentOrder,
@@ -62,7 +62,7 @@ from workers.coordinator.peer_addresses import build_launch_orders
 from workers.coordinator.shutdown_watch import POLL_S, ShutdownWatch
 from workers.coordinator.state_store import StateStore
 from workers.policy.checkpoints.checkpointing import committing_generation
-from workers.policy.checkpoints.schedule import sum_save_progress
+from workers.policy.checkpoints.final_checkpoint import measure_save_idle_s
 from workers.policy.machine import refuse_start
 from workers.policy.membership.active_nodes import build_node_report
 from workers.policy.model.actions import (
@@ -82,6 +82,7 @@ from workers.policy.model.observation import (
     AgentObservation,
     GroupObservation,
     HealthReading,
+    measure_stall_s,
 )
 from workers.policy.model.saved_group import SavedGroup
 from workers.policy.model.states import Ended
@@ -137,7 +138,7 @@ class Coordinator:
             spec,
             self.agents.broadcast,
             self.agents.list_senders,
-            self._save_progress,
+            lambda: measure_stall_s(self._observation(), self.clock.now()),
             self.clock.now,
             self._pace.wake,
         )
@@ -188,8 +189,9 @@ class Coordinator:
             # A node shuts down, so let the policy decide. It may end the group.
             self._pace.wake()
             if not isinstance(self.group.state, Ended):
-                continue
-            if await self._shutdowns.confirm_end(self.group, await self.report()):
+                idle_s = measure_save_idle_s(self.group, self._observation(), self.clock.now())
+                await self._shutdowns.report_progress(self.group, idle_s)
+            elif await self._shutdowns.confirm_end(self.group, await self.report()):
                 return
 
     async def _stay_attentive(self) -> None:
@@ -282,10 +284,6 @@ class Coordinator:
             released=frozenset(self.agents.released),
             shutdowns=self._shutdowns.shutdowns,
         )
-
-    def _save_progress(self) -> SaveProgress | None:
-        """Return how much of the current checkpoint all nodes have written, or None."""
-        return sum_save_progress(self._observation().agents)
 
     # agents
 

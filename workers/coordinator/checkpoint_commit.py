@@ -25,7 +25,7 @@ from workers.checkpoint.catalog import discard_failed_write, find_committed_chec
 from workers.checkpoint.pinned_snapshots import UnusableSnapshot
 from workers.checkpoint.writer import WriteAbandonedError, commit_checkpoint
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import CheckpointRecord, SaveProgress
+from workers.contract.messages import CheckpointRecord
 from workers.contract.orders import (
     AbandonShare,
     AgentOrder,
@@ -82,12 +82,12 @@ class _PendingCommit:
 class CheckpointCommitter:
     """Saves checkpoints, and cleans up after failed writes.
 
-    ``progress`` returns the combined progress of all agents.
+    ``idle_s`` returns how long no agent has made progress.
     """
 
     spec: GroupSpec
     broadcast: OrderBroadcaster
-    progress: Callable[[], SaveProgress | None]
+    idle_s: Callable[[], float]
     report: Callable[[TaskResult], None]
     now: Callable[[], float]
     storage_calls: BoundedExecutor = field(default_factory=BoundedExecutor)  # to storage
@@ -216,27 +216,18 @@ class CheckpointCommitter:
         # the share of an absent one, and which snapshots a writer must fetch first.
         order = WriteShare(task.step, task.generation, task.repairs)
         writes = asyncio.ensure_future(self.broadcast(order, without=task.absent))
-        last_progress = None
-        progressed_at = time.monotonic()
+        began_at = time.monotonic()
         while not writes.done():
             await asyncio.wait({writes}, timeout=PROGRESS_CHECK_S)
-            progress = self.progress()
             # The generation has failed meanwhile, so it may no longer commit.
             if self.committing_generation != task.generation:
                 await self._abandon(task, writes)
                 raise WriteAbandonedError(f"generation {task.generation} ended before the commit")
-            if progress != last_progress:
-                last_progress = progress
-                progressed_at = time.monotonic()
-            elif not writes.done() and time.monotonic() - progressed_at > STALL_S:
+            if not writes.done() and min(self.idle_s(), time.monotonic() - began_at) > STALL_S:
                 all_agents_respond = await self._abandon(task, writes)
                 if not all_agents_respond:
                     raise _AgentSilentError
-                text = self._describe_stall()
-                if last_progress is not None:
-                    written = f"{last_progress.bytes} of {last_progress.total_bytes}"
-                    text += f" ({written} bytes were written)"
-                raise TimeoutError(text)
+                raise TimeoutError(self._describe_stall())
         return [share for shares in writes.result().values() for share in shares]
 
     async def _abandon(self, task: SaveCheckpoint, writes: asyncio.Future[Any]) -> bool:

@@ -26,7 +26,6 @@ from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.frozen_files import remove_unneeded
 from workers.contract.agent_messages import CheckpointProblem, RestoreRejection
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import SaveProgress
 from workers.contract.orders import (
     ReadArrayDigests,
     VerifyShare,
@@ -47,9 +46,8 @@ from workers.policy.model.checkpoint_actions import (
     VerifyCheckpoint,
 )
 from workers.storage.folders import STALL_S
-from workers.system.background import BoundedExecutor
+from workers.system.background import BoundedExecutor, ProgressClock, wait_unless_stalled
 
-MIN_BYTES_PER_S = 10e6  # slowest accepted speed of reading back, per node
 # Sends the order to one agent.
 ShareVerifier = Callable[[VerifyShare], Awaitable[CheckpointProblem | None]]
 
@@ -61,7 +59,7 @@ class CheckpointTasks:
     """Runs checkpoint tasks, and collects their results for the next decision.
 
     ``call`` sends an order to all active nodes. ``each`` returns a function for each of them that
-    sends an order only there. ``progress`` returns how much of a checkpoint they have written.
+    sends an order only there. ``idle_s`` returns how long none of them has made progress.
     ``changed`` is called after each result and each task.
     """
 
@@ -70,7 +68,7 @@ class CheckpointTasks:
         spec: GroupSpec,
         call: OrderBroadcaster,
         each: Callable[[], Sequence[ShareVerifier]],
-        progress: Callable[[], SaveProgress | None],
+        idle_s: Callable[[], float],
         now: Callable[[], float],
         changed: Callable[[], None],
     ) -> None:
@@ -78,7 +76,7 @@ class CheckpointTasks:
         self._call = call
         self._list_node_verifiers = each
         self._changed = changed
-        self.committer = CheckpointCommitter(spec, call, progress, self._report, now)
+        self.committer = CheckpointCommitter(spec, call, idle_s, self._report, now)
         self._calls = self.committer.storage_calls
         self._results: list[TaskResult] = []
         self._drilled_urls: set[str] = set()
@@ -141,7 +139,9 @@ class CheckpointTasks:
         Raises OSError if it cannot be read, which says nothing about damage.
         """
         started_at = time.monotonic()
-        problem = await read_back_checkpoint(task.url, self._list_node_verifiers(), self._calls)
+        problem = await read_back_checkpoint(
+            task.url, self._list_node_verifiers(), self._calls, self.committer.idle_s
+        )
         if problem is not None and problem.why is not RestoreRejection.DAMAGED:
             raise OSError(f"{task.url}: {problem}")
         seconds = time.monotonic() - started_at
@@ -210,12 +210,12 @@ class CheckpointTasks:
 
 
 async def read_back_checkpoint(
-    url: str, readers: Sequence[ShareVerifier], calls: BoundedExecutor
+    url: str, readers: Sequence[ShareVerifier], calls: BoundedExecutor, idle_s: Callable[[], float]
 ) -> CheckpointProblem | None:
     """Verify a checkpoint in storage: each node reads back the files that it has written.
 
     Return None if every byte was read and is correct, else the worst problem. ``readers``: the
-    active nodes. Raises OSError.
+    active nodes. ``idle_s``: how long none of them has made progress. Raises OSError.
 
     The manifest decides what must be read, so every file counts once, even if the active nodes
     have changed since the commit. If a node does not answer, the coordinator reads its files.
@@ -228,8 +228,9 @@ async def read_back_checkpoint(
     for file in files:
         # The job may have fewer nodes now than when it wrote the file.
         shares.setdefault(file.node % len(readers), []).append(file)
+    stalled = f"{url} delivered no data for {STALL_S:.0f} s. Check the storage"
     calls_to_nodes = (
-        _verify_share(readers[node], VerifyShare(url, tuple(share)))
+        wait_unless_stalled(readers[node](VerifyShare(url, tuple(share))), idle_s, STALL_S, stalled)
         for node, share in shares.items()
     )
     answers = await asyncio.gather(*calls_to_nodes, return_exceptions=True)
@@ -238,21 +239,14 @@ async def read_back_checkpoint(
         damage = [problem for problem in problems if problem.why is RestoreRejection.DAMAGED]
         return damage[0] if damage else problems[0]
     # Any remaining answer other than None is an exception: that node has not verified its files.
-    for share, answer in zip(shares.values(), answers, strict=True):
-        if answer is None:  # the node has verified its share
-            continue
-        problem = await calls.make(
-            verify_checkpoint, url, share, limit_s=_read_back_timeout_s(share)
-        )
-        if problem:
-            return problem
-    return None
-
-
-async def _verify_share(reader: ShareVerifier, order: VerifyShare) -> CheckpointProblem | None:
-    return await asyncio.wait_for(reader(order), _read_back_timeout_s(order.files))
-
-
-def _read_back_timeout_s(files: Sequence[FileEntry]) -> float:
-    """Return the seconds that reading these files may take at the slowest accepted speed."""
-    return STALL_S + sum(file.bytes for file in files) / MIN_BYTES_PER_S
+    unread = [
+        file
+        for share, answer in zip(shares.values(), answers, strict=True)
+        if answer is not None
+        for file in share
+    ]
+    if not unread:
+        return None
+    progress = ProgressClock()
+    read = calls.make(verify_checkpoint, url, unread, progress.tick, limit_s=None)
+    return await wait_unless_stalled(read, progress.idle_s, STALL_S, stalled)

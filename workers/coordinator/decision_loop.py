@@ -21,6 +21,7 @@ from workers.contract.messages import (
     StaleServer,
 )
 from workers.policy.accounting import build_timesheet
+from workers.policy.checkpoints.final_checkpoint import measure_save_idle_s
 from workers.policy.checkpoints.schedule import sum_save_progress
 from workers.policy.machine import abort_group, decide_group
 from workers.policy.membership.active_nodes import build_node_report
@@ -250,6 +251,7 @@ class CoordinatorCore:
             pruned=group.inventory.pruned,
             checks=group.inventory.checks,
             saving=sum_save_progress(observation.agents),
+            save_idle_s=measure_save_idle_s(group, observation, now),
             started_at=group.started_at,
             resumed_step=_find_resumed_step(group),
             restored_from=group.restore.source if group.restore else Source.NONE,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 
 import ray
 
@@ -18,6 +19,7 @@ from workers.system.shutdown_notices import TIMEOUT_S, connected_notices
 _log = logging.getLogger(__name__)
 POLL_S = 1.0
 WRITE_S = 10.0
+RECENT_S = 15.0  # several heartbeats, even in the largest job
 
 
 class ShutdownWatch:
@@ -53,6 +55,13 @@ class ShutdownWatch:
             new = NodeShutdown(now, deadline=now + left_s, is_head=node_id == self._head_node_id)
             shutdowns[node_id] = self.shutdowns.get(node_id, new)  # a known one keeps its times
         self.shutdowns = shutdowns
+
+    async def report_progress(self, group: Group, save_idle_s: float | None) -> None:
+        """Ask the nodes that shut down to keep waiting, if the final save has just progressed."""
+        if save_idle_s is not None and save_idle_s < RECENT_S:
+            with suppress(Exception):  # the next poll tries again
+                report = connected_notices().report_progress
+                await self._calls.make(report, group.spec.key, limit_s=TIMEOUT_S)
 
     async def confirm_end(self, group: Group, report: GroupReport) -> bool:
         """Tell the nodes that shut down that the group has ended. Returns whether that worked.

@@ -9,7 +9,7 @@ from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.protocol.reasons import EventReason, Reason
 from keepstep.protocol.report import RankPhase
 from workers.contract.messages import FollowUp, Outcome, RankReport
-from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
+from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
 from workers.policy.diagnosis.incidents import put_incident
 from workers.policy.membership.active_nodes import choose_active_nodes
 from workers.policy.model.group import Group, GroupDecision, Stop, wait
@@ -17,6 +17,7 @@ from workers.policy.model.observation import (
     GroupObservation,
     find_storage_problem,
     is_copying_files,
+    measure_stall_s,
 )
 from workers.policy.model.states import Ending, Launching
 
@@ -136,7 +137,10 @@ def accept_end_request(group: Group, observation: GroupObservation, now: float) 
     request = observation.end_request
     if request is None or request == group.end_request:
         return group
-    must_wait = request.save and now - request.at < SETTLE_S and _is_changing_nodes(group)
+    waited_s = now - request.at
+    if isinstance(group.state, Launching):  # a fetch of the state may take any time
+        waited_s = measure_stall_s(observation, now, request.at)
+    must_wait = request.save and waited_s < SETTLE_S and _is_changing_nodes(group)
     if must_wait and (request.will_resume or not _is_change_stalled(group, now)):
         return group
     return replace(group, end_request=request)
@@ -256,7 +260,8 @@ def await_files(group: Group, observation: GroupObservation, now: float) -> Grou
         problem = find_storage_problem(group, observation, needs_writes=True)
         waiting = group if problem is None else group.with_storage_wait(now, problem)
         return wait(waiting, now, "WaitingForStorage")
-    if is_copying_files(observation) and now - group.state.since <= FINAL_SAVE_S:
+    stall_s = measure_stall_s(observation, now, group.state.since)
+    if is_copying_files(observation) and stall_s <= SAVE_STALL_S:
         return wait(group.with_state(storage_wait=None), now, "CopyingFiles")
     return None
 

@@ -29,15 +29,14 @@ import xxhash
 from keepstep.state.tree import StateError
 from workers.storage.confinement import Untrusted as Untrusted
 from workers.storage.confinement import enter_folder, find_root, open_plain_file
+from workers.storage.uploads import upload_file
 from workers.system.descriptors import descriptor_path, remove_contents, remove_entry
 from workers.system.disks import describe_full_disks
 from workers.system.memory_budget import MemoryBudget
 from workers.system.private_files import make_storage_folder
 
 CHUNK = 8 << 20  # bytes per read
-# S3 takes 10,000 parts of a file. Large parts need memory, so they come last, and reach 1 TB.
-SMALL_PARTS = 8000
-LARGE_PART = 512 << 20  # less than the small ones together, or s3fs would drop the file's end
+MOST_THREADS = 8  # files, or segments of files, that a node reads or writes at once
 # A flush shows no progress, and the page cache can hold a whole checkpoint. With pieces of this
 # size, 128 nodes with 8 files each wait about a minute for storage that takes 1 GB/s.
 FLUSH_BYTES = 64 << 20
@@ -424,21 +423,17 @@ class RemoteFolder:
         """
         digest = xxhash.xxh3_64()
         size = 0
+
+        def hash_chunks() -> Iterator[bytes | memoryview]:
+            nonlocal size
+            for chunk in chunks:
+                digest.update(chunk)
+                size += len(chunk)
+                yield chunk
+
         if make_folder:
             self.make()
-        with self._fs.open(self._key(name), "wb", block_size=CHUNK) as file:
-            try:
-                for chunk in chunks:
-                    file.write(chunk)
-                    digest.update(chunk)
-                    size += len(chunk)
-                    if size >= SMALL_PARTS * CHUNK:
-                        file.blocksize = LARGE_PART
-            except BaseException:
-                with contextlib.suppress(Exception):
-                    file.closed = True  # closing would publish the part that was written
-                    file.discard()
-                raise
+        upload_file(self._fs, self._key(name), hash_chunks())
         return size, digest.hexdigest()
 
     def open(self, name: str) -> BinaryIO:

@@ -13,12 +13,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent import futures
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+ItemT = TypeVar("ItemT")
 
 
 def start_thread(function: Callable[..., T], *args: Any) -> futures.Future[T]:
@@ -39,6 +41,27 @@ def start_thread(function: Callable[..., T], *args: Any) -> futures.Future[T]:
 
     threading.Thread(target=run, name="keepstep-call", daemon=True).start()
     return call
+
+
+def map_in_threads(function: Callable[[ItemT], T], items: Iterable[ItemT], most: int) -> list[T]:
+    """Return the result for each item, with at most ``most`` calls at a time.
+
+    It takes only one item ahead. After an error it starts no further call, and raises once the
+    running ones have ended.
+    """
+    calls = []
+    running: set[futures.Future[T]] = set()
+    try:
+        for item in items:
+            if len(running) >= most:
+                ended, running = futures.wait(running, return_when=futures.FIRST_COMPLETED)
+                for call in ended:
+                    call.result()
+            calls.append(start_thread(function, item))
+            running.add(calls[-1])
+    finally:
+        futures.wait(running)
+    return [call.result() for call in calls]
 
 
 @contextmanager
@@ -64,6 +87,39 @@ async def run_in_thread(function: Callable[..., T], *args: Any, limit_s: float |
     Raises what it raises, and TimeoutError after ``limit_s`` seconds.
     """
     return await asyncio.wait_for(asyncio.wrap_future(start_thread(function, *args)), limit_s)
+
+
+class ProgressClock:
+    """Measures the time since work last made progress. Any thread may call ``tick``."""
+
+    def __init__(self) -> None:
+        self._ticked_at = time.monotonic()
+
+    def tick(self, _size_bytes: int = 0) -> None:
+        self._ticked_at = time.monotonic()
+
+    def idle_s(self) -> float:
+        return time.monotonic() - self._ticked_at
+
+
+async def wait_unless_stalled(
+    work: Awaitable[T], idle_s: Callable[[], float], stall_s: float, problem: str
+) -> T:
+    """Return the result of ``work``, however long it takes.
+
+    Once ``idle_s()`` has reached ``stall_s``, cancel it, and raise TimeoutError with ``problem``.
+    """
+    task = asyncio.ensure_future(work)
+    left_s = stall_s
+    try:
+        while left_s > 0 and not task.done():
+            await asyncio.wait([task], timeout=left_s)
+            left_s = stall_s - idle_s()
+        if not task.done():
+            raise TimeoutError(problem)
+        return task.result()
+    finally:
+        task.cancel()
 
 
 class BoundedExecutor:
@@ -108,7 +164,7 @@ class BoundedExecutor:
             raise TimeoutError(f"no answer within {limit_s:g} s")
         return call.result()
 
-    async def make(self, function: Callable[..., T], *args: Any, limit_s: float) -> T:
+    async def make(self, function: Callable[..., T], *args: Any, limit_s: float | None) -> T:
         """Return ``function(*args)`` without blocking the event loop.
 
         Raises like ``wait``. A call that we stop waiting for counts as hanging until it returns.

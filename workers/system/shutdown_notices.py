@@ -7,12 +7,14 @@ id, so it never applies to the machine's next start.
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterable
 from typing import Any
 
 TIMEOUT_S = 3.0
 _NODES = b"keepstep_shutdowns"
 _GROUPS = b"keepstep_ended_groups"
+_PROGRESS = b"keepstep_saving_groups"
 
 
 class ShutdownNotices:
@@ -25,7 +27,7 @@ class ShutdownNotices:
         self._client = client
 
     def announce(self, node_id: str, left_s: float) -> None:
-        """Say how long the node stays at most.
+        """Say how long the node stays, unless a save makes progress.
 
         Repeat it as time passes: clocks of different machines are never compared.
         """
@@ -34,6 +36,14 @@ class ShutdownNotices:
     def read(self, node_ids: Iterable[str]) -> dict[str, float]:
         """Return the seconds left for those of the nodes that shut down, or have done so."""
         return {node_id: float(left_s) for node_id, left_s in self._get(node_ids, _NODES).items()}
+
+    def report_progress(self, group_key: str) -> None:
+        """Say that a group's final save has made progress. Repeat it for as long as it does."""
+        self._put(group_key, uuid.uuid4().bytes, _PROGRESS)
+
+    def read_progress(self, group_keys: Iterable[str]) -> dict[str, bytes]:
+        """Return a value for each group that changes with each of its reports of progress."""
+        return self._get(group_keys, _PROGRESS)
 
     def confirm_end(self, group_key: str) -> None:
         """Say that a group no longer needs its nodes."""

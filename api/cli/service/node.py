@@ -45,9 +45,8 @@ def install_node_service(
     Raises SettingsError, Unavailable.
     """
     head = membership.load_membership(state_dir).head
-    unit = units.render_node(
-        systemd.PROGRAM, node_drain.read_drain_seconds(), systemd.list_mounts()
-    )
+    node_drain.read_drain_seconds()  # the service would fail again and again on a bad value
+    unit = units.render_node(systemd.PROGRAM, systemd.list_mounts())
     systemd.stop_unit(units.NODE, say)
     # The service has stopped, so a node that still runs is a `keepstep join` outside of it.
     membership.require_no_node(state_dir)

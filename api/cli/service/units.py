@@ -10,8 +10,6 @@ from workers.system.inherited_variables import list_withheld, matches_any
 
 SERVER = "keepstep-server"
 NODE = "keepstep-node"
-SAVE_S = 1500  # systemd forces a reboot after 1800 s
-STOP_MARGIN_S = 30
 # Its arguments are `keepstep down`, which refuses while the server starts.
 STOP_SCRIPT = 'test -z "$MAINPID" || until "$@"; do kill "$MAINPID" || exec "$@"; done'
 # These describe one login, and are wrong once it has ended.
@@ -51,6 +49,8 @@ ExecStartPre=+-/bin/sh -c "nvidia-modprobe -u -c=0 2>/dev/null"
 ExecStart={start}
 {lifecycle}
 RestartSec=2
+# KeepStep waits while jobs save, and gives up by itself if they make no progress.
+TimeoutStopSec=infinity
 # If the kernel kills one process for its memory, the others go on.
 OOMPolicy=continue
 LimitMEMLOCK=infinity
@@ -79,7 +79,6 @@ _SERVER_LIFECYCLE = """\
 # Cluster and jobs outlive a crash of the server. ExecStop runs then too, but without MAINPID.
 KillMode=process
 ExecStop={stop}
-TimeoutStopSec={seconds}
 # After `keepstep down`, the server exits with 0 and stays down.
 Restart=on-failure
 RestartForceExitStatus=SIGHUP SIGPIPE
@@ -88,7 +87,6 @@ RestrictRealtime=yes"""
 _NODE_LIFECYCLE = """\
 # Only the main process gets SIGTERM. It drains the node.
 KillMode=mixed
-TimeoutStopSec={seconds}
 Restart=always"""
 
 
@@ -102,17 +100,16 @@ def render_server(program: Sequence[str], options: Sequence[str], mounts: Sequen
     ``program``: the command that runs `keepstep`. ``mounts``: units that must outlast it.
     """
     stop = _quote_command(["/bin/sh", "-c", STOP_SCRIPT, "sh", *program, "down"])
-    lifecycle = _SERVER_LIFECYCLE.format(stop=stop, seconds=SAVE_S)
+    lifecycle = _SERVER_LIFECYCLE.format(stop=stop)
     return _render(SERVER, "KeepStep server", [*program, "up", *options], lifecycle, mounts)
 
 
-def render_node(program: Sequence[str], drain_s: float, mounts: Sequence[str]) -> str:
+def render_node(program: Sequence[str], mounts: Sequence[str]) -> str:
     """Return the unit for `keepstep join`.
 
     It continues the membership in the state folder, so it needs no token.
     """
-    lifecycle = _NODE_LIFECYCLE.format(seconds=round(drain_s) + STOP_MARGIN_S)
-    return _render(NODE, "KeepStep node", [*program, "join"], lifecycle, mounts)
+    return _render(NODE, "KeepStep node", [*program, "join"], _NODE_LIFECYCLE, mounts)
 
 
 def _render(

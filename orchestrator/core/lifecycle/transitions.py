@@ -69,7 +69,7 @@ from orchestrator.core.model.states import AttemptState, DesiredJobState, JobSta
 from workers.contract.assignment import Assignment, EndOrder
 from workers.contract.group_spec import grace_period
 from workers.contract.messages import GroupPhase, GroupReport, Outcome
-from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
+from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
 from workers.policy.recovery.budget import RESTARTS_FORBIDDEN
 
 END_MARGIN_S = 60.0  # after the grace period, before a group that does not end is removed
@@ -393,7 +393,7 @@ def _has_overrun_hold(decision: JobDecision) -> bool:
     # checkpoints. ``save_s`` is how long its newest checkpoint took.
     due_at = held_since
     if decision.job.state is not JobState.STARTING:  # a starting job has no steps to save
-        two_saves_s = 2 * min(scheduling.save_s, FINAL_SAVE_S)
+        two_saves_s = 2 * min(scheduling.save_s, SAVE_STALL_S)
         pausing_s = grace_period("auto", decision.attempt.ranks) + two_saves_s
         due_at += PAUSE_WITHIN_S + pausing_s
     if decision.attempt.have_all_ranks_succeeded:  # it only has to store its results
@@ -476,7 +476,7 @@ def _may_wait_for_storage(decision: JobDecision) -> bool:
     deadline = run_deadline(decision.job)
     return (
         decision.job.reason == Reason.STORAGE_UNAVAILABLE
-        and _has_responded(decision, within_s=FINAL_SAVE_S)
+        and _has_responded(decision, within_s=SAVE_STALL_S)
         and decision.hold is None
         and (deadline is None or decision.now < deadline)
     )
@@ -685,7 +685,8 @@ def _end_group(
 def _time_to_end_s(decision: JobDecision, grace_s: float, save: bool) -> float:
     """Return how long the group may take to end before it is removed.
 
-    Beyond the grace period and a margin, it gets ``FINAL_SAVE_S`` if it is expected to save.
+    Beyond the grace period and a margin, it gets ``SAVE_STALL_S`` if it is expected to save.
+    The time starts again whenever that save makes progress: see ``GroupView.in_state_s``.
     """
     has_answered = decision.attempt.report_version > 0
     if not has_answered:  # so it has nothing to save
@@ -695,7 +696,7 @@ def _time_to_end_s(decision: JobDecision, grace_s: float, save: bool) -> float:
     responds = _has_responded(decision, within_s=END_MARGIN_S)
     # If all ranks have finished, the last checkpoint is being written.
     if _is_suspending(decision) or decision.attempt.have_all_ranks_succeeded or (save and responds):
-        return grace_s + FINAL_SAVE_S + END_MARGIN_S
+        return grace_s + SAVE_STALL_S + END_MARGIN_S
     return grace_s + END_MARGIN_S
 
 

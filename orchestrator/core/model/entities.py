@@ -404,7 +404,7 @@ class GroupView:
 
     ``absence``: set if ABSENT, or if UNKNOWN and the group's cluster has certainly ended.
     ``in_state_s``: how long this server has observed the attempt in its current state, not counting
-    times when Ray did not answer.
+    times when Ray did not answer. Progress of the final save sets it back.
     """
 
     presence: GroupPresence

@@ -22,8 +22,8 @@ from orchestrator.core.model.resources import node_requirements
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
 from orchestrator.core.placement.estimates import expected_end
-from workers.contract.messages import NodePlace, NodeReport, Outcome
-from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
+from workers.contract.messages import GroupPhase, NodePlace, NodeReport, Outcome
+from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
 
 NodesById = Mapping[str, Node]
 
@@ -223,6 +223,7 @@ def build_running_job(
     can_move = bool(attempt.ranks) and all(
         rank.restored_at for rank in attempt.ranks if not rank.serves
     )
+    view = cluster.groups.get((job.id, attempt.number))
     running_job = RunningJob(
         **_build_workload_fields(job, cluster.scheduler_config, job.waits.queued_s, now),
         requirements=node_requirements(job.spec.resources),
@@ -233,6 +234,7 @@ def build_running_job(
         barred_nodes=report.shunned if report else frozenset(),
         labels=list_node_labels(attempt, nodes),
         leaving=attempt.state in (AttemptState.ENDING, AttemptState.REMOVING) and not is_stuck,
+        saving=bool(view and view.report and view.report.phase is GroupPhase.ENDING),
         # It can make room for another job only while it reports, trains and is able to save.
         cannot_yield=report is None or is_unable_to_save or not trains,
         failed_to_yield=is_unable_to_save,
@@ -253,7 +255,7 @@ def build_running_job(
             cannot_yield=False,
             failed_to_yield=False,
             protected_until=0.0,
-            switch_s=switch_s + FINAL_SAVE_S,
+            switch_s=switch_s + SAVE_STALL_S,
             can_move=False,
             min_nodes=None,
         )

@@ -50,7 +50,7 @@ from orchestrator.core.scheduling.reservations import (
 from orchestrator.core.scheduling.victims import CappedRequest
 
 CONFIRM_S = 2.0  # before victims are asked: Ray may not list capacity yet that has just become free
-CLAIM_TIMEOUT_S = 1200.0  # for victims to leave; more than a final checkpoint may take
+CLAIM_TIMEOUT_S = 1200.0  # for victims to leave, or to begin their final save
 # These two limit the time of a pass. The next pass does the rest.
 MOST_STARTS = 500
 MAX_CANDIDATES_PER_PASS = 10_000  # preemption candidates that the searches for victims may look at
@@ -741,13 +741,15 @@ class _SchedulerPass:
         It must not have expired, and must still suit the request. Its remaining victims must be
         able to leave, the quotas must still allow it, and the job must fit once they have left.
         """
-        has_expired = self.now - claim.due_at > CLAIM_TIMEOUT_S
-        if has_expired or not claim.evictions:
+        if not claim.evictions:
             return False
         suits_request = request.min_nodes <= len(claim.nodes) <= request.nodes
         if not suits_request or not all(node in self.pool for node in claim.nodes):
             return False
         remaining_victims = list(self._find_remaining_victims(claim))
+        is_leaving = any(victim.saving or victim.leaving for victim, _ in remaining_victims)
+        if self.now - claim.due_at > CLAIM_TIMEOUT_S and not is_leaving:
+            return False
         for running_job, eviction in remaining_victims:
             is_victim_of_other_claim = running_job.id in self._vacated_nodes
             if is_victim_of_other_claim or _cannot_leave(running_job, eviction):

@@ -17,6 +17,7 @@ from tests.orchestrator.control_plane import Place
 from tests.orchestrator.make import ROOTS, SILENT
 from tests.simulation.group import SimGroup
 from workers.contract.messages import GroupPhase
+from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
 
 
 @pytest.fixture
@@ -77,6 +78,15 @@ def test_a_running_job_is_stopped_and_later_resumes_at_no_cost(place: Place, sav
     place.look(40)
     again = place.service.job(job.id)
     assert (again.state, again.attempt, again.failures) == (JobState.SUCCEEDED, 2, ())
+
+
+@pytest.mark.slow
+def test_down_waits_for_a_slow_write(place: Place) -> None:
+    job, _ = trains(place)
+    place.cluster.storage.write_s = 2 * SAVE_STALL_S
+    go_on(place)
+    down(place)
+    assert "its last step" in place.service.job(job.id).message
 
 
 @pytest.mark.slow

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
 from orchestrator.core.model.states import JobState
@@ -10,16 +12,19 @@ from tests.simulation.scenarios import (
     best_step,
     job,
     lost_steps,
-    missing,
+    messages,
     recovers,
     starts,
     stored_step,
+    submit,
     suspend,
     training,
     until,
+    with_nodes,
 )
 from tests.simulation.scenarios import run as run  # a fixture
 from tests.simulation.storage import SLOWEST_S
+from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
 
 pytestmark = pytest.mark.slow
 
@@ -52,18 +57,51 @@ def test_a_finished_job_waits_for_its_final_checkpoint(run: Run) -> None:
     assert stored_step(run) == 15
 
 
-@pytest.mark.parametrize("read_s", [400, pytest.param(SLOWEST_S, marks=missing("a read that makes progress is given up after 600 s"))])
-def test_a_resume_waits_for_a_slow_read(run: Run, read_s: float) -> None:
+def test_a_resume_waits_for_a_slow_read(run: Run) -> None:
     training(run, nodes=2)
     suspend(run)
-    run.cluster.storage.read_s = read_s
+    run.cluster.storage.read_s = SLOWEST_S
     run.service.resume(run.jobs[0])
-    assert recovers(run, within_s=read_s + 300)
+    assert recovers(run, within_s=SLOWEST_S + 300)
+    assert job(run).attempt == 2
 
 
-@pytest.mark.parametrize("write_s", [400, pytest.param(SLOWEST_S, marks=missing("a suspend gives up a write that makes progress"))])
-def test_a_suspend_waits_for_a_slow_write(run: Run, write_s: float) -> None:
+def test_a_read_that_stops_is_noticed(run: Run) -> None:
     training(run, nodes=2)
-    run.cluster.storage.write_s = write_s
-    suspend(run, within_s=4 * write_s)
+    suspend(run)
+    run.cluster.storage.read_s = 2 * SLOWEST_S
+    run.service.resume(run.jobs[0])
+    run.wait(SLOWEST_S)
+    run.cluster.storage.read_s = math.inf
+    assert run.wait(job(run).spec.timeouts.start_s + 30, lambda: "delivered no data" in job(run).message)
+
+
+@pytest.mark.parametrize(("verb", "state"), [("suspend", JobState.SUSPENDED), ("cancel", JobState.CANCELLED)])
+def test_a_request_to_end_waits_for_slow_storage(run: Run, verb: str, state: JobState) -> None:
+    training(run, nodes=2)
+    run.cluster.storage.write_s = run.cluster.storage.read_s = SLOWEST_S
+    getattr(run.service, verb)(run.jobs[0])
+    until(run, lambda: job(run).state is state, 4 * SLOWEST_S)
     assert stored_step(run) == best_step(run)
+
+
+def test_a_suspend_gives_up_a_write_that_stops(run: Run) -> None:
+    training(run, nodes=2)
+    run.cluster.storage.write_s = 2 * SLOWEST_S
+    run.service.suspend(run.jobs[0])
+    run.wait(SLOWEST_S)
+    run.cluster.storage.write_s = math.inf
+    until(run, lambda: job(run).state is JobState.SUSPENDED, SAVE_STALL_S + 30)
+    assert "no progress" in messages(run, 0, "CheckpointFailed")[-1]
+
+
+@with_nodes(2)
+def test_a_preemption_waits_for_slow_storage(run: Run) -> None:
+    training(run, nodes=2)
+    run.wait(run.rules.min_run_s + 5, stride_s=30)
+    run.cluster.storage.write_s = run.cluster.storage.read_s = 1.5 * SLOWEST_S
+    submit(run, nodes=1, priority=90)
+    until(run, lambda: job(run, 1).state is JobState.RUNNING, 5 * SLOWEST_S)
+    assert stored_step(run) == best_step(run)
+    assert len(starts(run)) == 1
+    assert len(messages(run, 1, "Preempting")) == 1

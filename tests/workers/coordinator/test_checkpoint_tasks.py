@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from collections.abc import Callable, Collection
@@ -47,7 +48,7 @@ class Site:
         self.storage = storage
         self.orders: list[AgentOrder[Any]] = []
         self.answers: dict[type, Callable[[], Any]] = {WriteShare: lambda: [SHARE]}
-        self.tasks = CheckpointTasks(spec(nodes=1, storage_url=str(storage)), self.call, list, lambda: None, time.time, lambda: None)
+        self.tasks = CheckpointTasks(spec(nodes=1, storage_url=str(storage)), self.call, list, lambda: math.inf, time.time, lambda: None)
         self.tasks.committer.committing_generation = GENERATION
 
     async def call(self, order: AgentOrder[Any], without: Collection[int] = ()) -> dict[int, Any]:

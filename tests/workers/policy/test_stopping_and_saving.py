@@ -52,7 +52,7 @@ from workers.contract.messages import CheckpointRecord, GroupPhase, Outcome, Ran
 from workers.contract.protection import Rollback
 from workers.coordinator.decision_loop import CoordinatorCore
 from workers.policy import machine
-from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
+from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
 from workers.policy.checkpoints.final_checkpoint import STUCK as DID_NOT_STOP
 from workers.policy.endings import ON_REQUEST, SUCCESS
 from workers.policy.integrity.rollback import abandon_states
@@ -110,7 +110,7 @@ def test_when_all_had_stopped_is_kept_for_the_incident() -> None:
         (ranks_seen(ended(0), ended(1)), NOW - 1, Saving, STOP, "WritingFinalCheckpoint", []),
         (look(*LEFT_40), NOW - 1, Saving, SAVE, "WritingFinalCheckpoint", []),
         (idle(), NOW - 1, Ended, (), "Completed", []),
-        (look(*LEFT_40), NOW - FINAL_SAVE_S - 1, Ended, (), "Completed", ["CheckpointFailed"]),
+        (look(*LEFT_40), NOW - SAVE_STALL_S - 1, Ended, (), "Completed", ["CheckpointFailed"]),
         (look(*LEFT_40, end_request=END), NOW - 1, Saving, SAVE, "WritingFinalCheckpoint", []),
     ],
 )
@@ -261,7 +261,7 @@ AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
             id="an agent is awaited",
         ),
         pytest.param(group(Saving(LATE, ON_REQUEST)), look(status(0), GONE), Ended, (), "Stopped", id="it does not return"),
-        pytest.param(group(Saving(NOW - FINAL_SAVE_S - 1, ON_REQUEST)), look(*LEFT_40), Ended, (), "Stopped", id="too slow"),
+        pytest.param(group(Saving(NOW - SAVE_STALL_S - 1, ON_REQUEST)), look(*LEFT_40), Ended, (), "Stopped", id="too slow"),
     ],
 )
 def test_end_with_the_state_saved(before: Group, seen: GroupObservation, state: type[State], actions: Any, reason: str) -> None:
@@ -296,7 +296,7 @@ SAVES = decide_group(FAILS, look(*LEFT_40), NOW).group
         pytest.param(FAILS, look(*LEFT_40, end_request=END), Ended, (), None, id="a forced cancel skips it"),
         pytest.param(SAVES.with_state(problem="full"), look(*LEFT_40), Ended, (), "full", id="storage fails"),
         pytest.param(
-            SAVES.with_state(since=NOW - FINAL_SAVE_S - 1),
+            SAVES.with_state(since=NOW - SAVE_STALL_S - 1),
             look(*LEFT_40),
             Ended,
             (),

@@ -182,15 +182,12 @@ def test_an_older_step_stays_in_case_the_fetch_fails(tmp_path: Path, peer: PeerS
 
 def test_a_fetch_for_the_final_checkpoint_counts_as_progress_before_storage_gets_a_byte(tmp_path: Path) -> None:
     async def write_share(holders: tuple[SnapshotHolder]) -> int:
-        writer = ShareWriter(spec(storage_url=str(tmp_path / "storage")), 0, tmp_path / "shm")
-        call = asyncio.create_task(writer.write(WriteShare(7, 0, (ShareRepair(1, 0, (FetchPlan(1, holders, holders),)),))))
-        await asyncio.sleep(0)
-        writing = writer._writing
+        ticks: list[int] = []
+        writer = ShareWriter(spec(storage_url=str(tmp_path / "storage")), 0, tmp_path / "shm", tick=ticks.append)
         with pytest.raises(StateError, match="rank 0"):  # it has no snapshot, so only the fetch can report progress
-            await call
-        assert writing is not None
-        return writing.progress.total_bytes
+            await writer.write(WriteShare(7, 0, (ShareRepair(1, 0, (FetchPlan(1, holders, holders),)),)))
+        return len(ticks)
 
     write(tmp_path / "peer")
     with listening(tmp_path / "peer") as port:
-        assert asyncio.run(write_share((SnapshotHolder(2, 1, port.address),))) > NOISE.size
+        assert asyncio.run(write_share((SnapshotHolder(2, 1, port.address),))) > 0

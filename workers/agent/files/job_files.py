@@ -16,8 +16,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import re
-import time
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
@@ -35,7 +35,7 @@ from workers.files.script_files import SCRIPT_TOPS, format_file_names
 from workers.files.tree import Changed, TickCallback
 from workers.policy.membership.lost_nodes import FILES_LOST
 from workers.storage import folders
-from workers.system.background import start_thread
+from workers.system.background import ProgressClock, start_thread, wait_unless_stalled
 from workers.system.processes import inodes_being_written, list_group_processes
 
 # The pauses between uploads while ranks run.
@@ -75,7 +75,7 @@ class JobFileManager:
             self._mirror = FileMirror(context.home, context.spec.storage_url, self._report)
         self._tasks: dict[tuple[str, int], asyncio.Task[Any]] = {}  # by kind and generation
         self._attempt = context.spec.attempt
-        self._progress_at = 0.0
+        self.progress = ProgressClock()
 
     def start(self) -> None:
         """Begin to copy logs and files regularly, if the storage is an object store."""
@@ -378,10 +378,10 @@ class JobFileManager:
         while True:
             await asyncio.sleep(pause_s)
             # No limit, or threads would pile up behind one that hangs.
-            await self._try_upload(what, work, stall_s=None)
+            await self._try_upload(what, work, stall_s=math.inf)
 
     async def _try_upload(
-        self, what: str, work: Callable[[TickCallback], object], stall_s: float | None
+        self, what: str, work: Callable[[TickCallback], object], stall_s: float
     ) -> bool:
         """Run an upload, and return whether it succeeded. ``what`` names it in the warning."""
         try:
@@ -395,7 +395,7 @@ class JobFileManager:
         return True
 
     async def _run_until_stalled(
-        self, work: Callable[[TickCallback], object], stall_s: float | None
+        self, work: Callable[[TickCallback], object], stall_s: float
     ) -> None:
         """Run ``work`` in a thread, and wait for it.
 
@@ -404,12 +404,11 @@ class JobFileManager:
         wait, its next ``tick`` raises.
         """
         abandoned = False
-        started = time.monotonic()
 
         def tick() -> None:
             if abandoned:
                 raise InterruptedError("the copy was cancelled")
-            self._progress_at = time.monotonic()
+            self.progress.tick()
 
         def work_if_mounted() -> None:
             # If the shared disk is not mounted, we would write into its empty mount point.
@@ -417,21 +416,12 @@ class JobFileManager:
                 self._context.storage.require_mounted()
             work(tick)
 
+        problem = f"{self._context.spec.storage_url} moved no data for {stall_s:g} s"
         call = asyncio.wrap_future(start_thread(work_if_mounted))
         try:
-            while True:
-                done, _ = await asyncio.wait([call], timeout=1.0)
-                if done:
-                    break
-                idle_s = time.monotonic() - max(started, self._progress_at)
-                if stall_s is not None and idle_s > stall_s:
-                    raise TimeoutError(
-                        f"{self._context.spec.storage_url} moved no data for {stall_s:g} s"
-                    )
-            call.result()
+            await wait_unless_stalled(call, self.progress.idle_s, stall_s, problem)
         finally:
             abandoned = True
-            call.cancel()
 
     def _start_task_once(
         self, kind: str, generation: int, work: Callable[[], Coroutine[Any, Any, Any]]

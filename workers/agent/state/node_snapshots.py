@@ -24,6 +24,7 @@ from workers.replication.rounds import serve_rounds
 from workers.replication.sketches import serve_sketches
 from workers.replication.sources import MemorySource, serve_snapshots
 from workers.replication.stripes import serve_stripes
+from workers.system.background import ProgressClock
 
 
 class NodeSnapshots:
@@ -38,6 +39,7 @@ class NodeSnapshots:
         self._parity = ParityWriter(context.shm)  # each launch makes a new one
         self._relay: PieceRelay | None = None  # of a generation that resizes
         self.redundancy = redundancy
+        self.progress = ProgressClock()  # of checkpoints and fetches
         self.reset_for_new_ranks()
 
     def reset_for_new_ranks(self) -> None:
@@ -52,11 +54,12 @@ class NodeSnapshots:
         # first launch, the ranks are at ``first_generation - 1``, so begin below that.
         never_surveyed = spec.first_generation - 2
         self.survey = SnapshotSurvey(context.shm, ranks, spec.world_size, never_surveyed)
-        self.staging = CheckpointStager(
-            context.shm, ranks, spec.world_size, spec.timeouts.start_s, context.storage.reading
-        )
-        self.shares = ShareWriter(spec, context.index, context.shm, context.storage.require_mounted)
-        self.fetch = StateFetch(context.shm, context.index, spec, context.notify_change)
+        shm = context.shm
+        storage = context.storage
+        tick = self.progress.tick
+        self.staging = CheckpointStager(shm, ranks, spec.world_size, storage.reading, tick)
+        self.shares = ShareWriter(spec, context.index, shm, storage.require_mounted, tick)
+        self.fetch = StateFetch(shm, context.index, spec, context.notify_change, tick)
 
     def serve_peers(self, peer_server: PeerServer) -> None:
         """Answer the job's other nodes. A job on one node needs this too, when it moves."""

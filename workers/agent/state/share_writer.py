@@ -42,7 +42,8 @@ class ShareWrite:
     ``abandoned`` releases its caller at once and ends the write at its next piece.
     """
 
-    def __init__(self, order: WriteShare) -> None:
+    def __init__(self, order: WriteShare, tick: Callable[[int], None]) -> None:
+        self._tick = tick
         self.order = order
         self.progress = SaveProgress(order.step, 0, 0)
         self.abandoned = asyncio.Event()
@@ -61,6 +62,7 @@ class ShareWrite:
         if self.abandoned.is_set():
             raise StateError("the coordinator abandoned the write")
         self.progress = SaveProgress(self.progress.step, count, total)
+        self._tick(count)
 
 
 class ShareWriter:
@@ -72,7 +74,9 @@ class ShareWriter:
         index: int,
         shm: Path,
         require_mounted: Callable[[], None] = lambda: None,
+        tick: Callable[[int], None] = lambda size: None,
     ) -> None:
+        self._tick = tick
         self._require_mounted = require_mounted
         self._spec = spec
         self._index = index
@@ -106,7 +110,7 @@ class ShareWriter:
                 f"{len(self.hanging_writes)} earlier writes still wait for {url}; "
                 "KeepStep retries when it responds"
             )
-        writing = ShareWrite(order)
+        writing = ShareWrite(order, self._tick)
         self._writing = writing
         writing.work = asyncio.create_task(run_in_thread(self._write, writing))
         return await self._wait_for(writing)
@@ -173,7 +177,7 @@ class ShareWriter:
         return await asyncio.wrap_future(self._reads.begin(self._verify, url, files))
 
     def _verify(self, url: str, files: Sequence[FileEntry]) -> CheckpointProblem | None:
-        problem = verify_checkpoint(url, files)
+        problem = verify_checkpoint(url, files, self._tick)
         if problem is not None:
             self._require_mounted()  # on an unmounted disk, missing files would look like damage
         return problem
@@ -237,11 +241,7 @@ class ShareWriter:
         Fetched bytes count as progress of the write. Otherwise a large rebuild would look like
         storage that hangs.
         """
-        # Progress is (written bytes, total bytes). Nothing is written yet, so we raise the total.
-        fetcher = SnapshotFetcher(
-            self._shm,
-            lambda count: writing.report_progress(0, writing.progress.total_bytes + count),
-        )
+        fetcher = SnapshotFetcher(self._shm, lambda _: writing.report_progress(0, 0))
         requests = (
             build_fetch_request(
                 self._shm, self._index, writing.order.step, self._spec.world_size, fetch

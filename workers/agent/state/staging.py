@@ -1,22 +1,17 @@
 """Copy checkpoints from storage into a node's shared memory.
 
-If storage hangs, only that checkpoint waits, for ``limit_s`` seconds.
+A copy has no time limit here. ``tick`` shows its progress, and the coordinator notices a stall.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from workers.agent.storage_probe import StorageProbe
-from workers.checkpoint.catalog import (
-    classify_read_error,
-    stage_checkpoint,
-    staged_name,
-    unstage_checkpoint,
-)
+from workers.checkpoint.catalog import stage_checkpoint, staged_name, unstage_checkpoint
 from workers.checkpoint.sketches import deliver_sketches
 from workers.contract.agent_messages import CheckpointProblem, RestoreRejection
 from workers.system.background import run_in_thread
@@ -31,13 +26,18 @@ class CheckpointStager:
     """
 
     def __init__(
-        self, shm: Path, ranks: Sequence[int], world_size: int, limit_s: float, probe: StorageProbe
+        self,
+        shm: Path,
+        ranks: Sequence[int],
+        world_size: int,
+        probe: StorageProbe,
+        tick: Callable[[int], None],
     ) -> None:
         self._probe = probe
         self._shm = shm
         self._ranks = ranks
         self._world_size = world_size
-        self._limit_s = limit_s
+        self._tick = tick
         self._in_progress: set[str] = set()
         self.problem_by_url: dict[str, CheckpointProblem | None] = {}
 
@@ -58,14 +58,12 @@ class CheckpointStager:
             # Sketches are the samples with which the ranks compare their first step after the
             # resume.
             await self._deliver_sketches(url)
-            problem = await run_in_thread(stage_checkpoint, *arguments, limit_s=self._limit_s)
+            problem = await run_in_thread(stage_checkpoint, *arguments, self._tick)
             seems_damaged = problem is not None and problem.why is RestoreRejection.DAMAGED
             # In an outage of storage, a good checkpoint can look damaged.
             if seems_damaged and not await self._probe.passes():
                 problem = CheckpointProblem(RestoreRejection.UNREADABLE, str(self._probe.problem))
             self.problem_by_url[url] = problem
-        except TimeoutError as error:
-            self.problem_by_url[url] = classify_read_error(error)
         finally:
             self._in_progress.discard(url)
         return True
@@ -78,13 +76,7 @@ class CheckpointStager:
         # The restore works without sketches. A rank that lacks one says so when it reports the
         # result of its verification.
         with contextlib.suppress(Exception):
-            await run_in_thread(
-                deliver_sketches,
-                url,
-                self._shm,
-                self._ranks,
-                limit_s=min(SKETCHES_S, self._limit_s),
-            )
+            await run_in_thread(deliver_sketches, url, self._shm, self._ranks, limit_s=SKETCHES_S)
 
     async def clear(self) -> None:
         """Free the memory after the ranks have restored."""

@@ -41,7 +41,15 @@ class StateFetch:
     ``status``: None unless ranks wait. ``changed`` is called when a fetch has ended.
     """
 
-    def __init__(self, shm: Path, index: int, spec: GroupSpec, changed: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        shm: Path,
+        index: int,
+        spec: GroupSpec,
+        changed: Callable[[], None],
+        tick: Callable[[int], None] = lambda size: None,
+    ) -> None:
+        self._tick = tick
         self._shm = shm
         self._index = index
         self._spec = spec
@@ -67,7 +75,7 @@ class StateFetch:
         if is_pending and fetches != self._fetches:
             self.cancel()
             # A cancelled fetcher writes nothing anymore, so the new sources need a new one.
-            self._fetcher = SnapshotFetcher(self._shm)
+            self._fetcher = SnapshotFetcher(self._shm, self._tick)
             self._fetches = fetches
             self._task = asyncio.create_task(self._fetch(self._fetcher, restore, fetches))
 

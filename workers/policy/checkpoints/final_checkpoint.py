@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from keepstep.protocol.reasons import Reason
 from workers.contract.agent_messages import RestoreOrder
 from workers.policy.checkpoints.checkpointing import (
+    LAST_TRIES,
     has_running_task,
     has_tried_saving,
     plan_read_back,
@@ -26,6 +27,7 @@ from workers.policy.model.observation import (
     list_gone_agents,
     list_lost_agents,
     list_state_holders,
+    measure_stall_s,
 )
 from workers.policy.model.states import Saving
 from workers.policy.snapshots.restore_plan import (
@@ -33,7 +35,7 @@ from workers.policy.snapshots.restore_plan import (
     plan_repairs,
 )
 
-FINAL_SAVE_S = 900.0  # KeepStep gives up sooner if storage accepts no data
+SAVE_STALL_S = 900.0  # without progress; longer than a write that hangs takes to fail
 GONE = "a node that held part of the final state is gone"
 NO_STORAGE = "a node that holds part of the final state cannot use the storage"
 STUCK = "a node that holds part of the final state did not stop its ranks"
@@ -100,25 +102,26 @@ def save_final_checkpoint(
     if isinstance(result, SaveOver):
         return result
 
-    # A wait for storage has no time limit, but everything else has.
+    # A wait for storage has no time limit. Everything else must make progress.
     if state.storage_wait is not None and group.may_wait_to_save and not is_stored:
         return result if now >= state.storage_wait.retry_at else SaveInProgress()
-    if not _is_overdue(group, observation, now):
+    if measure_stall_s(observation, now, state.since) <= SAVE_STALL_S:
         return result
     if is_stored:  # only the read-back is left
         return SaveOver(_explain_unsaved_steps(group, state, absent))
-    return SaveOver(f"not written within {FINAL_SAVE_S:.0f} s")
+    return SaveOver(f"it made no progress for {SAVE_STALL_S:.0f} s")
 
 
-def _is_overdue(group: Group, observation: GroupObservation, now: float) -> bool:
-    """Return whether to give up on the final checkpoint, because FINAL_SAVE_S have passed.
+def measure_save_idle_s(group: Group, observation: GroupObservation, now: float) -> float | None:
+    """Return the seconds since the final save last made progress. Others wait while it does.
 
-    A write in progress may take longer, since it ends by itself if it stalls. It is cut short only
-    if a request to end the group (``group.end_request``) is also older than that limit.
+    Return None if there is no such save, or if it fails repeatedly: each try may move some bytes.
     """
-    is_cut_short = group.end_request is not None and now - group.end_request.at > FINAL_SAVE_S
-    is_writing = any(isinstance(task, SaveCheckpoint) for task in observation.tasks)
-    return now - group.state.since > FINAL_SAVE_S and (is_cut_short or not is_writing)
+    state = group.state
+    keeps_failing = state.storage_wait is not None or group.checkpointing.failures >= LAST_TRIES
+    if keeps_failing or not isinstance(state, Saving):
+        return None
+    return max(0.0, measure_stall_s(observation, now, state.since))
 
 
 def _find_absent_nodes(group: Group, observation: GroupObservation, now: float) -> dict[int, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
 from keepstep.protocol.reasons import EventReason
@@ -152,6 +153,19 @@ def _list_responding_statuses(observation: GroupObservation) -> list[AgentStatus
         for agent in observation.agents
         if agent.status and agent.missing_since is None and not agent.node_lost
     ]
+
+
+def measure_stall_s(observation: GroupObservation, now: float, since: float = -math.inf) -> float:
+    """Return how long no node has moved state or files, counted from ``since`` at the earliest.
+
+    Every limit on a read, a write or a fetch applies to this time, never to the total.
+    """
+    moved_at = [
+        (agent.heard_at or now) - agent.status.transfer_idle_s
+        for agent in observation.agents
+        if agent.status
+    ]
+    return now - max([since, *moved_at])
 
 
 def is_copying_files(observation: GroupObservation) -> bool:

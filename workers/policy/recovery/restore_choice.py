@@ -35,6 +35,7 @@ from workers.policy.model.observation import (
     GroupObservation,
     are_all_ranks_stopped,
     list_state_holders,
+    measure_stall_s,
 )
 from workers.policy.model.states import Ending, Restoring
 from workers.policy.recovery.on_failure import find_node_failure, handle_failure
@@ -264,7 +265,7 @@ def _stage_checkpoint(
     problems = [answer for answer in problem_by_node.values() if answer is not None]
     most_certain_first = list(RestoreRejection)
     problem = min(problems, key=lambda answer: most_certain_first.index(answer.why), default=None)
-    is_late = now - group.state.since > group.spec.timeouts.start_s
+    limit_s = group.spec.timeouts.start_s
     all_answered = len(problem_by_node) == len(observation.agents)
     if problem is not None:
         entry = CatalogEntry(url, restore.step, problem)
@@ -274,8 +275,8 @@ def _stage_checkpoint(
         return group.with_state(since=now, checkpoint=None, unreadable_since=None)
     if all_answered:
         return _launch_from(group, observation, now, restore)
-    if is_late:
-        why = f"{url} was not read within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
+    if measure_stall_s(observation, now, group.state.since) > limit_s:
+        why = f"{url} delivered no data for timeouts.start_s = {limit_s:.0f} s. Check the storage"
         return _handle_storage_outage(group, observation, now, why)
     return wait(group, now, "ReadingCheckpoint", StageCheckpoint(url))
 

@@ -27,6 +27,7 @@ from workers.policy.model.observation import (
     find_storage_problem,
     is_awaiting_launch,
     is_copying_files,
+    measure_stall_s,
 )
 from workers.policy.recovery.on_failure import (
     LAUNCH_S,
@@ -71,7 +72,7 @@ def await_state(group: Group, observation: GroupObservation, now: float) -> Tran
     restore = group.restore
     # All nodes have the state. Release the ranks that still wait.
     if restore is None or not restore.pending:
-        return _allow_restore(group, now) if fetch_by_node else None
+        return _allow_restore(group, observation, now) if fetch_by_node else None
     for index, fetch in fetch_by_node.items():
         if fetch.problem:
             problem = f"node {group.place(index).label}: {fetch.problem}"
@@ -82,16 +83,17 @@ def await_state(group: Group, observation: GroupObservation, now: float) -> Tran
     ):
         from_peers = any(fetch.from_peers for fetch in fetch_by_node.values())
         return mark_state_ready(_report_source(group, restore, from_peers, now))
-    # Otherwise repeat the order to fetch, until the time limit.
-    if _measure_wait_s(group, now) <= group.spec.timeouts.start_s:
+    # Otherwise repeat the order to fetch, until the fetch stalls.
+    if _measure_wait_s(group, observation, now) <= group.spec.timeouts.start_s:
         return wait(group, now, "FetchingState", FetchState(group.generation.number))
-    problem = f"not done within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
+    problem = f"no data arrived for timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
     return _handle_failed_fetch(group, restore, problem, now)
 
 
-def _measure_wait_s(group: Group, now: float) -> float:
-    """Return the seconds since the last rank started."""
-    return now - max([group.state.since, *(rank.started_at or 0.0 for rank in group.ranks)])
+def _measure_wait_s(group: Group, observation: GroupObservation, now: float) -> float:
+    """Return the seconds since the last rank started, or the fetch last made progress."""
+    started_at = max([group.state.since, *(rank.started_at or 0.0 for rank in group.ranks)])
+    return measure_stall_s(observation, now, started_at)
 
 
 def _handle_failed_fetch(group: Group, restore: RestoreOrder, problem: str, now: float) -> Stop:
@@ -104,10 +106,10 @@ def _handle_failed_fetch(group: Group, restore: RestoreOrder, problem: str, now:
     return Stop(group.with_event(now, EventReason.STATE_UNUSABLE, text))
 
 
-def _allow_restore(group: Group, now: float) -> GroupDecision | Stop:
+def _allow_restore(group: Group, observation: GroupObservation, now: float) -> GroupDecision | Stop:
     """Order the nodes to let their waiting ranks restore, until a time limit."""
     # Hang detection ignores waiting ranks, so this wait needs its own limit.
-    if _measure_wait_s(group, now) > group.spec.timeouts.start_s + LAUNCH_S:
+    if _measure_wait_s(group, observation, now) > group.spec.timeouts.start_s + LAUNCH_S:
         return handle_failure(group, now, launch_timeout_verdict(now))
     return wait(group, now, "AllowingRestore", AllowRestore(group.generation.number))
 

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from ray._private.node import Node
 
 DRAIN_SECONDS = "KEEPSTEP_DRAIN_SECONDS"
-DEFAULT_S = 300.0
+DEFAULT_S = 300.0  # for jobs to move or begin to save, and for a save without progress
 POLL_S = 0.5
 # For a server to remove the groups that have ended, and for the other nodes to hear of their end.
 CLEANUP_S = 3.0
@@ -37,9 +37,11 @@ SILENT_S = 45.0  # without an answer of the head; by then, Ray has given up on t
 _RESERVATION = re.compile(rf"(?P<group>{JOB}\.\d+)\.node\.\d+\.(?P<node_id>\w+)")
 
 
-def read_drain_seconds() -> float:
-    """Return the seconds that a drain may take. Raises SettingsError."""
-    text = os.environ.get(DRAIN_SECONDS) or str(DEFAULT_S)
+def read_drain_seconds() -> float | None:
+    """Return the seconds that a drain may take in all, if that is limited. Raises SettingsError."""
+    text = os.environ.get(DRAIN_SECONDS)
+    if not text:
+        return None
     try:
         seconds = float(text)
     except ValueError:
@@ -60,15 +62,16 @@ def name_jobs(group_keys: Iterable[str]) -> str:
 class NodeDrain:
     """Announces a node's shutdown, and waits until no job needs the node.
 
-    ``say`` prints a line.
+    ``total_s``: a deadline from outside, such as that of a pod. Without one, the node waits for as
+    long as a job's save makes progress. ``say`` prints a line.
     """
 
-    def __init__(self, node: Node, limit_s: float, say: Callable[[str], None]) -> None:
+    def __init__(self, node: Node, total_s: float | None, say: Callable[[str], None]) -> None:
         self._node = node
-        self._limit_s = limit_s
+        self._total_s = total_s
         self._say = say
         self._heard_at = time.monotonic()
-        self._deadline = self._heard_at + limit_s
+        self._deadline = self._heard_at + (DEFAULT_S if total_s is None else total_s)
         self._awaited: set[str] | None = None  # groups; None until the head has answered
         self._is_over = threading.Event()
 
@@ -108,9 +111,11 @@ class NodeDrain:
     def _find_obstacle(self) -> str | None:
         """Return why waiting longer cannot help, or None if the drain may go on."""
         now = time.monotonic()
+        if now >= self._deadline and self._total_s is None:
+            return f"no save has made progress for {DEFAULT_S:g} s. Check the storage"
         if now >= self._deadline:
             return (
-                f"its {self._limit_s:g} s are over. "
+                f"its {self._total_s:g} s are over. "
                 f"Raise {DRAIN_SECONDS}, and your supervisor's timeout with it"
             )
         if self._node.dead_processes():
@@ -130,16 +135,21 @@ class NodeDrain:
         notices = ShutdownNotices(self._node.get_gcs_client())
         reservations = _ReservationCache(self._node)
         last_needed_at = time.monotonic()
+        last_progress: dict[str, bytes] = {}
         while not self._is_over.is_set():
             try:
                 notices.announce(self._node.node_id, self._deadline - time.monotonic())
                 time.sleep(POLL_S)  # the server may just have placed a job here
                 groups = reservations.list_groups()
                 ended = notices.read_ends(groups)
+                progress = notices.read_progress(groups)
             except RayError:
                 time.sleep(POLL_S)
                 continue
             self._heard_at = time.monotonic()
+            if self._total_s is None and progress.items() - last_progress.items():
+                self._deadline = self._heard_at + DEFAULT_S
+            last_progress = progress
             self._update_awaited(groups - ended)
             if self._awaited:
                 last_needed_at = self._heard_at
@@ -153,9 +163,10 @@ class NodeDrain:
 
     def _update_awaited(self, groups: set[str]) -> None:
         if groups and not self._awaited:
+            limit = "" if self._total_s is None else f"up to {self._total_s:g} s "
             self._say(
-                f"draining: waiting up to {self._limit_s:g} s for {name_jobs(groups)} to save or "
-                "move. Ctrl-C stops at once"
+                f"draining: waiting {limit}for {name_jobs(groups)} to save or move. "
+                "Ctrl-C stops at once"
             )
         self._awaited = groups
 

@@ -64,14 +64,10 @@ def test_tied_arrays_are_stored_once(shm: Path, tmp_path: Path) -> None:
     np.testing.assert_equal(keepstep.load(url).read(), {"w": WEIGHTS, "tied": WEIGHTS})
 
 
-@pytest.mark.parametrize("parallel", [False, True])
 @pytest.mark.parametrize(
     ("part", "at"), [(SectionKind.OWN, 20), (SectionKind.OWN, 3 * BLOCK), (SectionKind.OWN, -2), (SectionKind.SHARED, 4 * BLOCK + 5)]
 )
-def test_a_flipped_bit_in_a_slot_fails_the_write(
-    shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: SectionKind, at: int, parallel: bool
-) -> None:
-    monkeypatch.setattr(writer, "PIECE_BYTES", 0 if parallel else 1 << 30)
+def test_a_flipped_bit_in_a_slot_fails_the_write(shm: Path, tmp_path: Path, part: SectionKind, at: int) -> None:
     snapshot(shm, 2)
     flip_in_slot(shm, 0, 1, part, at)
     with pytest.raises(pinned_snapshots.UnusableSnapshot, match="the snapshot of rank 0 at step 1 does not match its checksum"):

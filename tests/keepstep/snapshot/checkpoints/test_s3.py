@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import fsspec
 import numpy as np
@@ -27,7 +30,7 @@ from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.sketches import deliver_sketches, store_sketches
 from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.coordinator.checkpoint_listing import read_catalog
-from workers.storage import folders
+from workers.storage import uploads
 from workers.storage.folders import open_folder
 from workers.storage.owner import Fenced, FolderOwner, claim_ownership
 
@@ -79,10 +82,35 @@ def test_a_checkpoint_carries_sketches_until_it_is_removed(shm: Path, s3_url: st
     assert not open_folder(url).exists()
 
 
-def test_a_huge_file_goes_on_in_large_parts(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(folders, "SMALL_PARTS", 3)
-    monkeypatch.setattr(folders, "LARGE_PART", 2 * folders.CHUNK)
-    open_folder(s3_url).write("huge", [bytes(folders.CHUNK)] * 6)
+def test_parts_grow_with_the_file(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(uploads, "PARTS_PER_SIZE", 2)
+    chunks = [bytes([number]) * uploads.FIRST_PART_BYTES for number in range(7)]
+    open_folder(s3_url).write("huge", chunks)
     file_system, key = fsspec.core.url_to_fs(f"{s3_url}/huge")
-    stored = file_system.info(key, refresh=True)
-    assert (stored["size"], stored["ETag"].strip('"').rpartition("-")[2]) == (6 * folders.CHUNK, "5")
+    assert file_system.info(key, refresh=True)["ETag"].strip('"').rpartition("-")[2] == "5"  # of 1, 1, 2, 2 and 1 chunks
+    assert list(open_folder(s3_url).read("huge")) == chunks
+
+
+def test_parts_are_sent_at_the_same_time(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    file_system, _ = fsspec.core.url_to_fs(s3_url)
+    call, all_have_begun = file_system.call_s3, threading.Barrier(uploads.PARALLEL_PARTS, timeout=30)
+
+    def meet_and_call(method: str, **arguments: Any) -> Any:
+        if method == "upload_part":
+            all_have_begun.wait()
+        return call(method, **arguments)
+
+    monkeypatch.setattr(file_system, "call_s3", meet_and_call)
+    uploads.upload_file(file_system, "bucket/file", [bytes(uploads.FIRST_PART_BYTES)] * uploads.PARALLEL_PARTS)
+    assert file_system.size("bucket/file") == uploads.FIRST_PART_BYTES * uploads.PARALLEL_PARTS
+
+
+def test_a_failed_upload_leaves_no_file_and_no_parts(s3_url: str) -> None:
+    def chunks() -> Iterator[bytes]:
+        yield bytes(uploads.FIRST_PART_BYTES)
+        raise InterruptedError
+
+    with pytest.raises(InterruptedError):
+        open_folder(s3_url).write("half", chunks())
+    assert open_folder(s3_url).files() == []
+    assert fsspec.core.url_to_fs(s3_url)[0].list_multipart_uploads("bucket") == []

@@ -20,7 +20,7 @@ from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFW
 from tests.orchestrator.make import ABSENT, NOW, SILENT, attempt, job, seen, spec
 from workers.contract.assignment import EndOrder
 from workers.contract.messages import Origin, Outcome, RankReport, RankState
-from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
+from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_the_deadline_starts_when_the_group_is_asked_to_end() -> None:
     assert short(step)[2:] == (A.ENDING, END)
 
 
-@pytest.mark.parametrize(("answered", "saves_s"), [(5, FINAL_SAVE_S), (0, 0)])
+@pytest.mark.parametrize(("answered", "saves_s"), [(5, SAVE_STALL_S), (0, 0)])
 def test_a_group_that_cannot_save_in_time_is_removed_with_an_event(answered: int, saves_s: float) -> None:
     ending, view = replace(HALFWAY, report_version=answered), replace(SILENT, in_state_s=30 + saves_s + END_MARGIN_S)
     before = running(**SUSPEND, reason="SuspendRequested", best_step=47, checkpoint_step=40)
@@ -122,7 +122,7 @@ def test_a_cancel_leaves_the_last_checkpoint_of_a_run_that_was_over_its_time() -
     ranks = (RankReport(0, 0, "n1", 0, 0, 71, RankState.EXITED, exit_code=0),)
     step = look(running(**CANCEL), attempt(ranks=ranks, report_version=5), SILENT)
     assert short(step)[2:] == (A.ENDING, END)
-    late = replace(SILENT, in_state_s=30 + FINAL_SAVE_S + END_MARGIN_S)
+    late = replace(SILENT, in_state_s=30 + SAVE_STALL_S + END_MARGIN_S)
     assert short(look(step.job, step.attempt, replace(late, in_state_s=late.in_state_s - 1)))[2:] == (A.ENDING, END)
     assert short(look(step.job, step.attempt, late))[2:] == (A.REMOVING, REMOVE)
 
@@ -153,7 +153,7 @@ def test_a_cancelled_or_failed_job_names_the_steps_that_it_did_not_save(facts: d
     ("facts", "state"),
     [
         pytest.param(SUSPEND, A.ENDING, id="suspend"),
-        pytest.param(SUSPEND | {"unreachable_since": NOW - FINAL_SAVE_S}, A.REMOVING, id="silent for long"),
+        pytest.param(SUSPEND | {"unreachable_since": NOW - SAVE_STALL_S}, A.REMOVING, id="silent for long"),
         pytest.param(SUSPEND | {"spec": spec(timeouts={"run_hours": 1}), "started_at": NOW - 7200}, A.REMOVING, id="its time is over"),
         pytest.param(SUSPEND | {"suspended_by": "olga"}, A.REMOVING, id="by an operator"),
         pytest.param(CANCEL, A.REMOVING, id="cancel"),

@@ -26,7 +26,7 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import HeldParity, SnapshotCopy
 from workers.contract.messages import NodePlace, Outcome, SaveProgress
-from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S, GONE, SaveOver, save_final_checkpoint
+from workers.policy.checkpoints.final_checkpoint import GONE, SAVE_STALL_S, SaveOver, save_final_checkpoint
 from workers.policy.checkpoints.schedule import sum_save_progress
 from workers.policy.endings import ON_REQUEST, SUCCESS
 from workers.policy.machine import decide_group
@@ -104,10 +104,12 @@ def test_a_node_that_leaves_cannot_stand_in_for_the_only_one_that_trains() -> No
     assert save(before, seen, NOW) == GONE
 
 
-@pytest.mark.parametrize(("asked_s", "expected"), [(None, ()), (1.0, ()), (FINAL_SAVE_S + 1, "not written within 900 s")])
-def test_only_a_request_to_end_limits_a_write_that_is_running(asked_s: float | None, expected: Any) -> None:
-    before = group(Saving(NOW - 2 * FINAL_SAVE_S, SUCCESS), end_request=asked_s and replace(END, at=NOW - asked_s, grace_s=0.0))
-    seen = look(BARE, status(1, own_snapshots=(held(1, 40),)), tasks=frozenset({SaveCheckpoint(GENERATION, 40, True)}))
+@pytest.mark.parametrize(("idle_s", "expected"), [(SAVE_STALL_S - 1, ()), (SAVE_STALL_S + 1, "it made no progress for 900 s")])
+def test_only_a_stall_limits_a_write(idle_s: float, expected: Any) -> None:
+    began = NOW - 2 * SAVE_STALL_S
+    before = group(Saving(began, SUCCESS), end_request=replace(END, at=began, grace_s=0.0))
+    writer = status(1, own_snapshots=(held(1, 40),), transfer_idle_s=idle_s)
+    seen = look(BARE, writer, tasks=frozenset({SaveCheckpoint(GENERATION, 40, True)}))
     assert save(before, seen, NOW) == expected
 
 
