@@ -11,8 +11,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
-from itertools import zip_longest
+from itertools import accumulate
 from pathlib import Path
 
 import xxhash
@@ -36,6 +35,7 @@ from workers.system.background import map_in_threads
 _LENGTH_BYTES = 8  # an image begins with the length of its JSON header
 # What one thread copies at a time. Whole blocks, so that their checksums can be joined.
 SEGMENT_BYTES = 256 * BLOCK
+PARALLEL_SEGMENTS = 4  # of each part; a DDP job has nearly all of its bytes in one
 
 
 def assign_old_ranks(ranks: Sequence[int], world_size: int, old_world_size: int) -> list[int]:
@@ -68,82 +68,60 @@ def write_staged(
 ) -> None:
     """Write the replicated part and the rank-local parts of ``old_ranks`` as slot files.
 
-    Threads copy segments of all parts at once, so even a single large file is read in parallel.
-    ``report`` gets the size of each piece that was read. Raises StateError and OSError.
+    The parts are copied in parallel, and so are the segments of each part. ``report`` gets the size
+    of each piece that was read. Raises StateError and OSError.
     """
-    files = [_StagedFile(contents, rank, kind, folder) for rank, kind in _list_parts(old_ranks)]
-    copies = [
-        [partial(file.copy_segment, start, report) for start in file.starts] for file in files
-    ]
-    # Alternate between the files, because the kernel lets only one thread write to each.
-    alternating = [copy for row in zip_longest(*copies) for copy in row if copy]
-    map_in_threads(lambda copy: copy(), alternating, MOST_THREADS)
-    for file in files:
-        file.finish()
+    map_in_threads(
+        lambda part: _write_part(contents, *part, folder, report),
+        _list_parts(old_ranks),
+        MOST_THREADS,
+    )
 
 
-class _StagedFile:
-    """A slot file: a header, the image of the arrays, and a text with checksums and description."""
+def _write_part(
+    contents: CheckpointContents,
+    rank: int,
+    section_kind: SectionKind,
+    folder: Path,
+    report: Callable[[int], None],
+) -> None:
+    """Write a slot file: a header, the arrays' image, and a text with checksums and description."""
+    # A running rank has several slots, but a staged one needs only the first.
+    path = (
+        folder / SHARED_FILE if section_kind is SectionKind.SHARED else slot_path(folder, rank, 0)
+    )
+    sources = _plan_image(contents, rank, section_kind)
+    image_bytes = sum(map(_size_of, sources))
 
-    def __init__(
-        self, contents: CheckpointContents, rank: int, section_kind: SectionKind, folder: Path
-    ) -> None:
-        self._contents = contents
-        self._rank = rank
-        self._section_kind = section_kind
-        self._sources = _plan_image(contents, rank, section_kind)
-        self._image_bytes = sum(map(_size_of, self._sources))
-        self.starts = range(0, self._image_bytes, SEGMENT_BYTES)
-        self._sums_by_start: dict[int, bytes] = {}
-        # A running rank has several slots, but a staged one needs only the first.
-        is_shared = section_kind is SectionKind.SHARED
-        self._path = folder / SHARED_FILE if is_shared else slot_path(folder, rank, 0)
-        self._path.touch()
-
-    def copy_segment(self, start: int, report: Callable[[int], None]) -> None:
-        """Copy the segment of the image at ``start``. The data is verified as it is read."""
+    def copy_segment(start: int) -> bytes:
         checksums = RunningChecksums()
-        with open(self._path, "r+b") as out:
-            out.seek(HEADER + start)
-            for chunk in self._read_image(start, start + SEGMENT_BYTES):
+        with open(path, "r+b") as segment:
+            segment.seek(HEADER + start)
+            for chunk in _read_segment(contents, sources, start):
                 checksums.add(chunk)
-                out.write(chunk)
+                segment.write(chunk)
                 report(len(chunk))
-        self._sums_by_start[start] = checksums.sums()
+        return checksums.sums()
 
-    def _read_image(self, start: int, end: int) -> Iterator[bytes | memoryview]:
-        offset = 0  # of ``source`` in the image
-        for source in self._sources:
-            first = max(start - offset, 0)
-            size = min(end - offset, _size_of(source)) - first
-            offset += _size_of(source)
-            if size > 0 and isinstance(source, bytes):
-                yield source[first : first + size]
-            elif size > 0 and isinstance(source, FileExtent):
-                yield from self._contents.chunks(FileExtent(source.file, first, size))
-
-    def finish(self) -> None:
-        """Write the text and the header, after all segments."""
-        manifest = self._contents.manifest
-        tree = self._contents.tree(self._rank, self._section_kind)
+    with open(path, "wb") as out:
+        sums = map_in_threads(copy_segment, range(0, image_bytes, SEGMENT_BYTES), PARALLEL_SEGMENTS)
         # A skeleton is the state's structure. In a slot, it has placeholders: the reader
         # replaces {"v": 0} with entry 0 of "scalars". A checkpoint's skeleton has its scalars
         # filled in already. So we store all of it as entry 0, behind a single placeholder.
+        tree = contents.tree(rank, section_kind)
         description = {"skeleton": {"v": 0}, "scalars": [tree.skeleton], "leaves": tree.leaves}
-        sums = b"".join(self._sums_by_start[start] for start in self.starts)
-        text = sums + json.dumps(description).encode()
+        text = b"".join(sums) + json.dumps(description).encode()
         # Start from an empty header, and fill in the sizes of the one part that this file has.
-        header = replace(
-            NOTHING, rank=self._rank, world_size=manifest.world_size, step=manifest.step
-        )
+        manifest = contents.manifest
+        header = replace(NOTHING, rank=rank, world_size=manifest.world_size, step=manifest.step)
         checksum = xxhash.xxh3_64_intdigest(text)
         # Only a COMPLETE slot counts as having a shared part, so that file gets this state,
         # although it has no own part.
-        if self._section_kind is SectionKind.SHARED:
+        if section_kind is SectionKind.SHARED:
             header = replace(
                 header,
                 state=COMPLETE,
-                shared_arrays=self._image_bytes,
+                shared_arrays=image_bytes,
                 shared_text=len(text),
                 shared_xxh3=checksum,
             )
@@ -151,14 +129,26 @@ class _StagedFile:
             header = replace(
                 header,
                 state=OWN_ONLY,
-                own_arrays=self._image_bytes,
+                own_arrays=image_bytes,
                 own_text=len(text),
                 own_xxh3=checksum,
             )
-        with open(self._path, "r+b") as out:
-            out.write(header.pack())
-            out.seek(HEADER + self._image_bytes)
-            out.write(text)
+        out.write(header.pack())
+        out.seek(HEADER + image_bytes)
+        out.write(text)
+
+
+def _read_segment(
+    contents: CheckpointContents, sources: Sequence[bytes | FileExtent], start: int
+) -> Iterator[bytes | memoryview]:
+    """Yield the verified bytes of the segment that begins at byte ``start`` of an image."""
+    for source, offset in zip(sources, accumulate(map(_size_of, sources), initial=0), strict=False):
+        first = max(start - offset, 0)
+        size = min(start + SEGMENT_BYTES - offset, _size_of(source)) - first
+        if size > 0 and isinstance(source, bytes):
+            yield source[first : first + size]
+        elif size > 0 and isinstance(source, FileExtent):
+            yield from contents.chunks(FileExtent(source.file, first, size))
 
 
 def _size_of(source: bytes | FileExtent) -> int:

@@ -386,8 +386,7 @@ def _write_files(
 
     The first error stops all threads, and is raised once they have ended.
     """
-    total_bytes = sum(spec.size for file in files for spec in file.specs)
-    meter = _ProgressMeter(total_bytes, progress)
+    meter = _ProgressMeter(sum(spec.size for file in files for spec in file.specs), progress)
 
     # Once one thread sets ``meter.failure``, the others raise at their next report of progress.
     def write(file: _PlannedFile) -> list[FileEntry]:

@@ -20,7 +20,6 @@ from workers.checkpoint.catalog import (
     list_array_files,
     list_checkpoints,
     remove_checkpoint,
-    verify_checkpoint,
 )
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.frozen_files import remove_unneeded
@@ -46,13 +45,14 @@ from workers.policy.model.checkpoint_actions import (
     VerifyCheckpoint,
 )
 from workers.storage.folders import STALL_S
-from workers.system.background import BoundedExecutor, ProgressClock, wait_unless_stalled
+from workers.system.background import BoundedExecutor, wait_unless_stalled
 
 # Sends the order to one agent.
 ShareVerifier = Callable[[VerifyShare], Awaitable[CheckpointProblem | None]]
 
 
 NAME_DIFFERENCE_S = 10.0
+NOT_READ = CheckpointProblem(RestoreRejection.UNREADABLE, "a node could not read its files back")
 
 
 class CheckpointTasks:
@@ -218,7 +218,7 @@ async def read_back_checkpoint(
     active nodes. ``idle_s``: how long none of them has made progress. Raises OSError.
 
     The manifest decides what must be read, so every file counts once, even if the active nodes
-    have changed since the commit. If a node does not answer, the coordinator reads its files.
+    have changed since the commit. If a node does not answer, the checkpoint stays unverified.
     """
     try:
         files = await calls.make(list_array_files, url, limit_s=STALL_S)
@@ -228,25 +228,16 @@ async def read_back_checkpoint(
     for file in files:
         # The job may have fewer nodes now than when it wrote the file.
         shares.setdefault(file.node % len(readers), []).append(file)
-    stalled = f"{url} delivered no data for {STALL_S:.0f} s. Check the storage"
-    calls_to_nodes = (
-        wait_unless_stalled(readers[node](VerifyShare(url, tuple(share))), idle_s, STALL_S, stalled)
-        for node, share in shares.items()
+    reads = (readers[node](VerifyShare(url, tuple(share))) for node, share in shares.items())
+    answers = await wait_unless_stalled(
+        asyncio.gather(*reads, return_exceptions=True),
+        idle_s,
+        STALL_S,
+        f"{url} delivered no data for {STALL_S:.0f} s. Check the storage",
     )
-    answers = await asyncio.gather(*calls_to_nodes, return_exceptions=True)
-    problems = [answer for answer in answers if isinstance(answer, CheckpointProblem)]
-    if problems:
-        damage = [problem for problem in problems if problem.why is RestoreRejection.DAMAGED]
-        return damage[0] if damage else problems[0]
-    # Any remaining answer other than None is an exception: that node has not verified its files.
-    unread = [
-        file
-        for share, answer in zip(shares.values(), answers, strict=True)
+    problems = [
+        answer if isinstance(answer, CheckpointProblem) else NOT_READ
+        for answer in answers
         if answer is not None
-        for file in share
     ]
-    if not unread:
-        return None
-    progress = ProgressClock()
-    read = calls.make(verify_checkpoint, url, unread, progress.tick, limit_s=None)
-    return await wait_unless_stalled(read, progress.idle_s, STALL_S, stalled)
+    return min(problems, key=lambda each: each.why is not RestoreRejection.DAMAGED, default=None)

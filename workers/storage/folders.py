@@ -36,7 +36,7 @@ from workers.system.memory_budget import MemoryBudget
 from workers.system.private_files import make_storage_folder
 
 CHUNK = 8 << 20  # bytes per read
-MOST_THREADS = 8  # files, or segments of files, that a node reads or writes at once
+MOST_THREADS = 8  # files that a node reads or writes at once
 # A flush shows no progress, and the page cache can hold a whole checkpoint. With pieces of this
 # size, 128 nodes with 8 files each wait about a minute for storage that takes 1 GB/s.
 FLUSH_BYTES = 64 << 20
@@ -279,12 +279,14 @@ class LocalFolder:
                 self.make()
             with self.entered() as folder:
                 with open(_create_exclusively(part_name, folder), "wb", buffering=0) as file:
-                    for chunk in flush_in_pieces(chunks, file.fileno()):
+                    for chunk in chunks:
                         # Hash first: that pages in a mapped snapshot, whose faults would make the
                         # write much slower.
                         digest.update(chunk)
                         _write_all(file, chunk)
                         size += len(chunk)
+                        if size % FLUSH_BYTES < len(chunk):  # it has passed a multiple
+                            os.fsync(file.fileno())
                     os.fsync(file.fileno())
                 os.replace(part_name, name, src_dir_fd=folder, dst_dir_fd=folder)
                 sync_folder(descriptor_path(folder))
@@ -483,19 +485,6 @@ def read_small_file(folder: ReadableFolder, name: str, limit: int = 1 << 20) -> 
         if len(data) > limit:
             raise StateError(f"{name} has more than {limit} bytes, so KeepStep did not write it")
     return bytes(data)
-
-
-def flush_in_pieces(
-    chunks: Iterable[bytes | memoryview], descriptor: int
-) -> Iterator[bytes | memoryview]:
-    """Yield the chunks for a file, and flush it every FLUSH_BYTES. The caller flushes last."""
-    unflushed = 0
-    for chunk in chunks:
-        if unflushed >= FLUSH_BYTES:
-            os.fsync(descriptor)
-            unflushed = 0
-        unflushed += len(chunk)
-        yield chunk
 
 
 def _create_exclusively(name: str, folder: int) -> int:

@@ -69,4 +69,3 @@ def _upload_to_s3(s3: Any, path: str, parts: Iterable[bytearray]) -> None:
         with suppress(Exception):  # the bucket would keep the parts, and bill for them
             s3.call_s3("abort_multipart_upload", **upload)
         raise
-    s3.invalidate_cache(path)

@@ -46,21 +46,17 @@ def start_thread(function: Callable[..., T], *args: Any) -> futures.Future[T]:
 def map_in_threads(function: Callable[[ItemT], T], items: Iterable[ItemT], most: int) -> list[T]:
     """Return the result for each item, with at most ``most`` calls at a time.
 
-    It takes only one item ahead. After an error it starts no further call, and raises once the
-    running ones have ended.
+    It takes only one item ahead. An error stops it within ``most`` items, and is raised once the
+    running calls have ended.
     """
-    calls = []
-    running: set[futures.Future[T]] = set()
+    calls: list[futures.Future[T]] = []
     try:
         for item in items:
-            if len(running) >= most:
-                ended, running = futures.wait(running, return_when=futures.FIRST_COMPLETED)
-                for call in ended:
-                    call.result()
+            if len(calls) >= most:
+                calls[-most].result()
             calls.append(start_thread(function, item))
-            running.add(calls[-1])
     finally:
-        futures.wait(running)
+        futures.wait(calls)
     return [call.result() for call in calls]
 
 
@@ -164,7 +160,7 @@ class BoundedExecutor:
             raise TimeoutError(f"no answer within {limit_s:g} s")
         return call.result()
 
-    async def make(self, function: Callable[..., T], *args: Any, limit_s: float | None) -> T:
+    async def make(self, function: Callable[..., T], *args: Any, limit_s: float) -> T:
         """Return ``function(*args)`` without blocking the event loop.
 
         Raises like ``wait``. A call that we stop waiting for counts as hanging until it returns.

@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from typing import Any
 
 TIMEOUT_S = 3.0
+ENDED = b"ended"
 _NODES = b"keepstep_shutdowns"
 _GROUPS = b"keepstep_ended_groups"
-_PROGRESS = b"keepstep_saving_groups"
 
 
 class ShutdownNotices:
@@ -39,19 +39,15 @@ class ShutdownNotices:
 
     def report_progress(self, group_key: str) -> None:
         """Say that a group's final save has made progress. Repeat it for as long as it does."""
-        self._put(group_key, uuid.uuid4().bytes, _PROGRESS)
-
-    def read_progress(self, group_keys: Iterable[str]) -> dict[str, bytes]:
-        """Return a value for each group that changes with each of its reports of progress."""
-        return self._get(group_keys, _PROGRESS)
+        self._put(group_key, uuid.uuid4().bytes, _GROUPS)
 
     def confirm_end(self, group_key: str) -> None:
         """Say that a group no longer needs its nodes."""
-        self._put(group_key, b"ended", _GROUPS)
+        self._put(group_key, ENDED, _GROUPS)
 
-    def read_ends(self, group_keys: Iterable[str]) -> set[str]:
-        """Return those of the groups that have confirmed their end."""
-        return set(self._get(group_keys, _GROUPS))
+    def read_answers(self, group_keys: Iterable[str]) -> dict[str, bytes]:
+        """Return ENDED, or else a value that changes with each report of progress, by group."""
+        return self._get(group_keys, _GROUPS)
 
     def _put(self, name: str, value: bytes, namespace: bytes) -> None:
         overwrite = True

@@ -126,8 +126,8 @@ def worker(
     """Let this machine train jobs. It waits for the cluster of `keepstep head`, and rejoins when
     that restarts.
 
-    On SIGTERM or Ctrl-C, its jobs save or move first, for at most KEEPSTEP_DRAIN_SECONDS (default
-    300).
+    On SIGTERM or Ctrl-C, its jobs save or move first. It waits while a save makes progress, or for
+    at most KEEPSTEP_DRAIN_SECONDS if that is set.
     """
     from api.cli.node_supervisor import NodeStartOptions, NodeSupervisor
     from orchestrator.adapters.ray.cluster.network_node import MachineOptions

@@ -420,8 +420,8 @@ class Timeouts(SpecSection):
         gt=0,
         le=86400,
         description=(
-            "Seconds of silence allowed before the first step and in announced phases, "
-            "and for nodes to get ready; above 0, up to 86400. "
+            "Seconds of silence allowed before the first step, in announced phases, "
+            "while the state is read, and for nodes to get ready; above 0, up to 86400. "
             "In the phases `eval`, `compile` and `save`, the longer of this and `hang_s` counts. "
             "With `hang_s: auto`, it counts from the last sign of progress."
         ),

@@ -178,7 +178,6 @@ def test_storage_that_hangs_holds_up_neither_the_next_nor_the_end(tmp_path: Path
             await group.until(lambda: group.heard("CheckpointFailed", "accepted no data"))
             (message,) = group.heard("CheckpointFailed", "accepted no data")
             assert message.startswith(f"step 20: {tmp_path} accepted no data for ")
-            assert "(0 of 40" in message
             assert len(group.agents[0].snapshots.shares.hanging_writes) == 1
             await group.until(lambda: len(group.group.inventory.checkpoints) >= 2)
             assert 20 not in [c.step for c in group.group.inventory.checkpoints]

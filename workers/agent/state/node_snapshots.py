@@ -54,12 +54,14 @@ class NodeSnapshots:
         # first launch, the ranks are at ``first_generation - 1``, so begin below that.
         never_surveyed = spec.first_generation - 2
         self.survey = SnapshotSurvey(context.shm, ranks, spec.world_size, never_surveyed)
-        shm = context.shm
-        storage = context.storage
         tick = self.progress.tick
-        self.staging = CheckpointStager(shm, ranks, spec.world_size, storage.reading, tick)
-        self.shares = ShareWriter(spec, context.index, shm, storage.require_mounted, tick)
-        self.fetch = StateFetch(shm, context.index, spec, context.notify_change, tick)
+        self.staging = CheckpointStager(
+            context.shm, ranks, spec.world_size, context.storage.reading, tick
+        )
+        self.shares = ShareWriter(
+            spec, context.index, context.shm, context.storage.require_mounted, tick
+        )
+        self.fetch = StateFetch(context.shm, context.index, spec, context.notify_change, tick)
 
     def serve_peers(self, peer_server: PeerServer) -> None:
         """Answer the job's other nodes. A job on one node needs this too, when it moves."""

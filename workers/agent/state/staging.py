@@ -80,9 +80,6 @@ class CheckpointStager:
 
     async def clear(self) -> None:
         """Free the memory after the ranks have restored."""
-        await self._free(list(self.problem_by_url))
-
-    async def _free(self, urls: Sequence[str]) -> None:
-        for url in urls:
+        for url in list(self.problem_by_url):
             self.problem_by_url.pop(url, None)  # first, so that no restart counts on it any more
             await asyncio.to_thread(unstage_checkpoint, self._shm, staged_name(url))

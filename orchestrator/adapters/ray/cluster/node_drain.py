@@ -23,7 +23,7 @@ from keepstep.common.formatting.units import format_names
 from orchestrator.adapters.ray.existing_cluster import ExistingCluster
 from workers.contract.names import JOB
 from workers.system.background import start_thread
-from workers.system.shutdown_notices import TIMEOUT_S, ShutdownNotices
+from workers.system.shutdown_notices import ENDED, TIMEOUT_S, ShutdownNotices
 
 if TYPE_CHECKING:
     from ray._private.node import Node
@@ -135,22 +135,21 @@ class NodeDrain:
         notices = ShutdownNotices(self._node.get_gcs_client())
         reservations = _ReservationCache(self._node)
         last_needed_at = time.monotonic()
-        last_progress: dict[str, bytes] = {}
+        last_answers: dict[str, bytes] = {}
         while not self._is_over.is_set():
             try:
                 notices.announce(self._node.node_id, self._deadline - time.monotonic())
                 time.sleep(POLL_S)  # the server may just have placed a job here
                 groups = reservations.list_groups()
-                ended = notices.read_ends(groups)
-                progress = notices.read_progress(groups)
+                answers = notices.read_answers(groups)
             except RayError:
                 time.sleep(POLL_S)
                 continue
             self._heard_at = time.monotonic()
-            if self._total_s is None and progress.items() - last_progress.items():
+            if self._total_s is None and answers != last_answers:
                 self._deadline = self._heard_at + DEFAULT_S
-            last_progress = progress
-            self._update_awaited(groups - ended)
+            last_answers = answers
+            self._update_awaited({group for group in groups if answers.get(group) != ENDED})
             if self._awaited:
                 last_needed_at = self._heard_at
                 continue

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 import zlib
 from dataclasses import replace
 from pathlib import Path
@@ -23,8 +24,8 @@ from keepstep.snapshot.formats.slots import SectionKind, list_snapshots
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import flip_in_slot, store_checkpoint
-from workers.checkpoint import pinned_snapshots, writer
-from workers.checkpoint.catalog import list_checkpoints, open_contents, read_manifest
+from workers.checkpoint import pinned_snapshots, staged_share, writer
+from workers.checkpoint.catalog import list_checkpoints, open_contents, read_manifest, stage_checkpoint
 from workers.checkpoint.writer import commit_checkpoint, write_share
 from workers.storage.folders import open_folder
 
@@ -55,6 +56,22 @@ def test_damage_spoils_only_the_ranges_that_touch_its_block(shm: Path, tmp_path:
     for start in (2 * BLOCK - 1, 3 * BLOCK - 1):
         with pytest.raises(StateError, match=r"rank-0\.safetensors does not match its checksum"):
             contents.read(FileExtent(at.file, start, 2))
+
+
+def test_staging_reads_the_segments_of_all_files_at_once(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    snapshot(shm, 2)
+    url = store_checkpoint(shm, tmp_path, 1, 2)
+    assert stage_checkpoint(url, shm, "whole", [0, 1], 2) is None
+    monkeypatch.setattr(staged_share, "SEGMENT_BYTES", 3 * BLOCK)
+    all_have_begun, thread = threading.Barrier(3 * 2, timeout=30), threading.local()  # three files with two segments each
+
+    def meet_once(size: int) -> None:
+        if not vars(thread):
+            thread.number = all_have_begun.wait()
+
+    assert stage_checkpoint(url, shm, "in-segments", [0, 1], 2, meet_once) is None
+    whole, in_segments = ({file.name: file.read_bytes() for file in (shm / name).iterdir()} for name in ("whole", "in-segments"))
+    assert in_segments == whole
 
 
 def test_tied_arrays_are_stored_once(shm: Path, tmp_path: Path) -> None:
