@@ -117,11 +117,10 @@ def measure_save_idle_s(group: Group, observation: GroupObservation, now: float)
 
     Return None if there is no such save, or if it fails repeatedly: each try may move some bytes.
     """
-    state = group.state
-    keeps_failing = state.storage_wait is not None or group.checkpointing.failures >= LAST_TRIES
-    if keeps_failing or not isinstance(state, Saving):
+    keeps_failing = group.state.storage_wait or group.checkpointing.failures >= LAST_TRIES
+    if keeps_failing or not isinstance(group.state, Saving):
         return None
-    return max(0.0, measure_stall_s(observation, now, state.since))
+    return max(0.0, measure_stall_s(observation, now, group.state.since))
 
 
 def _find_absent_nodes(group: Group, observation: GroupObservation, now: float) -> dict[int, str]:
