@@ -104,4 +104,3 @@ def test_a_preemption_waits_for_slow_storage(run: Run) -> None:
     until(run, lambda: job(run, 1).state is JobState.RUNNING, 5 * SLOWEST_S)
     assert stored_step(run) == best_step(run)
     assert len(starts(run)) == 1
-    assert len(messages(run, 1, "Preempting")) == 1

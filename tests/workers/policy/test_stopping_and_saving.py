@@ -300,7 +300,7 @@ SAVES = decide_group(FAILS, look(*LEFT_40), NOW).group
             look(*LEFT_40),
             Ended,
             (),
-            "not written",
+            "it made no progress",
             id="storage hangs",
         ),
         pytest.param(
