@@ -1,8 +1,9 @@
 """Measures the CPU time of writing, reading back and staging a checkpoint, against plain system calls on the same bytes.
 
-    python -m benchmarks.data_paths [--mib 512] [--ranks 2] [--rounds 7] [--folder DIR]
+    python -m benchmarks.data_paths [--mib 256] [--ranks 2] [--rounds 15] [--folder DIR]
 
-Each round runs all paths, so a busy machine affects both sides of a ratio. Reads start with an empty page cache.
+The plain side has one file and one thread for each rank. Each round runs all paths, so a busy machine affects both sides of a ratio.
+Reads start with an empty page cache.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -37,7 +39,9 @@ class Cost(NamedTuple):
     longest_wait_s: float  # of another thread, which needs the GIL every 10 ms
 
 
-def measure(work: Callable[[], object]) -> Cost:
+def measure(work: Callable[[], object], size: int) -> Cost:
+    # A virtual machine gives idle pages back to its host. Their next use costs several times as much, at random.
+    mmap.mmap(-1, 2 * size, mmap.MAP_PRIVATE | mmap.MAP_POPULATE).close()
     done, waits = threading.Event(), [0.0]
 
     def watch() -> None:
@@ -61,15 +65,19 @@ class Paths:
     """The pinned snapshots of ``ranks`` ranks on one node, and the ways in which their bytes move."""
 
     def __init__(self, shm: Path, disk: Path, size: int, ranks: int) -> None:
-        self.shm, self.disk, self.ranks, self.url = shm, disk, range(ranks), ""
-        self.data = np.random.default_rng(0).integers(0, 1 << 62, size // 8)
-        for rank, share in enumerate(np.array_split(self.data, ranks)):
+        self.shm, self.disk, self.size, self.ranks, self.url = shm, disk, size, range(ranks), ""
+        self.data = [np.random.default_rng(rank).integers(0, 1 << 62, size // 8 // ranks) for rank in self.ranks]
+        for rank, share in enumerate(self.data):
             tree = {str(number): array for number, array in enumerate(np.array_split(share, ARRAYS))}
             SnapshotWriter(shm, RankPosition(rank, ranks, rank, ranks, 0), 0).write(1, {}, tree, pin=True)
 
-    def write_plainly(self) -> None:
-        view = memoryview(self.data).cast("B")
-        with open(self.disk / "plain", "wb", buffering=0) as file:
+    def for_each_rank(self, work: Callable[[int], None]) -> None:
+        with ThreadPoolExecutor(len(self.ranks)) as threads:
+            list(threads.map(work, self.ranks))
+
+    def write_plainly(self, rank: int) -> None:
+        view = memoryview(self.data[rank]).cast("B")
+        with open(self.disk / f"plain-{rank}", "wb", buffering=0) as file:
             for start in range(0, len(view), PIECE):
                 file.write(view[start : start + PIECE])
             os.fsync(file.fileno())
@@ -79,14 +87,14 @@ class Paths:
         share = write_share(self.shm, job, 1, 1, 0, 0, 1, self.ranks)
         self.url = commit_checkpoint(job, "bench", 1, 0, 1, len(self.ranks), [share], 0.0, 1.0).url
 
-    def read_plainly(self) -> None:
+    def read_plainly(self, rank: int) -> None:
         piece = bytearray(PIECE)
-        with open(self.disk / "plain", "rb", buffering=0) as file:
+        with open(self.disk / f"plain-{rank}", "rb", buffering=0) as file:
             while file.readinto(piece):
                 pass
 
-    def read_into(self, memory: mmap.mmap) -> None:
-        with open(self.disk / "plain", "rb", buffering=0) as file, memoryview(memory) as view:
+    def read_into(self, rank: int, memory: mmap.mmap) -> None:
+        with open(self.disk / f"plain-{rank}", "rb", buffering=0) as file, memoryview(memory) as view:
             for start in range(0, len(view), PIECE):
                 file.readinto(view[start : start + PIECE])
 
@@ -94,26 +102,29 @@ class Paths:
         for path in filter(Path.is_file, self.disk.rglob("*")):
             with open(path) as file:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        return measure(work)
+        return measure(work, self.size)
 
     def run_round(self) -> dict[str, Cost]:
-        costs = {"plain write": measure(self.write_plainly), "write": measure(self.write)}
-        costs["plain read"] = self.measure_read(self.read_plainly)
+        memory = [mmap.mmap(-1, share.nbytes, mmap.MAP_PRIVATE) for share in self.data]
+        costs = {"plain write": measure(lambda: self.for_each_rank(self.write_plainly), self.size)}
+        costs["plain read"] = self.measure_read(lambda: self.for_each_rank(self.read_plainly))
+        costs["plain read into new memory"] = self.measure_read(lambda: self.for_each_rank(lambda rank: self.read_into(rank, memory[rank])))
+        for rank in self.ranks:
+            memory[rank].close()
+            (self.disk / f"plain-{rank}").unlink()
+        costs["write"] = measure(self.write, self.size)
         costs["read back"] = self.measure_read(lambda: verify_checkpoint(self.url))
-        with mmap.mmap(-1, self.data.nbytes, mmap.MAP_PRIVATE) as memory:
-            costs["plain read into new memory"] = self.measure_read(lambda: self.read_into(memory))
         costs["staging"] = self.measure_read(lambda: stage_checkpoint(self.url, self.shm, "staged", self.ranks, len(self.ranks)))
         shutil.rmtree(self.shm / "staged")
         shutil.rmtree(self.disk / "job")
-        (self.disk / "plain").unlink()
         return costs
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--mib", type=int, default=512)
+    parser.add_argument("--mib", type=int, default=256)
     parser.add_argument("--ranks", type=int, default=2)
-    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--folder", help="on the storage to measure")
     options = parser.parse_args()
     size, costs = options.mib << 20, defaultdict(list)

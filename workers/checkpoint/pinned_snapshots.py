@@ -9,25 +9,26 @@ equal on all ranks, and a rank-local one. A pin keeps the rank from overwriting 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import BinaryIO
 
 import xxhash
 
-from keepstep.snapshot.formats.blocks import BLOCK
+from keepstep.protocol.node_files import open_job_file
+from keepstep.snapshot.formats.blocks import BLOCK, matches_checksums
 from keepstep.snapshot.formats.layout import read_extents
 from keepstep.snapshot.formats.slots import (
     SectionKind,
+    SlotHeader,
     SlotSection,
-    SlotView,
     invalidate_snapshot,
     iter_headers,
     open_slot,
 )
 from keepstep.state.tree import StateError
-
-PIECE_BYTES = BLOCK  # so that a piece stays in the CPU's cache while it is hashed and written
 
 
 class UnusableSnapshot(StateError):
@@ -41,34 +42,42 @@ class PinnedPart:
     read through ``pieces``. Both raise UnusableSnapshot.
     """
 
-    def __init__(self, slot: SlotSection, checksum: int, shm: Path, rank: int, step: int) -> None:
+    def __init__(
+        self, slot: SlotSection, kind: SectionKind, header: SlotHeader, file: BinaryIO, shm: Path
+    ) -> None:
         self.slot = slot
+        self._header = header
+        self._file = file
         self._shm = shm
-        self._rank = rank
-        self._step = step
-        if xxhash.xxh3_64_intdigest(slot.text) != checksum:
+        self._image_start = header.sections(kind)[0].start
+        self._block_by_start: dict[int, memoryview] = {}  # the last one: small arrays share it
+        if xxhash.xxh3_64_intdigest(slot.text) != header.checksum(kind):
             raise self._invalidate_and_build_error()
         # The (start, end) in the slot's image of each array that it stores, by path.
-        self.extents = read_extents(self._read_verified, len(slot.image))
-
-    def pieces(self, path: str) -> Iterator[memoryview]:
-        """Yield the bytes of an array."""
-        start, end = self.extents[path]
-        return (
-            self._read_verified(offset, min(PIECE_BYTES, end - offset))
-            for offset in range(start, end, PIECE_BYTES)
+        self.extents = read_extents(
+            lambda start, size: memoryview(b"".join(self.pieces(start, start + size))),
+            len(slot.image),
         )
 
-    def _read_verified(self, start: int, size: int) -> memoryview:
-        if not self.slot.is_range_valid(start, size):
-            raise self._invalidate_and_build_error()
-        return self.slot.image[start : start + size]
+    def pieces(self, start: int, end: int) -> Iterator[memoryview]:
+        """Yield a range of the image, in pieces that stay in the CPU's cache until they are used.
+
+        A read takes less CPU time than the page faults of the mapped image would.
+        """
+        for at in range(start - start % BLOCK, min(end, len(self.slot.image)), BLOCK):
+            if at not in self._block_by_start:
+                size = min(BLOCK, len(self.slot.image) - at)
+                block = memoryview(os.pread(self._file.fileno(), size, self._image_start + at))
+                if len(block) < size or not matches_checksums(block, self.slot.sums, at):
+                    raise self._invalidate_and_build_error()
+                self._block_by_start = {at: block}
+            yield self._block_by_start[at][max(start - at, 0) : end - at]
 
     def _invalidate_and_build_error(self) -> UnusableSnapshot:
         """After a wrong checksum, mark the snapshot as invalid, and return the error to raise."""
         # If no slot has this step anymore, the rank has reused the slot. That explains the wrong
         # checksum, so the memory is not at fault.
-        if not invalidate_snapshot(self._shm, self._rank, self._step):
+        if not invalidate_snapshot(self._shm, self._header.rank, self._header.step):
             return UnusableSnapshot(f"the {self.slot.name} was overwritten while it was read")
         remedy = "KeepStep will not use it. If this happens again, test this node's memory"
         return UnusableSnapshot(
@@ -87,27 +96,24 @@ def open_pinned(
     """
     with ExitStack() as stack:
         with _raise_as_unusable_snapshot():
-            slots = {
-                rank: _open_parts(stack.enter_context(open_slot(shm, rank, step)), shm, rank, step)
-                for rank in ranks
-            }
+            slots = {rank: _open_parts(stack, shm, rank, step) for rank in ranks}
         yield slots
         with _raise_as_unusable_snapshot():
             # Closing a slot checks that it was not overwritten meanwhile.
             stack.close()
 
 
-def _open_parts(slot: SlotView, shm: Path, rank: int, step: int) -> dict[SectionKind, PinnedPart]:
-    """Return both parts of a rank's open slot, checked against the checksums in its header."""
+def _open_parts(stack: ExitStack, shm: Path, rank: int, step: int) -> dict[SectionKind, PinnedPart]:
+    """Open both parts of a rank's slot until ``stack`` closes, checked against its header."""
+    slot = stack.enter_context(open_slot(shm, rank, step))
     # Find the slot's header for its checksums. If no header has this step anymore, the rank has
     # reused the slot since we opened it.
-    for _, _, _, header in iter_headers(shm, [rank]):
+    for _, _, path, header in iter_headers(shm, [rank]):
         if header.complete and header.step == step:
+            file = stack.enter_context(open(path, "rb", opener=open_job_file))  # noqa: SIM115
             return {
-                section_kind: PinnedPart(
-                    slot.section(section_kind), header.checksum(section_kind), shm, rank, step
-                )
-                for section_kind in SectionKind
+                kind: PinnedPart(slot.section(kind), kind, header, file, shm)
+                for kind in SectionKind
             }
     raise StateError(f"the {slot.own.name} was overwritten while it was read")
 

@@ -19,7 +19,7 @@ import xxhash
 from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
 from keepstep.snapshot.formats.blocks import BLOCK
 from keepstep.snapshot.formats.file_index import RunningChecksums
-from keepstep.snapshot.formats.layout import ALIGN
+from keepstep.snapshot.formats.layout import ALIGN, LENGTH_BYTES
 from keepstep.snapshot.formats.slots import (
     COMPLETE,
     HEADER,
@@ -32,7 +32,6 @@ from keepstep.snapshot.reading.remote_shards import SHARED_FILE
 from workers.storage.folders import MOST_THREADS
 from workers.system.background import map_in_threads
 
-_LENGTH_BYTES = 8  # an image begins with the length of its JSON header
 # What one thread copies at a time. Whole blocks, so that their checksums can be joined.
 SEGMENT_BYTES = 256 * BLOCK
 PARALLEL_SEGMENTS = 4  # of each part; a DDP job has nearly all of its bytes in one
@@ -167,23 +166,16 @@ def _plan_image(
 
     The header and each file are padded to a multiple of ALIGN bytes.
     """
-    data_extents = [  # each file without the index at its end
-        FileExtent(file.name, 0, file.bytes - file.index_bytes)
-        for file in contents.files(rank, section_kind)
-    ]
+    sources: list[bytes | FileExtent] = []
     start_by_file = {}
-    next_start = 0
-    for extent in data_extents:
-        start_by_file[extent.file] = next_start
-        padding = -extent.size % ALIGN
-        next_start += extent.size + padding
+    for file in contents.files(rank, section_kind):
+        start_by_file[file.name] = sum(map(_size_of, sources))
+        data_bytes = file.bytes - file.index_bytes
+        sources += [FileExtent(file.name, 0, data_bytes), bytes(-data_bytes % ALIGN)]
     arrays = {}
     for path, extent in contents.extents(rank, section_kind).items():
         start = start_by_file[extent.file] + extent.start
         arrays[path] = {"data_offsets": [start, start + extent.size]}
     header = json.dumps(arrays).encode()
-    header += b" " * (-(_LENGTH_BYTES + len(header)) % ALIGN)
-    sources: list[bytes | FileExtent] = [len(header).to_bytes(_LENGTH_BYTES, "little") + header]
-    for extent in data_extents:
-        sources += [extent, bytes(-extent.size % ALIGN)]
-    return sources
+    header += b" " * (-(LENGTH_BYTES + len(header)) % ALIGN)
+    return [len(header).to_bytes(LENGTH_BYTES, "little") + header, *sources]

@@ -455,7 +455,8 @@ class _FileContent:
         checksums.add(self.plan.prefix)
         yield self.plan.prefix
         for spec in self.plan.specs:
-            for piece in self._holders[spec.path].pieces(spec.path):
+            part = self._holders[spec.path]
+            for piece in part.pieces(*part.extents[spec.path]):
                 checksums.add(piece)
                 yield piece
                 report(len(piece))

@@ -60,8 +60,9 @@ class ShutdownWatch:
         """Ask the nodes that shut down to keep waiting, if the final save has just progressed."""
         if save_idle_s is not None and save_idle_s < RECENT_S:
             with suppress(Exception):  # the next poll tries again
-                report = connected_notices().report_progress
-                await self._calls.make(report, group.spec.key, limit_s=TIMEOUT_S)
+                await self._calls.make(
+                    connected_notices().report_progress, group.spec.key, limit_s=TIMEOUT_S
+                )
 
     async def confirm_end(self, group: Group, report: GroupReport) -> bool:
         """Tell the nodes that shut down that the group has ended. Returns whether that worked.

@@ -280,8 +280,6 @@ class LocalFolder:
             with self.entered() as folder:
                 with open(_create_exclusively(part_name, folder), "wb", buffering=0) as file:
                     for chunk in chunks:
-                        # Hash first: that pages in a mapped snapshot, whose faults would make the
-                        # write much slower.
                         digest.update(chunk)
                         _write_all(file, chunk)
                         size += len(chunk)

@@ -317,7 +317,12 @@ def save_slowly(shm: Path, storage: Path) -> tuple[int, int]:
 @pytest.mark.exhaustive
 def test_a_save_that_is_killed_at_any_moment_counts_whole_or_not_at_all(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """kill -9 at 20 moments of a save: the last complete state is restored, and the skipped one is reported."""
-    monkeypatch.setattr(pinned_snapshots, "PIECE_BYTES", 1024)
+    pieces = pinned_snapshots.PinnedPart.pieces
+
+    def small_pieces(part: pinned_snapshots.PinnedPart, start: int, end: int) -> list[memoryview]:
+        return [piece[at : at + 1024] for piece in pieces(part, start, end) for at in range(0, len(piece), 1024)]
+
+    monkeypatch.setattr(pinned_snapshots.PinnedPart, "pieces", small_pieces)
     for rank in (0, 1):
         writer = SnapshotWriter(shm, RankPosition(rank, 2, rank, 2, 3), 0)
         for step in (30, 40):
