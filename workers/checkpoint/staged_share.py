@@ -9,16 +9,17 @@ header that says where the arrays are, then the data of the checkpoint's files a
 from __future__ import annotations
 
 import json
-import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import accumulate
 from pathlib import Path
 
 import xxhash
 
 from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
+from keepstep.snapshot.formats.blocks import BLOCK
 from keepstep.snapshot.formats.file_index import RunningChecksums
-from keepstep.snapshot.formats.layout import ALIGN
+from keepstep.snapshot.formats.layout import ALIGN, LENGTH_BYTES
 from keepstep.snapshot.formats.slots import (
     COMPLETE,
     HEADER,
@@ -28,8 +29,12 @@ from keepstep.snapshot.formats.slots import (
     slot_path,
 )
 from keepstep.snapshot.reading.remote_shards import SHARED_FILE
+from workers.storage.folders import MOST_THREADS
+from workers.system.background import map_in_threads
 
-_LENGTH_BYTES = 8  # an image begins with the length of its JSON header
+# What one thread copies at a time. Whole blocks, so that their checksums can be joined.
+SEGMENT_BYTES = 256 * BLOCK
+PARALLEL_SEGMENTS = 4  # of each part; a DDP job has nearly all of its bytes in one
 
 
 def assign_old_ranks(ranks: Sequence[int], world_size: int, old_world_size: int) -> list[int]:
@@ -58,61 +63,95 @@ def write_staged(
     contents: CheckpointContents,
     old_ranks: Sequence[int],
     folder: Path,
-    abandoned: threading.Event | None,
+    report: Callable[[int], None],
 ) -> None:
     """Write the replicated part and the rank-local parts of ``old_ranks`` as slot files.
 
-    A slot file has a header, the image of the arrays, and a text with checksums and description.
-    The data is verified as it is read. Raises StateError and OSError, also once ``abandoned`` is
-    set.
+    The parts are copied in parallel, and so are the segments of each part. ``report`` gets the size
+    of each piece that was read. Raises StateError and OSError.
     """
-    manifest = contents.manifest
-    for rank, section_kind in _list_parts(old_ranks):
-        tree = contents.tree(rank, section_kind)
+    map_in_threads(
+        lambda part: _write_part(contents, *part, folder, report),
+        _list_parts(old_ranks),
+        MOST_THREADS,
+    )
+
+
+def _write_part(
+    contents: CheckpointContents,
+    rank: int,
+    section_kind: SectionKind,
+    folder: Path,
+    report: Callable[[int], None],
+) -> None:
+    """Write a slot file: a header, the arrays' image, and a text with checksums and description."""
+    # A running rank has several slots, but a staged one needs only the first.
+    path = (
+        folder / SHARED_FILE if section_kind is SectionKind.SHARED else slot_path(folder, rank, 0)
+    )
+    sources = _plan_image(contents, rank, section_kind)
+    image_bytes = sum(map(_size_of, sources))
+
+    def copy_segment(start: int) -> bytes:
         checksums = RunningChecksums()
-        # A running rank has several slots, but a staged one needs only the first.
-        path = (
-            folder / SHARED_FILE
-            if section_kind is SectionKind.SHARED
-            else slot_path(folder, rank, 0)
-        )
-        with open(path, "wb") as out:
-            out.seek(HEADER)  # the header comes last, because it needs the sizes
-            for chunk in _stream_image(contents, rank, section_kind):
-                if abandoned is not None and abandoned.is_set():
-                    raise InterruptedError("the copy was canceled")
+        with open(path, "r+b") as segment:
+            segment.seek(HEADER + start)
+            for chunk in _read_segment(contents, sources, start):
                 checksums.add(chunk)
-                out.write(chunk)
-            image_bytes = out.tell() - HEADER
-            # A skeleton is the state's structure. In a slot, it has placeholders: the reader
-            # replaces {"v": 0} with entry 0 of "scalars". A checkpoint's skeleton has its scalars
-            # filled in already. So we store all of it as entry 0, behind a single placeholder.
-            description = {"skeleton": {"v": 0}, "scalars": [tree.skeleton], "leaves": tree.leaves}
-            text = checksums.sums() + json.dumps(description).encode()
-            out.write(text)
-            # Start from an empty header, and fill in the sizes of the one part that this file has.
-            header = replace(NOTHING, rank=rank, world_size=manifest.world_size, step=manifest.step)
-            checksum = xxhash.xxh3_64_intdigest(text)
-            # Only a COMPLETE slot counts as having a shared part, so that file gets this state,
-            # although it has no own part.
-            if section_kind is SectionKind.SHARED:
-                header = replace(
-                    header,
-                    state=COMPLETE,
-                    shared_arrays=image_bytes,
-                    shared_text=len(text),
-                    shared_xxh3=checksum,
-                )
-            else:
-                header = replace(
-                    header,
-                    state=OWN_ONLY,
-                    own_arrays=image_bytes,
-                    own_text=len(text),
-                    own_xxh3=checksum,
-                )
-            out.seek(0)
-            out.write(header.pack())
+                segment.write(chunk)
+                report(len(chunk))
+        return checksums.sums()
+
+    with open(path, "wb") as out:
+        sums = map_in_threads(copy_segment, range(0, image_bytes, SEGMENT_BYTES), PARALLEL_SEGMENTS)
+        # A skeleton is the state's structure. In a slot, it has placeholders: the reader
+        # replaces {"v": 0} with entry 0 of "scalars". A checkpoint's skeleton has its scalars
+        # filled in already. So we store all of it as entry 0, behind a single placeholder.
+        tree = contents.tree(rank, section_kind)
+        description = {"skeleton": {"v": 0}, "scalars": [tree.skeleton], "leaves": tree.leaves}
+        text = b"".join(sums) + json.dumps(description).encode()
+        # Start from an empty header, and fill in the sizes of the one part that this file has.
+        manifest = contents.manifest
+        header = replace(NOTHING, rank=rank, world_size=manifest.world_size, step=manifest.step)
+        checksum = xxhash.xxh3_64_intdigest(text)
+        # Only a COMPLETE slot counts as having a shared part, so that file gets this state,
+        # although it has no own part.
+        if section_kind is SectionKind.SHARED:
+            header = replace(
+                header,
+                state=COMPLETE,
+                shared_arrays=image_bytes,
+                shared_text=len(text),
+                shared_xxh3=checksum,
+            )
+        else:
+            header = replace(
+                header,
+                state=OWN_ONLY,
+                own_arrays=image_bytes,
+                own_text=len(text),
+                own_xxh3=checksum,
+            )
+        out.write(header.pack())
+        out.seek(HEADER + image_bytes)
+        out.write(text)
+
+
+def _read_segment(
+    contents: CheckpointContents, sources: Sequence[bytes | FileExtent], start: int
+) -> Iterator[bytes | memoryview]:
+    """Yield the verified bytes of the segment that begins at byte ``start`` of an image."""
+    for source, offset in zip(sources, accumulate(map(_size_of, sources), initial=0), strict=False):
+        first = max(start - offset, 0)
+        size = min(start + SEGMENT_BYTES - offset, _size_of(source)) - first
+        if size > 0 and isinstance(source, bytes):
+            yield source[first : first + size]
+        elif size > 0 and isinstance(source, FileExtent):
+            yield from contents.chunks(FileExtent(source.file, first, size))
+
+
+def _size_of(source: bytes | FileExtent) -> int:
+    return len(source) if isinstance(source, bytes) else source.size
 
 
 def _list_parts(old_ranks: Sequence[int]) -> list[tuple[int, SectionKind]]:
@@ -120,30 +159,23 @@ def _list_parts(old_ranks: Sequence[int]) -> list[tuple[int, SectionKind]]:
     return [(0, SectionKind.SHARED), *((rank, SectionKind.OWN) for rank in old_ranks)]
 
 
-def _stream_image(
+def _plan_image(
     contents: CheckpointContents, rank: int, section_kind: SectionKind
-) -> Iterator[bytes | memoryview]:
-    """Yield the image of a part: a JSON header with each array's offsets, then the files' data.
+) -> list[bytes | FileExtent]:
+    """Plan the image of a part: a JSON header with each array's offsets, then the files' data.
 
     The header and each file are padded to a multiple of ALIGN bytes.
     """
-    data_extents = [  # each file without the index at its end
-        FileExtent(file.name, 0, file.bytes - file.index_bytes)
-        for file in contents.files(rank, section_kind)
-    ]
+    sources: list[bytes | FileExtent] = []
     start_by_file = {}
-    next_start = 0
-    for extent in data_extents:
-        start_by_file[extent.file] = next_start
-        padding = -extent.size % ALIGN
-        next_start += extent.size + padding
+    for file in contents.files(rank, section_kind):
+        start_by_file[file.name] = sum(map(_size_of, sources))
+        data_bytes = file.bytes - file.index_bytes
+        sources += [FileExtent(file.name, 0, data_bytes), bytes(-data_bytes % ALIGN)]
     arrays = {}
     for path, extent in contents.extents(rank, section_kind).items():
         start = start_by_file[extent.file] + extent.start
         arrays[path] = {"data_offsets": [start, start + extent.size]}
     header = json.dumps(arrays).encode()
-    header += b" " * (-(_LENGTH_BYTES + len(header)) % ALIGN)
-    yield len(header).to_bytes(_LENGTH_BYTES, "little") + header
-    for extent in data_extents:
-        yield from contents.chunks(extent)
-        yield bytes(-extent.size % ALIGN)
+    header += b" " * (-(LENGTH_BYTES + len(header)) % ALIGN)
+    return [len(header).to_bytes(LENGTH_BYTES, "little") + header, *sources]

@@ -13,12 +13,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent import futures
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+ItemT = TypeVar("ItemT")
 
 
 def start_thread(function: Callable[..., T], *args: Any) -> futures.Future[T]:
@@ -39,6 +41,23 @@ def start_thread(function: Callable[..., T], *args: Any) -> futures.Future[T]:
 
     threading.Thread(target=run, name="keepstep-call", daemon=True).start()
     return call
+
+
+def map_in_threads(function: Callable[[ItemT], T], items: Iterable[ItemT], most: int) -> list[T]:
+    """Return the result for each item, with at most ``most`` calls at a time.
+
+    It takes only one item ahead. An error stops it within ``most`` items, and is raised once the
+    running calls have ended.
+    """
+    calls: list[futures.Future[T]] = []
+    try:
+        for item in items:
+            if len(calls) >= most:
+                calls[-most].result()
+            calls.append(start_thread(function, item))
+    finally:
+        futures.wait(calls)
+    return [call.result() for call in calls]
 
 
 @contextmanager
@@ -64,6 +83,39 @@ async def run_in_thread(function: Callable[..., T], *args: Any, limit_s: float |
     Raises what it raises, and TimeoutError after ``limit_s`` seconds.
     """
     return await asyncio.wait_for(asyncio.wrap_future(start_thread(function, *args)), limit_s)
+
+
+class ProgressClock:
+    """Measures the time since work last made progress. Any thread may call ``tick``."""
+
+    def __init__(self) -> None:
+        self._ticked_at = time.monotonic()
+
+    def tick(self, _size_bytes: int = 0) -> None:
+        self._ticked_at = time.monotonic()
+
+    def idle_s(self) -> float:
+        return time.monotonic() - self._ticked_at
+
+
+async def wait_unless_stalled(
+    work: Awaitable[T], idle_s: Callable[[], float], stall_s: float, problem: str
+) -> T:
+    """Return the result of ``work``, however long it takes.
+
+    Once ``idle_s()`` has reached ``stall_s``, cancel it, and raise TimeoutError with ``problem``.
+    """
+    task = asyncio.ensure_future(work)
+    left_s = stall_s
+    try:
+        while left_s > 0 and not task.done():
+            await asyncio.wait([task], timeout=left_s)
+            left_s = stall_s - idle_s()
+        if not task.done():
+            raise TimeoutError(problem)
+        return task.result()
+    finally:
+        task.cancel()
 
 
 class BoundedExecutor:

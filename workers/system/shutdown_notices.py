@@ -7,10 +7,12 @@ id, so it never applies to the machine's next start.
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterable
 from typing import Any
 
 TIMEOUT_S = 3.0
+ENDED = b"ended"
 _NODES = b"keepstep_shutdowns"
 _GROUPS = b"keepstep_ended_groups"
 
@@ -25,7 +27,7 @@ class ShutdownNotices:
         self._client = client
 
     def announce(self, node_id: str, left_s: float) -> None:
-        """Say how long the node stays at most.
+        """Say how long the node stays, unless a save makes progress.
 
         Repeat it as time passes: clocks of different machines are never compared.
         """
@@ -35,13 +37,17 @@ class ShutdownNotices:
         """Return the seconds left for those of the nodes that shut down, or have done so."""
         return {node_id: float(left_s) for node_id, left_s in self._get(node_ids, _NODES).items()}
 
+    def report_progress(self, group_key: str) -> None:
+        """Say that a group's final save has made progress. Repeat it for as long as it does."""
+        self._put(group_key, uuid.uuid4().bytes, _GROUPS)
+
     def confirm_end(self, group_key: str) -> None:
         """Say that a group no longer needs its nodes."""
-        self._put(group_key, b"ended", _GROUPS)
+        self._put(group_key, ENDED, _GROUPS)
 
-    def read_ends(self, group_keys: Iterable[str]) -> set[str]:
-        """Return those of the groups that have confirmed their end."""
-        return set(self._get(group_keys, _GROUPS))
+    def read_answers(self, group_keys: Iterable[str]) -> dict[str, bytes]:
+        """Return ENDED, or else a value that changes with each report of progress, by group."""
+        return self._get(group_keys, _GROUPS)
 
     def _put(self, name: str, value: bytes, namespace: bytes) -> None:
         overwrite = True
