@@ -1,0 +1,25 @@
+"""Maps files in shared memory without holding the GIL."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+
+_MADV_POPULATE_WRITE = 23  # since Linux 5.14
+# The kernel locks the address space during a call, which keeps other threads from mapping memory.
+_PIECE_BYTES = 32 << 20
+_libc = ctypes.CDLL(None)
+
+
+def map_populated(fd: int, size: int) -> mmap.mmap:
+    """Map ``size`` bytes of a file for writing, with all page tables in place. Raises OSError.
+
+    ``MAP_POPULATE`` would hold the GIL before Python 3.12. On an older kernel, the first write to
+    each page fills its table instead.
+    """
+    memory = mmap.mmap(fd, size, mmap.MAP_SHARED)
+    address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+    for start in range(0, size, _PIECE_BYTES):
+        length = ctypes.c_size_t(min(_PIECE_BYTES, size - start))
+        _libc.madvise(ctypes.c_void_p(address + start), length, _MADV_POPULATE_WRITE)
+    return memory
