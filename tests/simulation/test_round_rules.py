@@ -15,8 +15,8 @@ from keepstep.snapshot.writing import slot_rule
 from tests.simulation.rounds import Weather, World
 from workers.replication import round_rules
 from workers.replication.round_rules import (
-    PATIENCE_S,
     RETRY_S,
+    STALL_S,
     TRIES,
     RoundRequest,
     RoundResponse,
@@ -25,6 +25,7 @@ from workers.replication.round_rules import (
     decide_round,
     merge_responses,
     oldest_usable_step,
+    writes_parity_in_place,
 )
 
 FEWEST_SEEDS = 40
@@ -91,19 +92,36 @@ def test_the_simulation_catches(mutate: Callable[[Any], None], weather: Weather,
         World(0, weather).run()
 
 
-def test_slow_parity_is_given_up_and_tried_again_later() -> None:
+def test_stalled_parity_is_given_up_and_tried_again_later() -> None:
     def has(step: int) -> RoundResponse:
         return RoundResponse(steps=frozenset({step}), progress=step)
 
     root = decide_round(RoundState(RoundRequest(0, 1, RoundVerdict(4, 4, 5), protected=4)), has(5), 0.0)
-    assert decide_round(root, RoundResponse(waiting=True), PATIENCE_S) == root
-    root = decide_round(root, RoundResponse(waiting=True, progress=70), now := PATIENCE_S + 1)
+    assert decide_round(root, RoundResponse(waiting=True), STALL_S) == root
+    root = decide_round(root, RoundResponse(waiting=True, progress=70), now := STALL_S + 1)
     assert (root.request.verdict, root.request.protected) == (RoundVerdict(5, 5, 71), 0)
-    assert "took more than 120 s" in str(root.problem)
+    assert "no progress for 120 s" in str(root.problem)
     root = decide_round(root, has(71), now + 1)
     assert (root.request.verdict, root.request.attempt) == (RoundVerdict(71, 71, 72), 0)
     root = decide_round(decide_round(root, has(72), now + RETRY_S), RoundResponse(progress=72), now + RETRY_S)
     assert (root.request.protected, root.problem) == (72, None)
+
+
+def test_parity_may_take_any_time_while_a_node_makes_progress() -> None:
+    root = protecting = RoundState(RoundRequest(0, 1, RoundVerdict(4, 5, 5), attempt=1, protected=4))
+    for batches in range(1, 10):
+        response = merge_responses([RoundResponse(batches=100), RoundResponse(waiting=True, batches=batches)])
+        root = decide_round(root, response, batches * STALL_S)
+    assert root.request == protecting.request
+    assert decide_round(root, response, 10 * STALL_S + 1).problem is not None
+
+
+@pytest.mark.parametrize(
+    ("stripes", "megabytes", "is_auto", "in_place"),
+    [(1, 40, True, True), (2, 40, True, False), (1, 30, True, False), (1, 40, False, False)],
+)
+def test_only_large_and_rare_mirrors_are_written_in_place(stripes: int, megabytes: int, is_auto: bool, in_place: bool) -> None:
+    assert writes_parity_in_place(stripes, megabytes << 20, is_auto) is in_place
 
 
 def test_a_step_that_a_rank_may_be_overwriting_is_not_reported() -> None:

@@ -50,7 +50,7 @@ class NodeSetup:
 
     async def run(self) -> None:
         """Prepare the node and start the launcher, or set ``problem``."""
-        if not self.problem:
+        if not self.problem and not self._launcher.problem:
             await self._prepare_with_retries()
         self._context.notify_change()
 

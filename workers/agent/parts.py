@@ -30,7 +30,12 @@ from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
 from workers.launchers.rank_environment import node_environment
 from workers.metrics.recorder import MetricRecorder
-from workers.network.interfaces import find_interface, list_source_addresses
+from workers.network.interfaces import (
+    STATE_INTERFACE,
+    find_interface,
+    find_interface_address,
+    list_source_addresses,
+)
 from workers.preparation.context import PreparationContext
 from workers.preparation.working_dir import job_home
 from workers.replication.peer_server import PeerServer
@@ -167,15 +172,16 @@ def open_parts(
     folders = NodeFolders(context, ranks)
 
     # Listen for the other nodes.
-    peer_server = PeerServer(address)
+    setup = NodeSetup(context, isolation, preparation, folders, launcher)
+    peer_server = PeerServer(_choose_state_address(address, setup))
     redundancy = RedundancyManager(context, ranks, notify_from_thread)
-    snapshots = NodeSnapshots(context, redundancy)
+    snapshots = NodeSnapshots(context, redundancy, ranks.excuse_silence)
     snapshots.serve_peers(peer_server)
 
     return AgentParts(
         context=context,
         preparation=preparation,
-        setup=NodeSetup(context, isolation, preparation, folders, launcher),
+        setup=setup,
         environment=environment,
         launcher=launcher,
         ranks=ranks,
@@ -190,6 +196,18 @@ def open_parts(
         network=PeerNetwork(context, address, addresses, folders.create),
         peer_server=peer_server,
     )
+
+
+def _choose_state_address(ray_address: str, setup: NodeSetup) -> str:
+    """Return where other nodes get this one's state. A wrong setting keeps ranks from starting."""
+    interface = os.environ.get(STATE_INTERFACE)
+    address = find_interface_address(interface) if interface else ray_address
+    if address is None:
+        setup.blame_node(
+            f"{STATE_INTERFACE} names {interface}, but this node has no such interface with an "
+            "address. Choose one from `ip address` or unset the variable, and restart the node"
+        )
+    return address or ray_address
 
 
 def _make_context(

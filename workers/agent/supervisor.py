@@ -96,10 +96,7 @@ class AgentSupervisor:
         links = self._parts.network.links
         while not self._context.is_closed:
             await asyncio.sleep(PROBE_S)
-            # Ranks that have called ``run.restore`` take snapshots, so a restart loses little. A
-            # silent link may then count as broken sooner.
-            has_restored = any(report.restored_at for report in self._ranks.reports())
-            links.probe(restart_is_cheap=has_restored)
+            links.probe(self._parts.snapshots.redundancy.estimate_restart_s())
             broken = links.list_broken()
             if broken:
                 self._generations.stop_for_broken_link(broken[0])

@@ -14,6 +14,8 @@ from keepstep.protocol.verification import SketchHeader, StepVerdict
 from keepstep.snapshot.formats.slots import StoredSnapshot
 from workers.contract.messages import FailureClass, RankReport, SaveProgress
 
+NETWORK_S_GROWTH = 0.1  # seconds by which an agent may raise its ``network_s`` in each second
+
 
 class KernelWait(StrEnum):
     """What a thread waits for in the kernel. SOMETHING: a timer, a reply, a CPU, or a file lock."""
@@ -149,6 +151,7 @@ class FetchStatus:
     done: bool = False  # it has verified every byte
     from_peers: bool = False
     problem: str | None = None
+    idle_s: float = math.inf  # since it last fetched or verified a byte
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ from ipaddress import ip_address
 import psutil
 
 LOOPBACK = "lo"
+STATE_INTERFACE = "KEEPSTEP_STATE_INTERFACE"
 
 
 def find_interface(address: str) -> str | None:
@@ -21,6 +22,18 @@ def find_interface(address: str) -> str | None:
         if any(_strip_zone(entry.address) == address for entry in entries):
             return name
     return None
+
+
+def find_interface_address(name: str) -> str | None:
+    """Return the address at which other nodes reach an interface, preferably IPv4, or None."""
+    addresses = [
+        entry.address
+        for family in (socket.AF_INET, socket.AF_INET6)
+        for entry in psutil.net_if_addrs().get(name, ())
+        # An address with a zone means nothing to another node.
+        if entry.family == family and entry.address == _strip_zone(entry.address)
+    ]
+    return addresses[0] if addresses else None
 
 
 def list_source_addresses(address: str) -> tuple[str, ...]:

@@ -15,17 +15,16 @@ from collections.abc import Collection
 from typing import Literal
 
 from keepstep.protocol.peer_address import PeerAddress
-from workers.contract.agent_messages import BrokenLink
+from workers.contract.agent_messages import NETWORK_S_GROWTH, BrokenLink
 from workers.system.clock import seconds_since_boot
 from workers.system.processes import is_only_machine
 
 PROBE_S = 0.2  # between two probes of a link
 MAX_PENDING = 10  # unanswered probes that may still succeed
-# With ``auto``, a link that never worked is broken after this time at the latest.
-FIRST_CONTACT_S = 5.0
-# ``network_s: auto``. Ranks without snapshots lose work in a restart, so they get more time.
-WITH_SNAPSHOTS_S = 2.5
-WITHOUT_SNAPSHOTS_S = 20.0
+# ``network_s: auto`` waits for this share of what a restart costs, in case the link comes back.
+RESTART_SHARE = 0.1
+SHORTEST_S = 2.5
+LONGEST_S = 20.0  # a node that is cut off for longer loses its coordinator and Ray anyway
 _RESET = struct.pack("ii", 1, 0)  # closes without leaving a socket in TIME_WAIT
 
 
@@ -43,7 +42,6 @@ class _LinkProbe:
 
     def __init__(self, address: PeerAddress) -> None:
         self.address = address
-        self.has_worked = False
         self.silent_s = 0.0
         self._silent_since = 0.0  # when the first unanswered probe began
         self._pending: list[socket.socket] = []
@@ -52,7 +50,6 @@ class _LinkProbe:
         """Look for an answer, then send the next probe."""
         now = seconds_since_boot()
         if any(map(_is_connected, self._pending)):
-            self.has_worked = True
             self.close()
         if not self._pending:  # no probe is unanswered, so the silence starts over
             self._silent_since = now
@@ -79,13 +76,13 @@ def _is_connected(connection: socket.socket) -> bool:
 class LinkMonitor:
     """The links of one node.
 
-    Call ``probe`` every PROBE_S seconds. ``limit_s`` never grows, because the coordinator relies on
-    it.
+    Call ``probe`` every PROBE_S seconds. The coordinator relies on the last ``limit_s`` that it
+    has heard. So that grows by at most NETWORK_S_GROWTH, and only while all links work.
     """
 
     def __init__(self, network_s: float | Literal["auto"]) -> None:
         self._is_auto = network_s == "auto"
-        self.limit_s = silence_limit(WITHOUT_SNAPSHOTS_S if network_s == "auto" else network_s)
+        self.limit_s = silence_limit(LONGEST_S if network_s == "auto" else network_s)
         self._probes: dict[PeerAddress, _LinkProbe] = {}
 
     def connect(self, neighbors: Collection[PeerAddress]) -> None:
@@ -96,24 +93,20 @@ class LinkMonitor:
             address: self._probes.get(address) or _LinkProbe(address) for address in neighbors
         }
 
-    def probe(self, restart_is_cheap: bool) -> None:
-        """Probe each link once. With ``network_s: auto``, a cheap restart shortens ``limit_s``."""
-        if self._is_auto and restart_is_cheap:
-            self.limit_s = silence_limit(WITH_SNAPSHOTS_S)
+    def probe(self, restart_s: float) -> None:
+        """Probe each link once. ``restart_s`` is what a restart would cost now."""
         for probe in self._probes.values():
             probe.repeat()
+        if self._is_auto:
+            wanted_s = min(max(SHORTEST_S, RESTART_SHARE * restart_s), LONGEST_S)
+            is_silent = any(probe.silent_s for probe in self._probes.values())
+            growth_s = 0.0 if is_silent else NETWORK_S_GROWTH * PROBE_S
+            self.limit_s = min(silence_limit(wanted_s), self.limit_s + growth_s)
 
     def list_broken(self) -> tuple[BrokenLink, ...]:
-        """Return the links that have been silent for ``limit_s`` seconds.
-
-        If the job leaves that limit to KeepStep (``network_s: auto``), a link that has never
-        answered a probe counts as broken after FIRST_CONTACT_S at the latest.
-        """
-        first_contact_limit_s = self.limit_s
-        if self._is_auto:
-            first_contact_limit_s = min(self.limit_s, silence_limit(FIRST_CONTACT_S))
+        """Return the links that have been silent for ``limit_s`` seconds."""
         return tuple(
             BrokenLink(probe.address, probe.silent_s)
             for probe in self._probes.values()
-            if probe.silent_s >= (self.limit_s if probe.has_worked else first_contact_limit_s)
+            if probe.silent_s >= self.limit_s
         )

@@ -18,6 +18,7 @@ empty file. A header's ``sequence`` orders a rank's slots by age.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import threading
 import time
@@ -95,6 +96,11 @@ class SnapshotFetcher:
         self._on_write = wrote
         self._cancelled = threading.Event()
         self._files: list[_CancellableFile] = []
+
+    @property
+    def idle_s(self) -> float:
+        """Seconds since it last wrote or verified a byte. Infinite before the first."""
+        return time.monotonic() - max((file.used_at for file in self._files), default=-math.inf)
 
     def cancel(self) -> None:
         """Write nothing after this call.
@@ -220,6 +226,7 @@ class _CancellableFile:
 
     def __init__(self, cancelled: threading.Event, wrote: Callable[[int], None]) -> None:
         self.lock = threading.Lock()
+        self.used_at = -math.inf  # monotonic time
         self._cancelled = cancelled
         self._on_write = wrote
         self._fd = -1
@@ -260,6 +267,7 @@ class _CancellableFile:
             if self._cancelled.is_set():
                 raise FetchCancelledError
             yield
+            self.used_at = time.monotonic()
 
 
 class _PartInFile:

@@ -16,6 +16,7 @@ for that under the lock.
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import threading
 from collections.abc import Collection, Iterator, Sequence
@@ -31,6 +32,7 @@ from keepstep.snapshot.formats.slots import COMPLETE, SectionKind, SlotHeader
 from keepstep.state.tree import StateError
 from workers.contract.agent_messages import ParityMember
 from workers.replication.channel import PeerChannel
+from workers.replication.pacing import LinkPacer
 from workers.replication.parity_file import (
     HEAD,
     ParityFile,
@@ -46,6 +48,7 @@ from workers.replication.stripes import ParityStripe, ReadRows, lower_thread_pri
 from workers.system.background import start_thread
 
 SCRUB = 32  # a row that never changes is verified once in this many writes of its file
+BATCH_ROWS = 16  # in one request; the link is free for others between two
 
 
 class DamagedStripeError(StateError):
@@ -76,6 +79,7 @@ class ParityWriter:
     """A node's parity during one generation.
 
     ``members``: the other nodes of its group, by stripe. It keeps ``restored`` at first.
+    ``batches`` counts the batches of rows that it has written, which shows its progress.
     """
 
     def __init__(
@@ -91,12 +95,14 @@ class ParityWriter:
         self._world_size = world_size
         self._generation = generation
         local_ranks = range(max((len(member.ranks) for member in members), default=0))
-        self._files = [  # two for each local rank
+        self._files = [  # at most two for each local rank
             [ParityFile(NodeFiles(shm).parity(local, slot)) for slot in range(2)]
             for local in local_ranks
         ]
         self._shape = (world_size, len(members), len(local_ranks))
         self._kept_steps = frozenset({restored})
+        self.batches = 0
+        self._pacer = LinkPacer()
         self._channels: set[PeerChannel] = set()
         self._writes: list[futures.Future[None]] = []  # of the newest step, by local rank
         self._interrupted = futures.Future[None]()
@@ -118,6 +124,8 @@ class ParityWriter:
         can_reuse_files = restored and self._files and is_idle and before._shape == self._shape
         if not can_reuse_files:
             drop_parity(self._shm, lambda head: head.step <= restored)
+            if before._files:  # freeing much memory takes seconds
+                start_thread(before._unmap_files)
             return
         self._files = before._files
         for path, _, head in iter_parity_files(self._shm):
@@ -128,19 +136,26 @@ class ParityWriter:
                 ):
                     file.write(bytes(CHECKSUM_BYTES))  # without its checksum, the head is invalid
 
+    def _unmap_files(self) -> None:
+        """Give up all mappings, which would keep the memory of removed files."""
+        self._files = []
+        self._writes = []
+        gc.collect()  # the traceback of a failed write refers to its mapping, and is in a cycle
+
     def keep(self, steps: Collection[int]) -> None:
         """Never touch the parity of ``steps``. That of other steps may be reused."""
         self._kept_steps = frozenset(steps)
 
-    def protect(self, step: int) -> None:
+    def protect(self, step: int, in_place: bool = False) -> None:
         """Write the parity of ``step``, for all local ranks at once.
 
+        With ``in_place``, each has only one file, so this overwrites even the parity that is kept.
         Blocks. Raises StateError, OSError, ConnectionError.
         """
         with self._lock:
             self._raise_if_interrupted()
             writes = [
-                start_thread(self._write_parity, step, local_rank)
+                start_thread(self._write_parity, step, local_rank, in_place)
                 for local_rank in range(len(self._files))
             ]
             self._writes = writes
@@ -172,10 +187,10 @@ class ParityWriter:
         if self._interrupted.done():
             raise StateError(f"generation {self._generation} has ended")
 
-    def _write_parity(self, step: int, local_rank: int) -> None:
+    def _write_parity(self, step: int, local_rank: int, in_place: bool) -> None:
         """Write the parity file of ``step`` for one local rank, unless it exists already."""
         lower_thread_priority()
-        target = self._choose_file(step, local_rank)
+        target = self._choose_file(step, local_rank, in_place)
         if target is None:
             return
         with contextlib.ExitStack() as stack:
@@ -198,38 +213,57 @@ class ParityWriter:
             write_count = old_head.writes + 1 if old_head else 0
             head = ParityHeader(step, self._generation, self._world_size, covered, write_count)
             unchanged_rows = _find_unchanged_rows(fd, old_head, streams) if old_head else {}
+            # New memory may take so long that the other nodes hang up. The next try then has it.
             with self._reserving:
                 target.reserve(fd, head.end)
-            _write_body(target.memory, head, streams, unchanged_rows)
+            self._write_body(target.memory, head, streams, unchanged_rows)
             with self._lock:
                 self._raise_if_interrupted()
                 target.memory[:HEAD] = head.pack()
-        self._preallocate_other_file(local_rank, head.end)
 
-    def _preallocate_other_file(self, local_rank: int, size: int) -> None:
-        """Create the local rank's second file with ``size`` bytes, if it does not exist yet.
+    def _write_body(
+        self,
+        memory: memoryview,
+        head: ParityHeader,
+        streams: Sequence[_StripeStream],
+        unchanged: dict[int, bytes],
+    ) -> None:
+        """Write all of a mapped parity file but its head: rows, their checksums, and descriptions.
 
-        Allocating pages is slow, so we do it for both files in the first round (call of
-        ``protect``). If a later round took that long, the ranks would skip snapshots meanwhile.
+        ``unchanged`` has the rows that can stay, each with its checksum.
         """
-        for other in self._files[local_rank]:
-            # Ignore a lack of memory here. The next round needs this file, and reports it.
-            with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-                with self._lock:
-                    self._raise_if_interrupted()
-                    if other.path.exists():
-                        continue
-                    fd = other.open()
-                    stack.callback(os.close, fd)
-                with self._reserving:
-                    other.reserve(fd, size)
+        rows = [  # each is as long as its longest block
+            memory[row_offset(row) :][: max(stream.stripe.size(row) for stream in streams)]
+            for row in range(head.row_count)
+        ]
+        row_sums = {}
+        for row, checksum in unchanged.items():
+            # Each write verifies a different share of the unchanged rows, so that damage does not
+            # last. A row that fails is computed again.
+            must_verify = (row - head.writes) % SCRUB == 0
+            if not must_verify or xxhash.xxh3_64_digest(rows[row]) == checksum:
+                row_sums[row] = checksum
+        rows_to_compute = [row for row in range(len(rows)) if row not in row_sums]
+        for start in range(0, len(rows_to_compute), BATCH_ROWS):
+            batch = {row: rows[row] for row in rows_to_compute[start : start + BATCH_ROWS]}
+            with self._pacer.transfer():
+                row_sums |= _compute_rows(batch, streams)
+            self.batches += 1
+        memory[head.checksum_range] = b"".join(row_sums[row] for row in range(len(rows)))
+        for stream in streams:
+            memory[head.description_range(stream.stripe)] = stream.description
 
-    def _choose_file(self, step: int, local_rank: int) -> ParityFile | None:
+    def _choose_file(self, step: int, local_rank: int, in_place: bool) -> ParityFile | None:
         """Return which of the local rank's files to overwrite: the oldest that need not be kept.
 
         Returns None if ``step`` has its parity already. Raises StateError if both must be kept.
         """
-        heads = {file: file.head() for file in self._files[local_rank]}
+        first, second = self._files[local_rank]
+        if in_place:  # a second file may be left from a smaller state, or from a larger group
+            with self._lock:
+                self._raise_if_interrupted()
+                second.remove()
+        heads = {file: file.head() for file in (first, second)}
         covered_ranks = tuple(
             member.ranks[local_rank] if local_rank < len(member.ranks) else None
             for member in self._members
@@ -239,6 +273,8 @@ class ParityWriter:
             head and (head.step, head.world_size, head.ranks) == wanted for head in heads.values()
         ):
             return None
+        if in_place:
+            return first
         # The (step, generation) of each file. One without a valid head counts as the oldest.
         versions = {
             file: (head.step, head.generation) if head else (-1, -1) for file, head in heads.items()
@@ -318,50 +354,31 @@ def _find_unchanged_rows(
     return unchanged
 
 
-def _write_body(
-    memory: memoryview,
-    head: ParityHeader,
-    streams: Sequence[_StripeStream],
-    unchanged: dict[int, bytes],
-) -> None:
-    """Write all of a mapped parity file but its head: rows, their checksums, and descriptions.
-
-    ``unchanged`` has the rows that can stay, each with its checksum.
-    """
-    rows = [  # each is as long as its longest block
-        memory[row_offset(row) :][: max(stream.stripe.size(row) for stream in streams)]
-        for row in range(head.row_count)
-    ]
-    row_sums = {}
-    for row, checksum in unchanged.items():
-        # Each write verifies a different share of the unchanged rows, so that damage does not last.
-        # A row that fails is computed again.
-        must_verify = (row - head.writes) % SCRUB == 0
-        if not must_verify or xxhash.xxh3_64_digest(rows[row]) == checksum:
-            row_sums[row] = checksum
+def _compute_rows(
+    rows: dict[int, memoryview], streams: Sequence[_StripeStream]
+) -> dict[int, bytes]:
+    """Fill each row with the XOR of its blocks from ``streams``, and return the rows' checksums."""
     # Ask all nodes for their blocks before we wait for any answer.
-    rows_to_compute = [row for row in range(len(rows)) if row not in row_sums]
     for stream in streams:
-        stream.channel.send(ReadRows(stream.stripe, rows_to_compute, urgent=False))
+        stream.channel.send(ReadRows(stream.stripe, list(rows), urgent=False))
     for stream in streams:
         stream.channel.receive(SnapshotFound)
     scratch = memoryview(bytearray(BLOCK))
-    for row in rows_to_compute:
+    row_sums = {}
+    for row, target in rows.items():
         # The longest block goes straight into the row, and the others are XORed into it.
         longest, *others = sorted(
             (stream for stream in streams if stream.stripe.size(row)),
             key=lambda stream: -stream.stripe.size(row),
         )
-        longest.receive(row, rows[row])
+        longest.receive(row, target)
         for stream in others:
-            xor_into(rows[row], stream.receive(row, scratch))
+            xor_into(target, stream.receive(row, scratch))
         if others:
-            row_sums[row] = xxhash.xxh3_64_digest(rows[row])
+            row_sums[row] = xxhash.xxh3_64_digest(target)
         else:  # the row is that one block, whose checksum we know
             row_sums[row] = longest.stripe.checksum(row, longest.description)
-    memory[head.checksum_range] = b"".join(row_sums[row] for row in range(len(rows)))
-    for stream in streams:
-        memory[head.description_range(stream.stripe)] = stream.description
+    return row_sums
 
 
 def _build_damage_error(header: SlotHeader) -> DamagedStripeError:

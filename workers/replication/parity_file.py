@@ -1,16 +1,15 @@
 """Parity in shared memory: its format, and how agents list, write and drop it.
 
-A node has two files ``parity-<local rank>-<slot>`` for each local rank of its group: [4096-byte
-head][rows][checksums of the rows][own descriptions of the covered ranks]. A row is the XOR of one
-block of each covered rank. The head says what the file covers, so it can be used without knowing
-the group that wrote it. The writer clears the head first and writes it last.
+A node has one or two files ``parity-<local rank>-<slot>`` for each local rank of its group:
+[4096-byte head][rows][checksums of the rows][own descriptions of the covered ranks]. A row is the
+XOR of one block of each covered rank. The head says what the file covers, so it can be used without
+knowing the group that wrote it. The writer clears the head first and writes it last.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import mmap
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -26,6 +25,7 @@ from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES
 from keepstep.snapshot.formats.slots import SlotHeader
 from keepstep.snapshot.writing.slot_file import SPARE, padded_size
 from keepstep.system.free_memory import MARGIN, free_bytes
+from keepstep.system.shared_memory import map_populated
 from workers.contract.agent_messages import HeldParity
 from workers.replication.stripes import ParityStripe
 
@@ -170,6 +170,10 @@ class ParityFile:
     def open(self) -> int:
         return open_job_file(self.path, os.O_RDWR | os.O_CREAT)
 
+    def remove(self) -> None:
+        self.path.unlink(missing_ok=True)
+        self.memory = memoryview(b"")
+
     def reserve(self, file: int, size: int) -> None:
         """Give the open ``file`` at least ``size`` bytes, and map all of it as ``memory``.
 
@@ -186,7 +190,7 @@ class ParityFile:
             os.ftruncate(file, capacity)
         # Keep the mapping unless the file was replaced or resized.
         if (status.st_ino, capacity) != (self._inode, len(self.memory)):
-            self.memory = memoryview(mmap.mmap(file, capacity, mmap.MAP_SHARED | mmap.MAP_POPULATE))
+            self.memory = memoryview(map_populated(file, capacity))
             self._inode = status.st_ino
 
 

@@ -193,9 +193,19 @@ class _OldRankLocation(NamedTuple):
 
 
 class PieceRelay:
-    """Gets pieces from the ``holders`` for this node's ranks, until ``close``. Raises OSError."""
+    """Gets pieces from the ``holders`` for this node's ranks, until ``close``. Raises OSError.
 
-    def __init__(self, shm: Path, holders: Sequence[PeerAddress], world_size: int) -> None:
+    Its threads call ``on_piece`` after each one.
+    """
+
+    def __init__(
+        self,
+        shm: Path,
+        holders: Sequence[PeerAddress],
+        world_size: int,
+        on_piece: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_piece = on_piece
         # Shuffled, or all nodes would ask the same one at once.
         self._holders = random.sample(holders, len(holders))
         self._world_size = world_size
@@ -238,6 +248,7 @@ class PieceRelay:
                     ReshardCopies(folder, self._world_size), [tuple(piece) for piece in pieces]
                 ):
                     connection.sendall(frame, socket.MSG_NOSIGNAL)
+                    self._on_piece()
             except StateError as error:
                 connection.sendall(_build_error_frame(error), socket.MSG_NOSIGNAL)
 

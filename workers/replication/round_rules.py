@@ -12,7 +12,7 @@ decides only while every node is alive.
     protect: wait until each node has parity of it
              -> the step is safe; if it is damaged, collect again
 
-If parity keeps failing or takes too long, steps become safe without it for a while. A lost rank
+If parity keeps failing or stalls, steps become safe without it for a while. A lost rank
 then stays cheap, and a lost node does not.
 
 A verdict has three steps: ``safe``, ``agreed``, and ``next``, the first that may still become safe.
@@ -33,12 +33,13 @@ from keepstep.snapshot.writing.slot_rule import pending_step
 FAN_OUT = 32
 # To protect one step; a node that answers all of them did not fail the first one by dying.
 TRIES = 3
-PATIENCE_S = 120.0  # for the parity of one step
+STALL_S = 120.0  # in which no node's parity makes progress
 # Without parity, before the next try; it doubles.
 RETRY_S = 60.0
 RETRY_MAX_S = 3600.0
 MAX_MISSES = 16.0
 FORGIVEN = 0.25  # misses, by each round that succeeds
+IN_PLACE_BYTES = 32 << 20  # of a rank's own state
 
 
 def parent_of(position: int) -> int:
@@ -51,6 +52,15 @@ def parent_of(position: int) -> int:
 
 def children_of(position: int, nodes: int) -> range:
     return range(position * FAN_OUT + 1, min(nodes, (position + 1) * FAN_OUT + 1))
+
+
+def writes_parity_in_place(stripes: int, own_bytes: int, has_auto_interval: bool) -> bool:
+    """Return whether new parity overwrites that of the safe step, instead of a second file.
+
+    A lost node then falls back to a checkpoint during the write. That is worth it in a group of
+    two, where a file is as large as the state, if the automatic interval keeps writes rare.
+    """
+    return stripes == 1 and own_bytes > IN_PLACE_BYTES and has_auto_interval
 
 
 @dataclass(frozen=True)
@@ -82,6 +92,7 @@ class RoundResponse:
     progress: int = 0  # the newest step that any rank has finished
     problem: str | None = None  # why there is no parity
     damaged: bool = False  # a snapshot is, which says nothing about the next step
+    batches: int = 0  # of parity, written in this generation; they grow while it makes progress
 
 
 def oldest_usable_step(before: RoundVerdict | None, verdict: RoundVerdict, progress: int) -> int:
@@ -134,6 +145,7 @@ def merge_responses(responses: Sequence[RoundResponse]) -> RoundResponse:
         progress=max((response.progress for response in responses), default=0),
         problem=next((response.problem for response in responses if response.problem), None),
         damaged=any(response.damaged for response in responses),
+        batches=sum(response.batches for response in responses),
     )
 
 
@@ -142,7 +154,8 @@ class RoundState:
     """What the root remembers between requests. Times are monotonic seconds."""
 
     request: RoundRequest
-    since: float = 0.0  # when it began to protect the agreed step
+    since: float = 0.0  # when the agreed step's parity began, or last made progress
+    batches: int = 0  # of the newest answer
     misses: float = 0.0  # recent rounds without a common step
     problem: str | None = None  # why steps become safe without parity
     pause_s: float = 0.0
@@ -194,14 +207,15 @@ def _decide_protecting(root: RoundState, response: RoundResponse, now: float) ->
     # All nodes have written their parity.
     if not response.waiting and response.problem is None:
         return _mark_safe(replace(root, problem=None, pause_s=0.0), response, protected=True)
-    if response.waiting and now - root.since <= PATIENCE_S:
+    if response.batches > root.batches:
+        root = replace(root, since=now, batches=response.batches)
+    if response.waiting and now - root.since <= STALL_S:
         return root
     # Some node has failed, so try again.
     if not response.waiting and root.request.attempt < TRIES:
         return _with_next_request(root, attempt=root.request.attempt + 1)
     problem = response.problem or (
-        f"the parity of one step took more than {PATIENCE_S:.0f} s. "
-        "Check the network between the nodes"
+        f"it made no progress for {STALL_S:.0f} s. Check the network between the nodes"
     )
     verdict = root.request.verdict
     # If a snapshot is damaged, drop the step and collect a later one. Do so only once in a row, or

@@ -39,6 +39,7 @@ from workers.replication.round_rules import (
     decide_round,
     merge_responses,
     oldest_usable_step,
+    writes_parity_in_place,
 )
 from workers.system.background import start_thread
 
@@ -46,15 +47,10 @@ HOLD_S = 2.0  # a node answers after this long even without news, which shows th
 SILENCE_S = 10.0
 PAUSE_S = 0.1  # after a node did not answer
 RETRY_PARITY_S = 1.0
-STUCK_S = 60.0  # without an answer of all nodes, before we warn
 
 UNPROTECTED = (
     "Parity does not protect the newest steps, so losing a node may cost all steps since the "
     "last checkpoint. The reason: {}"
-)
-STUCK = (
-    "No step has become safe for {:.0f} s, so a failure costs more steps than usual. "
-    "An agent does not answer: {}"
 )
 
 
@@ -79,6 +75,7 @@ class RoundPosition:
     parent: PeerAddress | None = None
     children: Sequence[PeerAddress] = ()
     stripes: int = 0  # the number of other nodes in its parity group
+    has_auto_interval: bool = False  # of snapshots
 
 
 class RoundRunner:
@@ -105,6 +102,7 @@ class RoundRunner:
         self._warn = warn
         self._files = RoundFiles(shm)
         self.request: RoundRequest | None = None  # the newest request that this node has acted on
+        self.oldest_parity_step = 0  # the parity of older steps has been overwritten
         self._oldest_usable_step = 0  # older pending steps do not count for that request
         self._changed = threading.Condition()
         # One answer at a time: a parent that has lost patience calls again on a new connection.
@@ -177,19 +175,14 @@ class RoundRunner:
         It warns once about each kind of problem.
         """
         state = RoundState.first(self._position.generation, self._position.restored)
-        answered_at = time.monotonic()
         given_warnings = set[str]()
         while not self._ended.is_set():
             try:
                 response = self.answer(state.request)
-            except StateError as error:
-                if time.monotonic() - answered_at > STUCK_S and STUCK not in given_warnings:
-                    given_warnings.add(STUCK)
-                    self._warn(STUCK.format(STUCK_S, error))
+            except StateError:  # if this lasts, the node counts as lost, or saving as overdue
                 self._ended.wait(PAUSE_S)
                 continue
-            answered_at = time.monotonic()
-            state = decide_round(state, response, answered_at)
+            state = decide_round(state, response, time.monotonic())
             # ``state.problem`` says why parity has failed. A lasting cause pauses parity for a
             # while, but a damaged snapshot does not. We track the two apart, so that a warning
             # about damage does not suppress a later one about a lasting cause.
@@ -224,7 +217,9 @@ class RoundRunner:
                     _, channel = self._channels.popitem()
                     channel.close()
                 raise StateError(str(error)) from error
-            return merge_responses([*responses, RoundResponse(progress=self._get_finished_step())])
+            batches = self._parity.batches if self._parity else 0
+            own_progress = RoundResponse(progress=self._get_finished_step(), batches=batches)
+            return merge_responses([*responses, own_progress])
 
     def _await_own_answer(self, request: RoundRequest) -> RoundResponse:
         """Act on a request, and return this node's answer once it has one, or after HOLD_S."""
@@ -269,28 +264,36 @@ class RoundRunner:
     def _write_parity(self, parity: ParityWriter, request: RoundRequest) -> None:
         """Write the parity of the agreed step, after a pause if this is a retry."""
         self._ended.wait(RETRY_PARITY_S if request.attempt > 1 else 0)
+        step = request.verdict.agreed
+        position = self._position
         with self._protecting:
-            self._check_capacity(request.verdict.agreed)
-            parity.protect(request.verdict.agreed)
+            # We assume that the other nodes of the parity group have as much state as this one.
+            headers = [
+                header
+                for slots in self._read_slot_headers()
+                for header in slots
+                if header.complete and header.step == step
+            ]
+            own_bytes = max((header.own_bytes for header in headers), default=0)
+            in_place = writes_parity_in_place(
+                position.stripes, own_bytes, position.has_auto_interval
+            )
+            self._check_capacity(headers, kept_steps=1 if in_place else 2)
+            if in_place:
+                self.oldest_parity_step = step
+            parity.protect(step, in_place)
 
-    def _check_capacity(self, step: int) -> None:
-        """Raise StateError unless the parity of two steps fits into memory, before any is written.
+    def _check_capacity(self, headers: Sequence[SlotHeader], kept_steps: int) -> None:
+        """Raise StateError unless the parity of so many steps fits into memory.
 
-        A node keeps the parity of the safe step while it writes that of the agreed one. We assume
-        that the other nodes of its parity group have as much state as this one.
+        ``headers`` are those of one step's snapshots on this node.
         """
-        headers = [
-            header
-            for slots in self._read_slot_headers()
-            for header in slots
-            if header.complete and header.step == step
-        ]
         parity_files = self._shm.glob(NodeFiles(self._shm).parity("*", "*").name)
         allocated_bytes = sum(file.stat().st_size for file in parity_files)
         # A rank's own state is cut into one stripe for each other node of the parity group. The
         # parity of a step is an XOR of stripes, so it has the size of one for each local rank.
-        needed_bytes = 2 * sum(header.own_bytes for header in headers) // self._position.stripes
-        missing_bytes = needed_bytes - allocated_bytes
+        step_bytes = sum(header.own_bytes for header in headers) // self._position.stripes
+        missing_bytes = kept_steps * step_bytes - allocated_bytes
         # Check only for a large growth. Each parity file checks for a small one itself.
         if missing_bytes > allocated_bytes // 2:
             slot_bytes = {header.rank: header.end for header in headers}

@@ -1,4 +1,4 @@
-"""Sources of state: this node's memory, and another node's.
+"""Sources of state: the memory of nodes, which their agents serve.
 
 They block, and verify nothing: the reader does that, on the way. A part's bytes are its image, then
 its description. A range counts in these bytes, so it means the same in every source.
@@ -98,35 +98,13 @@ def list_extents(
 
 @dataclass(frozen=True)
 class MemorySource:
-    """The slots and copies in a node's folder."""
+    """The slots and copies in a node's folder, as its own agent opens them."""
 
     shm: Path
 
     def header(self, address: SectionAddress) -> SlotHeader:
         with self.opened(address) as (_, header):
             return header
-
-    @contextlib.contextmanager
-    def read(self, address: SectionAddress, start: int, size: int) -> Iterator[BufferFiller]:
-        """Yield a function that fills buffers with the next bytes of a range of the part."""
-        with self.opened(address) as (file, header):
-            unread_extents = list_extents(header, address.part, start, size)
-
-            def fill(target: memoryview) -> None:
-                while target:
-                    offset, extent_bytes = unread_extents.pop(0)
-                    count = os.preadv(file, [target[:extent_bytes]], offset)
-                    if not count:
-                        raise StateError(
-                            f"the snapshot of rank {address.rank} at step {address.step} was "
-                            "truncated"
-                        )
-                    # Put the unread rest of this extent back.
-                    if count < extent_bytes:
-                        unread_extents.insert(0, (offset + count, extent_bytes - count))
-                    target = target[count:]
-
-            yield fill
 
     @contextlib.contextmanager
     def opened(self, address: SectionAddress) -> Iterator[tuple[int, SlotHeader]]:

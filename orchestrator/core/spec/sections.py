@@ -457,8 +457,8 @@ class Timeouts(SpecSection):
         default="auto",
         description=(
             "Seconds that a node may be cut off from a neighbor before it ends its ranks, 1 to "
-            '3600, or "auto": 2.5 if the script calls `run.restore`, else 20, and 5 for a link '
-            "that never worked."
+            '3600, or "auto": a tenth of what a restart would cost, from 2.5 to 20. Without '
+            "snapshots, that is 20."
         ),
     )
     shrink_s: float = Field(

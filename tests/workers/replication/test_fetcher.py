@@ -29,7 +29,7 @@ from workers.contract.agent_messages import FetchPlan, ShareRepair, SnapshotHold
 from workers.contract.orders import WriteShare
 from workers.replication import fetcher as fetching
 from workers.replication.fetcher import FetchCancelledError, FetchRequest, SnapshotFetcher
-from workers.replication.sources import BufferFiller, MemorySource, PeerSource, ReplicaSource, SectionAddress, SnapshotSource
+from workers.replication.sources import BufferFiller, PeerSource, ReplicaSource, SectionAddress, SnapshotSource
 from workers.system.background import start_thread
 
 NOISE = np.random.default_rng(0).integers(0, 256, 4 * BLOCK, np.uint8)
@@ -124,6 +124,18 @@ def test_a_broken_connection_is_resumed_however_long_it_has_run(tmp_path: Path, 
     assert sum(way.pieces) == read_header(slot_path(tmp_path, 1, 0)).end - HEADER + BLOCK
 
 
+def test_a_fetch_is_idle_only_since_its_last_block(tmp_path: Path, peer: PeerSource, monkeypatch: pytest.MonkeyPatch) -> None:
+    def take_an_hour(piece: memoryview) -> None:
+        monkeypatch.setattr(time, "monotonic", lambda now=time.monotonic: now() + 3600)
+        idle_hours.append(int(fetcher.idle_s // 3600))
+
+    idle_hours: list[int] = []
+    fetcher = SnapshotFetcher(tmp_path)
+    fetcher.complete_slot(wanted(Way(peer, take_an_hour)))
+    assert len(idle_hours) > 3
+    assert set(idle_hours) == {1}
+
+
 def test_an_unreachable_source_is_skipped_or_given_up(tmp_path: Path, peer: PeerSource, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
@@ -166,9 +178,9 @@ def test_a_replica_serves_although_its_rank_has_taken_other_snapshots(tmp_path: 
         writer = SnapshotWriter(tmp_path / str(rank), RankPosition(rank, 2, 0, 1, 0), 0)
         for step in steps:
             writer.write(step, {"frozen": NOISE, "trained": NOISE + step}, {}, pin=False)
-    SnapshotFetcher(tmp_path).complete_slot(
-        FetchRequest(7, 2, 1, [MemorySource(tmp_path / "1")], [ReplicaSource(MemorySource(tmp_path / "0"), 0)])
-    )
+    with listening(tmp_path / "0") as replica, listening(tmp_path / "1") as own:
+        request = FetchRequest(7, 2, 1, [PeerSource(own.address)], [ReplicaSource(PeerSource(replica.address), 0)])
+        SnapshotFetcher(tmp_path).complete_slot(request)
     assert usable(tmp_path) == [(True, False)]
 
 

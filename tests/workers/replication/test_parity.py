@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import shutil
 import socket
 import tempfile
@@ -22,11 +23,12 @@ from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.workers.replication.ports import flip, listening
 from workers.contract.agent_messages import HeldParity, ParityMember
+from workers.replication import pacing
 from workers.replication.channel import PeerChannel
-from workers.replication.parity import SCRUB, ParityWriter
+from workers.replication.parity import BATCH_ROWS, SCRUB, ParityWriter
 from workers.replication.parity_file import HEAD, ParityHeader, drop_parity, iter_parity_files, list_held_parity, row_offset
 from workers.replication.parity_rebuild import ParitySource
-from workers.replication.sources import MemorySource, SectionAddress, SnapshotSource, section_size
+from workers.replication.sources import PeerSource, SectionAddress, SnapshotSource, section_size
 from workers.system.background import start_thread
 
 EVEN = [[4 * BLOCK]] * 3
@@ -52,10 +54,10 @@ class Nodes:
             weights[:8] += 1
             writer.write(step, {"shared": np.arange(100)}, {"weights": weights, "step": step}, pin=False)
 
-    def protect(self, step: int) -> None:
+    def protect(self, step: int, in_place: bool = False) -> None:
         self.snapshot(step)
         for parity in self.parity:
-            parity.protect(step)
+            parity.protect(step, in_place)
             parity.keep({step})
 
     def source(self, rank: int) -> ParitySource:
@@ -73,7 +75,7 @@ class Nodes:
         return bytes(data)
 
     def original(self, rank: int, step: int) -> bytes:
-        return self.read(MemorySource(self.shm[self.home[rank]]), rank, step)
+        return self.read(PeerSource(self.ports[self.home[rank]]), rank, step)
 
     def accepted(self, rank: int, step: int) -> bytes | None:
         """Return the rebuilt part if a reader would use it."""
@@ -83,6 +85,9 @@ class Nodes:
             if SlotSection("", data[: header.own_arrays], data[header.own_arrays :]).matches_checksum(header.own_xxh3):
                 return bytes(data)
         return None
+
+    def list_mappings(self, node: int) -> list[str]:
+        return [line for line in Path("/proc/self/maps").read_text().splitlines() if f"{self.shm[node]}/parity" in line]
 
     def file(self, node: int, step: int) -> tuple[Path, ParityHeader]:
         return next((path, head) for path, _, head in iter_parity_files(self.shm[node]) if head and head.step == step)
@@ -122,7 +127,6 @@ def test_two_steps_take_two_stripes_of_memory_and_the_kept_one_is_never_touched(
     nodes = make([[12 * BLOCK - 999]] * 4)
     nodes.protect(1)
     kept = nodes.file(0, 1)[0].read_bytes()
-    assert [path.stat().st_size for path in nodes.shm[0].glob("parity*")] == [len(kept)] * 2  # no later round waits for new pages
     for step in (2, 3, 4):
         nodes.snapshot(step)
         nodes.parity[0].protect(step)
@@ -135,6 +139,70 @@ def test_two_steps_take_two_stripes_of_memory_and_the_kept_one_is_never_touched(
     assert nodes.file(0, 1)[0].read_bytes() == kept
     drop_parity(nodes.shm[0], lambda head: head.step <= 1)
     assert [held.step for held in list_held_parity(nodes.shm[0])] == [1]
+
+
+def test_parity_in_place_takes_the_memory_of_one_step(make: Make) -> None:
+    nodes = make([[3 * BLOCK]] * 2)
+    for step, in_place in enumerate((False, False, True, True), 1):
+        nodes.protect(step, in_place)
+    assert list(nodes.shm[0].glob("parity*")) == [nodes.file(0, 4)[0]]
+    assert len(nodes.list_mappings(0)) == 1
+    assert nodes.accepted(1, 4) == nodes.original(1, 4)
+
+
+def overwrite_half(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Protect step 1, then break the first node's connection while it writes step 2 in place."""
+    nodes.protect(1, in_place=True)
+    nodes.weights[1] += 1
+    nodes.snapshot(2)
+    send = PeerChannel.send_file
+
+    def send_first_blocks(channel: PeerChannel, file: int, start: int, size: int) -> None:
+        if size == BLOCK and start > 2 * BLOCK:
+            channel.interrupt()
+        send(channel, file, start, size)
+
+    with monkeypatch.context() as patch, contextlib.suppress(ConnectionError):
+        patch.setattr(PeerChannel, "send_file", send_first_blocks)
+        nodes.parity[0].protect(2, in_place=True)
+
+
+def test_half_overwritten_parity_is_neither_served_nor_built_upon(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = make([[6 * BLOCK]] * 2)
+    overwrite_half(nodes, monkeypatch)
+    assert list_held_parity(nodes.shm[0]) == ()
+    for step in (1, 2):
+        with pytest.raises(StateError, match="has no parity"):
+            nodes.read(nodes.source(1), 1, step)
+    nodes.parity[0].protect(1, in_place=True)  # as after a restart from that step
+    assert nodes.accepted(1, 1) == nodes.original(1, 1)
+
+
+def test_a_restart_from_storage_unmaps_the_parity_of_a_broken_write(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A mapping keeps the memory of a removed file, and an idle agent seldom collects garbage."""
+    nodes = make([[6 * BLOCK]] * 2)
+    gc.disable()
+    try:
+        overwrite_half(nodes, monkeypatch)
+        follow(nodes, restored=0, ranks=(1,))
+        deadline = time.monotonic() + 20
+        while nodes.list_mappings(0) and time.monotonic() < deadline:
+            time.sleep(0.01)
+        assert nodes.list_mappings(0) == []
+    finally:
+        gc.enable()
+
+
+def test_each_batch_of_rows_is_followed_by_a_pause_of_its_length(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each block takes 1/16 s on this link."""
+    nodes = make([[(3 * BATCH_ROWS - 1) * BLOCK]] * 2)
+    nodes.snapshot(1)
+    sent_s, pauses_s, receive = [], [], PeerChannel.receive_into
+    monkeypatch.setattr(pacing, "time", SimpleNamespace(monotonic=lambda: sum(sent_s) + sum(pauses_s), sleep=pauses_s.append))
+    monkeypatch.setattr(PeerChannel, "receive_into", lambda self, into: (sent_s.append(len(into) // BLOCK / 16), receive(self, into)))
+    nodes.parity[0].protect(1)
+    assert pauses_s == [BATCH_ROWS / 16] * 2
+    assert nodes.parity[0].batches == 3
 
 
 def test_new_groups_protect_the_restored_step_again_and_then_reuse_its_old_parity(make: Make) -> None:
@@ -264,16 +332,13 @@ def test_a_restart_discards_newer_parity_but_keeps_its_memory(make: Make, is_tor
     if is_torn:
         flip(nodes.file(0, 2)[0], 0)
 
-    def list_mappings() -> list[str]:
-        return [line for line in Path("/proc/self/maps").read_text().splitlines() if f"{nodes.shm[0]}/parity" in line]
-
-    mapped = list_mappings()
+    mapped = nodes.list_mappings(0)
     follow(nodes, restored=1)
     assert [held.step for held in list_held_parity(nodes.shm[0])] == [1]
     assert nodes.accepted(1, 1) == nodes.original(1, 1)
     nodes.protect(3)
     assert nodes.accepted(1, 3) == nodes.original(1, 3)
-    assert (len(mapped), list_mappings()) == (2, mapped)
+    assert (len(mapped), nodes.list_mappings(0)) == (2, mapped)
 
 
 @pytest.mark.parametrize(("restored", "ranks", "files"), [(0, (1, 2), 0), (1, (1,), 1), (1, (), 1)], ids=["storage", "smaller", "alone"])

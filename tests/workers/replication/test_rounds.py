@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from keepstep.protocol.reasons import EventReason
@@ -18,7 +21,8 @@ from keepstep.system import free_memory
 from tests.keepstep.local_runs import flip_in_slot
 from tests.workers.local_agents import Led, led, led_spec
 from workers.contract.agent_messages import RestoreOrder
-from workers.contract.messages import SafeSteps
+from workers.contract.messages import FailureClass, SafeSteps
+from workers.network.interfaces import STATE_INTERFACE
 from workers.replication import round_rules, rounds
 from workers.replication.channel import PeerChannel
 from workers.replication.parity_file import list_held_parity
@@ -125,11 +129,8 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
         assert job.warnings() == []
 
         safe = job.step
-        monkeypatch.setattr(rounds, "STUCK_S", 0)
         job.agents[2].snapshots.redundancy.end()
         await job.train(5)
-        await job.until(job.warnings)
-        assert "An agent does not answer" in job.warnings()[0]
         assert all(safe in steps for steps in job.held())
 
     run(tmp_path, [SMALL, SMALL, LARGE], test)
@@ -170,11 +171,28 @@ def test_a_damaged_snapshot_does_not_hide_a_later_loss_of_parity(tmp_path: Path,
         await job.until(job.warnings)
         await job.train_until_safe()
 
-        monkeypatch.setattr(round_rules, "PATIENCE_S", 0)
+        monkeypatch.setattr(round_rules, "STALL_S", 0)
         with verifier._protecting:
             await job.train_until_safe(protected=False)
         await job.until(lambda: len(job.warnings()) == 2)
         assert "Check the network" in job.warnings()[1]
+
+    run(tmp_path, [LARGE, LARGE], test)
+
+
+def test_no_step_is_reported_on_peers_while_the_only_parity_is_overwritten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The ranks take a snapshot at each step, but their agents act as with the automatic interval."""
+    monkeypatch.setattr(round_rules, "IN_PLACE_BYTES", LARGE)
+    monkeypatch.setattr(rounds, "writes_parity_in_place", lambda stripes, size, _: round_rules.writes_parity_in_place(stripes, size, True))
+
+    async def test(job: Job) -> None:
+        for _ in range(3):
+            await job.train_until_safe()
+        with job.agents[0].snapshots._parity._reserving, job.agents[1].snapshots._parity._reserving:
+            await job.train()
+            await job.shows(job.step, 0)
+        await job.shows(job.step, job.step)
+        assert [len(list(agent.context.shm.glob("parity*"))) for agent in job.agents] == [1, 1]
 
     run(tmp_path, [LARGE, LARGE], test)
 
@@ -185,3 +203,30 @@ def test_small_ranks_get_parity_too(tmp_path: Path) -> None:
         await job.shows(1, 1)
 
     run(tmp_path, [SMALL, SMALL], test)
+
+
+def test_parity_travels_over_the_interface_that_the_node_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    entries = [SimpleNamespace(family=socket.AF_INET6, address="fe80::1%ib0"), SimpleNamespace(family=socket.AF_INET, address="127.0.0.7")]
+    monkeypatch.setattr(psutil, "net_if_addrs", lambda: {"ib0": entries})
+    monkeypatch.setenv(STATE_INTERFACE, "ib0")
+
+    async def test(job: Job) -> None:
+        await job.train()
+        await job.shows(1, 1)
+        assert {agent.status().peer_address.host for agent in job.agents} == {"127.0.0.7"}
+
+    run(tmp_path, [SMALL, SMALL], test)
+
+
+def test_a_node_without_the_named_interface_starts_no_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(STATE_INTERFACE, "missing0")
+
+    async def main() -> None:
+        async with led(led_spec(tmp_path)) as group:
+            (agent,) = group.agents
+            await agent.parts.setup.run()
+            assert not agent.parts.launcher.is_alive
+            assert f"{STATE_INTERFACE} names missing0" in str(agent.status().problem)
+            assert agent.status().problem_kind is FailureClass.INFRASTRUCTURE
+
+    asyncio.run(main())

@@ -1,4 +1,4 @@
-"""All sources of state give the same answers, and a port answers only its own job."""
+"""A port serves any range of a snapshot, and answers only its own job."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.workers.replication.ports import listening
 from workers.replication import peer_server as ports
 from workers.replication.channel import PeerChannel
 from workers.replication.handshake import GREETING, NONCE, PROOF
-from workers.replication.sources import MemorySource, PeerSource, ReadRange, SectionAddress, SnapshotSource, section_size
+from workers.replication.sources import PeerSource, ReadRange, SectionAddress, SnapshotSource, section_size
 
 OWN = SectionAddress(step=7, world_size=2, rank=1, part=SectionKind.OWN)
 
@@ -33,10 +33,10 @@ def shm(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.fixture(params=["memory", "peer"])
-def source(request: pytest.FixtureRequest, shm: Path) -> Iterator[SnapshotSource]:
+@pytest.fixture
+def source(shm: Path) -> Iterator[SnapshotSource]:
     with listening(shm) as port:
-        yield MemorySource(shm) if request.param == "memory" else PeerSource(port.address)
+        yield PeerSource(port.address)
 
 
 @pytest.mark.parametrize("part", SectionKind)

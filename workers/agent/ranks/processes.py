@@ -386,8 +386,11 @@ class RankProcesses:
         return {number: rank.liveness.silent_s for number, rank in self._ranks.items()}
 
     def excuse_silence(self) -> None:
-        """Count the ranks' silence from now on, because they had to wait for us."""
-        for rank in self._ranks.values():
+        """Count the ranks' silence from now on, because they had to wait for us.
+
+        Any thread may call it.
+        """
+        for rank in list(self._ranks.values()):
             rank.liveness.reported_at = time.monotonic()
 
     def seconds_since_progress(self) -> dict[int, float]:

@@ -6,6 +6,8 @@ XOR from which a lost node's state can be rebuilt. The *survey* lists all these 
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from keepstep.protocol.report import Source
 from keepstep.snapshot.formats.slots import discard_newer
 from workers.agent.node_context import NodeContext
@@ -27,13 +29,18 @@ from workers.replication.stripes import serve_stripes
 
 
 class NodeSnapshots:
-    """Lists a node's snapshots, serves them to other nodes, and gets them ready for a restore."""
+    """Lists a node's snapshots, serves them to other nodes, and gets them ready for a restore.
+
+    Other threads call ``on_progress`` while ranks read the state of a resize from other nodes.
+    """
 
     def __init__(
         self,
         context: NodeContext,
         redundancy: RedundancyManager,
+        on_progress: Callable[[], None],
     ) -> None:
+        self._on_progress = on_progress
         self._context = context
         self._parity = ParityWriter(context.shm)  # each launch makes a new one
         self._relay: PieceRelay | None = None  # of a generation that resizes
@@ -56,7 +63,7 @@ class NodeSnapshots:
             context.shm, ranks, spec.world_size, spec.timeouts.start_s, context.storage.reading
         )
         self.shares = ShareWriter(spec, context.index, context.shm, context.storage.require_mounted)
-        self.fetch = StateFetch(context.shm, context.index, spec, context.notify_change)
+        self.fetch = StateFetch(context.shm, spec, context.notify_change)
 
     def serve_peers(self, peer_server: PeerServer) -> None:
         """Answer the job's other nodes. A job on one node needs this too, when it moves."""
@@ -92,7 +99,9 @@ class NodeSnapshots:
         self._close_relay()
         # After a resize, the new ranks read pieces of the old ranks' state from their holders.
         if order.holders and order.restore.world_size:
-            self._relay = PieceRelay(self._context.shm, order.holders, order.restore.world_size)
+            self._relay = PieceRelay(
+                self._context.shm, order.holders, order.restore.world_size, self._on_progress
+            )
 
     def allow_restore(self, order: LaunchOrder) -> None:
         """Let the ranks restore, and begin to protect the state of their generation.

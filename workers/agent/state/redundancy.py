@@ -7,6 +7,8 @@ needs them only for large snapshots.
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -62,6 +64,7 @@ class RedundancyManager:
             order.parent,
             order.children,
             stripe_count,
+            self._context.spec.checkpoint.snapshot_every_steps == "auto",
         )
         # A single process has no one to agree with.
         if self._context.spec.processes > 1:
@@ -132,8 +135,23 @@ class RedundancyManager:
 
         # All ranks have the ``agreed`` step. The ``protected`` one has parity too.
         in_memory = confirm_step(round_request.verdict.agreed)
-        on_peers = confirm_step(round_request.protected) if self._has_parity else 0
+        is_overwritten = self.rounds and round_request.protected < self.rounds.oldest_parity_step
+        has_parity = self._has_parity and not is_overwritten
+        on_peers = confirm_step(round_request.protected) if has_parity else 0
         return SafeSteps(finished_step, in_memory=in_memory, on_peers=on_peers)
+
+    def estimate_restart_s(self) -> float:
+        """Return what a restart would cost now: the ranks' start, and the work since the safe step.
+
+        It is infinite unless the ranks take snapshots, because we cannot tell what they would lose.
+        """
+        rank = next((report for report in self._ranks.reports() if report.restored_at), None)
+        if rank is None or rank.started_at is None:
+            return math.inf
+        round_request = self.rounds.request if self.rounds else None
+        safe_step = round_request.verdict.agreed if round_request else rank.restored or 0
+        repeated_s = max(0, (rank.step or 0) - safe_step) * (rank.step_seconds or 0.0)
+        return (rank.first_step_at or time.time()) - rank.started_at + repeated_s
 
     def _list_snapshot_steps(self, rank: int) -> set[int]:
         slots = iter_headers(self._context.shm, [rank])

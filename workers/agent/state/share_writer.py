@@ -243,9 +243,7 @@ class ShareWriter:
             lambda count: writing.report_progress(0, writing.progress.total_bytes + count),
         )
         requests = (
-            build_fetch_request(
-                self._shm, self._index, writing.order.step, self._spec.world_size, fetch
-            )
+            build_fetch_request(writing.order.step, self._spec.world_size, fetch)
             for fetch in fetches
         )
         try:

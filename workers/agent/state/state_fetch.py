@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -29,7 +30,7 @@ from workers.contract.group_spec import GroupSpec
 from workers.replication.fetcher import FetchRequest, SnapshotFetcher
 from workers.replication.parity_rebuild import ParitySource
 from workers.replication.sketches import ReadSketch, fetch_sketch
-from workers.replication.sources import MemorySource, PeerSource, ReplicaSource, SnapshotSource
+from workers.replication.sources import PeerSource, ReplicaSource, SnapshotSource
 from workers.system.background import run_in_thread
 
 MAX_PARALLEL_FETCHES = 16  # each takes a thread
@@ -38,32 +39,36 @@ MAX_PARALLEL_FETCHES = 16  # each takes a thread
 class StateFetch:
     """Verifies the chosen step, and fetches what is missing or damaged.
 
-    ``status``: None unless ranks wait. ``changed`` is called when a fetch has ended.
+    ``changed`` is called when a fetch has ended.
     """
 
-    def __init__(self, shm: Path, index: int, spec: GroupSpec, changed: Callable[[], None]) -> None:
+    def __init__(self, shm: Path, spec: GroupSpec, changed: Callable[[], None]) -> None:
         self._shm = shm
-        self._index = index
         self._spec = spec
         self._notify_change = changed
-        self.status: FetchStatus | None = None
+        self._status: FetchStatus | None = None
         self._fetcher = SnapshotFetcher(shm)
         self._task: asyncio.Task[None] | None = None
         self._fetches: Sequence[FetchPlan] | None = None
 
+    @property
+    def status(self) -> FetchStatus | None:
+        """None unless ranks wait."""
+        return self._status and replace(self._status, idle_s=self._fetcher.idle_s)
+
     def hold_ranks(self) -> None:
         """Make the ranks that start next wait before they read their state."""
         NodeFiles(self._shm).restore_pending().touch(0o600)
-        self.status = FetchStatus()
+        self._status = FetchStatus()
 
     def release_ranks(self) -> None:
         self.cancel()
         NodeFiles(self._shm).restore_pending().unlink(missing_ok=True)
-        self.status = None
+        self._status = None
 
     def start(self, restore: RestoreOrder, fetches: Sequence[FetchPlan]) -> None:
         """Begin to fetch, unless that has ended or runs with the same sources."""
-        is_pending = self.status == FetchStatus()  # the ranks wait, and there is no outcome yet
+        is_pending = self._status == FetchStatus()  # the ranks wait, and there is no outcome yet
         if is_pending and fetches != self._fetches:
             self.cancel()
             # A cancelled fetcher writes nothing anymore, so the new sources need a new one.
@@ -93,12 +98,12 @@ class StateFetch:
 
         try:
             from_peers = any(await asyncio.gather(*map(complete, fetches)))
-            self.status = FetchStatus(done=True, from_peers=from_peers)
+            self._status = FetchStatus(done=True, from_peers=from_peers)
         except Exception as error:
             fetcher.cancel()  # stop the other threads
             is_explained = isinstance(error, StateError | OSError)
             problem = str(error) if is_explained else f"{type(error).__name__}: {error}"
-            self.status = FetchStatus(problem=problem)
+            self._status = FetchStatus(problem=problem)
         self._notify_change()
 
     def _complete_snapshot(
@@ -110,11 +115,9 @@ class StateFetch:
         # slot (a rank's snapshot buffer) of the new ranks, so we keep them as separate copies. A
         # copy includes the replicated state only if the plan lists sources for it.
         if restore.world_size is not None:
-            request = build_fetch_request(
-                self._shm, self._index, step, restore.world_size, fetch, whole=bool(fetch.shared)
-            )
+            request = build_fetch_request(step, restore.world_size, fetch, whole=bool(fetch.shared))
             return fetcher.complete_copy(request)
-        request = build_fetch_request(self._shm, self._index, step, self._spec.world_size, fetch)
+        request = build_fetch_request(step, self._spec.world_size, fetch)
         has_fetched = fetcher.complete_slot(request)
         # The ranks verify their resume against the sketch of the next step.
         if has_fetched and self._spec.restart.verification != "skip":
@@ -124,17 +127,17 @@ class StateFetch:
 
 
 def build_fetch_request(
-    shm: Path, index: int, step: int, world_size: int, fetch: FetchPlan, whole: bool = True
+    step: int, world_size: int, fetch: FetchPlan, whole: bool = True
 ) -> FetchRequest:
-    """Return the request for the snapshot of ``fetch``, with sources that node ``index`` can read.
+    """Return the request for the snapshot of ``fetch``.
 
     Without ``whole``, ask only for the rank-local state, and not for the replicated one.
     """
 
     def open_source(planned_source: LocalStateSource) -> SnapshotSource:
         match planned_source:
-            case SnapshotHolder(node, rank, port):
-                return ReplicaSource(MemorySource(shm) if node == index else PeerSource(port), rank)
+            case SnapshotHolder(_, rank, port):
+                return ReplicaSource(PeerSource(port), rank)
             case RebuildPlan(holders, others):
                 return ParitySource(holders, dict(others))
 

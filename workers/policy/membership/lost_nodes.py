@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from workers.contract.agent_messages import BrokenLink
+from workers.contract.agent_messages import NETWORK_S_GROWTH, BrokenLink
 from workers.policy.heartbeats import heartbeat_s
 from workers.policy.model.group import Group
 from workers.policy.model.observation import AgentObservation, GroupObservation
@@ -149,8 +149,11 @@ def _have_ranks_ended(
     # An agent ends its ranks itself once a link is silent for ``network_s``. That proves their end
     # only if it has launched this generation, or a late order could still start them.
     has_launched = status.generation == group.generation.number
-    limit_s = status.network_s + FENCE_MARGIN_S
-    return has_launched and any(failure.link.silent_s >= limit_s for failure in broken)
+    silent_s = max((failure.link.silent_s for failure in broken), default=0.0)
+    # The agent may have raised its limit after its last report, until the link fell silent.
+    unheard_s = max(0.0, now - silent_s - (agent.heard_at or 0.0))
+    limit_s = status.network_s + NETWORK_S_GROWTH * unheard_s + FENCE_MARGIN_S
+    return has_launched and silent_s >= limit_s
 
 
 def _is_responsive(agent: AgentObservation, observation: GroupObservation, now: float) -> bool:

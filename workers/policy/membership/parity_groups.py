@@ -1,7 +1,7 @@
 """PURE: divides the active nodes into groups within which parity protects the ranks' own state.
 
 A group of k nodes survives the loss of one, and needs 2 + 2 / (k - 1) times a node's state in
-shared memory.
+shared memory. A group of two may need only 3: see ``round_rules.writes_parity_in_place``.
 
 Each rank's state is cut into k - 1 stripes, and each other node of the group keeps the XOR of one
 of them with stripes of other ranks. A position is a node's place among the active nodes.

@@ -18,6 +18,7 @@ from keepstep.client.errors import SettingsError
 from keepstep.common.network.untrusted_peers import TRUSTED_NETWORKS
 from orchestrator.adapters.ray.cluster.capacity import usable_cpus, usable_memory
 from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord, folder_variables
+from workers.network.interfaces import STATE_INTERFACE
 from workers.preparation import cache, container_engines
 from workers.system.inherited_variables import INHERIT_ENV
 from workers.system.private_files import private_opener
@@ -125,6 +126,7 @@ def _build_environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str
         container_engines.OPTIONS,
         TRUSTED_NETWORKS,
         INHERIT_ENV,
+        STATE_INTERFACE,
     ):
         added[name] = os.environ.get(name, "")
     # Other machines can join a cluster that has a host.

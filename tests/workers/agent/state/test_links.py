@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import itertools
+import math
 import socket
 import time
 
 import pytest
 
 from keepstep.protocol.peer_address import PeerAddress
+from workers.contract.agent_messages import NETWORK_S_GROWTH
 from workers.network import link_probes
 from workers.system.processes import CLUSTER_MARK
 
@@ -17,9 +19,9 @@ def test_a_stalled_neighbor_is_not_a_broken_link(monkeypatch: pytest.MonkeyPatch
     now = [0.0]
     monkeypatch.setattr(link_probes, "seconds_since_boot", lambda: now[0])
 
-    def broken_after(seconds: float, restart_is_cheap: bool = False) -> list[float]:
+    def broken_after(seconds: float, restart_s: float = math.inf) -> list[float]:
         now[0] += seconds
-        watched.probe(restart_is_cheap)
+        watched.probe(restart_s)
         time.sleep(0.02)  # for the kernel's handshake
         return [link.silent_s for link in watched.list_broken()]
 
@@ -28,10 +30,30 @@ def test_a_stalled_neighbor_is_not_a_broken_link(monkeypatch: pytest.MonkeyPatch
         address = stalled.getsockname()
         watched.connect([PeerAddress(*address, "token")])
         assert [broken_after(100) for _ in range(3)] == [[], [], []]
-    assert [broken_after(0), broken_after(10), broken_after(0, restart_is_cheap=True), broken_after(1)] == [[], [], [10], [11]]
+    assert [broken_after(0), broken_after(10), broken_after(0, restart_s=1), broken_after(1)] == [[], [], [10], [11]]
     with socket.create_server(address):
         assert [broken_after(1), broken_after(1)] == [[12], []]
     watched.connect(())
+
+
+@pytest.mark.parametrize(("restart_s", "limit_s"), [(3, 2.5), (120, 12), (4000, 20), (math.inf, 20)])
+def test_the_automatic_limit_follows_the_cost_of_a_restart(restart_s: float, limit_s: float) -> None:
+    watched = link_probes.LinkMonitor("auto")
+    watched.probe(restart_s)
+    assert watched.limit_s == limit_s
+
+
+def test_the_limit_grows_no_faster_than_the_coordinator_assumes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(link_probes, "seconds_since_boot", itertools.count().__next__)
+    watched = link_probes.LinkMonitor("auto")
+    watched.probe(restart_s=0)
+    with socket.socket() as refuses:
+        refuses.bind(("127.0.0.1", 0))
+        watched.connect([PeerAddress(*refuses.getsockname(), "token")])
+        for _ in range(5):  # the link is silent from the second probe on
+            watched.probe(restart_s=4000)
+    watched.connect(())
+    assert watched.limit_s == pytest.approx(2.5 + NETWORK_S_GROWTH * link_probes.PROBE_S)
 
 
 def test_no_link_of_the_built_in_cluster_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -41,7 +63,7 @@ def test_no_link_of_the_built_in_cluster_breaks(monkeypatch: pytest.MonkeyPatch)
         refuses.bind(("127.0.0.1", 0))
         for watched in (link_probes.LinkMonitor("auto"), link_probes.LinkMonitor(1.0)):
             watched.connect([PeerAddress(*refuses.getsockname(), "token")])
-            for restart_is_cheap in (False, False, True):
-                watched.probe(restart_is_cheap)
+            for restart_s in (math.inf, math.inf, 1):
+                watched.probe(restart_s)
                 assert watched.list_broken() == ()
             watched.connect(())

@@ -73,6 +73,7 @@ def unheard(**changes: Any) -> AgentObservation:
         pytest.param((witness(2.6), unheard()), {1: False}, id="cut off, and about to end its ranks"),
         pytest.param((witness(3.5), unheard()), {1: True}, id="it has ended them"),
         pytest.param((witness(3.5), unheard(network_s=20.0)), {1: False}, id="its own limit counts"),
+        pytest.param((witness(3.6), replace(unheard(), heard_at=NOW - 9)), {1: False}, id="its limit may have grown"),
         pytest.param((witness(9), unheard(generation=GENERATION - 1)), {1: False}, id="a launch may be on its way"),
         pytest.param((witness(9), replace(unheard(), died=True)), {}, id="only its agent died"),
         pytest.param((witness(9), unheard(peer_address=replace(ADDRESSES[1], port=1))), {}, id="a link to its previous agent"),
