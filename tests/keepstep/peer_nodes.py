@@ -55,7 +55,7 @@ class Node:
 
     def adopt(self, given: GroupSpec) -> None:
         self.spec, self.ranks = given, given.ranks_on(self.index)
-        self.fetch = StateFetch(self.shm, self.index, given, lambda: None)
+        self.fetch = StateFetch(self.shm, given, lambda: None)
 
     def train_from(self, step: int) -> None:
         places = [RankPosition(rank, self.spec.world_size, rank % PER_NODE, PER_NODE, GENERATION) for rank in self.ranks]

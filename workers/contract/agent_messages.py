@@ -151,7 +151,6 @@ class FetchStatus:
     done: bool = False  # it has verified every byte
     from_peers: bool = False
     problem: str | None = None
-    idle_s: float = math.inf  # since it last fetched or verified a byte
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,6 @@ empty file. A header's ``sequence`` orders a rank's slots by age.
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import threading
 import time
@@ -87,20 +86,15 @@ class SnapshotFetcher:
     """Completes slots and copies from their sources, until it is cancelled.
 
     ``complete_slot`` and ``complete_copy`` return whether they needed a source. They raise
-    StateError, OSError and FetchCancelledError. Their threads call ``wrote`` with the bytes of each
-    write.
+    StateError, OSError and FetchCancelledError. Their threads call ``tick`` with the bytes of each
+    write, and of each read that verifies the file.
     """
 
-    def __init__(self, shm: Path, wrote: Callable[[int], None] = lambda count: None) -> None:
+    def __init__(self, shm: Path, tick: Callable[[int], None] = lambda count: None) -> None:
         self._shm = shm
-        self._on_write = wrote
+        self._tick = tick
         self._cancelled = threading.Event()
         self._files: list[_CancellableFile] = []
-
-    @property
-    def idle_s(self) -> float:
-        """Seconds since it last wrote or verified a byte. Infinite before the first."""
-        return time.monotonic() - max((file.used_at for file in self._files), default=-math.inf)
 
     def cancel(self) -> None:
         """Write nothing after this call.
@@ -159,7 +153,7 @@ class SnapshotFetcher:
         header = read_header(path) or NOTHING
         if not request.matches_header(header):
             header = self._fetch_header(request, sequence)
-        file = _CancellableFile(self._cancelled, self._on_write)
+        file = _CancellableFile(self._cancelled, self._tick)
         # ``cancel`` waits for the writes to the files in this list.
         self._files.append(file)
         with file.opened(path, header):
@@ -224,11 +218,10 @@ class SnapshotFetcher:
 class _CancellableFile:
     """A file that changes only under ``lock``, and never after ``cancelled`` is set."""
 
-    def __init__(self, cancelled: threading.Event, wrote: Callable[[int], None]) -> None:
+    def __init__(self, cancelled: threading.Event, tick: Callable[[int], None]) -> None:
         self.lock = threading.Lock()
-        self.used_at = -math.inf  # monotonic time
         self._cancelled = cancelled
-        self._on_write = wrote
+        self._tick = tick
         self._fd = -1
 
     @contextlib.contextmanager
@@ -251,6 +244,7 @@ class _CancellableFile:
     def read(self, target: memoryview, offset: int) -> memoryview:
         """Read from ``offset`` into ``target``, and return the part of it that was filled."""
         with self._unless_cancelled():
+            self._tick(len(target))
             return target[: os.preadv(self._fd, [target], offset)]
 
     def write(self, data: bytes | memoryview, offset: int) -> None:
@@ -259,7 +253,7 @@ class _CancellableFile:
                 count = os.pwrite(self._fd, data, offset)
                 data = data[count:]
                 offset += count
-                self._on_write(count)
+                self._tick(count)
 
     @contextlib.contextmanager
     def _unless_cancelled(self) -> Iterator[None]:
@@ -267,7 +261,6 @@ class _CancellableFile:
             if self._cancelled.is_set():
                 raise FetchCancelledError
             yield
-            self.used_at = time.monotonic()
 
 
 class _PartInFile:

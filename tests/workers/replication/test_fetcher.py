@@ -124,16 +124,11 @@ def test_a_broken_connection_is_resumed_however_long_it_has_run(tmp_path: Path, 
     assert sum(way.pieces) == read_header(slot_path(tmp_path, 1, 0)).end - HEADER + BLOCK
 
 
-def test_a_fetch_is_idle_only_since_its_last_block(tmp_path: Path, peer: PeerSource, monkeypatch: pytest.MonkeyPatch) -> None:
-    def take_an_hour(piece: memoryview) -> None:
-        monkeypatch.setattr(time, "monotonic", lambda now=time.monotonic: now() + 3600)
-        idle_hours.append(int(fetcher.idle_s // 3600))
-
-    idle_hours: list[int] = []
-    fetcher = SnapshotFetcher(tmp_path)
-    fetcher.complete_slot(wanted(Way(peer, take_an_hour)))
-    assert len(idle_hours) > 3
-    assert set(idle_hours) == {1}
+def test_verifying_a_slot_counts_as_progress(tmp_path: Path) -> None:
+    write(tmp_path)
+    ticks: list[int] = []
+    SnapshotFetcher(tmp_path, ticks.append).complete_slot(wanted())
+    assert sum(ticks) > NOISE.size
 
 
 def test_an_unreachable_source_is_skipped_or_given_up(tmp_path: Path, peer: PeerSource, monkeypatch: pytest.MonkeyPatch) -> None:

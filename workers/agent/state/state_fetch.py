@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -39,36 +38,31 @@ MAX_PARALLEL_FETCHES = 16  # each takes a thread
 class StateFetch:
     """Verifies the chosen step, and fetches what is missing or damaged.
 
-    ``changed`` is called when a fetch has ended.
+    ``status``: None unless ranks wait. ``changed`` is called when a fetch has ended.
     """
 
     def __init__(self, shm: Path, spec: GroupSpec, changed: Callable[[], None]) -> None:
         self._shm = shm
         self._spec = spec
         self._notify_change = changed
-        self._status: FetchStatus | None = None
+        self.status: FetchStatus | None = None
         self._fetcher = SnapshotFetcher(shm)
         self._task: asyncio.Task[None] | None = None
         self._fetches: Sequence[FetchPlan] | None = None
 
-    @property
-    def status(self) -> FetchStatus | None:
-        """None unless ranks wait."""
-        return self._status and replace(self._status, idle_s=self._fetcher.idle_s)
-
     def hold_ranks(self) -> None:
         """Make the ranks that start next wait before they read their state."""
         NodeFiles(self._shm).restore_pending().touch(0o600)
-        self._status = FetchStatus()
+        self.status = FetchStatus()
 
     def release_ranks(self) -> None:
         self.cancel()
         NodeFiles(self._shm).restore_pending().unlink(missing_ok=True)
-        self._status = None
+        self.status = None
 
     def start(self, restore: RestoreOrder, fetches: Sequence[FetchPlan]) -> None:
         """Begin to fetch, unless that has ended or runs with the same sources."""
-        is_pending = self._status == FetchStatus()  # the ranks wait, and there is no outcome yet
+        is_pending = self.status == FetchStatus()  # the ranks wait, and there is no outcome yet
         if is_pending and fetches != self._fetches:
             self.cancel()
             # A cancelled fetcher writes nothing anymore, so the new sources need a new one.
@@ -98,12 +92,12 @@ class StateFetch:
 
         try:
             from_peers = any(await asyncio.gather(*map(complete, fetches)))
-            self._status = FetchStatus(done=True, from_peers=from_peers)
+            self.status = FetchStatus(done=True, from_peers=from_peers)
         except Exception as error:
             fetcher.cancel()  # stop the other threads
             is_explained = isinstance(error, StateError | OSError)
             problem = str(error) if is_explained else f"{type(error).__name__}: {error}"
-            self._status = FetchStatus(problem=problem)
+            self.status = FetchStatus(problem=problem)
         self._notify_change()
 
     def _complete_snapshot(

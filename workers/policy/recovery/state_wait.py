@@ -81,13 +81,11 @@ def await_state(group: Group, observation: GroupObservation, now: float) -> Tran
         fetch.done for fetch in fetch_by_node.values()
     ):
         from_peers = any(fetch.from_peers for fetch in fetch_by_node.values())
-        group = mark_state_ready(_report_source(group, restore, from_peers, now))
-        return group.with_state(since=now)  # the fetch must not count toward the next time limit
-    # Otherwise repeat the order to fetch, until a node stalls.
-    idle_s = max((fetch.idle_s for fetch in fetch_by_node.values() if not fetch.done), default=0.0)
-    if min(idle_s, _measure_wait_s(group, now)) <= group.spec.timeouts.start_s:
+        return mark_state_ready(_report_source(group, restore, from_peers, now))
+    # Otherwise repeat the order to fetch, until the time limit.
+    if _measure_wait_s(group, now) <= group.spec.timeouts.start_s:
         return wait(group, now, "FetchingState", FetchState(group.generation.number))
-    problem = f"no progress for timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
+    problem = f"not done within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
     return _handle_failed_fetch(group, restore, problem, now)
 
 

@@ -70,9 +70,6 @@ def stopped(*steps: int, **changes: Any) -> GroupObservation:
         ),
         (fetching(), waiting(WORKS, FAILED), (Stopping, STOP, "signal")),
         (fetching(since=NOW - 601), waiting(WORKS, DONE), (Stopping, STOP, "signal")),
-        (fetching(since=NOW - 9000), waiting(FetchStatus(idle_s=599), DONE), (Launching, FETCH, "FetchingState")),
-        (fetching(since=NOW - 9000), waiting(FetchStatus(idle_s=1), FetchStatus(idle_s=601)), (Stopping, STOP, "signal")),
-        (fetching(since=NOW - 9000), waiting(DONE, DONE), (Launching, ALLOW, "AllowingRestore")),
         (fetching(), waiting(WORKS, DONE, end_request=replace(END, save=True)), (Launching, FETCH, "FetchingState")),
         (
             fetching(reports_steps=True),
