@@ -49,13 +49,10 @@ class RedundancyManager:
         ``restored``: the step in their slots, or 0. Raises OSError.
         """
         self.end()
-        ranks = self._ranks
         self._has_parity = bool(order.parity_group)
         self._restored_step = restored or None
         # Remove the files through which the last generation's rounds talked to its ranks.
         RoundFiles(self._context.shm).clear()
-        # Our parity covers one stripe of the state of each other node in our parity group.
-        stripe_count = len(order.parity_group)
         position = RoundPosition(
             order.generation,
             restored,
@@ -63,8 +60,8 @@ class RedundancyManager:
             self._context.spec.world_size,
             order.parent,
             order.children,
-            stripe_count,
-            self._context.spec.checkpoint.snapshot_every_steps == "auto",
+            stripes=len(order.parity_group),
+            has_auto_interval=self._context.spec.checkpoint.snapshot_every_steps == "auto",
         )
         # A single process has no one to agree with.
         if self._context.spec.processes > 1:
@@ -72,7 +69,7 @@ class RedundancyManager:
                 self._context.shm,
                 position,
                 parity if self._has_parity else None,
-                ranks.finished_step,
+                self._ranks.finished_step,
                 self._warn,
             )
 
