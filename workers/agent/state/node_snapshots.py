@@ -6,6 +6,8 @@ XOR from which a lost node's state can be rebuilt. The *survey* lists all these 
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from keepstep.protocol.report import Source
 from keepstep.snapshot.formats.slots import discard_newer
 from workers.agent.node_context import NodeContext
@@ -28,13 +30,18 @@ from workers.system.background import ProgressClock
 
 
 class NodeSnapshots:
-    """Lists a node's snapshots, serves them to other nodes, and gets them ready for a restore."""
+    """Lists a node's snapshots, serves them to other nodes, and gets them ready for a restore.
+
+    Other threads call ``on_progress`` while ranks read the state of a resize from other nodes.
+    """
 
     def __init__(
         self,
         context: NodeContext,
         redundancy: RedundancyManager,
+        on_progress: Callable[[], None],
     ) -> None:
+        self._on_progress = on_progress
         self._context = context
         self._parity = ParityWriter(context.shm)  # each launch makes a new one
         self._relay: PieceRelay | None = None  # of a generation that resizes
@@ -61,7 +68,7 @@ class NodeSnapshots:
         self.shares = ShareWriter(
             spec, context.index, context.shm, context.storage.require_mounted, tick
         )
-        self.fetch = StateFetch(context.shm, context.index, spec, context.notify_change, tick)
+        self.fetch = StateFetch(context.shm, spec, context.notify_change, tick)
 
     def serve_peers(self, peer_server: PeerServer) -> None:
         """Answer the job's other nodes. A job on one node needs this too, when it moves."""
@@ -97,7 +104,9 @@ class NodeSnapshots:
         self._close_relay()
         # After a resize, the new ranks read pieces of the old ranks' state from their holders.
         if order.holders and order.restore.world_size:
-            self._relay = PieceRelay(self._context.shm, order.holders, order.restore.world_size)
+            self._relay = PieceRelay(
+                self._context.shm, order.holders, order.restore.world_size, self._on_progress
+            )
 
     def allow_restore(self, order: LaunchOrder) -> None:
         """Let the ranks restore, and begin to protect the state of their generation.

@@ -29,7 +29,7 @@ from workers.contract.group_spec import GroupSpec
 from workers.replication.fetcher import FetchRequest, SnapshotFetcher
 from workers.replication.parity_rebuild import ParitySource
 from workers.replication.sketches import ReadSketch, fetch_sketch
-from workers.replication.sources import MemorySource, PeerSource, ReplicaSource, SnapshotSource
+from workers.replication.sources import PeerSource, ReplicaSource, SnapshotSource
 from workers.system.background import run_in_thread
 
 MAX_PARALLEL_FETCHES = 16  # each takes a thread
@@ -44,14 +44,12 @@ class StateFetch:
     def __init__(
         self,
         shm: Path,
-        index: int,
         spec: GroupSpec,
         changed: Callable[[], None],
         tick: Callable[[int], None] = lambda size: None,
     ) -> None:
         self._tick = tick
         self._shm = shm
-        self._index = index
         self._spec = spec
         self._notify_change = changed
         self.status: FetchStatus | None = None
@@ -118,11 +116,9 @@ class StateFetch:
         # slot (a rank's snapshot buffer) of the new ranks, so we keep them as separate copies. A
         # copy includes the replicated state only if the plan lists sources for it.
         if restore.world_size is not None:
-            request = build_fetch_request(
-                self._shm, self._index, step, restore.world_size, fetch, whole=bool(fetch.shared)
-            )
+            request = build_fetch_request(step, restore.world_size, fetch, whole=bool(fetch.shared))
             return fetcher.complete_copy(request)
-        request = build_fetch_request(self._shm, self._index, step, self._spec.world_size, fetch)
+        request = build_fetch_request(step, self._spec.world_size, fetch)
         has_fetched = fetcher.complete_slot(request)
         # The ranks verify their resume against the sketch of the next step.
         if has_fetched and self._spec.restart.verification != "skip":
@@ -132,17 +128,17 @@ class StateFetch:
 
 
 def build_fetch_request(
-    shm: Path, index: int, step: int, world_size: int, fetch: FetchPlan, whole: bool = True
+    step: int, world_size: int, fetch: FetchPlan, whole: bool = True
 ) -> FetchRequest:
-    """Return the request for the snapshot of ``fetch``, with sources that node ``index`` can read.
+    """Return the request for the snapshot of ``fetch``.
 
     Without ``whole``, ask only for the rank-local state, and not for the replicated one.
     """
 
     def open_source(planned_source: LocalStateSource) -> SnapshotSource:
         match planned_source:
-            case SnapshotHolder(node, rank, port):
-                return ReplicaSource(MemorySource(shm) if node == index else PeerSource(port), rank)
+            case SnapshotHolder(_, rank, port):
+                return ReplicaSource(PeerSource(port), rank)
             case RebuildPlan(holders, others):
                 return ParitySource(holders, dict(others))
 
