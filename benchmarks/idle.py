@@ -1,8 +1,8 @@
 """Measure the CPU and memory of three nodes without jobs: all processes of ``keepstep up``, and bare Ray with as many raylets.
 
-``python benchmarks/idle.py [--rounds 5] [--seconds 30]``. Both run at the same time, so that other load on the machine affects both alike.
-Memory is PSS: a page that several processes share counts once. Bare Ray has its default settings, no dashboard, no driver and no worker.
-It starts Python helpers that KeepStep leaves out, so we also compare with only its raylets and its GCS.
+``python benchmarks/idle.py [--rounds 5] [--seconds 30] [--against CHECKOUT]``. Both run at the same time, so that other load on the machine
+affects both alike. Bare Ray has its default settings, no dashboard, no driver and no worker. It starts Python helpers that KeepStep leaves
+out, so we also compare with only its raylets and its GCS. With ``--against``, another version of KeepStep takes the place of bare Ray.
 """
 
 from __future__ import annotations
@@ -12,15 +12,13 @@ import os
 import statistics
 import tempfile
 import time
-from collections import defaultdict
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
-import psutil
-from overhead import MARK, belongs
-from recovery import spread
+from cpu_meter import MARK, Meter, Sample, list_uses
+from overhead import describe_ratios
 from systems.keepstep import KeepStep
 from systems.system import SCRIPTS, START_LIMIT_S, end_in_order, environment, program, wait_for
 
@@ -29,41 +27,18 @@ SETTLE_S = 45.0  # until monitors have started, and the first checks of the node
 RAY_CORE = ("gcs_server", "raylet")
 
 
-@dataclass(frozen=True)
-class Use:
-    """``cpu``: share of one core. ``pss``: bytes."""
-
-    cpu: float
-    pss: int
-    processes: int = 1
-
-
-@dataclass(frozen=True)
-class Sample:
-    """One system in one round."""
-
-    by_program: dict[str, Use]
-
-    @property
-    def total(self) -> Use:
-        return add_up(self.by_program.values())
-
-    @property
-    def ray_core(self) -> Use:
-        return add_up([self.by_program[name] for name in RAY_CORE])
-
-
-def add_up(uses: Collection[Use]) -> Use:
-    return Use(sum(use.cpu for use in uses), sum(use.pss for use in uses), sum(use.processes for use in uses))
-
-
-def measure(rounds: int, seconds: float) -> list[tuple[Sample, Sample]]:
-    """Return (bare Ray, KeepStep) for each round."""
-    with marked_home() as bare, bare_ray(bare), marked_home() as kept, KeepStep("KeepStep", "", {}, NODES).up(kept):
+def measure(rounds: int, seconds: float, checkout: Path | None = None) -> list[tuple[Sample, Sample]]:
+    """Return (bare Ray or the KeepStep in ``checkout``, this KeepStep) for each round."""
+    with (
+        marked_home() as kept,
+        KeepStep("KeepStep", "", {}, NODES).up(kept),
+        marked_home() as other,
+        other_version(other, checkout) if checkout else bare_ray(other),
+    ):
         time.sleep(SETTLE_S)
         samples = []
         for _ in range(rounds):
-            meters = Meter(bare), Meter(kept)
+            meters = Meter(other), Meter(kept)
             time.sleep(seconds)
             samples.append((meters[0].read(), meters[1].read()))
         return samples
@@ -88,63 +63,36 @@ def bare_ray(home: Path) -> Iterator[None]:
         yield
 
 
-class Meter:
-    """Measures the processes of ``home`` from now on."""
-
-    def __init__(self, home: Path) -> None:
-        self._home = home
-        self._before, self._began = self._read_cpu(), time.monotonic()
-
-    def _read_cpu(self) -> dict[psutil.Process, float]:
-        """Return CPU seconds, including those of children that have ended."""
-        seconds = {}
-        for process in psutil.process_iter():
-            with suppress(psutil.NoSuchProcess, OSError):
-                if belongs(process, self._home):
-                    clock = ~process.pid << 3 | 2  # as clock_getcpuclockid(3); psutil counts in steps of 10 ms
-                    seconds[process] = time.clock_gettime(clock) + sum(process.cpu_times()[2:4])
-        return seconds
-
-    def read(self) -> Sample:
-        after, seconds = self._read_cpu(), time.monotonic() - self._began
-        uses = defaultdict(list)
-        for process, used in after.items():
-            with suppress(psutil.NoSuchProcess):
-                share = (used - self._before.get(process, 0.0)) / seconds
-                uses[name_program(process)].append(Use(share, process.memory_full_info().pss))
-        uses.pop("bare_ray.py", None)  # `ray start` would have exited
-        return Sample({name: add_up(found) for name, found in uses.items()})
+@contextmanager
+def other_version(home: Path, checkout: Path) -> Iterator[None]:
+    if not (checkout / "keepstep").is_dir():  # Python would silently run this version
+        raise SystemExit(f"{checkout} is not a checkout of KeepStep")
+    with patch.dict(os.environ, PYTHONPATH=str(checkout.resolve())), KeepStep(checkout.name, "", {}, NODES).up(home):
+        yield
 
 
-def name_program(process: psutil.Process) -> str:
-    """Return a process's title, or the script or module that its Python runs."""
-    names = (Path(word).name for word in process.cmdline() if not word.startswith("-"))
-    return next((name for name in names if not name.startswith("python")), process.name())
-
-
-def print_table(samples: list[tuple[Sample, Sample]]) -> None:
+def print_table(samples: list[tuple[Sample, Sample]], checkout: Path | None = None) -> None:
+    other_name = checkout.name if checkout else "bare Ray"
     print("| system | program | processes | CPU, of one core | PSS, MB |\n|---|---|---|---|---|")
-    for system, side in zip(("bare Ray", "KeepStep"), zip(*samples, strict=True), strict=True):
-        for name in sorted({name for sample in side for name in sample.by_program}):
-            print_row(system, name, [sample.by_program.get(name, Use(0.0, 0, 0)) for sample in side])
-        print_row(system, "**all**", [sample.total for sample in side])
-    print("\nKeepStep's CPU, median / min / max of the rounds:")
-    print(f"- {spread((kept.total.cpu / bare.total.cpu for bare, kept in samples), 2)} times bare Ray")
-    print(f"- {spread((kept.total.cpu / bare.ray_core.cpu for bare, kept in samples), 2)} times its raylets and GCS alone")
-
-
-def print_row(system: str, name: str, uses: list[Use]) -> None:
-    cpu, pss = statistics.median(use.cpu for use in uses), statistics.median(use.pss for use in uses)
-    print(f"| {system} | {name} | {max(use.processes for use in uses)} | {cpu:.2%} | {pss / 1e6:.0f} |")
+    for system, side in zip((other_name, "KeepStep"), zip(*samples, strict=True), strict=True):
+        for name, uses in list_uses(side).items():
+            cpu, pss = statistics.fmean(use.cpu for use in uses), statistics.median(use.pss for use in uses)
+            print(f"| {system} | {name} | {max(use.processes for use in uses)} | {cpu:.2%} | {pss / 1e6:.0f} |")
+    print("\nKeepStep's CPU, with its 95 % interval:")
+    print(f"- {describe_ratios([kept.total.cpu / other.total.cpu for other, kept in samples], 2)} times {other_name}")
+    if not checkout:
+        ratios = [kept.total.cpu / sum(bare.by_program[name].cpu for name in RAY_CORE) for bare, kept in samples]
+        print(f"- {describe_ratios(ratios, 2)} times its raylets and GCS alone")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=30, help="measured time per round")
+    parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="compare with the KeepStep in this folder")
     args = parser.parse_args()
     end_in_order()
-    print_table(measure(args.rounds, args.seconds))
+    print_table(measure(args.rounds, args.seconds, args.against), args.against)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,11 @@
 """Measure what KeepStep costs when nothing fails: the same script with KeepStep and bare, in turns.
 
-``python benchmarks/overhead.py [--steps-ms 20 200] [--pairs 5] [--seconds 20]``, or for a quick look ``--pairs 1 --seconds 5``. Each turn
-starts from scratch, so a bare turn runs without server and Ray. Snapshots are ``auto``, and there is a checkpoint about every ten seconds.
-We compare mean step times over a whole turn, because they include all costs of KeepStep. The order alternates, so that drift cancels out.
+``python benchmarks/overhead.py [--steps-ms 20 200] [--ranks 2] [--pairs 5] [--seconds 20]``, or for a quick look ``--pairs 1 --seconds 5``.
+Each turn starts from scratch, so a bare turn runs without server and Ray. The job has the default settings. We compare mean step times over
+a whole turn, because they include all costs of KeepStep. The order alternates, so that drift cancels out.
+
+A machine's speed varies by more than KeepStep costs. Three further figures vary less: the time in ``run.step``, the time that a rank waits
+for a core, and the CPU time of all other processes. ``--no-snapshots`` leaves only the fixed costs in them.
 
 ``--measuring`` shows only what it costs to measure where the time of a step goes.
 """
@@ -10,6 +13,7 @@ We compare mean step times over a whole turn, because they include all costs of 
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import statistics
 import subprocess
@@ -19,7 +23,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-import psutil
+from cpu_meter import MARK, Meter, Sample, list_uses
 from kills import first_step
 from recovery import spread
 from systems.bare import Bare
@@ -27,18 +31,27 @@ from systems.keepstep import KeepStep
 from systems.system import Job, System, end_in_order
 
 SCRIPT = "steady.py"
-SETTLE_S = 5.0  # from the first step until the snapshot interval is settled
-CHECKPOINT_S = 10.0
-MARK = "BENCH_HOME"  # environment variable of all processes of a turn
+SETTLE_S = 15.0  # from the first step until the node's monitor has started
+NEVER = 10**6  # steps
+# Student's t for a 95 % interval, by degrees of freedom. A missing number takes the next lower one, which widens the interval a little.
+STUDENT_T = {1: 12.706, 2: 4.303, 3: 3.182, 4: 2.776, 5: 2.571, 7: 2.365, 9: 2.262, 14: 2.145, 19: 2.093, 29: 2.045}
 
 
 @dataclass(frozen=True)
 class Turn:
-    """Seconds per step, seconds of each ``run.step`` on rank 0, and the share of one core that all other processes used."""
+    """Seconds per step, seconds of each ``run.step`` on rank 0, and what all other processes used.
+
+    ``queued``: seconds per step in which a rank's training thread waited for a core, averaged over the ranks."""
 
     step: float
     inside: list[float]
-    beside: float
+    queued: float
+    others: Sample
+
+    @property
+    def beside(self) -> float:
+        """The share of one core that all other processes used."""
+        return self.others.total.cpu
 
 
 def measure(system: System, ranks: int, seconds: float) -> Turn:
@@ -54,44 +67,34 @@ def measure(system: System, ranks: int, seconds: float) -> Turn:
 
 def watch(job: Job, home: Path, seconds: float) -> Turn:
     pids = {job.steps(rank)[-1].pid for rank in range(job.ranks)}
-    others = [process for process in psutil.process_iter() if process.pid not in pids and belongs(process, home)]
-    before = sum(map(cpu_seconds, others))
-    begin = job.steps()[-1]
+    meter = Meter(home, left_out=pids)
+    time.sleep(1.0)  # the meter has just disturbed the ranks
+    begin, queued_before = job.steps()[-1], read_queued_s(pids)
     time.sleep(seconds)
-    end = job.steps()[-1]
-    beside = (sum(map(cpu_seconds, others)) - before) / seconds
+    end, queued = job.steps()[-1], read_queued_s(pids) - queued_before
     log = job.folder / "inside-0"
     inside = [float(line) for line in log.read_text().splitlines()[begin.step : end.step]] if log.exists() else []
-    return Turn((end.at - begin.at) / (end.step - begin.step), inside, beside)
+    steps = end.step - begin.step
+    return Turn((end.at - begin.at) / steps, inside, queued / steps, meter.read())
 
 
-def belongs(process: psutil.Process, home: Path) -> bool:
-    """Whether this turn started the process, directly or indirectly."""
-    try:
-        return process.environ().get(MARK) == str(home)
-    except psutil.Error:
-        return False
+def read_queued_s(pids: set[int]) -> float:
+    """Return how long the main threads of these processes have waited for a core, on average."""
+    return statistics.fmean(int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9 for pid in pids)
 
 
-def cpu_seconds(process: psutil.Process) -> float:
-    try:
-        return sum(process.cpu_times()[:2])
-    except psutil.NoSuchProcess:
-        return 0.0
-
-
-def pair(step_ms: int) -> tuple[System, System]:
+def pair(step_ms: int, has_snapshots: bool = True) -> tuple[System, System]:
     """Return (bare, with KeepStep). All ranks are on one node, so that only one agent shares their cores."""
     env = {"BENCH_STEP_MS": str(step_ms)}
-    checkpoint = {"every_steps": round(CHECKPOINT_S * 1000 / step_ms)}
+    checkpoint = {} if has_snapshots else {"every_steps": NEVER, "snapshot_every_steps": NEVER}
     return Bare("bare", SCRIPT, env), KeepStep("KeepStep", SCRIPT, checkpoint, nodes=1, env=env)
 
 
-def measure_pairs(step_ms: int, pairs: int, seconds: float, ranks: int = 2) -> list[tuple[Turn, Turn]]:
+def measure_pairs(step_ms: int, pairs: int, seconds: float, ranks: int = 2, has_snapshots: bool = True) -> list[tuple[Turn, Turn]]:
     """Return pairs of turns (bare, with KeepStep)."""
     turns = []
     for number in range(pairs):
-        systems = pair(step_ms)
+        systems = pair(step_ms, has_snapshots)
         order = systems if number % 2 == 0 else systems[::-1]
         seen = {system.name: measure(system, ranks, seconds) for system in order}
         bare, kept = seen["bare"], seen["KeepStep"]
@@ -100,17 +103,31 @@ def measure_pairs(step_ms: int, pairs: int, seconds: float, ranks: int = 2) -> l
     return turns
 
 
-def row(step_ms: int, turns: list[tuple[Turn, Turn]]) -> str:
-    """Format the table row for pairs of turns (bare, with KeepStep)."""
-    cells = [f"{step_ms} ms"]
-    cells += [spread((turn.step * 1000 for turn in side), 2) for side in zip(*turns, strict=True)]
-    cells.append(spread((kept.step / bare.step for bare, kept in turns), 4))
-    kept = [kept for _, kept in turns]
-    inside = [seconds for turn in kept for seconds in turn.inside]
-    cells.append(f"{statistics.median(inside) * 1000:.3f} / {statistics.fmean(inside) * 1000:.3f} / {max(inside) * 1000:.3f}")
-    cells.append(f"{statistics.median(sum(turn.inside) / len(turn.inside) / turn.step for turn in kept):.2%}")
-    cells.append(f"{statistics.median(turn.beside for turn in kept):.1%}")
-    return f"| {' | '.join(cells)} |"
+def describe_ratios(ratios: list[float], digits: int) -> str:
+    """Format the geometric mean of independent ratios, with its 95 % confidence interval by Student's t."""
+    mean = statistics.geometric_mean(ratios)
+    if len(ratios) < 2:
+        return f"{mean:.{digits}f}"
+    error = statistics.stdev(map(math.log, ratios)) / math.sqrt(len(ratios))
+    factor = math.exp(error * min(t for degrees, t in STUDENT_T.items() if degrees < len(ratios)))
+    return f"{mean:.{digits}f} ({mean / factor:.{digits}f} to {mean * factor:.{digits}f})"
+
+
+def summarize(turns: list[tuple[Turn, Turn]]) -> dict[str, str]:
+    """Return the figures for pairs of turns (bare, with KeepStep), by their labels."""
+    bare, kept = zip(*turns, strict=True)
+    inside_us = [seconds * 1e6 for turn in kept for seconds in turn.inside]
+    figures = {
+        "bare step, ms: median / min / max": spread((turn.step * 1000 for turn in bare), 2),
+        "with KeepStep, ms": spread((turn.step * 1000 for turn in kept), 2),
+        "ratio (95 % interval)": describe_ratios([ours.step / theirs.step for theirs, ours in turns], 4),
+        "fixed cost: the median `run.step`, µs": f"{statistics.median(inside_us):.0f}",
+        "with snapshots: the mean `run.step`, µs": f"{statistics.fmean(inside_us):.0f}",
+        "added wait for a core, µs per step": spread(((ours.queued - theirs.queued) * 1e6 for theirs, ours in turns), 0),
+    }
+    for name, uses in list_uses([turn.others for turn in kept]).items():
+        figures[f"CPU of {name}, of one core"] = f"{statistics.fmean(use.cpu for use in uses):.2%}"
+    return figures
 
 
 def cost_of_measuring(steps_ms: list[int], ranks: int, seconds: float) -> None:
@@ -128,17 +145,18 @@ def main() -> None:
     parser.add_argument("--pairs", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=20, help="measured time per turn")
     parser.add_argument("--ranks", type=int, default=2)
+    parser.add_argument("--no-snapshots", action="store_true")
     parser.add_argument("--measuring", action="store_true")
     args = parser.parse_args()
     if args.measuring:
         cost_of_measuring(args.steps_ms, args.ranks, args.seconds)
         return
     end_in_order()
-    rows = [row(step_ms, measure_pairs(step_ms, args.pairs, args.seconds, args.ranks)) for step_ms in args.steps_ms]
-    print(f"\n{args.ranks} ranks, {args.pairs} pairs of {args.seconds:.0f} s; median / min / max of the pairs\n")
-    print("| step | bare, ms | with KeepStep, ms | ratio | run.step, ms: median / mean / max | its share | all else, of one core |")
-    print("|---|---|---|---|---|---|---|")
-    print("\n".join(rows))
+    for step_ms in args.steps_ms:
+        turns = measure_pairs(step_ms, args.pairs, args.seconds, args.ranks, not args.no_snapshots)
+        print(f"\n| steps of {step_ms} ms, {args.ranks} ranks | {args.pairs} pairs of {args.seconds:.0f} s |\n|---|---|")
+        for label, figure in summarize(turns).items():
+            print(f"| {label} | {figure} |")
 
 
 if __name__ == "__main__":

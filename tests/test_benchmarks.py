@@ -84,8 +84,16 @@ def test_a_turn_of_undisturbed_training_is_measured(monkeypatch: pytest.MonkeyPa
     turn = overhead.measure(bare, ranks=2, seconds=1.0)
     assert turn.step > 0.01  # the half that is sleep
     assert (turn.inside, turn.beside) == ([], 0.0)
-    kept = overhead.Turn(turn.step * 1.1, [0.001, 0.003], 0.05)
-    assert "| 1.1000 / 1.1000 / 1.1000 | 2.000 / 2.000 / 3.000 |" in overhead.row(20, [(turn, kept)])
+    kept = overhead.Turn(turn.step * 1.1, [0.001, 0.003], turn.queued, turn.others)
+    figures = overhead.summarize([(turn, kept)])
+    assert figures["ratio (95 % interval)"] == "1.1000"
+    assert figures["fixed cost: the median `run.step`, µs"] == "2000"
+
+
+def test_the_interval_of_few_ratios_is_as_wide_as_students_t(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(str(FOLDER))
+    # The logarithms have a standard error of log(1.1) / sqrt(3), and t is 4.303.
+    assert __import__("overhead").describe_ratios([1 / 1.1, 1.0, 1.1], 3) == "1.000 (0.789 to 1.267)"
 
 
 def test_the_idle_meter_counts_only_its_own_processes_from_its_start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
