@@ -43,6 +43,10 @@ from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.in_place import write_in_place
 from keepstep.state.tree import StateError
 
+# After this many steps in a row in which all optimizers have updated, we stop recording the
+# gradients that they leave behind. That record takes time for each parameter.
+REGULAR_STEPS = 16
+
 
 class _UsedGradients:
     """The gradients that an update has left behind. Many scripts zero them only much later.
@@ -88,6 +92,8 @@ class AccumulationTracker:
         self.most_updates = 0  # of one optimizer in the last step
         self._optimizers: list[Optimizer] = []  # the parts, except those of DeepSpeed
         self._used_gradients: WeakKeyDictionary[Optimizer, _UsedGradients] = WeakKeyDictionary()
+        self._regular_steps = 0  # in a row, in which all optimizers have updated
+        self._has_unrecorded_gradients = False  # they may be used up, or new
         self._scalers: list[GradScaler] = []
         # Each scaler's optimizer states after the last run.step.
         self._scaler_states: list[dict[int, Any]] = []
@@ -197,13 +203,30 @@ class AccumulationTracker:
                     if state["stage"] is OptState.STEPPED
                 }
                 self._scaler_states[i] = scaler._per_optimizer_states
+        self._record_used_gradients()
+
+    def _record_used_gradients(self) -> None:
+        """Record the gradients that are used up, unless each step ends with an update anyway.
+
+        The first step that breaks this pattern has no record to compare with, so its window counts
+        as open. The next step shows whether the gradients still change.
+        """
+        lacks_record = self._regular_steps > REGULAR_STEPS
+        is_regular = all(map(self._has_updated, self._optimizers))
+        self._regular_steps = self._regular_steps + 1 if is_regular else 0
+        self._has_unrecorded_gradients = lacks_record and any(
+            map(self._has_waiting_gradients, self._optimizers)
+        )
+        if self._regular_steps > REGULAR_STEPS:
+            return
         for optimizer in self._optimizers:
-            if not self._has_waiting_gradients(optimizer) or self._has_updated_unseen(optimizer):
+            is_waiting = not lacks_record and self._has_waiting_gradients(optimizer)
+            if not is_waiting or self._has_updated_unseen(optimizer):
                 self._mark_used(optimizer)
 
     def is_window_open(self, parts: dict[str, Any]) -> bool:
         """Return whether the last step has left gradients that no update has used yet."""
-        if self._is_hidden_by_fsdp():
+        if self._has_unrecorded_gradients or self._is_hidden_by_fsdp():
             return True
         for optimizer in filter(self._has_waiting_gradients, self._optimizers):
             # FSDP adds to a gradient's local shard, which leaves its version as it is.
@@ -248,17 +271,20 @@ class AccumulationTracker:
             return False
         return self._used_gradients[optimizer].have_weights_changed(optimizer)
 
-    def _iter_not_updated_parameters(self, optimizer: Optimizer) -> Iterator[Tensor]:
-        """Yield the parameters whose gradients the last step has not used up."""
+    def _has_updated(self, optimizer: Optimizer) -> bool:
+        """Return whether it has updated in the last step, or a gradient scaler has skipped that."""
         if id(optimizer) in self._updated_in_last_step:
-            return
-        # A gradient scaler that skips an update uses up the gradients too. It knows only the
-        # optimizer inside accelerate's wrapper.
+            return True
+        # Hooks and scalers know only the optimizer inside accelerate's wrapper.
         wrapper: Any = optimizer
         inner = (
             wrapper.optimizer if isinstance_by_name(optimizer, ACCELERATE_OPTIMIZER) else optimizer
         )
-        if id(inner) in self._skipped_optimizer_ids:
+        return id(inner) in self._updated_in_last_step or id(inner) in self._skipped_optimizer_ids
+
+    def _iter_not_updated_parameters(self, optimizer: Optimizer) -> Iterator[Tensor]:
+        """Yield the parameters whose gradients the last step has not used up."""
+        if self._has_updated(optimizer):
             return
         # Another optimizer may have updated the same parameters, such as one that this one wraps.
         updated_ids = {

@@ -11,7 +11,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from keepstep.frameworks.pytorch.adapter import TorchAdapter
-from keepstep.frameworks.pytorch.state.accumulation import AccumulationTracker, restore_window
+from keepstep.frameworks.pytorch.state.accumulation import REGULAR_STEPS, AccumulationTracker, restore_window
 from keepstep.protocol.rank_config import read_environment
 from keepstep.run.window_watch import LONGEST_WINDOW
 from keepstep.snapshot.formats.slots import list_snapshots
@@ -65,6 +65,45 @@ def test_used_gradients_open_no_window_but_the_next_ones_do(set_to_none: bool) -
         script.parts[name].zero_grad(set_to_none)
     script.backward()
     assert script.is_open_after_step()
+
+
+def train_regularly(script: Script) -> None:
+    for _ in range(REGULAR_STEPS + 1):
+        script.backward()
+        script.update("a", "b")
+        assert not script.is_open_after_step()
+
+
+def test_regular_steps_do_not_visit_the_parameters() -> None:
+    script = Script()
+    train_regularly(script)
+    script.backward()
+    script.update("a", "b")
+    for name in ("a", "b"):
+        script.parts[name].param_groups = None  # a visit would raise TypeError
+    assert not script.is_open_after_step()
+
+
+def test_a_window_after_regular_steps_is_open_until_the_update() -> None:
+    script = Script()
+    train_regularly(script)
+    for _ in range(3):
+        script.backward()
+        assert script.is_open_after_step()
+    script.update("a", "b")
+    assert not script.is_open_after_step()
+
+
+def test_an_optimizer_that_retires_after_regular_steps_delays_snapshots_by_one_step() -> None:
+    script = Script()
+    train_regularly(script)
+    script.second.requires_grad_(False)
+    open_windows = []
+    for _ in range(3):
+        script.backward()
+        script.update("a")
+        open_windows.append(script.is_open_after_step())
+    assert open_windows == [True, False, False]
 
 
 @pytest.mark.parametrize("runs_hooks", [False, True])
