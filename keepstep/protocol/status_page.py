@@ -33,7 +33,6 @@ KILLED = 137  # a shell's exit code for SIGKILL
 unix_time = time.time  # a reference, in case the script replaces time.time
 
 _METRICS_TYPE = tuple[dict[str, MetricValue], dict[str, int]]
-_ALL_FINITE = b", {}]"  # how the metrics' JSON ends if none has been NaN or infinite
 _PHASES = tuple(RankPhase)
 _WORD = struct.Struct("<Q")
 _TIME = struct.Struct("<d")
@@ -346,30 +345,6 @@ class StatusPage:
     @trace_request.setter
     def trace_request(self, wanted: bool) -> None:
         self._memory[_AT_TRACE_REQUEST] = wanted
-
-    @property
-    def batches(self) -> int:
-        """What ``progress`` has counted."""
-        return self._get_word(_AT_PROGRESS)
-
-    def read_outline(self) -> tuple[object, ...]:
-        """Return a value that stays the same while the rank only finishes batches and steps.
-
-        It costs far less than ``read``.
-        """
-        memory = self._memory
-        length = min(self._get_word(_AT_METRICS_LENGTH), _METRICS_CAPACITY)
-        text = memory[_AT_METRICS_TEXT : _AT_METRICS_TEXT + length]
-        # The slices skip the fields that an ordinary step changes. New metrics count only once one
-        # has been NaN or infinite.
-        return (
-            memory[:_AT_STEP],
-            memory[_AT_LOADED_AT:_AT_LONGEST_PAUSE],
-            memory[_AT_PAUSE_REQUEST:_AT_PROGRESS],
-            memory[_AT_TERMINATED:],
-            self.nan_since,
-            None if text.endswith(_ALL_FINITE) else self._get_word(_AT_METRICS_SEQUENCE),
-        )
 
     def read(self) -> StatusView:
         """Return the current contents. Raises ValueError if a value is impossible."""

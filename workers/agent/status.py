@@ -54,10 +54,10 @@ class StatusChanges:
             self._wake_poll.set()
 
 
-def read_progress(parts: AgentParts, only_urgent: bool = False) -> None:
+def read_progress(parts: AgentParts) -> None:
     """Read status pages, then pins: if we see a rank past a step, we must see its pin too."""
     with contextlib.suppress(OSError, ValueError):  # a page is being replaced; the next read works
-        parts.ranks.read_status_pages(only_urgent)
+        parts.ranks.read_status_pages()
     if parts.snapshots.survey.read_pins():
         parts.context.notify_change()
 

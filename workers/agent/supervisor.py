@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import time
 
 from keepstep.common.network.untrusted_peers import report_untrusted_peers_at
 from keepstep.frameworks.registry import find_strategy
@@ -25,9 +26,11 @@ from workers.system.background import BackgroundTasks
 
 _log = logging.getLogger(__name__)
 
-STARTUP_POLL_S = 0.02  # how often we read status pages while ranks start
+STARTUP_POLL_S = 0.02  # the shortest pause between readings of the status pages while ranks start
 TRAINING_POLL_S = 0.1  # while they train; the launcher reports their end
-FOLDER_POLL_S = 0.25
+LONGEST_POLL_S = 0.5
+POLL_SHARE = 0.01  # of the time since the ranks' launch
+FOLDER_POLL_S = 1.0
 PORT_POLL_S = 2.0  # the kernel's table of sockets takes milliseconds to read
 
 
@@ -68,8 +71,7 @@ class AgentSupervisor:
             await self._pause()
             try:
                 if self._ranks.living:
-                    # Skip the full reading of ranks that have only made routine steps.
-                    read_progress(self._parts, only_urgent=True)
+                    read_progress(self._parts)
                 await self._generations.free_old_copies()
                 await self._generations.check_success_files()
                 await self._parts.setup.replace_exited_launcher()
@@ -79,14 +81,17 @@ class AgentSupervisor:
     async def _pause(self) -> None:
         """Wait until the next check of the ranks.
 
-        While they train, the pause is long, and a change ends it. While they start, it is short
-        and nothing ends it, because more checks would only compete with the restart.
+        The pause grows with their age, and a change ends it. Only the shortest pause is never cut
+        short, because more checks would only compete with the restart.
         """
         ranks_are_starting = self._ranks.living and not self._ranks.all_training
-        if self._wake_up.is_set() or ranks_are_starting:
+        shortest_s = STARTUP_POLL_S if ranks_are_starting else TRAINING_POLL_S
+        age_s = time.monotonic() - self._ranks.launched_at
+        pause_s = min(max(shortest_s, POLL_SHARE * age_s), LONGEST_POLL_S)
+        if self._wake_up.is_set() or pause_s == STARTUP_POLL_S:
             await asyncio.sleep(STARTUP_POLL_S)
         else:
-            timer = asyncio.get_running_loop().call_later(TRAINING_POLL_S, self._wake_up.set)
+            timer = asyncio.get_running_loop().call_later(pause_s, self._wake_up.set)
             await self._wake_up.wait()
             timer.cancel()
         self._wake_up.clear()

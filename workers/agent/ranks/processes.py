@@ -88,6 +88,7 @@ class RankProcesses:
         # Each launch replaces these
         self.generation = context.spec.first_generation - 1
         self.order: LaunchOrder | None = None
+        self.launched_at = time.monotonic()
         self.evidence = StackCollector()
         self._ranks: dict[int, WatchedRank] = {}
         self._uses_own_store = False  # our launcher serves the generation's store
@@ -107,6 +108,7 @@ class RankProcesses:
         recent_times = {number: rank.window.recent for number, rank in self._ranks.items()}
         self.generation = order.generation
         self.order = order
+        self.launched_at = time.monotonic()
         self.evidence = StackCollector()
         exit_codes = {number: rank.training_exit_code for number, rank in self._ranks.items()}
         self._ranks = {}
@@ -407,18 +409,14 @@ class RankProcesses:
             if rank.report.ended_at is None
         }
 
-    def read_status_pages(self, only_urgent: bool = False) -> None:
-        """Update the reports from the status pages. Urgent changes wake the coordinator.
-
-        With ``only_urgent``, skip the full reading of a rank that has only made routine steps.
-        """
-        read = WatchedRank.update_if_urgent if only_urgent else WatchedRank.read_status_page
+    def read_status_pages(self) -> None:
+        """Update the reports from the status pages. Urgent changes wake the coordinator."""
         limits_silence = self._context.spec.timeouts.silence_s is not None
         previous = self._list_urgent_values()
         for number, rank in self._ranks.items():
             if rank.report.ended_at is not None:
                 continue
-            read(rank)
+            rank.read_status_page()
             if rank.report.pid is not None:
                 # Output and use of the CPU can also show that a rank is alive.
                 rank.liveness.sample(

@@ -1,21 +1,16 @@
 """One rank process as its agent sees it.
 
-A change is *urgent* if the coordinator must learn it at once, such as a failure or a first step.
-Later steps are *routine*. A full reading of a rank is expensive, so we first compare its *outline*,
-a cheap summary that changes whenever something urgent does. A rank's *verdict* says whether it has
-resumed correctly.
+A rank's *verdict* says whether it has resumed correctly.
 """
 
 from __future__ import annotations
 
 import contextlib
 import signal
-import time
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles, read_rank_file, read_rank_json
+from keepstep.protocol.node_files import NodeFiles, read_rank_json
 from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from keepstep.protocol.status_page import KILLED, StatusPage, StatusView, TrainingProcess
@@ -35,7 +30,6 @@ from workers.evidence.liveness import LivenessTracker
 from workers.logs.fatal_lines import FatalLineBuffer
 from workers.system.disks import describe_full_disks
 
-REPORT_AGE_S = 1.0  # a report gets at most this old while no coordinator asks for a status
 SUCCESS_TAIL_CHARACTERS = 1000  # of the last output of a rank that exits with code 0
 _SHELL_SIGNAL_CODES = range(129, 129 + signal.SIGRTMAX)
 _UNFINISHED_TRAINING = ErrorReport(
@@ -68,71 +62,15 @@ class WatchedRank:
     is_terminated: bool = False  # see ``StatusPage.mark_terminated``
     training_exit_code: int = 0  # of its last training, also from before a restart
     verdict: MergedVerdict | None = None
-    # The last full reading sets these.
-    _read_at: float = 0.0
-    _last_outline: object = None  # see ``_read_outline``
-    _state_besides_step: object = None  # a change of it is a sign of life
-    _stepping_page: StatusPage | None = None  # the page whose further steps are routine
-
-    def update_if_urgent(self) -> None:
-        """Update the report if something urgent has changed, or if the report is old.
-
-        Otherwise only record new steps as signs of life, which is cheaper than a full reading.
-        """
-        outline = self._read_outline()
-        may_have_changed = outline is None or outline != self._last_outline
-        is_due = time.monotonic() - self._read_at > REPORT_AGE_S
-        if self.status_page is None or may_have_changed or is_due:
-            self.read_status_page()
-            return
-        # Only the step can differ from the last full reading. Any change counts as a sign of life.
-        if self._stepping_page is not None:
-            self.liveness.note_report((self._stepping_page.step or None, self._state_besides_step))
-        self.liveness.note_batches(self.status_page.batches, self.liveness.thread)
-        self._read_verdict()
-
-    def _read_outline(self) -> object:
-        """Return a cheap summary of the rank that changes whenever something urgent does.
-
-        Return None if only a full reading can tell.
-        """
-        report = self.report
-        pages = [page for page in (self.status_page, self.counted_page) if page]
-        # After a failure and during a restore, we need details that the outline lacks.
-        if report.failed_at or report.phase is RankPhase.RESTORE:
-            return None
-        if any(page.is_truncated for page in pages):  # a full reading opens the files again
-            return None
-        # The first optimizer update has just appeared on ``counted_page``, which ``pages`` lacks.
-        if not report.reports_steps and self.counted_page is None and self._read_counted_steps():
-            return None
-        try:
-            # The rank writes this file if it has less protection than snapshots.
-            protection = read_rank_file(self._protection_file)
-        except OSError:
-            protection = None
-        # A new step is urgent, except on the page whose steps have become routine.
-        outlines = [
-            (page.read_outline(), None if page is self._stepping_page else page.step)
-            for page in pages
-        ]
-        return protection, outlines
-
-    @cached_property
-    def _protection_file(self) -> Path:
-        return NodeFiles(self.shm).protection(self.report.rank)
 
     def read_status_page(self) -> None:
-        """Do a full reading: update the report and the signs of life from the rank's pages.
+        """Update the report and the signs of life from the rank's pages.
 
         The report's steps come from ``status_page``. If the script has never reported any, the
         optimizer updates on ``counted_page`` serve as its steps. They are always signs of life,
         because a script that has reported steps may go on with another training that reports none.
         """
         report = self.report
-        # Read the outline first, so that a change during this reading leads to another reading.
-        outline = self._read_outline()
-        self._last_outline = None  # if this reading fails, the next one must be a full one too
         status_page = self._read_view()
         if status_page is None:
             return
@@ -154,9 +92,7 @@ class WatchedRank:
             new_report = apply_counted_steps(new_report, counted)
         # Progress within a restore is a sign of life, because a large resize takes minutes.
         restore_progress = status_page.progress if status_page.phase is RankPhase.RESTORE else None
-        # Remember these values, so that ``update_if_urgent`` can note a new step without a full
-        # reading.
-        self._state_besides_step = (
+        state_besides_step = (
             status_page.generation,
             status_page.phase,
             status_page.phase_at,
@@ -165,12 +101,7 @@ class WatchedRank:
             status_page.failed_at,
             restore_progress,
         )
-        page_with_steps = self.counted_page if updates or counted else self.status_page
-        # After the first step that no earlier generation has finished, further ones are routine.
-        self._stepping_page = page_with_steps if new_report.new_step_at else None
-        self._last_outline = outline
-        self._read_at = time.monotonic()
-        self.liveness.note_report((updates or new_report.step, self._state_besides_step))
+        self.liveness.note_report((updates or new_report.step, state_besides_step))
         self.liveness.note_batches(status_page.progress, status_page.thread)
         self.window = self.window.moved_to(new_report.times)
         new_report = replace(new_report, has_updates=bool(updates))
@@ -209,7 +140,7 @@ class WatchedRank:
         files = NodeFiles(self.shm)
         protection = None
         with contextlib.suppress(OSError, ValueError):
-            protection = read_rank_json(self._protection_file, ProtectionReport)
+            protection = read_rank_json(files.protection(report.rank), ProtectionReport)
         # Look for full disks only once, right after the failure.
         failed_now = report.failed_at is not None and not had_failed
         running_pid = report.pid if report.ended_at is None else None

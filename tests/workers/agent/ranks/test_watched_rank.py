@@ -1,4 +1,4 @@
-"""An agent skips the complete reading of routine steps, but notices progress and all that is urgent at its next look."""
+"""An agent notices progress and all that is urgent at its next look."""
 
 from __future__ import annotations
 
@@ -14,14 +14,12 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
 from tests.workers.make import GENERATION, order, silent
-from workers.agent.ranks import watched_rank
 from workers.agent.ranks.rank_reports import StepTimeWindow, urgent_fields
 from workers.agent.ranks.watched_rank import WatchedRank
 
 
 @pytest.fixture
-def page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StatusPage:
-    monkeypatch.setattr(watched_rank, "REPORT_AGE_S", math.inf)
+def page(tmp_path: Path) -> StatusPage:
     return StatusPage.create(NodeFiles(tmp_path).status_page(0), GENERATION, 1)
 
 
@@ -34,13 +32,12 @@ def train(page: StatusPage, step: int) -> None:
 
 def watch(shm: Path, await_step: int = 1) -> WatchedRank:
     rank = WatchedRank(silent(0, pid=None), order(await_step=await_step), StepTimeWindow(), shm, [])
-    for _ in range(3):
-        rank.update_if_urgent()
+    rank.read_status_page()
     return rank
 
 
 @pytest.mark.parametrize("is_counted", [False, True])
-def test_a_routine_step_is_a_sign_of_life_once(tmp_path: Path, page: StatusPage, is_counted: bool) -> None:
+def test_a_step_is_a_sign_of_life_once(tmp_path: Path, page: StatusPage, is_counted: bool) -> None:
     if is_counted:
         page = StatusPage.create(NodeFiles(tmp_path).counted_steps(0), GENERATION, 1)
     else:
@@ -48,11 +45,10 @@ def test_a_routine_step_is_a_sign_of_life_once(tmp_path: Path, page: StatusPage,
     train(page, 1)
     rank = watch(tmp_path)
     rank.liveness.reported_at = 0.0
-    rank.update_if_urgent()
+    rank.read_status_page()
     assert rank.liveness.reported_at == 0.0
     train(page, 2)
-    rank.update_if_urgent()
-    assert rank.report.step == 1
+    rank.read_status_page()
     assert rank.liveness.batches == (0 if is_counted else 2)
     assert (shown_at := rank.liveness.reported_at) > 0.0
     rank.read_status_page()
@@ -77,25 +73,25 @@ def test_the_next_look_finds_what_is_urgent(tmp_path: Path, page: StatusPage, ch
     rank = watch(tmp_path)
     before = urgent_fields(rank.report)
     URGENT[change](page, NodeFiles(tmp_path))
-    rank.update_if_urgent()
+    rank.read_status_page()
     assert urgent_fields(rank.report) != before
 
 
-def test_the_first_new_step_is_not_routine(tmp_path: Path, page: StatusPage) -> None:
+def test_the_first_new_step_is_noticed(tmp_path: Path, page: StatusPage) -> None:
     page.attach()
     train(page, 1)
     rank = watch(tmp_path, await_step=2)
     assert rank.report.new_step_at is None
     train(page, 2)
-    rank.update_if_urgent()
+    rank.read_status_page()
     assert rank.report.new_step_at is not None
 
 
 @pytest.mark.usefixtures("page")
-def test_the_first_counted_step_is_not_routine(tmp_path: Path) -> None:
+def test_the_first_counted_step_is_noticed(tmp_path: Path) -> None:
     rank = watch(tmp_path)
     train(StatusPage.create(NodeFiles(tmp_path).counted_steps(0), GENERATION, 1), 1)
-    rank.update_if_urgent()
+    rank.read_status_page()
     assert rank.report.counted
 
 
@@ -103,5 +99,5 @@ def test_the_first_counted_step_is_not_routine(tmp_path: Path) -> None:
 def test_a_truncated_page_is_not_touched(tmp_path: Path) -> None:
     rank = watch(tmp_path)
     os.truncate(NodeFiles(tmp_path).status_page(0), 0)
-    rank.update_if_urgent()
+    rank.read_status_page()
     assert rank.problem == "its status page was truncated"
