@@ -152,7 +152,7 @@ class MonitorBackend(Protocol):
     ) -> dict[str, HealthReport]:
         """Return the newest report of each living node that has one. Waits for no node.
 
-        Call it about once a second: monitors run only while the calls go on. ``memories``: the
+        Call it every few seconds: monitors run only while the calls go on. ``memories``: the
         stored ``HealthReport.memory`` by node. ``orders``: only for the nodes that have any.
         """
         ...

@@ -50,8 +50,8 @@ DEMAND_REPEAT_S = 60.0  # a restarted Ray has forgotten the request
 # Pauses between passes
 SOON_S = 0.02  # a job changed its state
 UNSETTLED_S = 0.25  # a group is starting, recovering or ending
-SETTLED_S = 1.0  # all groups train
-NODES_S = 2.0  # no groups, but the health of nodes is watched
+WAITING_S = 1.0  # a job waits for its start
+SETTLED_S = 2.0  # all groups train, or only the health of nodes is watched; news ends the pause
 IDLE_S = 5.0  # no groups
 FOLLOW_S = 5.0  # another server leads; getting the lease ends the pause
 RETRY_S = 1.0  # the pass failed
@@ -231,7 +231,7 @@ class Reconciler:
             for update in saved_updates
         ):
             return SOON_S
-        longest_pause_s = IDLE_S if self._node_pass is None else NODES_S
+        longest_pause_s = IDLE_S if self._node_pass is None else SETTLED_S
         return min(_choose_pause_s(plan, cluster, now), longest_pause_s)
 
     def _without_failed_reports(self, cluster: ClusterView) -> ClusterView:
@@ -324,7 +324,7 @@ class Reconciler:
                 pause_s = RETRY_S
             # Pause at least as long as the pass computed, even if woken: API requests share the
             # interpreter.
-            if self._stopping.wait(min(time.thread_time() - cpu_before_s, SETTLED_S)):
+            if self._stopping.wait(min(time.thread_time() - cpu_before_s, WAITING_S)):
                 return
             self._wake.wait(pause_s)
 
@@ -359,7 +359,7 @@ def _choose_pause_s(plan: ReconcilePlan, cluster: ClusterView, now: float) -> fl
     else:
         pause_s = UNSETTLED_S
     if any(job.state is JobState.PENDING for job in cluster.jobs):
-        pause_s = min(pause_s, SETTLED_S)
+        pause_s = min(pause_s, WAITING_S)
     # The rules may have a deadline of their own, such as the end of a backoff.
     if plan.look_again_at is None:
         return pause_s
