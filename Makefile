@@ -102,10 +102,10 @@ docs: $(VENV)/.all  ## build the documentation site in build/site, and check its
 reference: $(VENV)/.all  ## renew the generated parts of docs/reference
 	$(BIN)/python -m docs.generate
 
-NAME := headline
+NAME := goodput
 # Two benchmarks need DeepSpeed and TRL.
-BENCH_STAMP := $(if $(filter headline frameworks,$(NAME)),$(VENV)-newest/.stacks,$(VENV)/.bench)
-bench: $(BENCH_STAMP) $(VENV)/.bench  ## measure the table of docs/benchmarks.md and draw its chart; NAME=recovery picks another program
+BENCH_STAMP := $(if $(filter comparisons frameworks,$(NAME)),$(VENV)-newest/.stacks,$(VENV)/.bench)
+bench: $(BENCH_STAMP) $(VENV)/.bench  ## renew the goodput table and chart of docs/benchmarks.md; NAME=recovery picks another program
 	$(<D)/bin/python benchmarks/$(NAME).py $(ARGS)
 
 OSV ?= https://api.osv.dev/v1/query

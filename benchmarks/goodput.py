@@ -1,105 +1,224 @@
-"""Measure goodput with one kill per minute: the share of time spent on new steps, with KeepStep, torchrun and Ray Train.
+"""Measure the time that a job with 1 GB of state loses against a bare run, with a kill every 3 minutes.
 
-``python benchmarks/goodput.py [--seconds 300] [--every 60] [--ranks 2]``, or for a quick look ``--seconds 90 --every 20``.
+``python benchmarks/goodput.py`` runs KeepStep, torchrun and Ray Train one after the other, in about 35 minutes. It then renews the first
+table and the chart of docs/benchmarks.md, which describes the method. ``--systems`` repeats some of them, and keeps the others' samples.
+Other options leave that page alone. For a quick look, use ``--systems keepstep --every 30 --kills 2``.
 
-Goodput = (new steps x undisturbed step time) / time. Repeated steps do not count. The clock starts at the first step, and the first kill
-comes after half an interval, so that every recovery is included. The undisturbed step time is the system's own, including its saving: the
-mean between the end of a recovery and the next kill. A system that does not recover is not started again.
+The exit code is 1 if a system fails, or if a step has other weights than in its first run or in the bare run.
 """
 
 from __future__ import annotations
 
 import argparse
-import statistics
+import json
+import math
+import sys
 import tempfile
 import time
-from dataclasses import dataclass
+import traceback
+from dataclasses import asdict
 from itertools import pairwise
 from pathlib import Path
+from statistics import fmean, median
 
-from kills import Cost, cost, first_step
-from recovery import spread
-from systems import SYSTEMS
-from systems.system import Job, Step, System, end_in_order
+from goodput_report import CHART, Loss, draw_chart, format_table, renew_page
+from kills import COME_BACK_S, cost
+from systems.bare import Bare
+from systems.keepstep import KeepStep
+from systems.ray_train import RayTrain
+from systems.system import Job, Step, System, end_in_order, wait_for
+from systems.torchrun import Torchrun
 
-SETTLE_S = 2.0  # from the first step of a process until its step times count
-
-
-@dataclass(frozen=True)
-class Measured:
-    goodput: float
-    new_steps: int
-    step_seconds: float
-    costs: list[Cost]
-    kills: int
-
-
-def measure(system: System, folder: Path, ranks: int, seconds: float, every: float) -> Measured:
-    for name in ("service", "job"):
-        (folder / name).mkdir()
-    with system.up(folder / "service") as service, service.submit(folder / "job", ranks) as job:
-        begin = first_step(job).at
-        killed = disturb(job, begin, seconds, every)
-        return judge([s for s in job.steps() if s.at <= begin + seconds], killed, seconds)
+NAMES = {"keepstep": "KeepStep", "torchrun": "torchrun", "ray": "Ray Train"}
+RANKS = 2
+POLL_S = 0.25  # a faster look at the logs would take CPU time from the ranks
+COLD_STEPS = 3  # of a bare run, which still allocate memory
+BARE_STEPS = 20
+# No system is measured during its warm-up. A rival saves four times in it, of which the first is cold.
+WARM_UP_INTERVAL = 8
+WARM_UP_STEPS = 5 * WARM_UP_INTERVAL - 1
 
 
-def disturb(job: Job, begin: float, seconds: float, every: float) -> list[float]:
-    """Kill the last rank every ``every`` seconds until the end, unless it is still down. Return the times of the kills."""
-    killed = []
-    at = begin + every / 2
-    while at < begin + seconds:
-        time.sleep(max(0.0, at - time.time()))
-        try:
-            killed.append(job.kill_last_rank())
-        except ProcessLookupError:
-            print("  skipped a kill, because the rank has not recovered from the last one", flush=True)
-        at += every
-    time.sleep(max(0.0, begin + seconds - time.time()))
-    return killed
+def build_system(key: str, env: dict[str, str], kills_nodes: bool) -> System:
+    """KeepStep has its default settings and two nodes, so it also pays for parity. The rivals need only one node for kills of ranks."""
+    if key == "keepstep":
+        return KeepStep(NAMES[key], "large_keepstep.py", {}, RANKS, env, "free" if kills_nodes else None, memory_gb=3)
+    if key == "torchrun":
+        return Torchrun("large_dcp.py", env)
+    # With a look at the workers each second, a kill is noticed soon, and steps lose little CPU time.
+    return RayTrain(0, kills_nodes, env=env | {"RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "1"})
 
 
-def judge(steps: list[Step], killed: list[float], seconds: float) -> Measured:
-    """Compute the result from rank 0's steps."""
-    new = max(s.step for s in steps)
-    step_seconds = undisturbed(steps, killed)
-    costs = [found for at in killed if (found := cost(steps, at)) is not None]
-    return Measured(new * step_seconds / seconds, new, step_seconds, costs, len(killed))
+def await_steps(job: Job, count: int) -> list[Step]:
+    wait_for(lambda: len(job.steps()) >= count, 300, f"step {count}", POLL_S)
+    return job.steps()[:count]
 
 
-def undisturbed(steps: list[Step], killed: list[float]) -> float:
-    """Return the mean step time in seconds, away from kills and restarts."""
-    started: dict[int, float] = {}
-    gaps = []
-    for before, after in pairwise(steps):
-        began = started.setdefault(before.pid, before.at)
-        hit = any(before.at <= at <= after.at + SETTLE_S / 10 for at in killed)
-        if before.pid == after.pid and before.at >= began + SETTLE_S and not hit:
-            gaps.append(after.at - before.at)
-    return statistics.fmean(gaps)
+def run_bare(env: dict[str, str]) -> list[Step]:
+    with (
+        tempfile.TemporaryDirectory(prefix="ks-bench-") as folder,
+        Bare("bare", "large_training.py", env).submit(Path(folder), RANKS) as job,
+    ):
+        return await_steps(job, COLD_STEPS + BARE_STEPS)[COLD_STEPS - 1 :]
+
+
+def measure_step_s(steps: list[Step]) -> float:
+    return (steps[-1].at - steps[0].at) / (len(steps) - 1)
+
+
+def choose_interval(warm_up: list[Step], every_s: float) -> int:
+    """Return Young's interval in steps, ``sqrt(2 * cost of a save * time between failures)``.
+
+    The cost is all that a save adds to the steps, also from the background. The last steps before a save show the time without one.
+    """
+    seconds = [after.at - before.at for before, after in pairwise(warm_up)]  # from step 2 on
+    periods = [seconds[step - 2 : step - 2 + WARM_UP_INTERVAL] for step in range(2 * WARM_UP_INTERVAL, len(warm_up), WARM_UP_INTERVAL)]
+    step_s = median(one for period in periods for one in period[-2:])
+    save_s = max(0.0, median(sum(period) - len(period) * step_s for period in periods))
+    interval = max(1, round(math.sqrt(2 * save_s * every_s) / step_s))
+    print(f"  a save costs {save_s:.2f} s and a step {step_s:.2f} s, so it saves every {interval} steps", flush=True)
+    return interval
+
+
+def set_interval(folder: Path, steps: int) -> None:
+    (folder / "interval.new").write_text(str(steps))
+    (folder / "interval.new").replace(folder / "interval")
+
+
+def list_saves(steps: list[Step]) -> list[Step]:
+    """Return the steps at which a process logged that another save was complete."""
+    return [after for before, after in pairwise(steps) if after.saved_step > before.saved_step and after.pid == before.pid]
+
+
+def measure_save_period_s(steps: list[Step]) -> float:
+    """Return the time between the newest process's last two saves, or else the time that it has run."""
+    own = [step for step in steps if step.pid == steps[-1].pid]
+    saves = list_saves(own)
+    return saves[-1].at - saves[-2].at if len(saves) > 1 else own[-1].at - own[0].at
+
+
+def await_phase(job: Job, due_at: float, phase: float) -> None:
+    """Return near ``due_at``, when the share ``phase`` of the time between two saves has passed.
+
+    A few kills at fixed times could all come just before a save, or just after one.
+    """
+    while time.time() < due_at - measure_save_period_s(job.steps()):
+        time.sleep(POLL_S)
+    known = len(list_saves(job.steps()))
+    deadline = due_at + measure_save_period_s(job.steps())
+    while len(list_saves(job.steps())) == known:
+        if time.time() > deadline:
+            return
+        time.sleep(POLL_S)
+    # The log shows a save only at the end of a step, on average half a step late.
+    saved_at = list_saves(job.steps())[-1].at - measure_step_s(job.steps()[-2:]) / 2
+    time.sleep(max(0.0, saved_at + phase * measure_save_period_s(job.steps()) - time.time()))
+
+
+def run_with_kills(system: System, every_s: float, kills: int) -> tuple[list[Step], list[float]]:
+    """Return all steps of rank 0, and the times of the kills."""
+    killed_at: list[float] = []
+    with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder:
+        (home := Path(folder, "service")).mkdir()
+        (work := Path(folder, "job")).mkdir()
+        set_interval(work, WARM_UP_INTERVAL)
+        with system.up(home) as service, service.submit(work, RANKS) as job:
+            warm_up = await_steps(job, WARM_UP_STEPS)
+            if not isinstance(system, KeepStep):
+                set_interval(work, choose_interval(warm_up, every_s))
+            for number in range(kills):
+                if job.repair:
+                    job.repair()
+                await_phase(job, warm_up[-1].at + (number + 1) * every_s, (number + 0.5) / kills)
+                killed_at.append(job.kill_last_rank())
+                recovery = wait_for(lambda: cost(job.steps(), killed_at[-1]), COME_BACK_S + every_s, "a new step", POLL_S)
+                print(f"  a new step {recovery.seconds:.1f} s after the kill, and {recovery.again} repeated ones", flush=True)
+            return job.steps(), killed_at
+
+
+def split_loss(steps: list[Step], killed_at: list[float], bare_step_s: list[float], every_s: float) -> Loss:
+    """Return what each kill and the time before it have cost. ``steps`` begin at the end of the warm-up.
+
+    A cycle ends with the first new step after a kill. Its three parts add up to its time less that of its new steps in a bare run. Cycles
+    differ in length, so we scale their steady overhead to ``every_s``.
+    """
+    loss = Loss(steady_s=[], repeated_s=[], restart_s=[], bare_step_s=bare_step_s, save_steps=_find_save_interval(steps))
+    step_s = fmean(bare_step_s)
+    first = 0
+    for at in killed_at:
+        pid = [step for step in steps if step.at <= at][-1].pid
+        last_old = max(index for index, step in enumerate(steps) if step.pid == pid)
+        last = next(index for index in range(last_old, len(steps)) if steps[index].step > steps[last_old].step)
+        repeated = last - last_old - 1
+        unfinished_s = min(max(0.0, at - steps[last_old].at), step_s)
+        outage_s = steps[last_old + 1].at - steps[last_old].at
+        restart_s = outage_s - unfinished_s - step_s
+        mean_step_s = (steps[last].at - steps[first].at - outage_s) / (last - first - 1)
+        loss.steady_s.extend((1 - bare_s / mean_step_s) * (every_s - outage_s) for bare_s in bare_step_s)
+        loss.repeated_s.append(repeated * step_s + unfinished_s)
+        loss.restart_s.append(restart_s)
+        first = last
+    return loss
+
+
+def _find_save_interval(steps: list[Step]) -> float:
+    gaps = [after.saved_step - before.saved_step for before, after in pairwise(list_saves(steps)) if after.pid == before.pid]
+    return median(gaps) if gaps else math.nan
+
+
+def check_weights(steps: list[Step]) -> None:
+    """Raise RuntimeError if two runs of one step ended with different weights."""
+    checksums: dict[int, int] = {}
+    for step in steps:
+        if checksums.setdefault(step.step, step.checksum) != step.checksum:
+            raise RuntimeError(f"two runs of step {step.step} ended with different weights")
+
+
+def measure(key: str, args: argparse.Namespace) -> Loss:
+    env = {"BENCH_STATE_MB": str(args.state_mb)}
+    before = run_bare(env)
+    steps, killed_at = run_with_kills(build_system(key, env, args.fault == "node"), args.every, args.kills)
+    after = run_bare(env)
+    (args.output / f"{key}-steps.json").write_text(json.dumps({"bare": [before, after], "steps": steps, "killed_at": killed_at}))
+    check_weights([*before, *steps])
+    return split_loss(steps[WARM_UP_STEPS - 1 :], killed_at, [measure_step_s(before), measure_step_s(after)], args.every)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=300)
-    parser.add_argument("--every", type=float, default=60, help="seconds between kills")
-    parser.add_argument("--ranks", type=int, default=2)
-    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=["api", "torchrun", "ray"])
+    parser.add_argument("--systems", nargs="*", choices=NAMES, default=list(NAMES), help="without names, only write the results again")
+    parser.add_argument("--every", type=int, default=180, help="seconds between kills")
+    parser.add_argument("--kills", type=int, default=3, help="per system")
+    parser.add_argument("--state-mb", type=int, default=1000)
+    parser.add_argument("--fault", choices=("rank", "node"), default="rank", help="torchrun cannot replace a node, so it is left out")
+    parser.add_argument("--output", type=Path, default=Path("build/benchmarks"))
     args = parser.parse_args()
     end_in_order()
-    rows = []
+    is_standard = all(getattr(args, name) == parser.get_default(name) for name in ("every", "state_mb", "fault"))
+    args.output /= f"goodput-{args.state_mb}mb-{args.fault}-{args.every}s"  # only samples of one folder can be compared
+    args.output.mkdir(parents=True, exist_ok=True)
+    failed = []
     for key in args.systems:
-        with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder:
-            seen = measure(SYSTEMS[key], Path(folder), args.ranks, args.seconds, args.every)
-        back = f"{len(seen.costs)} of {seen.kills}"
-        rows.append(
-            f"| {SYSTEMS[key].name} | {seen.goodput:.2%} | {seen.new_steps} | {seen.step_seconds * 1000:.1f} | {back} "
-            f"| {spread(c.seconds for c in seen.costs)} | {sum(c.again for c in seen.costs)} |"
-        )
-        print(rows[-1], flush=True)
-    print(f"\n{args.ranks} ranks, {args.seconds:.0f} s, a kill every {args.every:.0f} s\n")
-    print("| | goodput | new steps | undisturbed step, ms | came back | kill to next new step, s: median / min / max | steps done again |")
-    print("|---|---|---|---|---|---|---|")
-    print("\n".join(rows))
+        if (key, args.fault) == ("torchrun", "node"):
+            continue
+        print(f"{time.strftime('%H:%M:%S')} {NAMES[key]}", flush=True)
+        samples = args.output / f"{key}.json"
+        samples.unlink(missing_ok=True)
+        try:
+            samples.write_text(json.dumps(asdict(measure(key, args)), indent=1))
+        except Exception:  # the other systems are still worth their time
+            traceback.print_exc()
+            failed.append(NAMES[key])
+    files = {name: args.output / f"{key}.json" for key, name in NAMES.items()}
+    losses = {name: Loss(**json.loads(file.read_text())) for name, file in files.items() if file.exists()}
+    table = format_table(losses, args.every)
+    print(f"\n{table}\n\nThe samples and the chart are in {args.output}.")
+    draw_chart(losses, args.every, args.output / "chart.svg")
+    if is_standard and len(losses) == len(NAMES) and all(len(loss.restart_s) >= parser.get_default("kills") for loss in losses.values()):
+        renew_page(table)
+        draw_chart(losses, args.every, CHART)
+    if failed:
+        sys.exit(f"The table lacks these systems, because they failed: {', '.join(failed)}")
 
 
 if __name__ == "__main__":

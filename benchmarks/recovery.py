@@ -21,7 +21,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from headline_report import PHASES
+from comparisons_report import PHASES
 from kills import Cost, first_step, kill, settle, split_first
 from systems import LOSING_NODES, SYSTEMS
 from systems.system import Service, System, end_in_order

@@ -6,8 +6,9 @@ import os
 import signal
 import subprocess
 import sys
+from itertools import accumulate
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 
 import pytest
 
@@ -47,31 +48,58 @@ def test_cost_counts_what_a_second_failure_repeats(kills: ModuleType) -> None:
 
 
 def test_first_and_later_recoveries_are_shown_apart(kills: ModuleType) -> None:
-    recovery, scale = __import__("recovery"), __import__("scale")
+    recovery = __import__("recovery")
     ours = [kills.Cost(3.0, 1), kills.Cost(1.0, 0), kills.Cost(2.0, 0)]
     table = recovery.table(2, {"api": recovery.Measured(costs=ours), "torchrun": recovery.Measured(costs=[kills.Cost(6.0, 5)] * 2)})
     assert "| first | 3.000 / 3.000 / 3.000 | 1 (1) |" in table
     assert "| later | 1.500 / 1.000 / 2.000 | 0 (0) |" in table
     assert "| later | 6.000 / 6.000 / 6.000 | 5 (5) | 4 / 3 / 6 |" in table
-    seen = SimpleNamespace(name="KeepStep", stalls=[0.01], costs={"rank": ours, "node": ours[2:]})
-    rows = scale.beside_peers("small", [seen], SimpleNamespace(copy_s=1.0)).splitlines()[2:]
-    assert [row.split(" | ")[4][:3] for row in rows] == ["3.0", "1.5", "2.0"]
 
 
-def test_goodput_of_a_run_with_one_kill(kills: ModuleType, goodput: ModuleType) -> None:
-    """A step a second for 50 s, 10 s of silence, 5 steps again, 35 new ones."""
-    first = [kills.Step(float(n), n, OLD) for n in range(1, 51)]
-    second = [kills.Step(60.0 + n, 45 + n, NEW) for n in range(1, 41)]
-    seen = goodput.judge([*first, *second], [50.5], 100.0)
-    assert seen.new_steps == 85
-    assert seen.step_seconds == pytest.approx(1.0)
-    assert seen.goodput == pytest.approx(0.85)
-    assert seen.costs == [(15.5, 5)]
+def log_two_kills(goodput: ModuleType) -> tuple[list, list[float]]:
+    """Steps take 1.25 s. Each kill comes 0.5 s into a step, and leaves a gap of 10 s. Five steps are repeated, and then one."""
+    steps, at = [], 0.0
+    for pid, first, last in ((OLD, 0, 40), (NEW, 36, 80), (33, 80, 81)):
+        steps += [goodput.Step(at + 1.25 * (number - first), number, pid) for number in range(first, last + 1)]
+        at = steps[-1].at + 10
+    return steps, [50.5, 115.5]
 
 
-def test_a_kill_without_return_counts_as_such(kills: ModuleType, goodput: ModuleType) -> None:
-    seen = goodput.judge([kills.Step(float(n), n, OLD) for n in range(1, 51)], [50.5], 100.0)
-    assert (seen.kills, seen.costs, seen.goodput) == (1, [], pytest.approx(0.5))
+def test_lost_time_is_split_into_its_causes(goodput: ModuleType) -> None:
+    loss = goodput.split_loss(*log_two_kills(goodput), bare_step_s=[1.0], every_s=60)
+    assert loss.repeated_s == [5.5, 1.5]
+    assert loss.restart_s == [8.5, 8.5]
+    assert loss.steady_s == pytest.approx([10, 10])
+
+
+def test_the_parts_add_up_to_the_time_beyond_a_bare_run(goodput: ModuleType) -> None:
+    steps, killed_at = log_two_kills(goodput)
+    loss = goodput.split_loss(steps, killed_at, bare_step_s=[1.0], every_s=steps[-1].at / 2)
+    assert 2 * loss.total_s == pytest.approx(steps[-1].at - steps[-1].step)
+
+
+def test_a_rival_saves_at_youngs_interval(goodput: ModuleType) -> None:
+    """Steps take 0.5 s. A save adds 2 s to three steps, and the first one more."""
+    seconds = [0.5 + {0: 0.2, 1: 1.5, 2: 0.3}.get(number % 8, 0) * (5 if number < 16 else 1) for number in range(1, 40)]
+    warm_up = [goodput.Step(at, number, OLD) for number, at in enumerate(accumulate(seconds), start=1)]
+    assert goodput.choose_interval(warm_up, every_s=100) == 40
+
+
+def test_a_repeated_step_must_have_the_same_weights(goodput: ModuleType) -> None:
+    with pytest.raises(RuntimeError, match="step 5"):
+        goodput.check_weights([goodput.Step(1.0, 5, OLD, checksum=1), goodput.Step(2.0, 5, NEW, checksum=2)])
+
+
+def test_only_the_generated_table_of_the_page_is_renewed(goodput: ModuleType, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    report = __import__("goodput_report")
+    old = report.PAGE.read_text()
+    monkeypatch.setattr(report, "PAGE", tmp_path / "page.md")
+    report.PAGE.write_text(old)
+    losses = {"KeepStep": report.Loss([1, 3], [2], [4], [1.0], 9), "torchrun": report.Loss([10], [2, 8], [5], [1.0], 20)}
+    report.renew_page(report.format_table(losses, 100))
+    new = report.PAGE.read_text()
+    assert "| 80.0 % | 20.0 s (20.0 to 20.0) | 10.0 s | 5.0 s | 5.0 s | 20 steps | 0.40 times (0.35 to 0.45); goal 0.33: **missed**" in new
+    assert (new.split(report.BEGIN)[0], new.split(report.END)[1]) == (old.split(report.BEGIN)[0], old.split(report.END)[1])
 
 
 @pytest.mark.exhaustive

@@ -1,66 +1,66 @@
-"""The large training that all systems run: BENCH_STATE_MB of parameters and AdamW moments, with ``fully_shard`` or DDP.
+"""The large training that all systems run: BENCH_STATE_MB of parameters and AdamW moments, with ``fully_shard``.
 
-A sleep stands for the GPU's forward and backward pass, and one small collective for the gradient exchange. The update is real, and changes
-every element of the state. It depends only on the step, so every run has the same weights after the same step.
+A step alternates between Python that calls small operations, as when a model launches kernels, and all-reduces over TCP. So it needs
+the GIL, a core and the network, and it never sleeps. Then an update changes every element of the state. That update depends only on the
+step, so every run has the same weights after the same step.
 """
 
-import json
 import os
 import time
-from typing import Any
 
 import torch
 import torch.distributed as dist
 import xxhash
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torch.nn.parallel import DistributedDataParallel
 
+FOLDER = os.environ["BENCH_FOLDER"]
 WIDTH = 1024
 LAYER_BYTES = 3 * 4 * WIDTH * WIDTH  # parameters and two moments, 32 bits each
-FOLDER = os.environ["BENCH_FOLDER"]
+BUCKETS = 8  # all-reduces per step, of 4 MiB each
+PYTHON_S = 0.1  # CPU time before each of them
 
 
-def local(tensor: Any) -> torch.Tensor:
-    found: torch.Tensor = getattr(tensor, "_local_tensor", tensor)
-    return found
+def launch_kernels() -> None:
+    """Work for a fixed CPU time. A wait for the GIL or a core makes that take longer, but a drift of the machine's speed does not."""
+    values = torch.zeros(16)
+    until = time.thread_time() + PYTHON_S
+    while time.thread_time() < until:
+        for _ in range(20):
+            values = torch.nn.functional.relu(values + 1)
 
 
 class LargeTraining:
     def __init__(self) -> None:
-        began_at = time.time()
         torch.set_num_threads(1)
         torch.manual_seed(0)
-        self._rank, self._sleep_s = dist.get_rank(), float(os.environ["BENCH_SLEEP_S"])
         count = round(float(os.environ["BENCH_STATE_MB"]) * 1e6 / LAYER_BYTES)
-        self.model: torch.nn.Module = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(count)))
-        if os.environ["BENCH_WRAPPER"] == "DDP":
-            self.model = DistributedDataParallel(self.model)
-        else:
-            fully_shard(self.model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+        self.model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(count)))
+        fully_shard(self.model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
         self.optimizer = torch.optim.AdamW(self.model.parameters(), fused=True)
-        self.size = 3 * sum(local(p).nbytes for p in self.model.parameters())
-        self._log = os.open(f"{FOLDER}/rank-{self._rank}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        self.note(began_at=began_at)
+        self._bucket = torch.empty(WIDTH * WIDTH)
+        self._log = os.open(f"{FOLDER}/rank-{dist.get_rank()}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
+    @torch.no_grad()
     def backward(self, step: int) -> None:
-        time.sleep(self._sleep_s)
-        scale = torch.tensor(float(step % 7 - 2.5))
-        dist.all_reduce(scale)
-        with torch.no_grad():
-            for parameter in self.model.parameters():
-                if parameter.grad is None:
-                    parameter.grad = torch.empty_like(parameter)
-                torch.mul(local(parameter), scale, out=local(parameter.grad))
+        for _ in range(BUCKETS):
+            launch_kernels()
+            dist.all_reduce(self._bucket.fill_(step % 7 - 2.5))
+        for parameter in self.model.parameters():
+            if parameter.grad is None:
+                parameter.grad = torch.empty_like(parameter)
+            torch.mul(parameter._local_tensor, self._bucket[0], out=parameter.grad._local_tensor)
 
-    def digest(self) -> str:
-        """Return a checksum of the last layer, which depends on its moments in all earlier steps."""
-        return xxhash.xxh3_64_hexdigest(local(list(self.model.parameters())[-1]).detach().clone().numpy())
+    def finished(self, step: int, saved_step: int = 0) -> None:
+        """Log the step, the newest one that is completely saved, and a checksum of the last layer, which depends on its moments too."""
+        checksum = xxhash.xxh3_64_intdigest(self.model[-1].weight._local_tensor.detach().clone().numpy())
+        os.write(self._log, f"{time.time():.4f} {step} {os.getpid()} {saved_step} {checksum}\n".encode())
 
-    def finished(self, step: int, **facts: Any) -> None:
-        os.write(self._log, f"{time.time():.4f} {step} {os.getpid()}\n".encode())
-        self.note(step=step, **facts)
 
-    def note(self, **facts: Any) -> None:
-        with open(f"{FOLDER}/facts", "a") as file:
-            file.write(json.dumps({"rank": self._rank, **facts}) + "\n")
+if __name__ == "__main__":  # the bare run
+    dist.init_process_group("gloo")
+    training = LargeTraining()
+    for step in range(1, 10**9):
+        training.backward(step)
+        training.optimizer.step()
+        training.finished(step)

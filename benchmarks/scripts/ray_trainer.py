@@ -14,7 +14,7 @@ from ray.train.torch import TorchTrainer
 def loop(config: dict[str, Any]) -> None:
     if "BENCH_STATE_MB" in os.environ:  # it saves straight into shared storage, so that Ray copies nothing
         os.environ["BENCH_FOLDER"] = config["folder"]
-        __import__("large_plain").train()
+        __import__("large_dcp").train()
     from training import Training
 
     rank = train.get_context().get_world_rank()

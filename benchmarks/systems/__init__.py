@@ -12,7 +12,6 @@ SYSTEMS: dict[str, System] = {
     "plain": KeepStep("KeepStep, torchrun's script", "plain.py", EVERY_STEP),
     "torchrun": Torchrun(),
     "ray": RayTrain(every=20),
-    "ray-every-step": RayTrain(every=1),
 }
 # For kills of whole nodes. torchrun has no way to get another node.
 LOSING_NODES: dict[str, System] = {

@@ -24,9 +24,9 @@ class RayTrain:
     def __init__(self, every: int, loses_nodes: bool = False, packages: Sequence[str] = (), env: Mapping[str, str] = {}) -> None:
         """``loses_nodes``: ranks run on two nodes, a third is free, and kills hit whole nodes. Otherwise one node runs all ranks.
 
-        ``env``: the variables of the large training, which then runs instead of the small one."""
+        ``env``: the variables of the large training, which then runs instead of the small one, and ignores ``every``."""
         self.every, self.loses_nodes, self.packages, self.env = every, loses_nodes, packages, env
-        self.name = f"Ray Train, a checkpoint every {every} steps" if every > 1 else "Ray Train, a checkpoint after each step"
+        self.name = f"Ray Train, a checkpoint every {every} steps"
 
     @contextmanager
     def up(self, folder: Path) -> Iterator[Service]:

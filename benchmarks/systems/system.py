@@ -28,6 +28,8 @@ class Step(NamedTuple):
     at: float
     step: int
     pid: int
+    saved_step: int = 0  # only the large training logs this, and a checksum of its weights
+    checksum: int = 0
 
 
 @dataclass
@@ -49,7 +51,7 @@ class Job:
             file.seek(self._read.get(rank, 0))
             lines = file.read().splitlines()
             self._read[rank] = file.tell()
-            seen += [Step(float(at), int(step), int(pid)) for at, step, pid in (line.split() for line in lines)]
+            seen += [Step(float(at), *map(int, numbers)) for at, *numbers in map(bytes.split, lines)]
         return seen
 
     def kill_last_rank(self) -> float:

@@ -1,7 +1,7 @@
-"""Measure the headline table of docs/benchmarks.md, with all peers in one run, and draw its chart.
+"""Measure the table of comparisons in docs/benchmarks.md, with all peers in one run.
 
-``python benchmarks/headline.py [--only trl idle] [--rounds 5] [--output build/benchmarks]``. Allow two hours on two slow cores. It
-needs DeepSpeed and TRL, and has run with 24 GiB. It writes ``samples.json``, ``table.md`` and ``chart.svg``.
+``python benchmarks/comparisons.py [--only trl idle] [--rounds 5] [--output build/benchmarks]``. Allow 90 minutes on two slow cores. It
+needs DeepSpeed and TRL, and has run with 24 GiB. It writes ``samples.json`` and ``table.md``.
 
 With ``--only``, the other parts keep their samples from the last run.
 The exit code is 1 if a part fails, or if a job's weights differ from those of an undisturbed run.
@@ -25,10 +25,8 @@ import frameworks
 import idle
 import overhead
 import recovery
-import scale
+from comparisons_report import GPU_STACK, PHASES, STACKS, Samples, format_phases, format_table
 from framework_cases import CASES
-from headline_report import GPU_STACK, PHASES, STACKS, Samples, draw_chart, format_phases, format_table
-from limits import measure_limits
 from systems import SYSTEMS
 from systems.system import end_in_order
 
@@ -67,28 +65,8 @@ def measure_stack(name: str, rounds: int) -> Samples:
         "node": [each.seconds for each in nodes],
         "gpu": [each.seconds for each in gpus],
         "node_after_notice": [each.seconds - each.notice_s for each in nodes],
-        "lost_steps": [each.lost for each in recoveries],
         "own_checkpoints": [each.seconds for each in relaunches],
     }
-
-
-def measure_sharded(rounds: int) -> Samples:
-    shape = scale.SHAPES["sharded"]
-    ours = scale.measure(scale.our_system(shape), shape, rounds)
-    samples = {"plain_copy": [measure_limits(ours.size).copy_s * 1000]}
-    samples["script_alone"] = [scale.measure_script_alone(shape) for _ in range(rounds)]
-    phases_s = [{phase: ms / 1000 for phase, ms in incident["phases_ms"].items()} for incident in ours.incidents]
-    samples |= collect_phases("rank", phases_s[1 : rounds + 1]) | collect_phases("node", phases_s[rounds + 1 :])
-    peers = [scale.measure(peer, shape, rounds) for peer in scale.list_peers(shape)]
-    for system, seen in zip(("keepstep", "torchrun", "ray"), (ours, *peers), strict=True):
-        ranks, nodes = seen.costs["rank"][1:], seen.costs.get("node", [])
-        samples[f"{system}_rank"] = [cost.seconds for cost in ranks]
-        samples[f"{system}_node"] = [cost.seconds for cost in nodes]
-        samples[f"{system}_lost_steps"] = [cost.again for cost in (*ranks, *nodes)]
-        samples[f"{system}_stall"] = [seconds * 1000 for seconds in seen.stalls]
-    if not scale.is_exact(ours.facts, shape):
-        raise WeightsDiffer
-    return samples
 
 
 def measure_small(rounds: int) -> Samples:
@@ -127,7 +105,6 @@ def measure_queue(rounds: int) -> Samples:
 
 PARTS: dict[str, Callable[[int], Samples]] = {
     **{name: partial(measure_stack, name) for name in STACKS},
-    "sharded": measure_sharded,
     "small": measure_small,
     "two_ranks": partial(measure_undisturbed, 2),
     "idle": measure_idle,
@@ -138,7 +115,7 @@ PARTS: dict[str, Callable[[int], Samples]] = {
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="*", choices=PARTS, help="without names, only write the table and the chart again")
+    parser.add_argument("--only", nargs="*", choices=PARTS, help="without names, only write the table again")
     parser.add_argument("--rounds", type=int, default=5, help="samples of each figure")
     parser.add_argument("--output", type=Path, default=Path("build/benchmarks"))
     args = parser.parse_args()
@@ -159,7 +136,6 @@ def main() -> None:
     table = f"{format_table(results)}\n\n{format_phases(results)}"
     (args.output / "table.md").write_text(f"{table}\n")
     print(f"\n{table}\n")
-    draw_chart(results, args.output / "chart.svg")
     if failed:
         sys.exit(f"These parts failed, so the table lacks their rows: {', '.join(failed)}")
 

@@ -1,9 +1,8 @@
-"""Turns the samples of ``headline.py`` into its table and its chart."""
+"""Turns the samples of ``comparisons.py`` into its tables."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
@@ -14,7 +13,6 @@ STACKS = {"trl": "TRL", "trainer_fsdp": "Trainer with FSDP", "lightning_fsdp": "
 GPU_STACK = "deepspeed"  # its own start is the shortest, so it shows KeepStep's share best
 HEADER = "| | KeepStep | compared to | result | goal |\n|---|---|---|---|---|"
 PHASES = ("detect", "stop", "launch", "load", "restore", "first_step")
-OUR_COLOR, PEER_COLOR = "#2563eb", "#9ca3af"
 
 
 class Comparison(NamedTuple):
@@ -34,18 +32,11 @@ def _list_comparisons() -> Iterator[Comparison]:
     for part, name in STACKS.items():
         yield Comparison(f"{name}: lost node", part, "node", "own_checkpoints", "its own checkpoints", goal=4)
     yield Comparison(f"{STACKS[GPU_STACK]}: GPU fault", GPU_STACK, "gpu", "node", "a lost node", goal=1, is_speedup=False)
-    yield Comparison("1 GB sharded: lost node", "sharded", "keepstep_node", "ray_node", "Ray Train")
-    yield Comparison("1 GB sharded: killed rank", "sharded", "keepstep_rank", "ray_rank", "Ray Train")
-    yield Comparison("1 GB sharded: killed rank", "sharded", "keepstep_rank", "torchrun_rank", "torchrun", goal=5)
     yield Comparison("small model: killed rank", "small", "keepstep_rank", "torchrun_rank", "torchrun", goal=20)
     yield Comparison("small model: first step", "small", "keepstep_start", "torchrun_start", "torchrun", goal=1.5, is_speedup=False)
     for part, name in STACKS.items():
         title = f"{name}: lost node, once it is noticed"
         yield Comparison(title, part, "node_after_notice", "rank", "a killed rank", goal=1.5, is_speedup=False)
-    yield Comparison("1 GB sharded: killed rank", "sharded", "keepstep_rank", "script_alone", "the script alone", is_speedup=False)
-    stall = "1 GB sharded: stall per snapshot"
-    yield Comparison(stall, "sharded", "keepstep_stall", "torchrun_stall", "`async_save`", "ms")
-    yield Comparison(stall, "sharded", "keepstep_stall", "plain_copy", "a plain copy", "ms", 0.1, is_speedup=False)
     for part, name in (("two_ranks", "two ranks"), ("one_rank", "one rank")):
         yield Comparison(f"undisturbed steps, {name}", part, "keepstep", "bare", "a bare run", "ms", 1.015, is_speedup=False)
     yield Comparison("three idle nodes", "idle", "keepstep", "ray", "bare Ray", "% of a core", 1.5, is_speedup=False)
@@ -66,7 +57,7 @@ def format_table(results: Results) -> str:
 def format_phases(results: Results) -> str:
     """Return Markdown with the median seconds of each phase of KeepStep's recoveries."""
     lines = [f"| | killed | {' | '.join(PHASES)} |", "|---" * (len(PHASES) + 2) + "|"]
-    for part, name in (STACKS | {"sharded": "1 GB sharded"}).items():
+    for part, name in STACKS.items():
         for fault in ("rank", "node") if part in results else ():
             cells = [f"{median(results[part][f'{fault}_{phase}']):.2f}" for phase in PHASES]
             lines.append(f"| {name} | a {fault} | {' | '.join(cells)} |")
@@ -95,25 +86,3 @@ def _format_goal(goal: float | None, is_met: bool) -> str:
     if goal is None:
         return ""
     return f"{goal:g}: met" if is_met else f"{goal:g}: **missed**"
-
-
-def draw_chart(results: Results, file: Path) -> None:
-    """Draw the seconds to the next new step, with KeepStep and with each alternative."""
-    from matplotlib import rc_context
-    from matplotlib.figure import Figure
-
-    shown = [one for one in COMPARISONS if one.part in results and one.is_speedup and one.unit == "s"]
-    figure = Figure(figsize=(9, 1 + 0.55 * len(shown)), layout="constrained")
-    axes = figure.subplots()
-    for row, one in enumerate(shown):
-        bars = [(-0.2, one.ours, "KeepStep", OUR_COLOR), (0.2, one.reference, one.reference_name, PEER_COLOR)]
-        for offset, key, name, color in bars:
-            seconds = median(results[one.part][key])
-            axes.bar_label(axes.barh(row + offset, seconds, 0.38, color=color), [f"{seconds:.1f} s, {name}"], padding=4, fontsize=9)
-    axes.set_yticks(range(len(shown)), [one.title for one in shown])
-    axes.invert_yaxis()
-    axes.margins(x=0.3, y=0.02)
-    axes.set_xlabel("seconds to the next new step (median)")
-    axes.spines[["top", "right"]].set_visible(False)
-    with rc_context({"svg.fonttype": "none", "svg.hashsalt": "keepstep"}):  # small, and equal for equal samples
-        figure.savefig(file, metadata={"Date": None})

@@ -1,0 +1,94 @@
+"""Turns the samples of ``goodput.py`` into the first table and the chart of docs/benchmarks.md."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import fmean
+
+PAGE = Path(__file__).parents[1] / "docs" / "benchmarks.md"
+CHART = PAGE.parent / "images" / "benchmarks.svg"
+BEGIN, END = "<!-- make bench writes this table -->\n", "<!-- end of the table -->\n"
+OURS = "KeepStep"
+GOAL = 1 / 3  # of a rival's lost time
+COLORS = {"steady overhead": "#2563eb", "repeated work": "#f59e0b", "restart": "#9ca3af"}
+
+
+@dataclass(frozen=True)
+class Loss:
+    """The seconds that a system lost from one kill to the next. ``save_steps``: the median number of steps between its saves.
+
+    The lists have a sample for each kill. ``steady_s`` has two: against the bare run before this system, and against the one after it.
+    """
+
+    steady_s: list[float]
+    repeated_s: list[float]
+    restart_s: list[float]
+    bare_step_s: list[float]
+    save_steps: float
+
+    @property
+    def parts_s(self) -> list[float]:
+        return [fmean(self.steady_s), fmean(self.repeated_s), fmean(self.restart_s)]
+
+    @property
+    def total_s(self) -> float:
+        return sum(self.parts_s)
+
+    @property
+    def range_s(self) -> tuple[float, float]:
+        """Add up the best samples, and the worst. Repeated work counts with its mean, because we vary it on purpose."""
+        low, high = (extreme(self.steady_s) + fmean(self.repeated_s) + extreme(self.restart_s) for extreme in (min, max))
+        return low, high
+
+
+def format_table(losses: Mapping[str, Loss], every_s: float) -> str:
+    """Return Markdown with a row for each system."""
+    header = ["", "goodput", "time lost per kill", *COLORS, "saves every", "KeepStep's loss in comparison"]
+    lines = [f"| {' | '.join(header)} |", "|---" * len(header) + "|"]
+    for name, loss in losses.items():
+        low, high = loss.range_s
+        cells = [name, f"{100 * (1 - loss.total_s / every_s):.1f} %", f"{loss.total_s:.1f} s ({low:.1f} to {high:.1f})"]
+        cells += [f"{seconds:.1f} s" for seconds in loss.parts_s]
+        cells.append(f"{loss.save_steps:.0f} steps")
+        cells.append(_format_ratio(losses[OURS], loss) if name != OURS and OURS in losses else "")
+        lines.append(f"| {' | '.join(cells)} |")
+    if bare_s := [seconds for loss in losses.values() for seconds in loss.bare_step_s]:
+        kills = min(len(loss.restart_s) for loss in losses.values())
+        lines += ["", f"Each system got {kills} kills, {every_s:g} s apart. A bare step took {min(bare_s):.3f} to {max(bare_s):.3f} s."]
+    return "\n".join(lines)
+
+
+def _format_ratio(ours: Loss, rival: Loss) -> str:
+    ratio = ours.total_s / rival.total_s
+    low, high = ours.range_s[0] / rival.range_s[1], ours.range_s[1] / rival.range_s[0]
+    return f"{ratio:.2f} times ({low:.2f} to {high:.2f}); goal {GOAL:.2f}: {'met' if ratio <= GOAL else '**missed**'}"
+
+
+def renew_page(table: str) -> None:
+    before, rest = PAGE.read_text().split(BEGIN)
+    _, after = rest.split(END)
+    PAGE.write_text(f"{before}{BEGIN}\n{table}\n\n{END}{after}")
+
+
+def draw_chart(losses: Mapping[str, Loss], every_s: float, file: Path) -> None:
+    """Draw each system's lost time as a bar with its three parts."""
+    from matplotlib import rc_context
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(9, 1.2 + 0.6 * len(losses)), layout="constrained")
+    axes = figure.subplots()
+    for index, (part, color) in enumerate(COLORS.items()):
+        widths = [loss.parts_s[index] for loss in losses.values()]
+        bars = axes.barh(list(losses), widths, 0.6, [sum(loss.parts_s[:index]) for loss in losses.values()], color=color, label=part)
+    axes.bar_label(
+        bars, [f"{loss.total_s:.0f} s, goodput {100 * (1 - loss.total_s / every_s):.0f} %" for loss in losses.values()], padding=6
+    )
+    axes.invert_yaxis()
+    axes.margins(x=0.25)
+    axes.set_xlabel(f"seconds lost against a bare run, with one kill in {every_s:g} s")
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(loc="outside upper center", ncols=len(COLORS), frameon=False)
+    with rc_context({"svg.fonttype": "none", "svg.hashsalt": "keepstep"}):  # small, and equal for equal samples
+        figure.savefig(file, metadata={"Date": None})
