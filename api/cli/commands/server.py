@@ -435,6 +435,15 @@ def doctor(
             "--gpu", help="Test training and recovery on this machine's idle GPUs instead."
         ),
     ] = False,
+    state_gb: Annotated[
+        float | None,
+        typer.Option(
+            min=0.01,
+            max=10**6,
+            help="Test with a training state of this size, over all GPUs; implies --gpu. "
+            "Default: 4 GB per GPU, or what fits.",
+        ),
+    ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -444,13 +453,13 @@ def doctor(
     that has joined checks only itself.
 
     With --gpu, it starts a temporary cluster, trains on the GPUs, and checks how KeepStep handles a
-    kill, a hang and an error in the script. That takes a few minutes. You can paste the result into
-    a bug report.
+    kill, a hang and an error in the script. It also measures what steps, snapshots and a checkpoint
+    cost. That takes a few minutes. You can paste the result into a bug report.
     """
-    if gpu:
+    if gpu or state_gb:
         from api.cli.gpu_doctor.command import run_gpu_doctor
 
-        raise typer.Exit(run_gpu_doctor(as_json))
+        raise typer.Exit(run_gpu_doctor(state_gb, as_json))
     from api.cli.doctor import examine_all
 
     settings = load_settings(state_dir)

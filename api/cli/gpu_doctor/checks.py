@@ -3,8 +3,8 @@
 One job trains undisturbed. In each of the others, the last rank gets a fault halfway through:
 "kill", "hang" or "assert". KeepStep injects the first two as drills, which are real faults caused
 on purpose. Each failure leaves an incident: KeepStep's record of its cause and its recovery.
-Ranks report values such as "weights", a hash of the final weights, and "halfway", a hash of the
-weights just before the fault.
+Ranks report values such as "weights", a hash of the weights at a fixed step, and "halfway", a hash
+of the weights just before the fault.
 """
 
 from __future__ import annotations
@@ -13,10 +13,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from keepstep.schemas import Incident
+from keepstep.common.formatting.units import format_decimal_bytes
+from keepstep.schemas import Checkpoint, Incident
 
-MIB = 1 << 20
-GIB = 1 << 30
+DEFAULT_BYTES_PER_GPU = 4 * 10**9
+MIN_STATE_BYTES = 8 * 10**6
+ASSUMED_GPU_BYTES = 64 * 10**6  # for an accelerator that does not report its memory
 HANG_LIMIT_S = 60  # the jobs' limit for a hang without proof
 MAX_LOST_STEPS = 2  # one without a snapshot yet, and one that is repeated to verify the resume
 EXCERPT_LINES = 40
@@ -75,6 +77,7 @@ class DoctorJobResult:
     incidents: Sequence[Incident] = ()
     warnings: Sequence[str] = ()
     log: str = ""
+    checkpoints: Sequence[Checkpoint] = ()
 
     def values_by_rank(self, name: str) -> list[Any]:
         """Return the value of each rank, or nothing if a rank has not reported it."""
@@ -140,23 +143,33 @@ def judge_machine(
         )
 
 
-def choose_state_bytes(gpus: Sequence[DetectedGpu], free_bytes: int) -> int:
-    """Return how large the test job's training state should be on this machine.
-
-    ``free_bytes``: the free space in shared memory and on disk. Both hold several copies.
-    """
-    # Aim for 1 GiB per GPU and at most 4 GiB, but take only a fraction of the free space and of
-    # each GPU's memory.
-    wanted_bytes = min(len(gpus) * GIB, 4 * GIB)
-    limits_bytes = [free_bytes // 8, *(gpu.memory // 6 for gpu in gpus)]
-    return max(8 * MIB, min(wanted_bytes, *limits_bytes))
+def judge_size(
+    wanted_gb: float | None, gpus: Sequence[DetectedGpu], free_shm_bytes: int, free_disk_bytes: int
+) -> AcceptanceCheck:
+    """Choose the size of the training state, as the figure "bytes", and check that it fits."""
+    # A GPU also holds gradients and activations. Shared memory holds up to three snapshots, and the
+    # disk two checkpoints.
+    limits_bytes = {
+        "GPU memory": len(gpus) * min(gpu.memory or ASSUMED_GPU_BYTES for gpu in gpus) // 4,
+        "shared memory (/dev/shm)": free_shm_bytes // 4,
+        "the temporary folder (TMPDIR)": free_disk_bytes // 3,
+    }
+    place, limit_bytes = min(limits_bytes.items(), key=lambda limit: limit[1])
+    default_bytes = max(MIN_STATE_BYTES, min(len(gpus) * DEFAULT_BYTES_PER_GPU, limit_bytes))
+    size_bytes = round(wanted_gb * 1e9) if wanted_gb else default_bytes
+    detail = (
+        f"{format_decimal_bytes(size_bytes)} of state; "
+        f"{place} allows up to {format_decimal_bytes(limit_bytes)}"
+    )
+    if size_bytes > limit_bytes:
+        return AcceptanceCheck("size", "fail", detail, "choose a smaller --state-gb, or make room")
+    return AcceptanceCheck("size", "pass", detail, figures={"bytes": size_bytes})
 
 
 def judge_training(job: DoctorJobResult, gpus: Sequence[str]) -> Iterator[AcceptanceCheck]:
     """Judge the undisturbed job. ``gpus``: the ids of the GPUs that it was given."""
     yield _judge_final_weights(job, len(gpus))
     yield _judge_gpu_assignment(job, gpus)
-    yield _judge_snapshot(job)
     if len(gpus) == 1:
         yield AcceptanceCheck(
             "collectives",
@@ -181,7 +194,7 @@ def _judge_final_weights(job: DoctorJobResult, gpu_count: int) -> AcceptanceChec
         return job.failed_check(
             "training", detail, "test the GPUs and their links, for example with `dcgmi diag -r 3`"
         )
-    detail = f"DDP with dropout on {_format_count(gpu_count, 'GPU')} ends with weights {weights[0]}"
+    detail = f"FSDP on {_format_count(gpu_count, 'GPU')} reaches the weights {weights[0]}"
     return AcceptanceCheck("training", "pass", detail)
 
 
@@ -198,26 +211,6 @@ def _judge_gpu_assignment(job: DoctorJobResult, gpus: Sequence[str]) -> Acceptan
         )
     detail = ", ".join(f"rank {rank} on GPU {gpu}" for rank, gpu in enumerate(used_gpus))
     return AcceptanceCheck("own GPU", "pass", detail)
-
-
-def _judge_snapshot(job: DoctorJobResult) -> AcceptanceCheck:
-    """Check that snapshots caused no warning, and report how long one stalls training."""
-    if job.warnings:
-        return job.failed_check(
-            "snapshot", job.warnings[0], f"follow that warning, or {REPORT_REMEDY}"
-        )
-    stalls_s = job.values_by_rank("stall_s")
-    if not stalls_s:
-        return AcceptanceCheck("snapshot", "skipped", "training did not finish")
-    stall_s = max(stalls_s)
-    size_bytes = job.ranks[0]["bytes"]
-    gb_per_s = size_bytes / stall_s / 1e9
-    detail = (
-        f"stalls training for {stall_s * 1000:.0f} ms: {size_bytes / MIB:.0f} MiB at "
-        f"{gb_per_s:.2f} GB/s"
-    )
-    figures = {"stall_s": stall_s, "bytes": size_bytes, "gb_per_s": gb_per_s}
-    return AcceptanceCheck("snapshot", "pass", detail, figures=figures)
 
 
 def judge_fault(
@@ -281,11 +274,18 @@ def _judge_recovery(name: str, job: DoctorJobResult) -> AcceptanceCheck:
     lost_steps = incident["lost_steps"]
     if job.problem or recovery_s is None or lost_steps is None or len(job.incidents) > 1:
         return job.failed_check(name, job.problem or "training did not continue after one restart")
-    summary = f"{_format_count(lost_steps, 'step')} lost, state from {incident['restored_from']}"
-    if lost_steps > MAX_LOST_STEPS or incident["restored_from"] != "memory":
+    summary = (
+        f"{_format_count(lost_steps, 'step')} lost, state from {incident['restored_from']}, "
+        f"verification: {incident['verification'] or 'none'}"
+    )
+    if (
+        lost_steps > MAX_LOST_STEPS
+        or incident["restored_from"] != "memory"
+        or incident["verification"] == "differs"
+    ):
         return job.failed_check(
             name,
-            f"{summary}; expected at most {MAX_LOST_STEPS}, from memory",
+            f"{summary}; expected at most {MAX_LOST_STEPS}, from memory, and no difference",
             f"check the room in /dev/shm, or {REPORT_REMEDY}",
         )
     phases = ", ".join(f"{phase} {ms / 1000:.2f}" for phase, ms in incident["phases_ms"].items())

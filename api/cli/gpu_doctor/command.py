@@ -18,23 +18,25 @@ from api.cli.gpu_doctor.checks import (
     EXPECTED_INCIDENTS,
     AcceptanceCheck,
     DetectedGpu,
-    choose_state_bytes,
     judge_fault,
     judge_machine,
+    judge_size,
     judge_training,
 )
-from api.cli.gpu_doctor.jobs import build_job_spec, run_job
+from api.cli.gpu_doctor.jobs import run_bare, run_job
+from api.cli.gpu_doctor.timing import judge_timing
 from api.cli.temporary_server import ServerStartError, ServerStopError, temporary_server, time_limit
 from keepstep.cli.output import show
 from keepstep.system.accelerators.vendors import NUMBERING, VENDORS
 from keepstep.system.free_memory import free_bytes
 
-TIME_LIMIT_S = 25 * 60  # more than the limits of all steps together
+TIME_LIMIT_S = 4 * 3600  # a last resort; the largest state that fits needs about half an hour
 
 
-def run_gpu_doctor(as_json: bool) -> int:
+def run_gpu_doctor(state_gb: float | None, as_json: bool) -> int:
     """Test this machine's GPUs and print the report.
 
+    ``state_gb``: the size of the training state; None chooses one that fits.
     Return the exit code: 0 if no check failed, 1 if one did, 130 after Ctrl-C.
     """
     # A number must mean the same GPU to us, to ranks and to nvidia-smi.
@@ -50,7 +52,7 @@ def run_gpu_doctor(as_json: bool) -> int:
             if gpus and _has_passed(checks):
                 idle_gpus = [gpu for gpu in gpus if not gpu.in_use]
                 progress = (lambda _: None) if as_json else show.print_remark
-                _run_checks(idle_gpus, inventory["variable"], checks, progress)
+                _run_checks(idle_gpus, inventory["variable"], state_gb, checks, progress)
     except KeyboardInterrupt:
         checks.append(
             AcceptanceCheck(
@@ -66,10 +68,11 @@ def run_gpu_doctor(as_json: bool) -> int:
 def _run_checks(
     gpus: Sequence[DetectedGpu],
     visibility_variable: str,
+    state_gb: float | None,
     checks: list[AcceptanceCheck],
     progress: Callable[[str], None],
 ) -> None:
-    """Train on ``gpus`` in a temporary cluster: once undisturbed, and once with each fault.
+    """Train on ``gpus`` undisturbed and with each fault in a temporary cluster, and then bare.
 
     Each result goes into ``checks`` at once, so that it survives an interruption.
     ``visibility_variable``: the variable that lists the GPUs, such as CUDA_VISIBLE_DEVICES.
@@ -79,30 +82,36 @@ def _run_checks(
     for vendor in VENDORS:
         os.environ.pop(vendor.visible, None)
     os.environ[visibility_variable] = ",".join(gpu_ids)
-    state_bytes = choose_state_bytes(
-        gpus, min(free_bytes(Path("/dev/shm")), shutil.disk_usage(tempfile.gettempdir()).free)
+    size = judge_size(
+        state_gb, gpus, free_bytes(Path("/dev/shm")), shutil.disk_usage(tempfile.gettempdir()).free
     )
+    checks.append(size)
+    if size.status == "fail":
+        return
+    arguments = [str(size.figures["bytes"]), visibility_variable]
     folder = Path(tempfile.mkdtemp(prefix="keepstep-doctor-"))
     try:
         with temporary_server(folder, "--nodes", "1", "--gpus-per-node", str(len(gpus))) as client:
             progress(
                 f"training on GPU {', '.join(gpu_ids)} in a temporary cluster; "
-                "all checks take a few minutes ..."
+                "all checks take a few minutes, or more with a large state ..."
             )
-            undisturbed = run_job(
-                client, build_job_spec("undisturbed", len(gpus), state_bytes, visibility_variable)
-            )
+            undisturbed = run_job(client, "undisturbed", len(gpus), arguments)
             checks += judge_training(undisturbed, gpu_ids)
             for fault in EXPECTED_INCIDENTS:
                 # The fault comes halfway through training, so test it only if a job gets that far.
                 if undisturbed.values_by_rank("halfway"):
                     progress(f"training with the fault {fault} ...")
-                    spec = build_job_spec(fault, len(gpus), state_bytes, visibility_variable)
-                    checks += judge_fault(fault, run_job(client, spec), undisturbed)
+                    checks += judge_fault(
+                        fault, run_job(client, fault, len(gpus), arguments), undisturbed
+                    )
                 else:
                     checks.append(
                         AcceptanceCheck(fault, "skipped", "training fails even without a fault")
                     )
+        if not undisturbed.problem and not undisturbed.incidents:
+            progress("training without KeepStep ...")
+            checks += judge_timing(undisturbed, run_bare(len(gpus), arguments))
     except (ServerStartError, TimeoutError) as error:
         checks.append(
             AcceptanceCheck(

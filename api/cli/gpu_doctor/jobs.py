@@ -3,62 +3,89 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import subprocess
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from api.cli.gpu_doctor.checks import EXPECTED_INCIDENTS, HANG_LIMIT_S, DoctorJobResult
+from api.cli.gpu_doctor.timing import CHECKPOINT_STEP, SNAPSHOT_EVERY
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import ClientError
 from keepstep.protocol.reasons import EventReason
 from keepstep.schemas.drills import FAULTS
 
-JOB_LIMIT_S = 240
+STALL_LIMIT_S = 240  # without a new step, or new bytes of a checkpoint
 CANCEL_S = 30
-POLL_S = 0.25
-REPORT_LINE = re.compile(r"^\[rank (\d+)\] .*doctor=(\{.*?\}).*\n?", re.MULTILINE)
+POLL_S = 1.0  # faster requests could slow down the measured steps
+SCRIPT = Path(__file__).with_name("job") / "train.py"
+REPORT_LINE = re.compile(r"^.*doctor=(\{.*?\}).*\n?", re.MULTILINE)
 
 
-def build_job_spec(
-    fault: str, gpus: int, state_bytes: int, visibility_variable: str
-) -> dict[str, Any]:
+def _build_job_spec(name: str, gpus: int, arguments: list[str]) -> dict[str, Any]:
     """Return the spec of a test job.
 
-    ``fault`` is a key of ``EXPECTED_INCIDENTS``, or "undisturbed". ``state_bytes``: the size of the
-    training state. ``visibility_variable``: the environment variable that lists the job's GPUs,
-    such as CUDA_VISIBLE_DEVICES.
+    ``name`` is a key of ``EXPECTED_INCIDENTS``, or "undisturbed".
+    The script gets it after ``arguments``.
     """
-    # The undisturbed job measures how long a snapshot takes, so it never copies in the background.
-    snapshot_env = {} if fault in EXPECTED_INCIDENTS else {"KEEPSTEP_BACKGROUND_MB": "never"}
     return {
-        "name": fault,
+        "name": name,
         "framework": "pytorch",
-        "command": ["python", "train.py", str(state_bytes), visibility_variable, fault],
-        "working_dir": str(Path(__file__).with_name("job")),
-        # cuBLAS needs this setting for deterministic matrix products.
-        "env": {"CUBLAS_WORKSPACE_CONFIG": ":4096:8"} | snapshot_env,
+        "command": ["python", SCRIPT.name, *arguments, name],
+        "working_dir": str(SCRIPT.parent),
+        # Even a small state is copied in the background, as that of a real job is.
+        "env": {"KEEPSTEP_BACKGROUND_MB": "0"},
         # The job has its node to itself.
         "resources": {"gpus_per_node": gpus, "processes_per_node": gpus, "memory_gb": 0.1},
-        "checkpoint": {"every_steps": None, "every_seconds": None, "snapshot_every_steps": 1},
+        "checkpoint": {
+            "every_steps": CHECKPOINT_STEP,
+            "every_seconds": None,
+            "snapshot_every_steps": 1 if name in EXPECTED_INCIDENTS else SNAPSHOT_EVERY,
+        },
         "restart": {"max_infrastructure": 1, "max_user_errors": 0},
-        "timeouts": {"hang_s": HANG_LIMIT_S, "start_s": JOB_LIMIT_S // 2},
+        "timeouts": {"hang_s": HANG_LIMIT_S, "start_s": STALL_LIMIT_S - HANG_LIMIT_S},
     }
 
 
-def run_job(client: Client, spec: dict[str, Any]) -> DoctorJobResult:
-    """Run the job for at most JOB_LIMIT_S seconds, then delete it with its checkpoint.
+def run_bare(gpus: int, arguments: list[str]) -> DoctorJobResult:
+    """Run the same training with torchrun. PyTorch's own timeout ends a hang."""
+    options = [
+        "--standalone",
+        "--local-addr=127.0.0.1",
+        f"--log-dir={os.devnull}",
+        f"--nproc-per-node={gpus}",
+    ]
+    with subprocess.Popen(
+        [sys.executable, "-P", "-m", "torch.distributed.run", *options, SCRIPT, *arguments, "bare"],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    ) as torchrun:
+        try:
+            log, _ = torchrun.communicate()
+        finally:
+            torchrun.terminate()  # it then ends its ranks, which SIGKILL would leave behind
+            torchrun.wait()
+    return DoctorJobResult(
+        "the run without KeepStep failed" if torchrun.returncode else None,
+        parse_rank_reports(log, gpus),
+        log=REPORT_LINE.sub("", log),
+    )
+
+
+def run_job(client: Client, name: str, ranks: int, arguments: list[str]) -> DoctorJobResult:
+    """Run the job until it ends or stalls, then delete it with its checkpoints.
 
     If the job's name is a fault that the server can inject (a drill), such as "kill", the job gets
     that fault.
     """
-    name = spec["name"]
-    ranks = spec["resources"]["processes_per_node"]
-    drill = name if name in FAULTS else None
     try:
-        job_id = client.submit(spec)["id"]
-        outcome = _follow_job(client, job_id, ranks, drill)
+        job_id = client.submit(_build_job_spec(name, ranks, arguments))["id"]
+        outcome = _follow_job(client, job_id, ranks, drill=name if name in FAULTS else None)
     except ClientError as error:
         outcome = DoctorJobResult(f"a request to the server failed: {error}", [{}] * ranks)
     # Free the GPUs for the next job. If that fails, the next job reports why it cannot start.
@@ -75,8 +102,11 @@ def _follow_job(client: Client, job_id: str, ranks: int, drill: str | None) -> D
     ``drill``: a fault to inject once into the last rank, when all ranks have logged that they are
     halfway through training.
     """
-    deadline = time.monotonic() + JOB_LIMIT_S
-    while (job := client.get(job_id))["state"] not in FINAL and time.monotonic() < deadline:
+    first_seen_at: dict[str, float] = {}  # by progress
+    while (job := client.get(job_id))["state"] not in FINAL:
+        progress = f"{job['step']} {job['checkpoint_progress']}"
+        if time.monotonic() - first_seen_at.setdefault(progress, time.monotonic()) > STALL_LIMIT_S:
+            break
         if (
             drill
             and job["state"] == "RUNNING"
@@ -86,27 +116,27 @@ def _follow_job(client: Client, job_id: str, ranks: int, drill: str | None) -> D
             drill = None
         time.sleep(POLL_S)
     log = client.logs(job_id)
-    state = job["state"]
-    outcome = f"ended as {state}" if state in FINAL else f"is still {state} after {JOB_LIMIT_S} s"
-    problem = None if state == "SUCCEEDED" else f"the job {outcome}: {job['message']}"
+    outcome = "ended" if job["state"] in FINAL else f"made no progress for {STALL_LIMIT_S} s"
+    problem = f"the job {outcome}, as {job['state']}: {job['message']}"
     warnings = [
         warning["message"]
         for warning in job["warnings"]
         if warning["reason"] == EventReason.SNAPSHOTS_DEGRADED
     ]
     return DoctorJobResult(
-        problem,
+        None if job["state"] == "SUCCEEDED" else problem,
         parse_rank_reports(log, ranks),
         client.incidents(job_id),
         warnings,
         # The log, without the lines in which ranks report values.
         REPORT_LINE.sub("", log),
+        client.checkpoints(job_id),
     )
 
 
 def parse_rank_reports(log: str, ranks: int) -> list[dict[str, Any]]:
     """Return the newest values that each rank has printed."""
     reports: list[dict[str, Any]] = [{} for _ in range(ranks)]
-    for rank, values in REPORT_LINE.findall(log):
-        reports[int(rank)] |= json.loads(values)
+    for values in map(json.loads, REPORT_LINE.findall(log)):
+        reports[values["rank"]] |= values
     return reports

@@ -8,19 +8,22 @@ import platform
 import subprocess
 import sys
 from dataclasses import replace
+from itertools import accumulate
 from typing import Any
 
 import pytest
 
-from api.cli.gpu_doctor.checks import GIB, MIB, DetectedGpu, DoctorJobResult, choose_state_bytes, judge_fault, judge_machine, judge_training
+from api.cli.gpu_doctor.checks import DetectedGpu, DoctorJobResult, judge_fault, judge_machine, judge_size, judge_training
 from api.cli.gpu_doctor.machine import describe_machine, redact_private_data
+from api.cli.gpu_doctor.timing import CHECKPOINT_STEP, SNAPSHOT_EVERY, judge_timing
 
-IDLE, BUSY = DetectedGpu("0", "H100", 80 * GIB, False), DetectedGpu("1", "H100", 80 * GIB, True)
-RANK = {"halfway": "aa", "weights": "bb", "finite": True, "stall_s": 0.25, "bytes": 10**9}
-GOOD = DoctorJobResult(None, [RANK | {"gpu": "2"}, RANK | {"gpu": "3", "stall_s": 0.5}], log="the last line")
+GB = 10**9
+IDLE, BUSY = DetectedGpu("0", "H100", 80 * GB, False), DetectedGpu("1", "H100", 80 * GB, True)
+RANK = {"halfway": "aa", "weights": "bb", "finite": True}
+GOOD = DoctorJobResult(None, [RANK | {"gpu": "2"}, RANK | {"gpu": "3"}], log="the last line")
 KILL = {
     "class": "infrastructure", "cause": "signal", "blamed_rank": 1, "drill": "kill", "message": "killed", "excerpt": "", "last_step": 6,
-    "phases_ms": {"detect": 9000.0}, "recovery_seconds": 12.0, "lost_steps": 0, "restored_from": "memory",
+    "phases_ms": {"detect": 9000.0}, "recovery_seconds": 12.0, "lost_steps": 0, "restored_from": "memory", "verification": "exact",
 }  # fmt: skip
 ASSERT = KILL | {"class": "user_error", "cause": "exception", "drill": None}
 INCIDENTS = {"kill": KILL, "hang": KILL | {"cause": "hang", "drill": "hang"}, "assert": ASSERT}
@@ -56,39 +59,72 @@ def test_only_idle_gpus_are_tested(gpus: list[DetectedGpu] | None, taken: bool, 
 
 
 @pytest.mark.parametrize(
-    ("gpus", "free_bytes", "size"),
+    ("wanted_gb", "gpus", "shm_gb", "disk_gb", "status", "words"),
     [
-        ([IDLE], 999 * GIB, GIB),
-        ([IDLE] * 8, 999 * GIB, 4 * GIB),
-        ([IDLE] * 8, 8 * GIB, GIB),
-        ([IDLE, replace(IDLE, memory=6 * GIB)], 999 * GIB, GIB),
-        ([replace(IDLE, memory=0)], 999 * GIB, 8 * MIB),
+        (None, [IDLE] * 8, 999, 999, "pass", "32 GB of state"),
+        (None, [IDLE] * 8, 8, 999, "pass", "2 GB of state"),
+        (None, [IDLE], 0, 999, "fail", "shared memory"),
+        (100, [IDLE] * 8, 999, 999, "pass", "100 GB of state"),
+        (100, [IDLE, replace(IDLE, memory=16 * GB)], 999, 999, "fail", "GPU memory allows up to 8 GB"),
+        (100, [IDLE] * 8, 200, 999, "fail", "(/dev/shm) allows up to 50 GB"),
+        (100, [IDLE] * 8, 999, 30, "fail", "(TMPDIR) allows up to 10 GB"),
     ],
 )
-def test_the_state_fits_the_machine(gpus: list[DetectedGpu], free_bytes: int, size: int) -> None:
-    assert choose_state_bytes(gpus, free_bytes) == size
+def test_the_state_must_fit(wanted_gb: float | None, gpus: list[DetectedGpu], shm_gb: int, disk_gb: int, status: str, words: str) -> None:
+    expect([judge_size(wanted_gb, gpus, shm_gb * GB, disk_gb * GB)], status, words)
 
 
 @pytest.mark.parametrize(
     ("job", "statuses", "words"),
     [
-        (GOOD, "pass pass pass", "500 ms: 954 MiB at 2.00 GB/s"),
-        (DoctorJobResult("the job is still PENDING", [{}, {}]), "fail skipped skipped", "PENDING"),
-        (DoctorJobResult(None, [GOOD.ranks[0], {"gpu": "3"}]), "fail pass skipped", "no weights"),
-        (after("kill"), "fail pass pass", "needed a restart"),
-        (last_rank(weights="cc"), "fail pass pass", "differ between ranks"),
-        (last_rank(finite=False), "fail pass pass", "not finite"),
-        (last_rank(gpu="2"), "pass fail pass", "use 2, 2 instead of GPU 2, 3"),
-        (last_rank(gpu=None), "pass fail pass", "the CPU"),
-        (replace(GOOD, warnings=["room for only 1"]), "pass pass fail", "room for only 1"),
+        (GOOD, "pass pass", "rank 1 on GPU 3"),
+        (DoctorJobResult("the job is still PENDING", [{}, {}]), "fail skipped", "PENDING"),
+        (DoctorJobResult(None, [GOOD.ranks[0], {"gpu": "3"}]), "fail pass", "no weights"),
+        (after("kill"), "fail pass", "needed a restart"),
+        (last_rank(weights="cc"), "fail pass", "differ between ranks"),
+        (last_rank(finite=False), "fail pass", "not finite"),
+        (last_rank(gpu="2"), "pass fail", "use 2, 2 instead of GPU 2, 3"),
+        (last_rank(gpu=None), "pass fail", "the CPU"),
     ],
 )
 def test_training_is_judged(job: DoctorJobResult, statuses: str, words: str) -> None:
     expect(judge_training(job, ["2", "3"]), statuses, words)
 
 
+def time_steps(seconds: list[float], **fields: Any) -> DoctorJobResult:
+    """Return a job whose first step began at Unix time 0."""
+    return DoctorJobResult(None, [{"began_at": list(accumulate(seconds, initial=0.0))}], **fields)
+
+
+# A snapshot adds 0.25 s to its own step, and 0.5 s to the next. From 46.5 s on, a write slows down three steps.
+WITH_SNAPSHOTS = [1 + {0: 0.25, 1: 0.5}.get(step % SNAPSHOT_EVERY, 0) for step in range(1, CHECKPOINT_STEP)]
+CHECKPOINT = {"step": CHECKPOINT_STEP, "bytes": GB, "write_seconds": 4.0, "committed_at": "1970-01-01T00:00:51Z"}
+TIMED = time_steps([*WITH_SNAPSHOTS, 2, 2, 2, 1, 1], checkpoints=[CHECKPOINT | {"step": 47}, CHECKPOINT])
+BARE = time_steps([9] * 5 + [0.75] * 25)
+
+
+def test_costs_are_measured_on_whole_steps() -> None:
+    assert {check.name: check.figures for check in judge_timing(TIMED, BARE)} == {
+        "step": {"bare_s": 0.75, "step_s": 1},
+        "snapshot": {"cost_s": 0.75},
+        "checkpoint": {"write_s": 4, "step_s": 2},
+    }
+
+
+@pytest.mark.parametrize(
+    ("job", "bare", "statuses", "words"),
+    [
+        (TIMED, DoctorJobResult("it failed", [{}]), "fail pass pass", "it failed"),
+        (replace(TIMED, warnings=["room for only 1"]), BARE, "pass fail pass", "room for only 1"),
+        (replace(TIMED, checkpoints=TIMED.checkpoints[:1]), BARE, "pass pass fail", "none was written"),
+    ],
+)
+def test_what_was_not_measured_fails(job: DoctorJobResult, bare: DoctorJobResult, statuses: str, words: str) -> None:
+    expect(judge_timing(job, bare), statuses, words)
+
+
 def test_one_gpu_says_what_it_cannot_show() -> None:
-    expect(judge_training(replace(GOOD, ranks=GOOD.ranks[:1]), ["2"]), "pass pass pass skipped", "one GPU cannot show")
+    expect(judge_training(replace(GOOD, ranks=GOOD.ranks[:1]), ["2"]), "pass pass skipped", "one GPU cannot show")
 
 
 @pytest.mark.parametrize(
@@ -102,6 +138,7 @@ def test_one_gpu_says_what_it_cannot_show() -> None:
         ("kill", after("kill", drill=None), "fail pass pass", "did not cause"),
         ("kill", after("kill", lost_steps=3), "pass fail pass", "3 steps lost"),
         ("kill", after("kill", restored_from="storage"), "pass fail pass", "from storage"),
+        ("kill", after("kill", verification="differs"), "pass fail pass", "verification: differs"),
         ("kill", after("kill", recovery_seconds=None), "pass fail pass", "did not continue"),
         ("kill", replace(GOOD, incidents=[KILL, KILL]), "pass fail pass", "after one restart"),
         ("kill", DoctorJobResult("it FAILED", [{"halfway": "aa"}] * 2, [KILL]), "pass fail skipped", "it FAILED"),

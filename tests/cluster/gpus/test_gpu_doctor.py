@@ -23,11 +23,11 @@ pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 
 
 @contextmanager
-def doctor(gpus: str, once: str) -> Iterator[subprocess.Popen[str]]:
+def doctor(gpus: str, once: str, *options: str) -> Iterator[subprocess.Popen[str]]:
     """Yield the command once its state folder has a file that matches ``once``. Afterward, nothing may be left."""
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # short, because it holds sockets
         env = os.environ | SIMULATED | {"CUDA_VISIBLE_DEVICES": gpus, "TMPDIR": folder}
-        with subprocess.Popen([KEEPSTEP, "doctor", "--gpu", "--json"], env=env, stdout=subprocess.PIPE, text=True) as command:
+        with subprocess.Popen([KEEPSTEP, "doctor", "--gpu", "--json", *options], env=env, stdout=subprocess.PIPE, text=True) as command:
             try:
                 while not any(Path(folder).glob(f"keepstep-doctor-*/{once}")):
                     assert command.poll() is None, command.stdout.read()
@@ -45,14 +45,16 @@ def test_every_check_passes_on_two_gpus() -> None:
         assert cluster_has_gpus(), "a second test would take the same GPUs"
         checks = json.load(command.stdout)["items"]
         assert [check for check in checks if check["status"] != "pass"] == []
-        assert (len(checks), command.wait()) == (11, 0)
+        assert (len(checks), command.wait()) == (14, 0)
+        assert "verification: exact" in next(check["detail"] for check in checks if check["name"] == "kill: recovery")
 
 
 def test_one_gpu_is_enough() -> None:
-    with doctor("5", once="cluster.json") as command:
+    with doctor("5", "cluster.json", "--state-gb", "0.01") as command:
         checks = {check["name"]: check for check in json.load(command.stdout)["items"]}
         assert {name: check["status"] for name, check in checks.items() if check["status"] != "pass"} == {"collectives": "skipped"}
         assert (checks["own GPU"]["detail"], command.wait()) == ("rank 0 on GPU 5", 0)
+        assert checks["size"]["figures"] == {"bytes": 10**7}
 
 
 @pytest.mark.parametrize("once", ["cluster.json", "storage/**/*.log"], ids=["starting", "training"])

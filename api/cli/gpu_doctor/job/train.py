@@ -1,39 +1,42 @@
-"""The job of `keepstep doctor --gpu`: DDP with dropout and deterministic kernels.
+"""The job of `keepstep doctor --gpu`: ``fully_shard`` with dropout and deterministic kernels.
 
-Arguments: the bytes of training state, the variable that lists the GPUs, and the fault. The last
-rank gets the fault halfway through.
+Arguments: the bytes of training state, the variable that lists the GPUs, and the fault, which the
+last rank gets. "undisturbed" and "bare" have none, and "bare" only takes its process group from us.
 """
 
 import json
 import math
 import os
-import statistics
 import sys
 import time
 
 import torch
 import xxhash
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 
 import keepstep
 
-STEPS = 12
-LAYERS = 8
-BATCH = 32
+# All jobs report their weights after these steps. The fault follows the first.
+HALFWAY_STEP, COMPARED_STEP = 6, 12
+# A run with a fault ends there. The undisturbed job ends just before its second checkpoint.
+STEPS = {"undisturbed": 83, "bare": 30}
+LAYERS = 16
+MAX_BATCH = 4096  # then a step takes about as long as one of a language model with this state
 BYTES_PER_WEIGHT = 12  # with AdamW's two averages
-WARM_UP_STEPS = 4  # the first snapshots also allocate their memory
 
 
 def report_values(**values: object) -> None:
     """Print values for the doctor, which reads them from the job's log."""
-    print(f"doctor={json.dumps(values)}")
+    report = {"rank": int(os.environ["RANK"]), **values}
+    print(f"doctor={json.dumps(report)}\n", end="", flush=True)  # bare ranks share one pipe
 
 
+@torch.no_grad()
 def hash_weights(model: nn.Module) -> str:
-    digest = xxhash.xxh3_64()
-    for weight in model.parameters():
-        digest.update(weight.detach().cpu().numpy().data)
-    return digest.hexdigest()
+    """Add up each layer's bits on the GPU, because a download of a large model would take long."""
+    sums = [weight.full_tensor().view(torch.int32).sum().item() for weight in model.parameters()]
+    return xxhash.xxh3_64_hexdigest(json.dumps(sums).encode())
 
 
 def inject_fault(fault: str, device: torch.device) -> None:
@@ -42,13 +45,21 @@ def inject_fault(fault: str, device: torch.device) -> None:
         # The index lies on the GPU, so only the kernel can check it. The error surfaces later, as
         # it does in real scripts.
         torch.zeros(4, device=device)[torch.tensor([4], device=device)]
-    # Meanwhile, the other ranks wait in the next all-reduce.
+    # Meanwhile, the other ranks wait in the next collective.
     while fault in ("kill", "hang"):
         time.sleep(0.1)
 
 
+def build_model(width: int, device: torch.device) -> nn.Module:
+    """Shard each layer at once, so that the model need not fit on one GPU."""
+    layers = (nn.Linear(width, width, bias=False, device=device) for _ in range(LAYERS))
+    blocks = [fully_shard(nn.Sequential(layer, nn.Tanh(), nn.Dropout(0.1))) for layer in layers]
+    return fully_shard(nn.Sequential(*blocks))
+
+
 def main(state_bytes: int, visibility_variable: str, fault: str) -> None:
-    """Train, and report this rank's GPU, its weights, and how long a snapshot stalls a step."""
+    """Train, and report this rank's GPU, its weights, and when each step began."""
+    os.environ["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"  # for deterministic matrix products
     torch.use_deterministic_algorithms(True)
     run = keepstep.start()
     report_values(
@@ -59,41 +70,32 @@ def main(state_bytes: int, visibility_variable: str, fault: str) -> None:
     torch.manual_seed(run.rank)
     # Size the square layers so that the weights and the optimizer's state fill ``state_bytes``.
     width = math.isqrt(state_bytes // BYTES_PER_WEIGHT // LAYERS)
-    layers = [
-        nn.Sequential(
-            nn.Linear(width, width, bias=False, device=run.device), nn.Tanh(), nn.Dropout(0.1)
-        )
-        for _ in range(LAYERS)
-    ]
-    model = nn.parallel.DistributedDataParallel(nn.Sequential(*layers))
+    model = build_model(width, run.device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5)
-    run.restore(model=model, optimizer=optimizer)
-    stalls_s = []
-    while run.steps < STEPS:
+    if fault != "bare":
+        run.restore(model=model, optimizer=optimizer)
+    began_at = []
+    for step in range(run.steps + 1, STEPS.get(fault, COMPARED_STEP) + 1):
+        batch = torch.randn(min(width, MAX_BATCH), width, device=run.device)
+        # Transformers reads a value before the forward pass, and TRL after it. Such a read may have
+        # to wait for a snapshot's download. This one also waits for the previous step's kernels.
+        batch[0, 0].item()
+        began_at.append(round(time.time(), 4))
+        loss = (model(batch) - batch).square().mean()
+        is_finite = math.isfinite(loss.item())
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if fault != "bare":
+            run.step(loss=loss)
         # Only the first start (generation 0) gets the fault, so that the restarted job can finish.
-        if run.steps == STEPS // 2 and os.environ["KEEPSTEP_GENERATION"] == "0":
+        if step == HALFWAY_STEP and os.environ.get("KEEPSTEP_GENERATION") == "0":
             report_values(halfway=hash_weights(model))
             if run.rank == run.world_size - 1:
                 inject_fault(fault, run.device)
-        batch = torch.randn(BATCH, width, device=run.device)
-        optimizer.zero_grad()
-        loss = (model(batch) - batch).square().mean()
-        loss.backward()
-        optimizer.step()
-        torch.accelerator.synchronize()  # so that the step's own work does not count as stall
-        # ``run.step`` takes a snapshot of the state, so its duration is the stall.
-        began = time.perf_counter()
-        run.step(loss=loss)
-        stalls_s.append(time.perf_counter() - began)
-    report_values(
-        weights=hash_weights(model),
-        finite=all(weight.isfinite().all() for weight in model.parameters()),
-    )
-    if len(stalls_s) > WARM_UP_STEPS:
-        report_values(
-            stall_s=statistics.median(stalls_s[WARM_UP_STEPS:]),
-            bytes=BYTES_PER_WEIGHT * LAYERS * width**2,
-        )
+        if step == COMPARED_STEP:
+            report_values(weights=hash_weights(model), finite=is_finite)
+    report_values(began_at=began_at)
 
 
 if __name__ == "__main__":
