@@ -37,6 +37,7 @@ BARE_STEPS = 20
 # No system is measured during its warm-up. A rival saves four times in it, of which the first is cold.
 WARM_UP_INTERVAL = 8
 WARM_UP_STEPS = 5 * WARM_UP_INTERVAL - 1
+AFTERMATH = 0.2  # of the time between kills; a restart slows down later steps too, as with a cold save
 
 
 def build_system(key: str, env: dict[str, str], kills_nodes: bool) -> System:
@@ -129,27 +130,30 @@ def run_with_kills(system: System, every_s: float, kills: int) -> tuple[list[Ste
             for number in range(kills):
                 if job.repair:
                     job.repair()
-                await_phase(job, warm_up[-1].at + (number + 1) * every_s, (number + 0.5) / kills)
+                await_phase(job, warm_up[-1].at + (number + 1 - AFTERMATH) * every_s, (number + 0.5) / kills)
                 killed_at.append(job.kill_last_rank())
                 recovery = wait_for(lambda: cost(job.steps(), killed_at[-1]), COME_BACK_S + every_s, "a new step", POLL_S)
                 print(f"  a new step {recovery.seconds:.1f} s after the kill, and {recovery.again} repeated ones", flush=True)
+            time.sleep(AFTERMATH * every_s)
             return job.steps(), killed_at
 
 
 def split_loss(steps: list[Step], killed_at: list[float], bare_step_s: list[float], every_s: float) -> Loss:
-    """Return what each kill and the time before it have cost. ``steps`` begin at the end of the warm-up.
+    """Return what each cycle has cost. ``steps`` begin at the end of the warm-up.
 
-    A cycle ends with the first new step after a kill. Its three parts add up to its time less that of its new steps in a bare run. Cycles
+    A cycle has one kill, and ends with its aftermath. Its three parts add up to its time less that of its new steps in a bare run. Cycles
     differ in length, so we scale their steady overhead to ``every_s``.
     """
     loss = Loss(steady_s=[], repeated_s=[], restart_s=[], bare_step_s=bare_step_s, save_steps=_find_save_interval(steps))
     step_s = fmean(bare_step_s)
-    first = 0
+    first = 0  # like the other positions, an index into steps
     for at in killed_at:
         pid = [step for step in steps if step.at <= at][-1].pid
         last_old = max(index for index, step in enumerate(steps) if step.pid == pid)
-        last = next(index for index in range(last_old, len(steps)) if steps[index].step > steps[last_old].step)
-        repeated = last - last_old - 1
+        first_new = next(index for index in range(last_old, len(steps)) if steps[index].step > steps[last_old].step)
+        ends_at = steps[first_new].at + AFTERMATH * every_s
+        last = max(index for index, step in enumerate(steps) if step.pid == steps[first_new].pid and step.at <= ends_at)
+        repeated = first_new - last_old - 1
         unfinished_s = min(max(0.0, at - steps[last_old].at), step_s)
         outage_s = steps[last_old + 1].at - steps[last_old].at
         restart_s = outage_s - unfinished_s - step_s

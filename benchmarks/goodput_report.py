@@ -56,7 +56,7 @@ def format_table(losses: Mapping[str, Loss], every_s: float) -> str:
         lines.append(f"| {' | '.join(cells)} |")
     if bare_s := [seconds for loss in losses.values() for seconds in loss.bare_step_s]:
         kills = min(len(loss.restart_s) for loss in losses.values())
-        lines += ["", f"Each system got {kills} kills, {every_s:g} s apart. A bare step took {min(bare_s):.3f} to {max(bare_s):.3f} s."]
+        lines += ["", f"Kills per system: {kills}, {every_s:g} s apart. A bare step took {min(bare_s):.3f} to {max(bare_s):.3f} s."]
     return "\n".join(lines)
 
 
