@@ -9,6 +9,7 @@ import math
 import os
 import sys
 import time
+from typing import Any
 
 import torch
 import xxhash
@@ -33,7 +34,7 @@ def report_values(**values: object) -> None:
 
 
 @torch.no_grad()
-def hash_weights(model: nn.Module) -> str:
+def hash_weights(model: Any) -> str:
     """Add up each layer's bits on the GPU, because a download of a large model would take long."""
     sums = [weight.full_tensor().view(torch.int32).sum().item() for weight in model.parameters()]
     return xxhash.xxh3_64_hexdigest(json.dumps(sums).encode())
@@ -50,10 +51,12 @@ def inject_fault(fault: str, device: torch.device) -> None:
         time.sleep(0.1)
 
 
-def build_model(width: int, device: torch.device) -> nn.Module:
+def build_model(width: int, device: torch.device) -> Any:
     """Shard each layer at once, so that the model need not fit on one GPU."""
     layers = (nn.Linear(width, width, bias=False, device=device) for _ in range(LAYERS))
-    blocks = [fully_shard(nn.Sequential(layer, nn.Tanh(), nn.Dropout(0.1))) for layer in layers]
+    blocks: list[Any] = [
+        fully_shard(nn.Sequential(layer, nn.Tanh(), nn.Dropout(0.1))) for layer in layers
+    ]
     return fully_shard(nn.Sequential(*blocks))
 
 
