@@ -1,6 +1,6 @@
 """Measures the CPU time of writing, reading back and staging a checkpoint, against plain system calls on the same bytes.
 
-    python -m benchmarks.data_paths [--mib 256] [--ranks 2] [--rounds 15] [--folder DIR]
+    python benchmarks/data_paths.py [--mib 256] [--ranks 2] [--rounds 15] [--folder DIR]
 
 The plain side has one file and one thread for each rank. Each round runs all paths, so a busy machine affects both sides of a ratio.
 Reads start with an empty page cache.

@@ -60,6 +60,10 @@ class NodeFiles:
         """A link to a folder on the node's disk, for a state that does not fit into memory."""
         return self.shm / "disk"
 
+    def state_folders(self) -> tuple[Path, Path]:
+        """The two places for a checkpoint from storage."""
+        return self.shm, self.disk()
+
     def trace(self, rank: int) -> Path:
         """A link to the folder for a profile.
 

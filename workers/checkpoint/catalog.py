@@ -406,22 +406,33 @@ def stage_checkpoint(
         # of the ranks that wrote the checkpoint whose state this node takes over. MARGIN adds
         # headroom, so that the node does not hit its memory limit.
         needed_bytes = round(MARGIN * size_of_share(contents, old_ranks))
-        free = free_bytes(shm)
-        if needed_bytes > free:
-            remedy = "enlarge shared memory or the memory limit, or use more nodes"
-            raise StagingMemoryError(
-                f"it needs {needed_bytes} bytes in {shm}, but only {free} are free; {remedy}"
-            )
+        place = _choose_staging_place(shm, needed_bytes)
         # The folder gets a unique name, because an earlier call may still hang in storage.
-        temporary_folder = Path(tempfile.mkdtemp(prefix=f".{name}.", dir=shm))
+        temporary_folder = Path(tempfile.mkdtemp(prefix=f".{name}.", dir=place))
         write_staged(contents, old_ranks, temporary_folder, report)
-        shutil.rmtree(shm / name, ignore_errors=True)
-        temporary_folder.rename(shm / name)
+        unstage_checkpoint(shm, name)
+        temporary_folder.rename(place / name)
+        if place != shm:
+            (shm / name).symlink_to(place / name)
     except Exception as error:
         if temporary_folder is not None:
             shutil.rmtree(temporary_folder, ignore_errors=True)
         return classify_read_error(error)
     return None
+
+
+def _choose_staging_place(shm: Path, needed_bytes: int) -> Path:
+    """Return shared memory, or else the node's disk. Raises StagingMemoryError."""
+    free = free_bytes(shm)
+    if needed_bytes <= free:
+        return shm
+    disk = NodeFiles(shm).disk()
+    if disk.is_dir() and needed_bytes <= shutil.disk_usage(disk).free:
+        return disk
+    remedy = "enlarge shared memory or the memory limit, or use more nodes"
+    raise StagingMemoryError(
+        f"it needs {needed_bytes} bytes in {shm}, but only {free} are free; {remedy}"
+    )
 
 
 def check_ranks(manifest: CheckpointManifest, world_size: int) -> None:
@@ -434,15 +445,19 @@ def check_ranks(manifest: CheckpointManifest, world_size: int) -> None:
 
 
 def unstage_checkpoint(shm: Path, name: str) -> None:
-    """Free the memory of a staged checkpoint."""
-    shutil.rmtree(shm / name, ignore_errors=True)
+    """Free the memory or the disk space of a staged checkpoint."""
+    if (shm / name).is_symlink():
+        (shm / name).unlink()
+    for place in NodeFiles(shm).state_folders():
+        shutil.rmtree(place / name, ignore_errors=True)
 
 
 def clear_staged(shm: Path) -> None:
     """Remove what a killed agent had staged completely or in part."""
     pattern = NodeFiles(shm).staged("*").name
-    for folder in (*shm.glob(pattern), *shm.glob(f".{pattern}")):
-        shutil.rmtree(folder, ignore_errors=True)
+    for place in NodeFiles(shm).state_folders():
+        for folder in (*place.glob(pattern), *place.glob(f".{pattern}")):
+            unstage_checkpoint(shm, folder.name)
 
 
 def remove_uncommitted(storage_url: str, attempt: int, generation: int) -> list[str]:

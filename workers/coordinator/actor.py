@@ -62,8 +62,8 @@ from workers.coordinator.peer_addresses import build_launch_orders
 from workers.coordinator.shutdown_watch import POLL_S, ShutdownWatch
 from workers.coordinator.state_store import StateStore
 from workers.policy.checkpoints.checkpointing import committing_generation
-from workers.policy.checkpoints.schedule import measure_failure_gap
 from workers.policy.checkpoints.final_checkpoint import measure_save_idle_s
+from workers.policy.checkpoints.schedule import measure_failure_gap
 from workers.policy.machine import refuse_start
 from workers.policy.membership.active_nodes import build_node_report
 from workers.policy.model.actions import (

@@ -142,7 +142,7 @@ def hold_checkpoint(shm: Path, staged: str) -> None:
     agent frees it once the newest stage is restored. But if that stage has nothing left to train,
     it takes no snapshot, and the next stage needs the checkpoint too.
     """
-    held = NodeFiles(shm).held(staged)
+    held = NodeFiles((shm / staged).resolve().parent).held(staged)  # it may be on disk
     with contextlib.suppress(OSError):
         held.mkdir(exist_ok=True)
         for file in (shm / staged).iterdir():
@@ -151,5 +151,6 @@ def hold_checkpoint(shm: Path, staged: str) -> None:
 
 
 def release_checkpoints(shm: Path) -> None:
-    for held in shm.glob(NodeFiles(shm).held("*").name):
-        shutil.rmtree(held, ignore_errors=True)
+    for place in NodeFiles(shm).state_folders():
+        for held in place.glob(NodeFiles(place).held("*").name):
+            shutil.rmtree(held, ignore_errors=True)

@@ -41,11 +41,11 @@ def list_copies(shm: Path, folder: str, world_size: int | None) -> dict[Path, Sl
     """
     # If a later training in the same job still needs a staged checkpoint, the agent keeps links to
     # its files in a second folder. So look there too.
-    links_folder = NodeFiles(shm).held(folder)
+    links_folders = [NodeFiles(place).held(folder) for place in NodeFiles(shm).state_folders()]
     # A file in the folder itself wins over a link of the same name.
     paths = {
         path.name: path
-        for place in (links_folder, shm / folder)
+        for place in (*links_folders, shm / folder)
         for path in sorted(place.glob("*"))
     }
     copies = {}

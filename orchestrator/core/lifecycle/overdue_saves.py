@@ -178,9 +178,9 @@ def _without_lost_steps(lag: SaveLag, step: int | None) -> SaveLag:
 
 def _lacks_snapshot(job: Job, report: GroupReport, lag: SaveLag) -> bool:
     """Return whether a tier in memory has missed its snapshots for too long."""
-    every = job.spec.checkpoint.snapshot_every_steps
-    if not isinstance(every, int):
-        every = max((rank.saving.snapshot_every for rank in report.ranks if rank.saving), default=1)
+    setting = job.spec.checkpoint.snapshot_every_steps
+    chosen = max((rank.saving.snapshot_every for rank in report.ranks if rank.saving), default=1)
+    every = chosen if setting == "auto" else setting
     return lag.steps > OVERDUE_INTERVALS * every and lag.seconds > MEMORY_GRACE_S
 
 
