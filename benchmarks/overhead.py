@@ -86,7 +86,7 @@ def read_queued_s(pids: set[int]) -> float:
 def pair(step_ms: int, has_snapshots: bool = True) -> tuple[System, System]:
     """Return (bare, with KeepStep). All ranks are on one node, so that only one agent shares their cores."""
     env = {"BENCH_STEP_MS": str(step_ms)}
-    checkpoint = {} if has_snapshots else {"every_steps": NEVER, "snapshot_every_steps": NEVER}
+    checkpoint = {} if has_snapshots else {"every_steps": NEVER, "every_seconds": None, "snapshot_every_steps": NEVER}
     return Bare("bare", SCRIPT, env), KeepStep("KeepStep", SCRIPT, checkpoint, nodes=1, env=env)
 
 
