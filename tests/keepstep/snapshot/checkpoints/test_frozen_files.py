@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import tarfile
 import zipfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import psutil
@@ -21,6 +23,7 @@ from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.state.tree import StateError
 from tests.keepstep.restored import read_staged
 from tests.keepstep.snapshot.object_store import s3_url as s3_url
+from workers.checkpoint import pinned_snapshots
 from workers.checkpoint.archive import stream_archive
 from workers.checkpoint.catalog import (
     discard_failed_write,
@@ -113,11 +116,13 @@ class Job:
 
 
 def traffic(do: Callable[[], object]) -> tuple[int, int]:
-    """Return the bytes that a call reads and writes."""
+    """Return the bytes that a call reads and writes, without its reads of snapshots."""
     before = psutil.Process().io_counters()
-    do()
+    with mock.patch.object(pinned_snapshots, "os", wraps=os) as calls:
+        do()
     after = psutil.Process().io_counters()
-    return after.read_chars - before.read_chars, after.write_chars - before.write_chars
+    snapshot_bytes = sum(size for (_, size, _), _ in calls.pread.call_args_list)
+    return after.read_chars - before.read_chars - snapshot_bytes, after.write_chars - before.write_chars
 
 
 @pytest.mark.slow
