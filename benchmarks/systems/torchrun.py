@@ -28,7 +28,7 @@ class Torchrun:
     @contextmanager
     def submit(self, folder: Path, ranks: int) -> Iterator[Job]:
         command = ["-P", "-m", "torch.distributed.run", "--rdzv-backend=c10d", f"--rdzv-endpoint=localhost:{free_port()}"]
-        command += [f"--nproc-per-node={ranks}", "--max-restarts=100", str(SCRIPTS / self.script)]
+        command += [f"--nproc-per-node={ranks}", "--max-restarts=100", f"--log-dir={folder}/logs", str(SCRIPTS / self.script)]
         at = time.time()
         with (
             (folder / "output").open("w") as output,
