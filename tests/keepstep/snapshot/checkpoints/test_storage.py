@@ -285,3 +285,14 @@ def test_no_room_to_stage(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert problem.why is RestoreRejection.NO_ROOM
     assert "only 0 are free" in problem.text
     assert list_snapshots(shm / "node0", [0, 1], verify=True)[0].valid
+
+
+def test_without_room_in_memory_a_checkpoint_is_staged_on_disk(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    url, node, disk = save(shm, str(tmp_path), 100), shm / "node0", tmp_path / "disk"
+    disk.mkdir()
+    (node / "disk").symlink_to(disk)
+    monkeypatch.setattr(catalogue, "free_bytes", lambda _: 0)
+    assert stage_checkpoint(url, node, "staged-1", [0, 1], WORLD) is None
+    assert (node / "staged-1" / "snap-1-0").resolve().is_relative_to(disk)
+    catalogue.clear_staged(node)
+    assert (list(disk.iterdir()), list(node.glob("staged-*"))) == ([], [])
