@@ -44,7 +44,7 @@ def build_llama(layers: int) -> tuple[nn.Module, torch.optim.Optimizer]:
     return model, torch.optim.AdamW(model.parameters(), fused=True)
 
 
-def measure_stall_s(model: nn.Module, optimizer: torch.optim.Optimizer) -> float:
+def measure_idle_s(model: nn.Module, optimizer: torch.optim.Optimizer) -> float:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as shm:
         StatusPage.create(NodeFiles(Path(shm)).status_page(0), generation=0, pid=0)
         config = read_environment({"KEEPSTEP_SHM": shm, "KEEPSTEP_SNAPSHOT_EVERY": "1"})
@@ -68,7 +68,7 @@ def main() -> None:
     tensor_probe._plan_gather = lambda group: None  # that shortcut exists only for tensors on a CPU
     distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
     for name, build in {"ResNet-50": build_resnet, "8B": lambda: build_llama(32), "70B": lambda: build_llama(80)}.items():
-        print(f"{name}: {1000 * measure_stall_s(*build()):.1f} ms per snapshot")
+        print(f"{name}: {1000 * measure_idle_s(*build()):.1f} ms per snapshot")
 
 
 if __name__ == "__main__":

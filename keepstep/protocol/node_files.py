@@ -15,7 +15,9 @@ from typing import Any
 from keepstep.protocol.sanitizing import parse_json, sanitize
 
 MAX_FILE_BYTES = 1 << 20
-DISK_SLOT = 3  # follows the slots in memory
+SLOTS = 3  # of a rank, in memory
+DISK_SLOT = SLOTS
+ALL_SLOTS = range(DISK_SLOT + 1)
 _PROC_DEVICE = os.stat("/proc/self").st_dev if os.path.exists("/proc/self") else None
 
 

@@ -71,7 +71,7 @@ class ErrorReport:
 
 
 @dataclass(frozen=True)
-class SavingReport:
+class MeasuredSaves:
     """What a rank has measured about its saves."""
 
     snapshot_every: int  # steps

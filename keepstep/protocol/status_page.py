@@ -22,7 +22,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from keepstep.protocol.report import RankPhase, SavingReport, StepTimes
+from keepstep.protocol.report import MeasuredSaves, RankPhase, StepTimes
 from keepstep.protocol.sanitizing import LATEST_TIME, MAX_INTEGER, MetricValue, parse_json, sanitize
 
 MAGIC = 0x4B53424F41524431  # "KSBOARD1"
@@ -39,7 +39,7 @@ _TIME = struct.Struct("<d")
 _STEP = struct.Struct("<Qdd")  # step, time of its end, seconds in announced phases before it
 _TIMES = struct.Struct("<QQ6d")  # step, then the fields of StepTimes with NaN for None
 _TRAINING = struct.Struct("<QQB7x")  # the fields of TrainingProcess
-_SAVING = struct.Struct("<Qdd")  # the fields of SavingReport
+_SAVE_COSTS = struct.Struct("<Qdd")  # the fields of MeasuredSaves
 # The byte offsets of the fields.
 _AT_MAGIC = 0
 _AT_GENERATION = 8
@@ -73,8 +73,8 @@ _AT_TERMINATED = SIZE - 24
 _AT_FINITE_STEP = SIZE - 32
 _AT_NAN_STEP = SIZE - 40
 _AT_TRAINING = _AT_NAN_STEP - _TRAINING.size
-_AT_SAVING = _AT_TRAINING - _SAVING.size
-_METRICS_CAPACITY = _AT_SAVING - _AT_METRICS_TEXT
+_AT_SAVE_COSTS = _AT_TRAINING - _SAVE_COSTS.size
+_METRICS_CAPACITY = _AT_SAVE_COSTS - _AT_METRICS_TEXT
 
 
 class TrainingProcess(NamedTuple):
@@ -124,7 +124,7 @@ class StatusView:
     finite_step: int = 0  # see ``StatusPage.mark_weights``
     nan_step: int = 0
     training: TrainingProcess = field(default_factory=TrainingProcess)
-    saving: SavingReport | None = None
+    save_costs: MeasuredSaves | None = None
 
 
 def metrics_fit(values: dict[str, float], nonfinite: dict[str, int]) -> bool:
@@ -282,8 +282,8 @@ class StatusPage:
         # Write the step last, so that a reader who sees it also finds its entry in the ring.
         self._put_word(_AT_STEP, step)
 
-    def saving(self, report: SavingReport) -> None:
-        _SAVING.pack_into(self._memory, _AT_SAVING, *vars(report).values())
+    def save_costs(self, report: MeasuredSaves) -> None:
+        _SAVE_COSTS.pack_into(self._memory, _AT_SAVE_COSTS, *vars(report).values())
 
     def failed(self) -> None:
         """Record that the script raised an exception and is exiting."""
@@ -395,13 +395,13 @@ class StatusPage:
             finite_step=self._read_step(_AT_FINITE_STEP),
             nan_step=self._read_step(_AT_NAN_STEP),
             training=self.training,
-            saving=self._read_saving(),
+            save_costs=self._read_save_costs(),
         )
 
-    def _read_saving(self) -> SavingReport | None:
-        every, checkpoint_s, share = _SAVING.unpack_from(self._memory, _AT_SAVING)
+    def _read_save_costs(self) -> MeasuredSaves | None:
+        every, checkpoint_s, share = _SAVE_COSTS.unpack_from(self._memory, _AT_SAVE_COSTS)
         is_valid = 0 < every <= MAX_STEP and 0 <= checkpoint_s < LATEST_TIME and 0 <= share <= 1
-        return SavingReport(every, checkpoint_s, share) if is_valid else None
+        return MeasuredSaves(every, checkpoint_s, share) if is_valid else None
 
     def _read_recent_steps(self, newest_step: int) -> list[tuple[int, float, float]]:
         """Return (step, Unix time, seconds in phases) for the valid entries, oldest first."""

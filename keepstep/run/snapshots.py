@@ -24,7 +24,7 @@ from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.reasons import EventReason
-from keepstep.protocol.report import SavingReport
+from keepstep.protocol.report import MeasuredSaves
 from keepstep.protocol.round_files import RoundVerdict
 from keepstep.run.agent_link import AgentLink
 from keepstep.run.background_copy import BackgroundCopier
@@ -199,8 +199,8 @@ class Snapshotter:
         new_steps = step - self._training.stage.first_job_step
         if is_decision_step(new_steps):
             if self._agent.status_page:
-                self._agent.status_page.saving(
-                    SavingReport(
+                self._agent.status_page.save_costs(
+                    MeasuredSaves(
                         interval.every, interval.checkpoints.cost.lost_s, interval.lost_share
                     )
                 )

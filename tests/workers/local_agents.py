@@ -29,7 +29,7 @@ from workers.policy.endings import SUCCESS
 from workers.policy.model.actions import CoordinatorAction, StopRanks
 from workers.policy.model.checkpoint_actions import CheckpointTask
 from workers.policy.model.group import Group, new_group
-from workers.policy.model.observation import AgentObservation, GroupObservation, list_rank_reports, measure_stall_s
+from workers.policy.model.observation import AgentObservation, GroupObservation, list_rank_reports, measure_idle_s
 from workers.policy.model.states import Saving, Training
 
 NO_SECRETS = Secrets()
@@ -69,7 +69,7 @@ class Led:
         )
         each = [partial(agent.apply, 1) for agent in self.agents]
         self.tasks = CheckpointTasks(
-            given, self.call, lambda: each, lambda: measure_stall_s(self.seen(), time.time()), time.time, lambda: None
+            given, self.call, lambda: each, lambda: measure_idle_s(self.seen(), time.time()), time.time, lambda: None
         )
         self.generation = -1
 

@@ -431,7 +431,8 @@ def _choose_staging_place(shm: Path, needed_bytes: int) -> Path:
         return disk
     remedy = "enlarge shared memory or the memory limit, or use more nodes"
     raise StagingMemoryError(
-        f"it needs {needed_bytes} bytes in {shm}, but only {free} are free; {remedy}"
+        f"it needs {needed_bytes} bytes in {shm}, but only {free} are free, "
+        f"and the node's disk has no room either; {remedy}"
     )
 
 

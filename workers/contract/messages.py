@@ -16,8 +16,8 @@ from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import (
     ErrorReport,
     Identifier,
+    MeasuredSaves,
     RankPhase,
-    SavingReport,
     Source,
     StepTimes,
 )
@@ -276,7 +276,7 @@ class RankReport:
     has_updates: bool = False  # an optimizer has stepped since the last reported step or restore
     finite_step: int | None = None  # the newest at which a sample of its weights was valid
     nan_step: int | None = None  # the first of the newest series in which it was NaN
-    saving: SavingReport | None = None
+    save_costs: MeasuredSaves | None = None
 
     @property
     def nan_since(self) -> int:

@@ -83,7 +83,7 @@ from workers.policy.model.observation import (
     AgentObservation,
     GroupObservation,
     HealthReading,
-    measure_stall_s,
+    measure_idle_s,
 )
 from workers.policy.model.saved_group import SavedGroup
 from workers.policy.model.states import Ended
@@ -139,7 +139,7 @@ class Coordinator:
             spec,
             self.agents.broadcast,
             self.agents.list_senders,
-            lambda: measure_stall_s(self._observation(), self.clock.now()),
+            lambda: measure_idle_s(self._observation(), self.clock.now()),
             self.clock.now,
             self._pace.wake,
         )

@@ -17,7 +17,7 @@ from workers.policy.model.observation import (
     GroupObservation,
     find_storage_problem,
     is_copying_files,
-    measure_stall_s,
+    measure_idle_s,
 )
 from workers.policy.model.states import Ending, Launching
 
@@ -139,7 +139,7 @@ def accept_end_request(group: Group, observation: GroupObservation, now: float) 
         return group
     waited_s = now - request.at
     if isinstance(group.state, Launching):  # a fetch of the state may take any time
-        waited_s = measure_stall_s(observation, now, request.at)
+        waited_s = measure_idle_s(observation, now, request.at)
     must_wait = request.save and waited_s < SETTLE_S and _is_changing_nodes(group)
     if must_wait and (request.will_resume or not _is_change_stalled(group, now)):
         return group
@@ -260,8 +260,8 @@ def await_files(group: Group, observation: GroupObservation, now: float) -> Grou
         problem = find_storage_problem(group, observation, needs_writes=True)
         waiting = group if problem is None else group.with_storage_wait(now, problem)
         return wait(waiting, now, "WaitingForStorage")
-    stall_s = measure_stall_s(observation, now, group.state.since)
-    if is_copying_files(observation) and stall_s <= SAVE_STALL_S:
+    idle_s = measure_idle_s(observation, now, group.state.since)
+    if is_copying_files(observation) and idle_s <= SAVE_STALL_S:
         return wait(group.with_state(storage_wait=None), now, "CopyingFiles")
     return None
 

@@ -28,6 +28,7 @@ from typing import Any
 
 from keepstep.protocol.round_files import RoundVerdict
 from keepstep.snapshot.formats.slots import SlotHeader
+from keepstep.snapshot.writing.admission import SPARE_COPY_BYTES
 from keepstep.snapshot.writing.slot_rule import pending_step
 
 FAN_OUT = 32
@@ -39,7 +40,6 @@ RETRY_S = 60.0
 RETRY_MAX_S = 3600.0
 MAX_MISSES = 16.0
 FORGIVEN = 0.25  # misses, by each round that succeeds
-IN_PLACE_BYTES = 32 * 10**6  # of a rank's own state
 
 
 def parent_of(position: int) -> int:
@@ -60,7 +60,7 @@ def writes_parity_in_place(stripes: int, own_bytes: int, has_auto_interval: bool
     A lost node then falls back to a checkpoint during the write. That is worth it in a group of
     two, where a file is as large as the state, if the automatic interval keeps writes rare.
     """
-    return stripes == 1 and own_bytes > IN_PLACE_BYTES and has_auto_interval
+    return stripes == 1 and own_bytes > SPARE_COPY_BYTES and has_auto_interval
 
 
 @dataclass(frozen=True)

@@ -20,7 +20,7 @@ from io import FileIO
 from pathlib import Path
 from typing import Protocol
 
-from keepstep.protocol.node_files import DISK_SLOT, open_job_file
+from keepstep.protocol.node_files import ALL_SLOTS, open_job_file
 from keepstep.protocol.peer_address import PeerAddress
 from keepstep.snapshot.formats.slots import (
     COMPLETE,
@@ -114,7 +114,7 @@ class MemorySource:
         # A copy may have only the own part.
         states = (COMPLETE, OWN_ONLY) if address.part is SectionKind.OWN else (COMPLETE,)
         wanted = (address.step, address.world_size, address.rank)
-        slots = [slot_path(self.shm, address.rank, slot) for slot in range(DISK_SLOT + 1)]
+        slots = [slot_path(self.shm, address.rank, slot) for slot in ALL_SLOTS]
         for path in (*slots, copy_path(self.shm, address.rank, address.step)):
             try:
                 file = FileIO(path, opener=open_job_file)

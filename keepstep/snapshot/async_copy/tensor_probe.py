@@ -18,7 +18,7 @@ from functools import lru_cache
 from operator import mul
 from typing import TYPE_CHECKING, Any
 
-from keepstep.snapshot.formats.slots import SLOTS
+from keepstep.protocol.node_files import SLOTS
 
 if TYPE_CHECKING:
     import torch

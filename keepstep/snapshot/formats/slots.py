@@ -29,7 +29,7 @@ from typing import Any
 
 import xxhash
 
-from keepstep.protocol.node_files import DISK_SLOT, NodeFiles, open_job_file
+from keepstep.protocol.node_files import ALL_SLOTS, NodeFiles, open_job_file
 from keepstep.snapshot.formats.blocks import BLOCK, checksums_size, matches_checksums
 from keepstep.snapshot.formats.checkpoint_format import SavedTree
 from keepstep.snapshot.formats.layout import read_extents
@@ -39,7 +39,6 @@ from keepstep.system.compat import StrEnum
 MAGIC = b"KEEPSNAP"
 VERSION = 4
 HEADER = 4096
-SLOTS = 3
 
 # OWN_ONLY: a finished copy without the shared part.
 EMPTY, WRITING, COMPLETE, INVALID, OWN_ONLY = range(5)
@@ -427,7 +426,7 @@ def read_frozen_paths(shm: Path, rank: int, step: int) -> frozenset[str]:
 def iter_headers(shm: Path, ranks: Sequence[int]) -> Iterator[tuple[int, int, Path, SlotHeader]]:
     """Yield (rank, slot, file, header). A file that belongs to another rank is not valid."""
     for rank in ranks:
-        for slot in range(DISK_SLOT + 1):
+        for slot in ALL_SLOTS:
             path = slot_path(shm, rank, slot)
             header = read_header(path)
             if header is None:

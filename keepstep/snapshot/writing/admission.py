@@ -12,11 +12,12 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles
-from keepstep.snapshot.formats.slots import SLOTS
+from keepstep.protocol.node_files import SLOTS, NodeFiles
 from keepstep.state.tree import StateError
 from keepstep.system.free_memory import MARGIN, free_bytes
 
+# With rare snapshots, a third slot or a second copy of parity is not worth more bytes than this.
+SPARE_COPY_BYTES = 32 * 10**6
 _ONLY_CHECKPOINTS = "a failure loses the steps since the last checkpoint"
 _EFFECTS = (  # by the number of slots in memory
     f"Checkpoints go through the node's disk instead, and {_ONLY_CHECKPOINTS}",

@@ -19,14 +19,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from keepstep.protocol.node_files import DISK_SLOT
+from keepstep.protocol.node_files import ALL_SLOTS, DISK_SLOT, SLOTS
 from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.round_files import RoundFiles, RoundVerdict
 from keepstep.snapshot.formats.blocks import checksums_size
 from keepstep.snapshot.formats.slots import (
     COMPLETE,
     HEADER,
-    SLOTS,
     SlotHeader,
     discard_newer,
     invalidate_snapshot,
@@ -36,7 +35,7 @@ from keepstep.snapshot.formats.slots import (
 from keepstep.snapshot.transfer.device_to_host import copy_to_host
 from keepstep.snapshot.transfer.frozen_arrays import FrozenArrayDetector
 from keepstep.snapshot.writing import slot_rule
-from keepstep.snapshot.writing.admission import count_fitting_slots, fits_on_disk
+from keepstep.snapshot.writing.admission import SPARE_COPY_BYTES, count_fitting_slots, fits_on_disk
 from keepstep.snapshot.writing.draft import SnapshotDraft
 from keepstep.snapshot.writing.plan import SlotPlan, plan_section
 from keepstep.snapshot.writing.slot_file import SPARE, SlotFile, padded_size
@@ -44,9 +43,6 @@ from keepstep.snapshot.writing.slot_file import SPARE, SlotFile, padded_size
 ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
 ROUND_POLL_S = 0.002
 SLOT_WAIT_S = 120.0  # for a checkpoint, if the final snapshot needs the only slot
-# A third slot only lets snapshots go on while a checkpoint is written. If they are rare, it is not
-# worth more bytes than this.
-MAX_THIRD_SLOT = 32 * 10**6
 
 
 class SnapshotWriter:
@@ -54,19 +50,19 @@ class SnapshotWriter:
 
     ``restored`` is the newest step from before this generation; newer snapshots are discarded.
     ``slot_limit`` is the number of slots that fit, up to ``wanted_slots``. If none fits into
-    memory, the only slot is on disk. ``are_rare``: the job has the automatic snapshot interval.
+    memory, the only slot is on disk. ``has_auto_interval``: the job has the automatic snapshot interval.
 
     In a *round*, the agents make a large snapshot safe, and their *verdict* says which steps a
     rank must keep.
     """
 
     def __init__(
-        self, shm: Path, position: RankPosition, restored: int, are_rare: bool = False
+        self, shm: Path, position: RankPosition, restored: int, has_auto_interval: bool = False
     ) -> None:
         discard_newer(shm, [position.rank], restored)
         self._position = position
-        self._are_rare = are_rare
-        self._slots = [SlotFile(slot_path(shm, position.rank, i)) for i in range(DISK_SLOT + 1)]
+        self._has_auto_interval = has_auto_interval
+        self._slots = [SlotFile(slot_path(shm, position.rank, i)) for i in ALL_SLOTS]
         self._sequence = max(
             (slot.header.sequence for slot in self._slots if slot.header.valid), default=0
         )
@@ -83,7 +79,8 @@ class SnapshotWriter:
 
     @property
     def wanted_slots(self) -> int:
-        return SLOTS - 1 if self._are_rare and self.size > MAX_THIRD_SLOT else SLOTS
+        """A third slot only lets snapshots go on while a checkpoint is written."""
+        return SLOTS - 1 if self._has_auto_interval and self.size > SPARE_COPY_BYTES else SLOTS
 
     def has_pin(self) -> bool:
         """Return whether a snapshot still waits for its checkpoint."""

@@ -40,7 +40,7 @@ class BottleneckKind(StrEnum):
 THRESHOLDS = {
     BottleneckKind.DATA: 0.10,
     BottleneckKind.COMMUNICATION: 0.10,
-    BottleneckKind.CHECKPOINT: 0.05,  # well above the 1 % that automatic snapshots aim for
+    BottleneckKind.CHECKPOINT: 0.05,  # well above what the automatic intervals cost
     BottleneckKind.SLOW_RANK: 0.10,
 }
 

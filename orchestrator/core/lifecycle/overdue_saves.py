@@ -179,7 +179,9 @@ def _without_lost_steps(lag: SaveLag, step: int | None) -> SaveLag:
 def _lacks_snapshot(job: Job, report: GroupReport, lag: SaveLag) -> bool:
     """Return whether a tier in memory has missed its snapshots for too long."""
     setting = job.spec.checkpoint.snapshot_every_steps
-    chosen = max((rank.saving.snapshot_every for rank in report.ranks if rank.saving), default=1)
+    chosen = max(
+        (rank.save_costs.snapshot_every for rank in report.ranks if rank.save_costs), default=1
+    )
     every = chosen if setting == "auto" else setting
     return lag.steps > OVERDUE_INTERVALS * every and lag.seconds > MEMORY_GRACE_S
 

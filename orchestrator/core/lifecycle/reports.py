@@ -184,7 +184,7 @@ def _record_progress(decision: JobDecision, report: GroupReport) -> None:
         )
     # This is how many steps the job would repeat from its snapshots.
     behind = SnapshotLag.of(ranks)
-    share = next((rank.saving.lost_share for rank in ranks if rank.saving), None)
+    share = next((rank.save_costs.lost_share for rank in ranks if rank.save_costs), None)
     decision.update_job(
         pace=replace(
             decision.job.pace, behind=behind, saving_share=share, counted_step=report.counted_step

@@ -393,7 +393,7 @@ def _has_overrun_hold(decision: JobDecision) -> bool:
     # checkpoints. ``save_s`` is how long its newest checkpoint took.
     due_at = held_since
     if decision.job.state is not JobState.STARTING:  # a starting job has no steps to save
-        two_saves_s = 2 * min(scheduling.save_s, SAVE_STALL_S)
+        two_saves_s = 2 * scheduling.save_s
         pausing_s = grace_period("auto", decision.attempt.ranks) + two_saves_s
         due_at += PAUSE_WITHIN_S + pausing_s
     if decision.attempt.have_all_ranks_succeeded:  # it only has to store its results

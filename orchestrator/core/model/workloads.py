@@ -162,7 +162,7 @@ class RunningJob(SchedulerWorkload):
     spare_nodes: frozenset[str] = frozenset()  # those of ``nodes`` that are spares
     labels: tuple[NodeLabels, ...] = ()  # of its nodes
     leaving: bool = False  # its attempt is ending
-    saving: bool = False  # its ranks have stopped, and it gives up by itself if the save stalls
+    is_saving_final_state: bool = False  # it gives up by itself if that save stalls
     # It cannot make room at the moment, for example because it is recovering.
     cannot_yield: bool = False
     failed_to_yield: bool = False  # it has tried to make room, and failed

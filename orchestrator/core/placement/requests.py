@@ -23,8 +23,8 @@ from orchestrator.core.model.states import AttemptState, DesiredJobState, JobSta
 from orchestrator.core.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
 from orchestrator.core.placement.estimates import expected_end
 from workers.contract.messages import GroupPhase, NodePlace, NodeReport, Outcome
-from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
 
+UNSAVED_WORK_S = 900.0  # what we assume that a job loses if it cannot save
 NodesById = Mapping[str, Node]
 
 
@@ -234,7 +234,7 @@ def build_running_job(
         barred_nodes=report.shunned if report else frozenset(),
         labels=list_node_labels(attempt, nodes),
         leaving=attempt.state in (AttemptState.ENDING, AttemptState.REMOVING) and not is_stuck,
-        saving=bool(view and view.report and view.report.phase is GroupPhase.ENDING),
+        is_saving_final_state=bool(view and view.report and view.report.phase is GroupPhase.ENDING),
         # It can make room for another job only while it reports, trains and is able to save.
         cannot_yield=report is None or is_unable_to_save or not trains,
         failed_to_yield=is_unable_to_save,
@@ -255,7 +255,7 @@ def build_running_job(
             cannot_yield=False,
             failed_to_yield=False,
             protected_until=0.0,
-            switch_s=switch_s + SAVE_STALL_S,
+            switch_s=switch_s + UNSAVED_WORK_S,
             can_move=False,
             min_nodes=None,
         )

@@ -747,7 +747,9 @@ class _SchedulerPass:
         if not suits_request or not all(node in self.pool for node in claim.nodes):
             return False
         remaining_victims = list(self._find_remaining_victims(claim))
-        is_leaving = any(victim.saving or victim.leaving for victim, _ in remaining_victims)
+        is_leaving = any(
+            victim.is_saving_final_state or victim.leaving for victim, _ in remaining_victims
+        )
         if self.now - claim.due_at > CLAIM_TIMEOUT_S and not is_leaving:
             return False
         for running_job, eviction in remaining_victims:

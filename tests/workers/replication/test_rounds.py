@@ -184,7 +184,7 @@ def test_a_damaged_snapshot_does_not_hide_a_later_loss_of_parity(tmp_path: Path,
 
 def test_no_step_is_reported_on_peers_while_the_only_parity_is_overwritten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The ranks take a snapshot at each step, but their agents act as with the automatic interval."""
-    monkeypatch.setattr(round_rules, "IN_PLACE_BYTES", LARGE)
+    monkeypatch.setattr(round_rules, "SPARE_COPY_BYTES", LARGE)
     monkeypatch.setattr(rounds, "writes_parity_in_place", lambda stripes, size, _: round_rules.writes_parity_in_place(stripes, size, True))
 
     async def test(job: Job) -> None:

@@ -92,7 +92,7 @@ def apply_status_page(report: RankReport, status_page: StatusView, await_step: i
         nonfinite_since=status_page.nonfinite_since or None,
         finite_step=status_page.finite_step or None,
         nan_step=status_page.nan_step or None,
-        saving=status_page.saving,
+        save_costs=status_page.save_costs,
     )
 
 

@@ -27,7 +27,7 @@ from workers.policy.model.observation import (
     list_gone_agents,
     list_lost_agents,
     list_state_holders,
-    measure_stall_s,
+    measure_idle_s,
 )
 from workers.policy.model.states import Saving
 from workers.policy.snapshots.restore_plan import (
@@ -105,7 +105,7 @@ def save_final_checkpoint(
     # A wait for storage has no time limit. Everything else must make progress.
     if state.storage_wait is not None and group.may_wait_to_save and not is_stored:
         return result if now >= state.storage_wait.retry_at else SaveInProgress()
-    if measure_stall_s(observation, now, state.since) <= SAVE_STALL_S:
+    if measure_idle_s(observation, now, state.since) <= SAVE_STALL_S:
         return result
     if is_stored:  # only the read-back is left
         return SaveOver(_explain_unsaved_steps(group, state, absent))
@@ -120,7 +120,7 @@ def measure_save_idle_s(group: Group, observation: GroupObservation, now: float)
     keeps_failing = group.state.storage_wait or group.checkpointing.failures >= LAST_TRIES
     if keeps_failing or not isinstance(group.state, Saving):
         return None
-    return max(0.0, measure_stall_s(observation, now, group.state.since))
+    return max(0.0, measure_idle_s(observation, now, group.state.since))
 
 
 def _find_absent_nodes(group: Group, observation: GroupObservation, now: float) -> dict[int, str]:

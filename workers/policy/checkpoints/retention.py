@@ -60,5 +60,12 @@ def _rank_by_worth(group: Group, valid: Sequence[CatalogEntry]) -> list[str]:
         for step in reversed(group.protection.good_steps)
         for entry in [entry for entry in valid if entry.step <= step][:1]
     ]
-    ranked = [valid[0], *finite[:1], *before_alarms[:1], *valid[:2], *before_alarms, *valid]
+    ranked = [
+        valid[0],
+        *finite[:1],  # for a rollback after NaN that is yet to be noticed
+        *before_alarms[:1],
+        *valid[:2],  # in case the newest gets damaged
+        *before_alarms,
+        *valid,
+    ]
     return list(dict.fromkeys(entry.url for entry in ranked))

@@ -192,7 +192,7 @@ def _choose_auto_interval(group: Group, now: float) -> float:
 
 def checkpoint_delay_s(ranks: Sequence[RankReport]) -> float:
     """Return by how many seconds a checkpoint delays training, as the first rank has measured."""
-    return next((rank.saving.checkpoint_s for rank in ranks if rank.saving), 0.0)
+    return next((rank.save_costs.checkpoint_s for rank in ranks if rank.save_costs), 0.0)
 
 
 def measure_failure_gap(group: Group, failures: Sequence[Failure]) -> float | None:

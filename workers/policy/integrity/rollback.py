@@ -138,7 +138,7 @@ def abandon_states(group: Group, cause: FailureCause, good_step: int, bad_step: 
 def keep_good_checkpoint(group: Group, good_step: int) -> Group:
     """Make retention keep the newest checkpoint up to ``good_step``.
 
-    It does so for the job's first alarm and its two newest.
+    That of the newest alarm always stays. Two earlier ones do if ``keep_last`` has room for them.
     """
     steps = tuple(dict.fromkeys((*group.protection.good_steps, good_step)))
     first, *later = steps

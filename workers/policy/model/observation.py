@@ -155,7 +155,7 @@ def _list_responding_statuses(observation: GroupObservation) -> list[AgentStatus
     ]
 
 
-def measure_stall_s(observation: GroupObservation, now: float, since: float = -math.inf) -> float:
+def measure_idle_s(observation: GroupObservation, now: float, since: float = -math.inf) -> float:
     """Return how long no node has moved state or files, counted from ``since`` at the earliest.
 
     Every limit on a read, a write or a fetch applies to this time, never to the total.

@@ -35,7 +35,7 @@ from workers.policy.model.observation import (
     GroupObservation,
     are_all_ranks_stopped,
     list_state_holders,
-    measure_stall_s,
+    measure_idle_s,
 )
 from workers.policy.model.states import Ending, Restoring
 from workers.policy.recovery.on_failure import find_node_failure, handle_failure
@@ -275,7 +275,7 @@ def _stage_checkpoint(
         return group.with_state(since=now, checkpoint=None, unreadable_since=None)
     if all_answered:
         return _launch_from(group, observation, now, restore)
-    if measure_stall_s(observation, now, group.state.since) > limit_s:
+    if measure_idle_s(observation, now, group.state.since) > limit_s:
         why = f"{url} delivered no data for timeouts.start_s = {limit_s:.0f} s. Check the storage"
         return _handle_storage_outage(group, observation, now, why)
     return wait(group, now, "ReadingCheckpoint", StageCheckpoint(url))

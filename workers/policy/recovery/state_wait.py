@@ -27,7 +27,7 @@ from workers.policy.model.observation import (
     find_storage_problem,
     is_awaiting_launch,
     is_copying_files,
-    measure_stall_s,
+    measure_idle_s,
 )
 from workers.policy.recovery.on_failure import (
     LAUNCH_S,
@@ -93,7 +93,7 @@ def await_state(group: Group, observation: GroupObservation, now: float) -> Tran
 def _measure_wait_s(group: Group, observation: GroupObservation, now: float) -> float:
     """Return the seconds since the last rank started, or the fetch last made progress."""
     started_at = max([group.state.since, *(rank.started_at or 0.0 for rank in group.ranks)])
-    return measure_stall_s(observation, now, started_at)
+    return measure_idle_s(observation, now, started_at)
 
 
 def _handle_failed_fetch(group: Group, restore: RestoreOrder, problem: str, now: float) -> Stop:

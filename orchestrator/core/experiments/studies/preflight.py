@@ -444,6 +444,8 @@ def _check_interval(
     )
     is_too_often = every_s < 2 * write_s
     verdict = "warning" if is_too_often else _grade_value(repeated_share, warn=0.01, critical=0.05)
+    if every_s == best_s:  # snapshots serve most failures, and the rule has weighed the rest
+        verdict = "ok"
     percent = f"{100 * repeated_share:.2g}" if repeated_share >= 1e-4 else "less than 0.01"
     repeated = f"Without snapshots, failures would repeat {percent} % of the work."
     saving_share = timing.parts.checkpoint / timing.parts.seconds

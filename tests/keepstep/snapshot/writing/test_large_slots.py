@@ -15,7 +15,8 @@ from keepstep.protocol.status_page import StatusPage
 from keepstep.run.api import Run
 from keepstep.run.stages.handover import StageHandover
 from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps, unpin_snapshots
-from keepstep.snapshot.writing.writer import MAX_THIRD_SLOT, SnapshotWriter
+from keepstep.snapshot.writing.admission import SPARE_COPY_BYTES
+from keepstep.snapshot.writing.writer import SnapshotWriter
 
 
 class Rank:
@@ -70,8 +71,8 @@ def test_a_third_slot_comes_with_the_first_checkpoint_and_stays(rank: Rank) -> N
 
 
 def test_a_large_state_with_rare_snapshots_has_two_slots_even_for_its_last_step(shm: Path) -> None:
-    writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), restored=0, are_rare=True)
-    state = {"w": np.zeros(MAX_THIRD_SLOT + 1, np.uint8)}
+    writer = SnapshotWriter(shm, RankPosition(0, 1, 0, 1, 0), restored=0, has_auto_interval=True)
+    state = {"w": np.zeros(SPARE_COPY_BYTES + 1, np.uint8)}
     writer.write(1, state, {}, pin=True)
     writer.write(2, state, {}, pin=False)
     assert not writer.accepts_snapshot(3, pin=False)

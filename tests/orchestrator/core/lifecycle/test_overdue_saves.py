@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.protocol.report import SavingReport
+from keepstep.protocol.report import MeasuredSaves
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.insights.job_warnings import select_job_warnings
 from orchestrator.core.lifecycle.report_validation import EVENT_REASONS
@@ -36,7 +36,7 @@ def train(
     """Return the decisions with events. Reports are an hour apart, which must not matter."""
     decided, found = JobUpdate(running(spec=spec(checkpoint={"every_steps": 100, "every_seconds": 600} | checkpoint)), attempt()), []
     for version, step in enumerate(steps, 1):
-        facts = {"safe": SafeSteps(step, memory(step), peers(step)), "saving": SavingReport(auto_every, 0.01, 0.001)}
+        facts = {"safe": SafeSteps(step, memory(step), peers(step)), "save_costs": MeasuredSaves(auto_every, 0.01, 0.001)}
         ranks = tuple(RankReport(n, n, f"n{n}", 0, 0, 1, RankState.RUNNING, step_seconds=step_s, **facts) for n in range(nodes))
         view = seen(
             version=version, ranks=ranks, step=step, checkpoint_step=stored(step), saving=SaveProgress(1, written(step), 10**6),
