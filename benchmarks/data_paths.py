@@ -1,9 +1,9 @@
 """Measures the CPU time of writing, reading back and staging a checkpoint, against plain system calls on the same bytes.
 
-    python benchmarks/data_paths.py [--mib 256] [--ranks 2] [--rounds 15] [--folder DIR]
+    python -m benchmarks.data_paths [--mib 256] [--ranks 2] [--rounds 4] [--folder DIR]
 
-The plain side has one file and one thread for each rank. Each round runs all paths, so a busy machine affects both sides of a ratio.
-Reads start with an empty page cache.
+The plain side has one file and one thread for each rank. Reads start with an empty page cache. Each round runs all paths.
+The best run of each path counts: a virtual machine gives idle pages back to its host, and their next use costs several times as much.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -30,6 +31,7 @@ from workers.checkpoint.catalog import stage_checkpoint, verify_checkpoint
 from workers.checkpoint.writer import commit_checkpoint, write_share
 
 PIECE = 8 << 20
+REPEATS = 3  # in a row
 ARRAYS = 32  # of each rank
 PAIRS = {"write": "plain write", "read back": "plain read", "staging": "plain read into new memory"}
 
@@ -39,9 +41,7 @@ class Cost(NamedTuple):
     longest_wait_s: float  # of another thread, which needs the GIL every 10 ms
 
 
-def measure(work: Callable[[], object], size: int) -> Cost:
-    # A virtual machine gives idle pages back to its host. Their next use costs several times as much, at random.
-    mmap.mmap(-1, 2 * size, mmap.MAP_PRIVATE | mmap.MAP_POPULATE).close()
+def measure(work: Callable[[], object]) -> Cost:
     done, waits = threading.Event(), [0.0]
 
     def watch() -> None:
@@ -65,7 +65,7 @@ class Paths:
     """The pinned snapshots of ``ranks`` ranks on one node, and the ways in which their bytes move."""
 
     def __init__(self, shm: Path, disk: Path, size: int, ranks: int) -> None:
-        self.shm, self.disk, self.size, self.ranks, self.url = shm, disk, size, range(ranks), ""
+        self.shm, self.disk, self.ranks, self.url = shm, disk, range(ranks), ""
         self.data = [np.random.default_rng(rank).integers(0, 1 << 62, size // 8 // ranks) for rank in self.ranks]
         for rank, share in enumerate(self.data):
             tree = {str(number): array for number, array in enumerate(np.array_split(share, ARRAYS))}
@@ -102,45 +102,51 @@ class Paths:
         for path in filter(Path.is_file, self.disk.rglob("*")):
             with open(path) as file:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        return measure(work, self.size)
+        return measure(work)
 
-    def run_round(self) -> dict[str, Cost]:
+    def remove(self, folder: Path, pattern: str) -> None:
+        for path in folder.glob(pattern):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+    def measure_path(self, name: str) -> Cost:
+        """Free what the path's last run has left, so that this one gets the same pages, and run it."""
+        match name:
+            case "plain write":
+                self.remove(self.disk, "plain-*")
+                return measure(lambda: self.for_each_rank(self.write_plainly))
+            case "write":
+                self.remove(self.disk, "job")
+                return measure(self.write)
+            case "plain read":
+                return self.measure_read(lambda: self.for_each_rank(self.read_plainly))
+            case "read back":
+                return self.measure_read(lambda: verify_checkpoint(self.url))
+            case "staging":
+                self.remove(self.shm, "staged")
+                return self.measure_read(lambda: stage_checkpoint(self.url, self.shm, "staged", self.ranks, len(self.ranks)))
         memory = [mmap.mmap(-1, share.nbytes, mmap.MAP_PRIVATE) for share in self.data]
-        costs = {"plain write": measure(lambda: self.for_each_rank(self.write_plainly), self.size)}
-        costs["plain read"] = self.measure_read(lambda: self.for_each_rank(self.read_plainly))
-        costs["plain read into new memory"] = self.measure_read(lambda: self.for_each_rank(lambda rank: self.read_into(rank, memory[rank])))
-        for rank in self.ranks:
-            memory[rank].close()
-            (self.disk / f"plain-{rank}").unlink()
-        costs["write"] = measure(self.write, self.size)
-        costs["read back"] = self.measure_read(lambda: verify_checkpoint(self.url))
-        costs["staging"] = self.measure_read(lambda: stage_checkpoint(self.url, self.shm, "staged", self.ranks, len(self.ranks)))
-        shutil.rmtree(self.shm / "staged")
-        shutil.rmtree(self.disk / "job")
-        return costs
+        return self.measure_read(lambda: self.for_each_rank(lambda rank: self.read_into(rank, memory[rank])))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mib", type=int, default=256)
     parser.add_argument("--ranks", type=int, default=2)
-    parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--rounds", type=int, default=4)
     parser.add_argument("--folder", help="on the storage to measure")
     options = parser.parse_args()
     size, costs = options.mib << 20, defaultdict(list)
     with tempfile.TemporaryDirectory(dir="/dev/shm") as shm, tempfile.TemporaryDirectory(dir=options.folder) as disk:
         paths = Paths(Path(shm), Path(disk), size, options.ranks)
-        paths.run_round()  # imports, and the first use of the memory
         for _ in range(options.rounds):
-            for name, cost in paths.run_round().items():
-                costs[name].append(cost)
-    print("| path | CPU s per GB | plain | ratio: median (range) | longest wait of another thread |\n|---|---|---|---|---|")
+            for name in chain.from_iterable(PAIRS.items()):
+                costs[name] += [paths.measure_path(name) for _ in range(REPEATS)]
+    print("| path | CPU s per GB: best (median) | plain | ratio of the best | longest wait of another thread |\n|---|---|---|---|---|")
     for name, plain in PAIRS.items():
-        ratios = [ours.cpu_s / theirs.cpu_s for ours, theirs in zip(costs[name], costs[plain], strict=True)]
-        ours_s, plain_s = (median(cost.cpu_s for cost in costs[each]) * 1e9 / size for each in (name, plain))
-        ratio = f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+        ours, theirs = ([cost.cpu_s * 1e9 / size for cost in costs[each]] for each in (name, plain))
+        times = " | ".join(f"{min(side):.2f} ({median(side):.2f})" for side in (ours, theirs))
         wait_ms = 1000 * median(cost.longest_wait_s for cost in costs[name])
-        print(f"| {name} | {ours_s:.2f} | {plain_s:.2f} | {ratio} | {wait_ms:.0f} ms |")
+        print(f"| {name} | {times} | {min(ours) / min(theirs):.2f} | {wait_ms:.0f} ms |")
 
 
 if __name__ == "__main__":

@@ -24,7 +24,6 @@ from tests.simulation.scenarios import (
 )
 from tests.simulation.scenarios import run as run  # a fixture
 from tests.simulation.storage import SLOWEST_S
-from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
 
 pytestmark = pytest.mark.slow
 
@@ -91,7 +90,7 @@ def test_a_suspend_gives_up_a_write_that_stops(run: Run) -> None:
     run.service.suspend(run.jobs[0])
     run.wait(SLOWEST_S)
     run.cluster.storage.write_s = math.inf
-    until(run, lambda: job(run).state is JobState.SUSPENDED, SAVE_STALL_S + 30)
+    until(run, lambda: job(run).state is JobState.SUSPENDED, SLOWEST_S)
     assert "no progress" in messages(run, 0, "CheckpointFailed")[-1]
 
 
