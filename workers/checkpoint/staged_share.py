@@ -9,6 +9,7 @@ header that says where the arrays are, then the data of the checkpoint's files a
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import accumulate
@@ -91,6 +92,7 @@ def _write_part(
     )
     sources = _plan_image(contents, rank, section_kind)
     image_bytes = sum(map(_size_of, sources))
+    writing = threading.Lock()  # the kernel's own lock of the file would spin
 
     def copy_segment(start: int) -> bytes:
         checksums = RunningChecksums()
@@ -98,7 +100,8 @@ def _write_part(
             segment.seek(HEADER + start)
             for chunk in _read_segment(contents, sources, start):
                 checksums.add(chunk)
-                segment.write(chunk)
+                with writing:
+                    segment.write(chunk)
                 report(len(chunk))
         return checksums.sums()
 
@@ -111,8 +114,9 @@ def _write_part(
         description = {"skeleton": {"v": 0}, "scalars": [tree.skeleton], "leaves": tree.leaves}
         text = b"".join(sums) + json.dumps(description).encode()
         # Start from an empty header, and fill in the sizes of the one part that this file has.
-        manifest = contents.manifest
-        header = replace(NOTHING, rank=rank, world_size=manifest.world_size, step=manifest.step)
+        header = replace(
+            NOTHING, rank=rank, world_size=contents.manifest.world_size, step=contents.manifest.step
+        )
         checksum = xxhash.xxh3_64_intdigest(text)
         # Only a COMPLETE slot counts as having a shared part, so that file gets this state,
         # although it has no own part.

@@ -53,12 +53,19 @@ class CheckpointStager:
         if url in self.problem_by_url or url in self._in_progress:
             return False
         self._in_progress.add(url)
-        arguments = (url, self._shm, staged_name(url), self._ranks, self._world_size)
         try:
             # Sketches are the samples with which the ranks compare their first step after the
             # resume.
             await self._deliver_sketches(url)
-            problem = await run_in_thread(stage_checkpoint, *arguments, self._tick)
+            problem = await run_in_thread(
+                stage_checkpoint,
+                url,
+                self._shm,
+                staged_name(url),
+                self._ranks,
+                self._world_size,
+                self._tick,
+            )
             seems_damaged = problem is not None and problem.why is RestoreRejection.DAMAGED
             # In an outage of storage, a good checkpoint can look damaged.
             if seems_damaged and not await self._probe.passes():
