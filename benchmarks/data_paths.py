@@ -1,6 +1,6 @@
 """Measures the CPU time of writing, reading back and staging a checkpoint, against plain system calls on the same bytes.
 
-    python -m benchmarks.data_paths [--mib 256] [--ranks 2] [--rounds 4] [--folder DIR]
+    python benchmarks/data_paths.py [--mib 256] [--ranks 2] [--rounds 4] [--folder DIR]
 
 The plain side has one file and one thread for each rank. Reads start with an empty page cache. Each round runs all paths.
 The best run of each path counts: a virtual machine gives idle pages back to its host, and their next use costs several times as much.

@@ -29,7 +29,6 @@ class ReplicaDigest:
     generation: int
     step: int
     value: int
-    is_edited: bool = False  # the script has changed the weights after this step
     fingerprinted: int = 0  # arrays digested on a device; values compare only if this is equal
 
 

@@ -54,6 +54,11 @@ from keepstep.state.tree import StateError
 from keepstep.system.compat import call_after_fork
 
 _RESERVED_PART_NAMES = ("step", "source")
+LAST_STEP_CHANGED = (
+    "Step {step} is not saved, because the script changed the weights after it. "
+    "The final checkpoint has an older step. "
+    "To save the last one, call `run.save_last_step()` right after your loop"
+)
 _printed_version_warnings: set[str] = set()
 
 
@@ -243,8 +248,9 @@ class Run:
             self._begin_training(parts, elastic, trainer)
 
     def save_last_step(self) -> None:
-        """Take a snapshot now. Call it right after ``step``, if no further step follows."""
-        self._save_last_step(is_regular=True)
+        """Save the last step now. Call it after your loop, before you change the weights."""
+        is_callback = self.training is not None and self.training.trainer is not None
+        self._save_last_step(is_regular=is_callback, has_loop_ended=not is_callback)
 
     def finish(self, saves: bool = True) -> None:
         """End the current training, if there is one. ``saves``: also save its last step."""
@@ -253,8 +259,7 @@ class Run:
             if self._activity is Activity.AFTER_TRAINER:
                 self._agent.set_phase(RankPhase.START)
             return
-        # Weights that the script has changed since are not the state of that step.
-        if self._snapshots and saves and not self.training.weights.changed_since_step():
+        if self._snapshots and saves:
             self._save_last_step(is_regular=False)
             self._snapshots.digest_last_step()
         self._end_training(StageOutcome.FINISHED)
@@ -445,7 +450,7 @@ class Run:
 
     # -- the end of a training
 
-    def _save_last_step(self, is_regular: bool) -> None:
+    def _save_last_step(self, is_regular: bool, has_loop_ended: bool = False) -> None:
         """Save the last step, if that is safe. ``is_regular``: no other code has run since."""
         training = self.training
         is_stopping = self._stop.is_requested
@@ -457,9 +462,18 @@ class Run:
         may_be_in_step = is_stopping and self._stop.state is not StopState.SEEN
         if self._snapshots.has_last_step() or not is_safe or may_be_in_step:
             return
-        if not training.next_step_has_begun():
-            with self._agent.phase(RankPhase.SAVE):
-                self._snapshots.take_last(is_regular, is_final=not is_stopping)
+        # Many loops take a batch before they notice their end. Only a job that extends this one
+        # would miss it, and that gets a warning.
+        has_finished = has_loop_ended and not is_stopping
+        has_begun = training.next_update_has_begun if has_finished else training.next_step_has_begun
+        # Weights that the script has changed since are not the state of that step.
+        if has_begun() or (not is_regular and training.weights.changed_since_step()):
+            if has_finished and training.has_stepped and self._snapshots.writer.slot_limit:
+                text = LAST_STEP_CHANGED.format(step=training.job_steps)
+                self._agent.warn(EventReason.SNAPSHOTS_DEGRADED, "changed", text)
+            return
+        with self._agent.phase(RankPhase.SAVE):
+            self._snapshots.take_last(is_regular, is_final=not is_stopping)
 
     def _end_training(self, outcome: StageOutcome) -> None:
         """Close the snapshots, and tell the next stage which one holds this training's state."""
@@ -507,7 +521,7 @@ class Run:
             self._close_after_failure()
             return
         self._agent.settle_metrics()
-        self._save_last_step(is_regular=False)
+        self._save_last_step(is_regular=False, has_loop_ended=True)
         is_saved = True
         if self._snapshots and self.training:
             self._snapshots.pin_newest()

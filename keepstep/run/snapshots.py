@@ -33,7 +33,7 @@ from keepstep.run.observers.verifier import ResumeVerifier
 from keepstep.run.reporting.metrics import MetricPublisher
 from keepstep.run.stages.sequence import LastSnapshots
 from keepstep.run.step_plan import Save, SnapshotStatus, StepPlan
-from keepstep.run.training import Training
+from keepstep.run.training import EXTRA_BATCH, Training
 from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
 from keepstep.snapshot.transfer.device_to_host import has_pinned_tensor
 from keepstep.snapshot.writing.admission import (
@@ -274,10 +274,7 @@ class Snapshotter:
         """End the snapshots, and return which ones the next stage can read."""
         self.wait_for_copy()
         self.background.close()
-        # Weights that the script has changed after its last step are not the training's result.
-        is_edited = self._training.weights.changed_since_step()
-        final = self._regular_step if is_edited else self.newest_step
-        return LastSnapshots(final, self._regular_step, self.writer.agreed_step())
+        return LastSnapshots(self.newest_step, self._regular_step, self.writer.agreed_step())
 
     # -- going on without snapshots
 
@@ -453,7 +450,7 @@ class Snapshotter:
         if draft:
             # Before a snapshot may become a checkpoint, publish a digest with which the replicas
             # are compared.
-            self.digester.check_snapshot(shared, draft.header.pinned or is_last, is_regular)
+            self.digester.check_snapshot(shared, draft.header.pinned or is_last)
             with self._require_capacity(can_wait=not is_last):
                 writer.copy(draft)
             self.newest_step = training.job_steps
@@ -466,6 +463,8 @@ class Snapshotter:
         shared, rank_local = self._training.capture()
         if not is_regular:
             rank_local.random = self._random_after_step or rank_local.random
+            if self._training.data.changed_since_step():
+                rank_local.attached[EXTRA_BATCH] = True
         metrics = self._agent.metrics
         rank_local.nonfinite_since = metrics.nonfinite_since if metrics else 0
         self.verifier.mark_snapshot(rank_local)

@@ -38,6 +38,11 @@ WINDOW_LOST = (
     "whose gradients KeepStep does not save. The next update lacks them. "
     "To extend a job exactly, let it end right after an update"
 )
+EXTRA_BATCH = "extra_batch"  # name of the attached state
+BATCH_SKIPPED = (
+    "The earlier training took one more batch after its last step, so this one skips that batch. "
+    "To extend a job exactly, end its loop before it takes the next batch"
+)
 TRAINS_AGAIN = (
     "Stage {number} ({label}) had finished at its step {steps}, "
     "but it trains on after the restart. Unless you raised its length, the result differs. "
@@ -213,6 +218,8 @@ class Training:
         stage = self.stage
         if OPEN_WINDOW in self._restored_attached:
             self._warn(EventReason.STATE_NOT_SAVED, OPEN_WINDOW, WINDOW_LOST)
+        if EXTRA_BATCH in self._restored_attached:
+            self._warn(EventReason.WORK_SKIPPED, EXTRA_BATCH, BATCH_SKIPPED)
         self._restored_attached = {}
         if stage.is_replayed:
             stage.load_others()
@@ -251,6 +258,10 @@ class Training:
     def next_step_has_begun(self) -> bool:
         """Whether a batch was taken or an optimizer has stepped since the last ``run.step``."""
         return any(listener.changed_since_step() for listener in self._listeners)
+
+    def next_update_has_begun(self) -> bool:
+        """Whether an optimizer has stepped since the last ``run.step``."""
+        return self._adapter.changed_since_step()
 
     # -- saving
 

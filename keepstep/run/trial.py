@@ -111,7 +111,7 @@ class TrialRun(Run):
 
         All ranks wait after the same step, so they need not agree on where to stop.
         """
-        self.save_last_step()
+        self._save_last_step(is_regular=True)
         with self.phase(RankPhase.EVAL):  # in the phase PAUSED, the coordinator would move the job
             self._stop.wait_for_request()
         # It was SIGTERM, so ``should_stop`` must be true right after this step.

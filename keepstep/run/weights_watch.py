@@ -21,7 +21,8 @@ COPIED_VALUES = 16
 class WeightsWatch:
     """A ``StepListener`` that notices changes to a torch model after a step.
 
-    It reads the counters that torch keeps of a tensor's changes.
+    It reads the counters that torch keeps of a tensor's changes, and a few values. Those show
+    writes through ``.data``, with which scripts like to copy averaged weights into a model.
     """
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
@@ -32,25 +33,28 @@ class WeightsWatch:
 
     def step_finished(self) -> None:
         self._versions = [tensor._version for tensor in self._sampled_parameters]
+        self._values = self._copy_values()
 
     def changed_since_step(self) -> bool:
         now = [(id(tensor), tensor._version) for tensor in self._sample_parameters()]
         after_step = list(zip(map(id, self._sampled_parameters), self._versions, strict=True))
-        return now != after_step
+        values = self._copy_values()
+        if now != after_step or values is None or self._values is None:
+            return now != after_step
+        return _to_bytes(values) != _to_bytes(self._values)
 
-    def copy_values(self) -> list[Any]:
-        """Return a list with a copy of the first values of one trainable weight, or an empty list.
+    def _copy_values(self) -> Any:
+        """Return a copy of the first values of one trainable weight, without a wait for its device.
 
-        The copy shows changes that torch's counters miss, such as writes through ``.data``. Taking
-        it does not wait for the device. The list is empty if no weight can be read directly: that
-        takes a plain, contiguous parameter whose memory has not been freed.
+        None if no weight can be read directly: that takes a plain, contiguous parameter whose
+        memory has not been freed.
         """
         for tensor in reversed(self._sampled_parameters):
             is_plain = type(tensor) is sys.modules["torch"].nn.Parameter
             if is_plain and tensor.requires_grad and tensor.is_contiguous():
                 is_freed = not tensor.untyped_storage().nbytes()
-                return [] if is_freed else [_copy_first_values(tensor)]
-        return []
+                return None if is_freed else _copy_first_values(tensor)
+        return None
 
     def _sample_parameters(self) -> list[torch.Tensor]:
         """Return the first and last few parameters of each model, if they have a version counter.
@@ -74,3 +78,9 @@ def _copy_first_values(tensor: torch.Tensor) -> Any:
     if data:
         return data[: COPIED_VALUES * tensor.itemsize]
     return tensor.detach().view(-1)[:COPIED_VALUES].clone()
+
+
+def _to_bytes(values: Any) -> bytes:
+    if isinstance(values, bytes):
+        return values
+    return bytes(values.cpu().view(sys.modules["torch"].uint8).tolist())

@@ -6,12 +6,13 @@ The rules of ``messages`` apply.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from functools import cached_property
 from typing import Literal
 
 from keepstep.protocol.rank_config import TrialConfig
+from keepstep.protocol.report import RankPhase
 from keepstep.protocol.roles import is_serving_role
 from workers.contract.machines import order_ring
 from workers.contract.messages import SCHEMA, Failure, NodePlace, Origin, RankReport
@@ -22,6 +23,8 @@ MAX_GRACE_S = 3600.0
 _MIN_AUTO_GRACE_S = 30.0
 _GRACE_STEPS = 4
 _GRACE_MARGIN_S = 20
+_FIRST_PAUSE_S = 600.0  # for an evaluation whose duration is not known yet
+_PAUSES = (RankPhase.EVAL, RankPhase.COMPILE, RankPhase.SAVE)
 SAVED_PREFIX = "$KEEPSTEP_CHECKPOINT_DIR/"  # may begin ``restart.resume.when``
 
 # Sections of the job spec, with the same names and units. "auto" leaves a value to KeepStep.
@@ -81,16 +84,23 @@ class Timeouts:
     prepare_s: float = 3600.0
 
 
-def grace_period(grace_s: float | Literal["auto"], ranks: Iterable[RankReport]) -> float:
+def grace_period(grace_s: float | Literal["auto"], ranks: Sequence[RankReport]) -> float:
     """Return the seconds between SIGTERM and SIGKILL.
 
     Ranks finish their step and two more before they save. So "auto" allows four steps of the
-    slowest rank, plus a margin.
+    slowest rank, plus a margin. A rank that takes snapshots may also finish its evaluation, since
+    its newest snapshot may be an hour old.
     """
     if grace_s != "auto":
         return grace_s
     slowest_step_s = max((rank.step_seconds or 0.0 for rank in ranks), default=0.0)
-    needed_s = float(math.ceil(_GRACE_STEPS * slowest_step_s + _GRACE_MARGIN_S))
+    pauses_s = [
+        max(_FIRST_PAUSE_S, rank.longest_pause or 0.0)
+        for rank in ranks
+        if rank.phase in _PAUSES and rank.restored_at and not rank.has_left_trainer
+    ]
+    steps_s = _GRACE_STEPS * slowest_step_s + max(pauses_s, default=0.0)
+    needed_s = float(math.ceil(steps_s + _GRACE_MARGIN_S))
     return min(MAX_GRACE_S, max(_MIN_AUTO_GRACE_S, needed_s))
 
 

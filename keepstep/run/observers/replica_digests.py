@@ -25,7 +25,6 @@ from keepstep.protocol.replicas import (
 )
 from keepstep.run.training import Training
 from keepstep.snapshot.verification.digests import digest_arrays
-from keepstep.state.elastic import trees_equal
 from keepstep.state.rank_local import RankLocalState
 from keepstep.state.tree import CAPTURE_ERRORS, flatten_tree
 
@@ -48,7 +47,6 @@ class ReplicaDigester:
         self._is_separate = False
         self._has_replica = self._place.world_size > 1
         self._last_digest: ReplicaDigest | None = None
-        self._weights_after_step: list[Any] = []  # from ``WeightsWatch.copy_values``
 
     def resume(self, rank_local: RankLocalState) -> None:
         """Keep the replicas separate if the restored snapshot holds this rank's whole replica."""
@@ -57,15 +55,9 @@ class ReplicaDigester:
             self._has_replica = False
 
     def step_finished(self, metrics: Mapping[str, Any]) -> None:
-        """Publish a digest at the early steps of a stage, and copy a few weights at every step.
-
-        The copy later shows whether the script has edited the weights since this step.
-        """
-        if self._has_replica:
-            if self._training.steps in EARLY_STEPS:
-                self._capture_and_publish()
-            with contextlib.suppress(*_UNREADABLE):
-                self._weights_after_step = self._training.weights.copy_values()
+        """Publish a digest at the early steps of a stage."""
+        if self._has_replica and self._training.steps in EARLY_STEPS:
+            self._capture_and_publish()
 
     def mark_snapshot(self, shared: dict[str, Any], rank_local: RankLocalState) -> None:
         """Mark a snapshot to hold this rank's whole replica, if the replicas are separate.
@@ -78,17 +70,11 @@ class ReplicaDigester:
             rank_local.has_own_replica = True
         self._has_replica = has_peers and any(shared.values()) and not rank_local.has_own_replica
 
-    def check_snapshot(
-        self, shared: dict[str, Any], may_be_stored: bool, is_regular: bool = True
-    ) -> None:
-        """Publish a digest if this snapshot needs one.
-
-        It needs one if it may become a checkpoint (``may_be_stored``). ``is_regular``: no other
-        code has run since the step. Call it before the snapshot is complete.
-        """
+    def check_snapshot(self, shared: dict[str, Any], may_be_stored: bool) -> None:
+        """Publish a digest if a snapshot may become a checkpoint, before that is complete."""
         if self._has_replica and may_be_stored:
             with contextlib.suppress(*_UNREADABLE):
-                self._digest_and_publish(shared, is_edited=not is_regular and self._is_edited())
+                self._digest_and_publish(shared)
 
     def check_last_step(self) -> None:
         """Publish a digest for the snapshot of the last finished step, if it has none yet.
@@ -96,19 +82,20 @@ class ReplicaDigester:
         The digest is taken from the live state. So skip it if that may no longer equal the
         snapshot: the next step has begun, or the script has edited the weights.
         """
-        is_published = self._last_digest and self._last_digest.step == self._training.job_steps
+        training = self._training
+        is_published = self._last_digest and self._last_digest.step == training.job_steps
         if self._has_replica and not is_published:
             with contextlib.suppress(*_UNREADABLE):
-                if not (self._training.next_step_has_begun() or self._is_edited()):
+                if not (training.next_step_has_begun() or training.weights.changed_since_step()):
                     self._capture_and_publish()
 
     def _capture_and_publish(self) -> None:
         with contextlib.suppress(*_UNREADABLE):
             shared, rank_local = self._framework.capture(self._training.parts)
             if not rank_local.has_own_replica:
-                self._digest_and_publish(shared, is_edited=False)
+                self._digest_and_publish(shared)
 
-    def _digest_and_publish(self, shared: dict[str, Any], is_edited: bool) -> None:
+    def _digest_and_publish(self, shared: dict[str, Any]) -> None:
         # ``leaves`` are the arrays. The skeleton is the rest of the tree, with its plain values.
         skeleton, leaves = flatten_tree(shared)
         if not (leaves and self._shm):
@@ -119,17 +106,6 @@ class ReplicaDigester:
         arrays[OTHER_VALUES] = digest_bytes(json.dumps(skeleton).encode())
         value = digest_bytes(json.dumps(arrays).encode())
         self._last_digest = ReplicaDigest(
-            self._place.generation, self._training.job_steps, value, is_edited, fingerprinted
+            self._place.generation, self._training.job_steps, value, fingerprinted
         )
         publish_digest(self._shm, self._place.rank, self._last_digest, arrays)
-
-    def _is_edited(self) -> bool:
-        """Whether the script has changed the weights since the last step.
-
-        Scripts like to copy averaged weights into the model of rank 0 alone.
-        They use ``.data``, whose changes torch does not count.
-        """
-        weights = self._training.weights
-        return weights.changed_since_step() or not trees_equal(
-            self._weights_after_step, weights.copy_values()
-        )

@@ -50,7 +50,7 @@ class SnapshotWriter:
 
     ``restored`` is the newest step from before this generation; newer snapshots are discarded.
     ``slot_limit`` is the number of slots that fit, up to ``wanted_slots``. If none fits into
-    memory, the only slot is on disk. ``has_auto_interval``: the job has the automatic snapshot interval.
+    memory, the only slot is on disk.
 
     In a *round*, the agents make a large snapshot safe, and their *verdict* says which steps a
     rank must keep.

@@ -145,6 +145,8 @@ def _add_new_steps(backlog: SaveBacklog, job: Job, report: GroupReport, now: flo
         # A write that gets further than any earlier try counts as progress.
         if tier is SaveTier.CHECKPOINTS and report.saving and report.saving.bytes > lag.written:
             new_lag = replace(new_lag, written=report.saving.bytes, idle_s=0.0)
+        elif tier is not SaveTier.CHECKPOINTS and report.saving:
+            pass  # a large state has no free slot while its checkpoint is written
         elif lag.saved_step == job.backlog.lags.get(tier, SaveLag()).saved_step:  # no new save
             new_lag = replace(
                 new_lag,

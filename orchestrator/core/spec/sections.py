@@ -489,7 +489,8 @@ class Timeouts(SpecSection):
         default="auto",
         description=(
             "Seconds between SIGTERM and SIGKILL on cancel, suspend and drain, 0 to 3600, or "
-            '"auto": four steps plus 20, and at least 30.'
+            '"auto": four steps plus 20, and at least 30. A job with snapshots gets at least 600 '
+            "more during an announced evaluation."
         ),
     )
     run_hours: float | None = Field(

@@ -114,7 +114,7 @@ def decide_checkpointing(
     step, stale_pins = find_common_pin(statuses, group.spec.world_size)
     # Skip a step whose replicas may differ between ranks, or whose weights may be NaN. Setting
     # ``missed`` makes the group request a later step instead.
-    if step is not None and (group.mixes_replicas(step) or is_nan_in_doubt(group, step)):
+    if step is not None and (group.mixes_replicas or is_nan_in_doubt(group, step)):
         return _with_checkpointing(group, missed=True), _plan_unpin({step})
     # After a failed save, or while storage hangs, release pinned steps instead of saving them.
     must_back_off = now < group.checkpointing.retry_at or observation.storage_hangs
@@ -370,6 +370,9 @@ def _apply_failed_save(group: Group, task: SaveCheckpoint, failed: TaskFailed, n
         group = _with_checkpointing(
             group, failures=failures, retry_at=now + checkpoint_backoff_s(failures)
         )
+    # Storage may be full, and only a read-back lets old checkpoints go. So repeat a failed one.
+    if all(check.url != group.checkpointing.read_back for check in group.inventory.checks):
+        group = _with_checkpointing(group, read_back=None)
     state = group.state
     if task.last and isinstance(state, Saving):
         if failed.unusable:

@@ -249,7 +249,7 @@ def _explain_unsaved_steps(group: Group, state: Saving, absent: dict[int, str]) 
     instead = "" if stored_step is None else f", so the newest checkpoint has step {stored_step}"
     # Each rank saves a piece of the replicated state. If the ranks' copies of that state differed,
     # the snapshot of the step is a mixture.
-    if group.mixes_replicas(group.progress.best_step or 0):
+    if group.mixes_replicas:
         return f"it would mix replicas that differ{instead}"
     if unusable_steps:
         return f"a snapshot of step {unusable_steps[0]} was damaged{instead}"

@@ -36,10 +36,6 @@ from workers.policy.model.replica_state import ReplicaDifference
 from workers.policy.model.states import Gathering, Stopping
 
 RanksByDigest = Mapping[ReplicaDigest, list[int]]  # of one step, with their ranks
-EDITED = (
-    "step {step} is not saved, because the script changed the weights of only some ranks after "
-    "it. Change them on all ranks"
-)
 DIFFER_AGAIN = (
     "they differed before the last rollback too. "
     "Check {nodes}, and that the script calls the DDP wrapper, not the module inside it. "
@@ -69,7 +65,6 @@ def judge_digests(digests: RanksByDigest, ranks_per_node: int) -> ReplicaDiffere
         first.step,
         (min(usual_ranks), min(outliers)),
         outlier=min(outliers) if has_majority and is_one_node else None,
-        is_edit=any(digest.is_edited for digest in digests),
     )
 
 
@@ -85,8 +80,8 @@ def compare_replicas(
             group = _report_difference(group, result.arrays, now)
     if _is_difference_over(group):
         group = replace(group, replica_difference=None)
-    for step, digests in _list_comparable(group, observation):
-        if _should_compare(group.replica_difference, step):
+    for _, digests in _list_comparable(group, observation):
+        if group.replica_difference is None:  # a known difference would only show again
             group = _compare_step(group, digests)
     difference = group.replica_difference
     if difference is None or difference.evidence:
@@ -103,11 +98,6 @@ def _is_difference_over(group: Group) -> bool:
     return any(rank.generation > difference.generation and rank.restored_at for rank in group.ranks)
 
 
-def _should_compare(known: ReplicaDifference | None, step: int) -> bool:
-    """Return whether to compare ``step``. A known difference would only show again."""
-    return known is None or (known.is_edit and bool(known.evidence) and step > known.step)
-
-
 def _compare_step(group: Group, digests: RanksByDigest) -> Group:
     difference = judge_digests(digests, group.spec.resources.processes_per_node)
     if difference is None:
@@ -115,7 +105,7 @@ def _compare_step(group: Group, digests: RanksByDigest) -> Group:
     group = replace(group, replica_difference=difference)
     # If the ranks restart anyway, it is enough to keep them from restoring the bad state.
     will_restart = isinstance(group.state, Stopping | Gathering) and group.ending is None
-    if will_restart and not difference.is_edit:
+    if will_restart:
         step = difference.step
         return abandon_states(group, FailureCause.REPLICAS_DIFFER, step - 1, bad_step=step)
     return group
@@ -174,9 +164,6 @@ def _report_difference(group: Group, arrays: str, now: float) -> Group:
         f"{usual_rank}{arrays}"
     )
     group = replace(group, replica_difference=replace(difference, evidence=evidence))
-    if difference.is_edit:
-        text = EDITED.format(step=difference.step)
-        return group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
     text = f"{evidence}. KeepStep gives up the steps since the last checkpoint"
     return group.with_event(now, EventReason.REPLICAS_DIFFER, text, difference.outlier)
 
@@ -187,7 +174,7 @@ def repair_replicas(group: Group, now: float) -> GroupDecision | Stop | None:
     The outlier's gradients have reached all ranks, so all must go back.
     """
     difference = group.replica_difference
-    if difference is None or difference.is_edit or difference.generation != group.generation.number:
+    if difference is None or difference.generation != group.generation.number:
         return None
     if not difference.evidence:  # wait for the names of the differing arrays
         return wait(group, now, "NamingDifference")

@@ -172,9 +172,13 @@ class Group:
     def with_membership(self, **changes: Any) -> Group:
         return replace(self, membership=replace(self.membership, **changes))
 
-    def mixes_replicas(self, step: int) -> bool:
-        """Return whether the snapshots of ``step`` may mix replicas that differ."""
-        return self.replica_difference is not None and self.replica_difference.forbids_step(step)
+    @property
+    def mixes_replicas(self) -> bool:
+        """Whether snapshots must not be used, because each rank saves a piece of the shared state.
+
+        A difference between replicas may have begun long before it showed.
+        """
+        return self.replica_difference is not None
 
     def with_protection(self, **changes: Any) -> Group:
         return replace(self, protection=replace(self.protection, **changes))

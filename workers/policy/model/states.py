@@ -83,7 +83,7 @@ class Pausing(State):
     """Ranks train up to ``step``, take its snapshot, and wait.
 
     ``save``: write a checkpoint first. A job that shrinks gives its nodes away before it knows that
-    it can train without them.
+    it can train without them. And a state that lacks memory cannot go from node to node.
     """
 
     step: int

@@ -46,7 +46,7 @@ def follow_shutdowns(
     assignment = observation.assignment or membership.assignment
     stopping = {place.index for place in group.members if place.node_id in observation.shutdowns}
     assignment = replace(assignment, draining=assignment.draining | stopping)
-    if _list_pressing_shutdowns(group, observation):
+    if list_pressing_shutdowns(group, observation):
         assignment = replace(assignment, vacate=_choose_vacate(group, observation, assignment, now))
         # A group that could not save, and so trains on, tries again after a while.
         is_training = group.is_training and not membership.lost
@@ -55,7 +55,7 @@ def follow_shutdowns(
     return group, replace(observation, assignment=assignment)
 
 
-def _list_pressing_shutdowns(group: Group, observation: GroupObservation) -> list[NodeShutdown]:
+def list_pressing_shutdowns(group: Group, observation: GroupObservation) -> list[NodeShutdown]:
     """Return the shutdowns of the head and of the active nodes."""
     if not observation.shutdowns:
         return []
@@ -74,7 +74,7 @@ def _choose_vacate(
 
     While it is too early to decide, this returns the server's own request, which may be None.
     """
-    shutdowns = _list_pressing_shutdowns(group, observation)
+    shutdowns = list_pressing_shutdowns(group, observation)
     previous = group.membership.vacate
     if previous is not None and previous.whole and previous.urgent:  # that decision is final
         return previous
@@ -121,7 +121,7 @@ def must_save_now(group: Group, observation: GroupObservation, now: float) -> bo
     snapshots are stopped once half of the shutdown's time is over. Ranks that are still starting
     are stopped at once, because they have no new steps to lose.
     """
-    shutdowns = _list_pressing_shutdowns(group, observation)
+    shutdowns = list_pressing_shutdowns(group, observation)
     if not shutdowns or not group.membership.should_vacate:
         return False
     ranks = list_rank_reports(group, observation)
@@ -148,7 +148,7 @@ def must_let_script_save(group: Group, observation: GroupObservation) -> bool:
     """
     membership = group.membership
     if (
-        not _list_pressing_shutdowns(group, observation)
+        not list_pressing_shutdowns(group, observation)
         or not membership.should_vacate
         or membership.has_just_changed
     ):

@@ -24,7 +24,7 @@ from workers.policy.preemption import (
     refuse_if_saving_would_fail,
 )
 from workers.policy.recovery.node_faults import blame_fault, describe_faults
-from workers.policy.recovery.node_shutdowns import must_let_script_save
+from workers.policy.recovery.node_shutdowns import list_pressing_shutdowns, must_let_script_save
 
 PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has missed the request
 REPEATING_S = 60.0  # for which a move waits until the ranks have repeated their lost steps
@@ -48,13 +48,16 @@ def plan_move(
     if group.membership.should_vacate:
         group = refuse_if_saving_would_fail(group, observation, now)
     chosen = () if group.membership.should_vacate else _find_better_nodes(group, observation, now)
-    if chosen is None or has_running_task(observation):
+    # A node that shuts down cannot wait for a checkpoint's write to end.
+    must_wait = has_running_task(observation) and not list_pressing_shutdowns(group, observation)
+    if chosen is None or must_wait:
         return group, None
     step = choose_future_step(ranks) if _can_pause(ranks) else None
     how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
     group = group.with_event(now, EventReason.NODES_CHANGING, f"{_explain_move(group)}, so {how}")
     is_shrinking = 0 < len(chosen) < len(group.spec.nodes)
-    return group, Terminating(now) if step is None else Pausing(now, step, save=is_shrinking)
+    needs_storage = is_shrinking or (bool(chosen) and lacks_snapshot_memory(observation))
+    return group, Terminating(now) if step is None else Pausing(now, step, save=needs_storage)
 
 
 def _have_repeated_for_long(group: Group, ranks: Iterable[RankReport]) -> bool:

@@ -347,12 +347,7 @@ def _locate_parts(
             locations[parity.step, parity.world_size].parity += [
                 (status.peer_address, ranks) for ranks in parity.covers
             ]
-    usable = {
-        (step, world_size): parts
-        for (step, world_size), parts in locations.items()
-        if not group.mixes_replicas(step)  # it may mix replicas that differ
-    }
-    return defaultdict(_PartLocations, usable)
+    return defaultdict(_PartLocations, {} if group.mixes_replicas else locations)
 
 
 def _find_missing_ranks(group: Group, parts: _PartLocations, world_size: int) -> list[int]:

@@ -39,7 +39,8 @@ def train(
         facts = {"safe": SafeSteps(step, memory(step), peers(step)), "save_costs": MeasuredSaves(auto_every, 0.01, 0.001)}
         ranks = tuple(RankReport(n, n, f"n{n}", 0, 0, 1, RankState.RUNNING, step_seconds=step_s, **facts) for n in range(nodes))
         view = seen(
-            version=version, ranks=ranks, step=step, checkpoint_step=stored(step), saving=SaveProgress(1, written(step), 10**6),
+            version=version, ranks=ranks, step=step, checkpoint_step=stored(step), 
+            saving=SaveProgress(1, written(step), 10**6) if written(step) else None,
             protection=ProtectionState(report=ProtectionReport(level, "", "")),
         )  # fmt: skip
         decided = look(decided.job, decided.attempt, view, now=NOW + 3600 * version)
@@ -67,6 +68,7 @@ def stops(first: int, last: int = 10**6) -> StepOf:
         pytest.param({"peers": stops(0), "nodes": 1}, [], id="one node"),
         pytest.param({"stored": stops(100), "step_s": 0.01}, [], id="only seconds are at risk"),
         pytest.param({"stored": stops(100), "written": int}, [], id="a slow write"),
+        pytest.param({"stored": stops(100), "memory": stops(100), "written": int}, [], id="a write holds the second slot"),
         pytest.param({"stored": stops(100), "written": lambda step: step % 60}, [320], id="writes that fail halfway"),
         pytest.param({"stored": stops(100), "every_steps": None, "every_seconds": None}, [], id="no checkpoints wanted"),
         pytest.param({"stored": stops(100), "every_steps": None, "every_seconds": 300}, [720], id="by time"),

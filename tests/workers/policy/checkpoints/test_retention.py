@@ -6,11 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from tests.workers.make import NOW, STORAGE_30, TRAINS, found
+from tests.workers.make import GENERATION, NOW, STORAGE_30, TRAINS, committed, found, idle
 from workers.contract.agent_messages import CatalogEntry
+from workers.policy.checkpoints.checkpointing import apply_task_results, plan_read_back
 from workers.policy.checkpoints.retention import plan_pruning
 from workers.policy.integrity.rollback import abandon_states, keep_good_checkpoint
 from workers.policy.model.causes import FailureCause
+from workers.policy.model.checkpoint_actions import SaveCheckpoint, TaskFailed, VerifyCheckpoint
 from workers.policy.model.group import Group
 from workers.policy.model.states import Restoring
 
@@ -57,3 +59,12 @@ def test_abandoned_ones_go_once_a_good_one_is_verified(verified: int, gone: tupl
 
 def test_the_one_that_the_nodes_read_stays() -> None:
     assert keep_after(50, TRAINS.enter(Restoring(NOW, STORAGE_30))) == [50, 49, 48, 30]
+
+
+def test_a_failed_write_repeats_a_failed_read_back_so_that_full_storage_gets_pruned() -> None:
+    read_back = VerifyCheckpoint(committed(20).url)
+    group = TRAINS.with_inventory(checkpoints=(committed(20),))
+    group, _ = apply_task_results(group, idle(task_results=(TaskFailed(read_back, "a node failed"),)), NOW)
+    assert plan_read_back(group) is None
+    group, _ = apply_task_results(group, idle(task_results=(TaskFailed(SaveCheckpoint(GENERATION, 40), "DISK_FULL"),)), NOW)
+    assert plan_read_back(group) == read_back

@@ -19,7 +19,6 @@ from workers.policy.model.checkpoint_actions import (
     DifferenceNamed,
     NameDifference,
     SaveCheckpoint,
-    UnpinSnapshots,
 )
 from workers.policy.model.group import GroupDecision
 from workers.policy.model.observation import GroupObservation
@@ -71,16 +70,9 @@ def test_a_difference_gets_one_rollback(earlier_step: int, reason: str) -> None:
     assert why(decide_until_named(pinned("aab"), earlier)) == reason
 
 
-def test_an_edit_after_a_step_only_skips_its_checkpoint() -> None:
-    decision = decide_until_named(pinned("ab", is_edited=True))
-    assert (decision.actions, said(decision)) == ((UnpinSnapshots((40,)),), ["CheckpointFailed"])
-
-
-@pytest.mark.parametrize(("is_edit", "step"), [(False, None), (True, 39)])
-def test_no_restart_uses_snapshots_that_may_mix_replicas(is_edit: bool, step: int | None) -> None:
-    before = group(Restoring(NOW - 10), replica_difference=ReplicaDifference(GENERATION, 40, (0, 1), is_edit=is_edit))
-    found = find_state_in_memory(before, with_memory((39, 40), (39, 40)))
-    assert (found and found.step) == step
+def test_no_restart_uses_snapshots_that_may_mix_replicas() -> None:
+    before = group(Restoring(NOW - 10), replica_difference=ReplicaDifference(GENERATION, 40, (0, 1)))
+    assert find_state_in_memory(before, with_memory((39, 40), (39, 40))) is None
 
 
 def stopped(values: str) -> GroupObservation:

@@ -1,4 +1,4 @@
-"""A job that repeats lost steps can still give up its nodes."""
+"""With rare snapshots, ranks must get the chance to save their step before they stop."""
 
 from __future__ import annotations
 
@@ -6,8 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from tests.workers.make import NOW, TRAINS, idle, rank
+from keepstep.protocol.report import RankPhase
+from tests.workers.make import GENERATION, NOW, TRAINS, idle, rank
+from workers.contract.group_spec import grace_period
 from workers.contract.messages import Vacate
+from workers.policy.model.checkpoint_actions import SaveCheckpoint
+from workers.policy.model.observation import NodeShutdown
 from workers.policy.model.states import Pausing
 from workers.policy.preemption import must_vacate
 from workers.policy.recovery.planned_moves import plan_move
@@ -21,3 +25,17 @@ def test_a_preemption_waits_only_briefly_for_repeated_steps(repeating_s: float, 
     after, move = plan_move(repeating, idle(), ranks, NOW)
     assert isinstance(move, Pausing) == pauses
     assert must_vacate(after) == pauses
+
+
+@pytest.mark.parametrize(("shuts_down", "pauses"), [(False, False), (True, True)])
+def test_only_a_shutdown_pauses_the_ranks_during_a_write(shuts_down: bool, pauses: bool) -> None:
+    leaving = TRAINS.with_membership(vacate=Vacate("the node goes", whole=True, urgent=True))
+    shutdowns = {TRAINS.spec.nodes[0].node_id: NodeShutdown(since=NOW, deadline=NOW + 300, is_head=False)} if shuts_down else {}
+    seen = idle(tasks=frozenset({SaveCheckpoint(GENERATION, 10)}), shutdowns=shutdowns)
+    _, move = plan_move(leaving, seen, (rank(0), rank(1)), NOW)
+    assert isinstance(move, Pausing) == pauses
+
+
+@pytest.mark.parametrize(("restored_at", "grace_s"), [(NOW, 922), (None, 30)])
+def test_a_job_with_snapshots_may_finish_its_evaluation(restored_at: float | None, grace_s: float) -> None:
+    assert grace_period("auto", [rank(0, phase=RankPhase.EVAL, longest_pause=900.0, restored_at=restored_at)]) == grace_s
