@@ -123,7 +123,7 @@ def rival_loss(job: Job, rate: float) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--months", type=int, default=200)
-    parser.add_argument("--fixed-ms", type=float, default=0.5, help="what KeepStep adds to every step")
+    parser.add_argument("--fixed-ms", type=float, default=0.6, help="what KeepStep adds to every step")
     options = parser.parse_args()
     print(
         "| job | failures a month | tuned DCP loses | KeepStep loses | ratio | fixed cost of steps | KeepStep in all | TB written a day |"
