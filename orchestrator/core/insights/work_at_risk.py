@@ -58,7 +58,9 @@ def estimate_work_at_risk(job: Job) -> tuple[WorkAtRisk, WorkAtRisk] | None:
 
     peer_lag = None if lag.shares_machine else lag.on_peers
     node_loss = replace(estimate_loss(peer_lag, Source.PEER), shares_machine=lag.shares_machine)
-    rank_loss = estimate_loss(lag.in_memory, Source.MEMORY)
+    # A checkpoint is written from a snapshot, which stays in memory until there is a newer one.
+    memory_lag = lag.in_memory and min(lag.in_memory, steps_since_checkpoint)
+    rank_loss = estimate_loss(memory_lag, Source.MEMORY)
     return rank_loss, node_loss
 
 

@@ -184,6 +184,8 @@ def _record_progress(decision: JobDecision, report: GroupReport) -> None:
         )
     # This is how many steps the job would repeat from its snapshots.
     behind = SnapshotLag.of(ranks)
+    if behind and restart.divergence != "warn" and any(rank.nan_since for rank in ranks):
+        behind = SnapshotLag(in_memory=None, on_peers=None)  # a failure would roll the job back
     share = next((rank.save_costs.lost_share for rank in ranks if rank.save_costs), None)
     decision.update_job(
         pace=replace(

@@ -257,7 +257,7 @@ def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Transition:
     # If a checkpoint was skipped because of the NaN, the repeated steps will make up for it.
     group = replace(group, checkpointing=replace(group.checkpointing, missed=False))
     if not (group.is_training or group.is_finishing):  # the ranks are being stopped anyway
-        text = f"{nan.evidence}. The next start goes back to an earlier checkpoint"
+        text = f"{nan.evidence}. KeepStep gives up the steps since the last good checkpoint"
         group = group.with_event(now, EventReason.DIVERGED, text, nan.rank)
         return abandon_states(group, verdict.cause, good_step, nan.step)
     if not _has_snapshots(group):
