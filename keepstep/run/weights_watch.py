@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from keepstep.snapshot.transfer.host_copy import host_bytes
@@ -53,7 +54,8 @@ class WeightsWatch:
             is_plain = type(tensor) is sys.modules["torch"].nn.Parameter
             if is_plain and tensor.requires_grad and tensor.is_contiguous():
                 is_freed = not tensor.untyped_storage().nbytes()
-                return None if is_freed else _copy_first_values(tensor)
+                with suppress(RuntimeError):  # the script's next kernel reports a broken device
+                    return None if is_freed else _copy_first_values(tensor)
         return None
 
     def _sample_parameters(self) -> list[torch.Tensor]:

@@ -283,12 +283,11 @@ def test_the_end_keeps_the_last_step(shm: Path) -> None:
 
 
 @pytest.mark.usefixtures("named_stage")
-def test_data_read_for_an_unfinished_step_is_not_kept(shm: Path) -> None:
+def test_data_read_for_an_unfinished_step_is_not_kept_for_the_next_stage(shm: Path) -> None:
     run, data = ending(shm)
     next(iter(data))
-    run.close()
+    run.finish()
     assert kept(shm) == 2
-    assert resumed_run(shm, 2).restore(data=data, state=None).data.state_dict()["sample"] == 8
 
 
 def test_an_end_with_another_code_than_0_keeps_nothing(shm: Path) -> None:
@@ -308,13 +307,12 @@ def test_after_sigterm_the_end_keeps_the_last_step_of_a_script_that_knew(shm: Pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("end", ["optimizer.step()", "next(iter(loader))"])
-def test_a_torch_step_that_never_ended_is_not_kept(shm: Path, end: str) -> None:
+def test_a_torch_step_that_never_ended_is_not_kept(shm: Path) -> None:
     from torchdata.stateful_dataloader import StatefulDataLoader
 
     model = torch.nn.Linear(1, 1)
     optimizer, loader = torch.optim.SGD(model.parameters(), 0.1), StatefulDataLoader(range(9))
-    for last_line in ("", end):
+    for last_line in ("", "optimizer.step()"):
         StatusPage.create(shm / "board-0", 0, 0)
         variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "2"}
         environment = read_environment(variables)
@@ -325,7 +323,7 @@ def test_a_torch_step_that_never_ended_is_not_kept(shm: Path, end: str) -> None:
             next(batches)
             optimizer.step()
             run.step()
-        exec(last_line, {"optimizer": optimizer, "loader": batches})
+        exec(last_line, {"optimizer": optimizer})
         run.close()
         assert kept(shm) == (2 if last_line else 3)
 

@@ -36,7 +36,7 @@ def test_the_job_fails_for_lack_of_memory_at_the_second_try(tmp_path: Path) -> N
     report = asyncio.run(rank())
     verdict = judge_failure([report])
     assert verdict.kind == judge_failure([replace(report, error=None)]).kind == FailureClass.OUT_OF_MEMORY
-    for words in ("needs 115,345,120 MiB on this node", "MiB are available", "Enlarge shared memory", "checkpoint.every_seconds to null"):
+    for words in ("needs 115,345,120 MiB of shared memory", "MiB are available", "Enlarge shared memory", "set checkpoint.every_seconds"):
         assert words in verdict.evidence
     once, stop = charge_failure(group(Training(NOW - 10)), NOW, verdict)
     assert stop is None

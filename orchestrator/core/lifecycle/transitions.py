@@ -72,6 +72,7 @@ from workers.contract.messages import GroupPhase, GroupReport, Outcome
 from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
 from workers.policy.recovery.budget import RESTARTS_FORBIDDEN
 
+MAX_TRUSTED_SAVE_S = 900.0  # a job reports the time of its writes, and must not put off a limit
 END_MARGIN_S = 60.0  # after the grace period, before a group that does not end is removed
 NEVER_ANSWERED_S = 10.0  # time to end for a group that never answered, which has no ranks yet
 UNREACHABLE_S = 10.0  # shorter silences are not reported
@@ -393,7 +394,7 @@ def _has_overrun_hold(decision: JobDecision) -> bool:
     # checkpoints. ``save_s`` is how long its newest checkpoint took.
     due_at = held_since
     if decision.job.state is not JobState.STARTING:  # a starting job has no steps to save
-        two_saves_s = 2 * scheduling.save_s
+        two_saves_s = 2 * min(scheduling.save_s, MAX_TRUSTED_SAVE_S)
         pausing_s = grace_period("auto", decision.attempt.ranks) + two_saves_s
         due_at += PAUSE_WITHIN_S + pausing_s
     if decision.attempt.have_all_ranks_succeeded:  # it only has to store its results
