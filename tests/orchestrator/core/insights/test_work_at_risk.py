@@ -25,7 +25,7 @@ TWO_S = JobPace(ProgressTotals(10, 20), ProgressTotals(10, 20))
         ([SafeSteps(40, 38, 38), SafeSteps(40, 39, 0)], 30, [(2, 4, "memory"), (10, 20, "storage")]),
         ([SafeSteps(40, 40, 0)], None, [(0, 0, "memory"), (40, 80, "none")]),
         ([SafeSteps(40, 0, 0)], 30, [(10, 20, "storage")] * 2),
-        ([SafeSteps(40, 20, 20)], 30, [(10, 20, "storage")] * 2),
+        ([SafeSteps(40, 20, 20)], 30, [(10, 20, "memory"), (10, 20, "storage")]),  # the checkpoint's snapshot is still there
         ([SafeSteps(40, 40, None), SafeSteps(0, None, 40)], None, [(0, 0, "memory"), (0, 0, "peer")]),  # the second node only serves
         ([SafeSteps(40, 40, 40), None], 30, []),
     ],
