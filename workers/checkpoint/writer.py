@@ -371,7 +371,7 @@ class _ProgressMeter:
             self._progress(self._written, self._total)
 
     def tick(self, _size_bytes: int) -> None:
-        """Report progress without counting bytes, so that a pass that only reads is no stall."""
+        """Report progress without counting bytes, so that reading does not look stalled."""
         self.add(0)
 
 
