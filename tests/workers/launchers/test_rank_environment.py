@@ -149,6 +149,11 @@ def test_each_job_and_rank_has_its_own_seed_which_a_retry_keeps() -> None:
     assert of_rank(job_id="job-y", first_job_id="job-x")["KEEPSTEP_SEED"] == seed
 
 
+def test_a_rank_learns_how_often_its_job_has_failed() -> None:
+    env = rank_environment(spec(), 0, 0, order(failure_gap_s=180.0), "/shm", "/saved", None)
+    assert read_environment(env).failure_gap_s == 180.0
+
+
 def test_keepstep_variables_of_a_rank() -> None:
     env = of_rank(every_steps=100, snapshot_every_steps=5, framework="plain", strategy=None)
     assert env.pop("KEEPSTEP_SEED").isdigit()

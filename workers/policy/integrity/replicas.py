@@ -80,7 +80,7 @@ def compare_replicas(
             group = _report_difference(group, result.arrays, now)
     if _is_difference_over(group):
         group = replace(group, replica_difference=None)
-    for _, digests in _list_comparable(group, observation):
+    for digests in _list_comparable(group, observation):
         if group.replica_difference is None:  # a known difference would only show again
             group = _compare_step(group, digests)
     difference = group.replica_difference
@@ -111,10 +111,8 @@ def _compare_step(group: Group, digests: RanksByDigest) -> Group:
     return group
 
 
-def _list_comparable(
-    group: Group, observation: GroupObservation
-) -> list[tuple[int, RanksByDigest]]:
-    """Return the steps to compare now, oldest first, each with its digests.
+def _list_comparable(group: Group, observation: GroupObservation) -> list[RanksByDigest]:
+    """Return the digests of each step to compare now, oldest first.
 
     While ranks run, those are the steps that all of them have digested. Once they have stopped, no
     more digests come, so the others count too.
@@ -134,8 +132,8 @@ def _list_comparable(
         if agent.status and agent.missing_since is None and not agent.node_lost
     )
     return [
-        (step, digests)
-        for step, digests in sorted(by_step.items())
+        digests
+        for _, digests in sorted(by_step.items())
         if have_ranks_stopped or sum(map(len, digests.values())) >= group.spec.world_size
     ]
 
