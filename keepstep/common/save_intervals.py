@@ -56,14 +56,16 @@ def young_interval(lost_s: float, mtbf_s: float) -> float:
 def choose_interval(cost: SaveCost, risk: FailureRisk, share: float = 1.0) -> float:
     """Return the time between saves that protect against this ``share`` of the failures."""
     assumed_mtbf_s = min(NODE_MTBF_S / risk.nodes, YOUTH_FACTOR * risk.quiet_s)
+    rarely_busy_s = cost.busy_s / MAX_BUSY_SHARE
     interval_s = max(
         young_interval(cost.lost_s, assumed_mtbf_s / share),
         cost.lost_s / MAX_LOST_SHARE,
-        cost.busy_s / MAX_BUSY_SHARE,
+        rarely_busy_s,
     )
     if risk.recent_gap_s is not None and risk.quiet_s < SERIES_GAPS * risk.recent_gap_s:
-        return min(interval_s, young_interval(cost.lost_s, risk.recent_gap_s / share))
-    return interval_s
+        interval_s = min(interval_s, young_interval(cost.lost_s, risk.recent_gap_s / share))
+    # Two nodes overwrite their only parity, which protects nothing during that write.
+    return max(interval_s, rarely_busy_s) if risk.nodes == 2 else interval_s
 
 
 def choose_checkpoint_interval(cost: SaveCost, risk: FailureRisk) -> float:

@@ -60,6 +60,13 @@ class RoundFiles:
         finally:
             os.close(file)
 
+    def published_at(self) -> float:
+        """Return the Unix time of the agent's verdict, or 0 if there is none."""
+        try:
+            return self._verdict_path.stat().st_mtime
+        except FileNotFoundError:
+            return 0.0
+
     def publish(self, verdict: RoundVerdict) -> None:
         """Write the verdict for the ranks. Raises OSError."""
         write_atomically(self._verdict_path, b"%d %d %d" % astuple(verdict))

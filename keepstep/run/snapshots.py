@@ -25,7 +25,7 @@ from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import MeasuredSaves
-from keepstep.protocol.round_files import RoundVerdict
+from keepstep.protocol.round_files import RoundFiles, RoundVerdict
 from keepstep.run.agent_link import AgentLink
 from keepstep.run.background_copy import BackgroundCopier
 from keepstep.run.observers.replica_digests import ReplicaDigester
@@ -124,6 +124,7 @@ class Snapshotter:
         self.interval = SnapshotInterval(config.snapshot_every, risk)
         self.writer = SnapshotWriter(config.shm, position, training.job_steps, self.interval.auto)
         self._save = RunningSave()  # the newest
+        self._save_began_at = 0.0  # Unix time
         self._polled_at: float | None = None
         self._verdict: RoundVerdict | None = None  # as last read
         self._drained_at_step = training.job_steps
@@ -183,9 +184,14 @@ class Snapshotter:
         now = time.perf_counter()
         is_copying = self.background.async_copy is not None
         is_in_round = self._verdict is not None and self._verdict.safe < self.newest_step
+        has_work = is_copying or is_in_round
         has_pin = self.interval.checkpoints.running is not None and self.writer.has_pin()
+        snapshot = self.interval.snapshots.running
+        if snapshot and self._verdict and not has_work:
+            # A round may take less than a step, so counting steps could miss all of it.
+            snapshot.safe_after_s = RoundFiles(self._shm).published_at() - self._save_began_at
         if self._polled_at is not None:
-            self.interval.observe_step(now - self._polled_at, is_copying or is_in_round, has_pin)
+            self.interval.observe_step(now - self._polled_at, has_work, has_pin)
         self._polled_at = now
 
     def _agree_on_interval(self) -> None:
@@ -350,6 +356,7 @@ class Snapshotter:
         if not writer.accepts_snapshot(self._training.job_steps, pin, is_last):
             return
         self._save = self.interval.begin_save(is_checkpoint=pin)
+        self._save_began_at = time.time()
         started_at = time.perf_counter()
         self._copy_state(pin, is_regular, is_last)
         self._save.stall_s += time.perf_counter() - started_at

@@ -25,9 +25,10 @@ MAX_STEPS_BETWEEN_DECISIONS = 1024
 
 @dataclass
 class RunningSave:
-    """The steps since a save began. ``stall_s``: how long training has visibly waited for it."""
+    """The steps since a save began."""
 
-    stall_s: float = 0.0
+    stall_s: float = 0.0  # for which training has visibly waited
+    safe_after_s: float = 0.0  # until its round made it safe, if it had one
     steps: int = 0
     seconds: float = 0.0
 
@@ -37,7 +38,8 @@ class RunningSave:
         # A delay beyond the steps' usual time has another cause, such as an evaluation.
         hidden_s = max(0.0, min(self.seconds - self.stall_s - usual_s, usual_s))
         # The save has ended at some time during the last step.
-        busy_s = max(0.0, usual_s) * (self.steps - 1) / self.steps
+        whole_steps_s = max(0.0, usual_s) * (self.steps - 1) / self.steps
+        busy_s = max(whole_steps_s, self.safe_after_s)
         return SaveCost(self.stall_s + hidden_s, busy_s)
 
 

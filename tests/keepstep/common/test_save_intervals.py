@@ -20,6 +20,8 @@ YOUNG, OLD = FailureRisk(nodes=1, quiet_s=30.0), FailureRisk(nodes=1, quiet_s=MO
         pytest.param(SaveCost(0.5), YOUNG, 50, id="youth costs at most 1 %"),
         pytest.param(SaveCost(0.01, busy_s=40), YOUNG, 400, id="parity runs a tenth of the time"),
         pytest.param(SaveCost(0.5), FailureRisk(1, 100, recent_gap_s=180), 13.4, id="real failures count"),
+        pytest.param(SaveCost(0.5, busy_s=40), FailureRisk(3, 100, recent_gap_s=180), 13.4, id="failures outweigh a busy network"),
+        pytest.param(SaveCost(0.5, busy_s=40), FailureRisk(2, 100, recent_gap_s=180), 400, id="two nodes stay protected after failures"),
         pytest.param(SaveCost(0.5), OLD._replace(recent_gap_s=180), 3012, id="a series of failures ends"),
     ],
 )
