@@ -231,8 +231,10 @@ def _conclude_without_write(
                 "the job was changing its nodes, and the new ones did not have the state yet"
             )
     # Read the newest checkpoint back, which allows removing old ones. Skip that if nodes are
-    # absent, because the task would wait for them.
-    read_back = None if absent else plan_read_back(group)
+    # absent, because the task would wait for them. A suspended job frees its nodes first, and
+    # reads it when it resumes.
+    will_resume = group.end_request is not None and group.end_request.will_resume
+    read_back = None if absent or will_resume else plan_read_back(group)
     if read_back is not None:
         return SaveInProgress((read_back,))
     return SaveOver(_explain_unsaved_steps(group, state, absent))

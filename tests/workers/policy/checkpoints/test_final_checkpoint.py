@@ -31,8 +31,9 @@ from workers.policy.checkpoints.schedule import sum_save_progress
 from workers.policy.endings import ON_REQUEST, SUCCESS
 from workers.policy.machine import decide_group
 from workers.policy.model.actions import ChangeActiveNodes
-from workers.policy.model.checkpoint_actions import SaveCheckpoint
+from workers.policy.model.checkpoint_actions import SaveCheckpoint, VerifyCheckpoint
 from workers.policy.model.group import Group
+from workers.policy.model.group_state import EndRequest
 from workers.policy.model.observation import AgentObservation, GroupObservation
 from workers.policy.model.states import Gathering, Need, Saving, State, Stopping
 from workers.policy.recovery.readiness import STOP_LIMIT_S
@@ -136,3 +137,10 @@ def test_a_group_that_gives_up_on_a_node_saves_without_waiting_again(state: Stat
 def test_the_last_report_of_a_lost_node_does_not_hide_the_progress_of_an_older_step() -> None:
     seen = look(status(0, saving=SaveProgress(39, 5, 9)), replace(LEFT, status=status(1, saving=SaveProgress(40, 1, 9))))
     assert sum_save_progress(seen.agents) == SaveProgress(39, 5, 9)
+
+
+@pytest.mark.parametrize(("will_resume", "expected"), [(False, (VerifyCheckpoint(committed(40).url),)), (True, None)])
+def test_only_a_job_that_ends_for_good_holds_its_nodes_to_read_its_checkpoint_back(will_resume: bool, expected: Any) -> None:
+    request = EndRequest(at=NOW - 20, grace_s=30, save=True, will_resume=will_resume)
+    saved = replace(SAVING.with_inventory(checkpoints=(committed(40),)), end_request=request)
+    assert save(saved, look(BARE, status(1, own_snapshots=(held(1, 40),))), NOW) == expected
