@@ -33,7 +33,7 @@ NAMES = {"keepstep": "KeepStep", "torchrun": "torchrun", "ray": "Ray Train"}
 RANKS = 2
 POLL_S = 0.25  # a faster look at the logs would take CPU time from the ranks
 COLD_STEPS = 3  # of a bare run, which still allocate memory
-BARE_STEPS = 20
+BARE_STEPS = 60
 # No system is measured during its warm-up. A rival saves four times in it, of which the first is cold.
 WARM_UP_INTERVAL = 8
 WARM_UP_STEPS = 5 * WARM_UP_INTERVAL - 1
@@ -178,11 +178,14 @@ def check_weights(steps: list[Step]) -> None:
             raise RuntimeError(f"two runs of step {step.step} ended with different weights")
 
 
-def measure(key: str, args: argparse.Namespace) -> Loss:
+def measure(key: str, args: argparse.Namespace, bare_runs: list[list[Step]]) -> Loss:
+    """Run a system between two bare runs. The last of ``bare_runs`` serves as the first, and the second is added to them."""
     env = {"BENCH_STATE_MB": str(args.state_mb)}
-    before = run_bare(env)
+    if not bare_runs:
+        bare_runs.append(run_bare(env))
     steps, killed_at = run_with_kills(build_system(key, env, args.fault == "node"), args.every, args.kills)
-    after = run_bare(env)
+    bare_runs.append(run_bare(env))
+    before, after = bare_runs[-2:]
     (args.output / f"{key}-steps.json").write_text(json.dumps({"bare": [before, after], "steps": steps, "killed_at": killed_at}))
     check_weights([*before, *steps])
     return split_loss(steps[WARM_UP_STEPS - 1 :], killed_at, [measure_step_s(before), measure_step_s(after)], args.every)
@@ -202,6 +205,7 @@ def main() -> None:
     args.output /= f"goodput-{args.state_mb}mb-{args.fault}-{args.every}s"  # only samples of one folder can be compared
     args.output.mkdir(parents=True, exist_ok=True)
     failed = []
+    bare_runs: list[list[Step]] = []
     for key in args.systems:
         if (key, args.fault) == ("torchrun", "node"):
             continue
@@ -209,7 +213,7 @@ def main() -> None:
         samples = args.output / f"{key}.json"
         samples.unlink(missing_ok=True)
         try:
-            samples.write_text(json.dumps(asdict(measure(key, args)), indent=1))
+            samples.write_text(json.dumps(asdict(measure(key, args, bare_runs)), indent=1))
         except Exception:  # the other systems are still worth their time
             traceback.print_exc()
             failed.append(NAMES[key])
