@@ -171,13 +171,17 @@ def test_a_step_that_never_ended_is_not_kept(half, kept):
 
 
 def test_a_model_that_was_built_outside_our_strategy_resumes(monkeypatch):
+    trained = []
     for step in (0, 1):
         monkeypatch.setenv("KEEPSTEP_STAGE", "one")  # this loop stands for restarts
         run, model, data = start(keras, step)
         run.adapter.strategy = tf.distribute.MirroredStrategy(["/cpu:0"])
         model.compile("adam", "mse")
-        model.fit(data.dataset(), verbose=0, callbacks=[KeepStep(run, data=data)])
+        trained.clear()
+        counter = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: trained.append(batch))
+        model.fit(data.dataset(), verbose=0, callbacks=[KeepStep(run, data=data), counter])
         assert int(model.optimizer.iterations.numpy()) == 2
+        assert len(trained) == 2 - step
 
 
 if __name__ == "__main__":
