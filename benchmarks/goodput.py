@@ -1,6 +1,6 @@
 """Measure the time that a job with 1 GB of state loses against a bare run, with a kill every 3 minutes.
 
-``python benchmarks/goodput.py`` runs KeepStep, torchrun and Ray Train one after the other, in about 35 minutes. It then renews the first
+``python benchmarks/goodput.py`` runs KeepStep, torchrun and Ray Train one after the other, in about 45 minutes. It then renews the first
 table and the chart of docs/benchmarks.md, which describes the method. ``--systems`` repeats some of them, and keeps the others' samples.
 Other options leave that page alone. For a quick look, use ``--systems keepstep --every 30 --kills 2``.
 
@@ -33,7 +33,6 @@ NAMES = {"keepstep": "KeepStep", "torchrun": "torchrun", "ray": "Ray Train"}
 RANKS = 2
 POLL_S = 0.25  # a faster look at the logs would take CPU time from the ranks
 COLD_STEPS = 3  # of a bare run, which still allocate memory
-BARE_STEPS = 60
 # No system is measured during its warm-up. A rival saves four times in it, of which the first is cold.
 WARM_UP_INTERVAL = 8
 WARM_UP_STEPS = 5 * WARM_UP_INTERVAL - 1
@@ -55,12 +54,15 @@ def await_steps(job: Job, count: int) -> list[Step]:
     return job.steps()[:count]
 
 
-def run_bare(env: dict[str, str]) -> list[Step]:
+def run_bare(env: dict[str, str], seconds: float) -> list[Step]:
+    """Run for as long as a system's ranks live between two kills, because steps get slower as a process ages."""
     with (
         tempfile.TemporaryDirectory(prefix="ks-bench-") as folder,
         Bare("bare", "large_training.py", env).submit(Path(folder), RANKS) as job,
     ):
-        return await_steps(job, COLD_STEPS + BARE_STEPS)[COLD_STEPS - 1 :]
+        await_steps(job, COLD_STEPS)
+        time.sleep(seconds)
+        return job.steps()[COLD_STEPS - 1 :]
 
 
 def measure_step_s(steps: list[Step]) -> float:
@@ -182,9 +184,9 @@ def measure(key: str, args: argparse.Namespace, bare_runs: list[list[Step]]) -> 
     """Run a system between two bare runs. The last of ``bare_runs`` serves as the first, and the second is added to them."""
     env = {"BENCH_STATE_MB": str(args.state_mb)}
     if not bare_runs:
-        bare_runs.append(run_bare(env))
+        bare_runs.append(run_bare(env, args.every))
     steps, killed_at = run_with_kills(build_system(key, env, args.fault == "node"), args.every, args.kills)
-    bare_runs.append(run_bare(env))
+    bare_runs.append(run_bare(env, args.every))
     before, after = bare_runs[-2:]
     (args.output / f"{key}-steps.json").write_text(json.dumps({"bare": [before, after], "steps": steps, "killed_at": killed_at}))
     check_weights([*before, *steps])
