@@ -31,7 +31,7 @@ _TOOL_MODULES = tuple(
         *("logging", "loguru", "csv", "tempfile", "re", "tqdm", "rich", "matplotlib"),
         *("wandb", "mlflow", "comet_ml", "neptune", "clearml", "aim", "dvclive", "trackio"),
         *("swanlab", "tensorboard", "tensorboardX", "tensorflow.python.ops.summary_ops_v2"),
-        *("torch.utils", "torch.profiler", "torch.distributed"),
+        *("torch.utils", "torch.profiler", "torch.distributed", "kernels"),
     )
 )
 _CSV_WRITER = type(csv.writer(io.StringIO()))
