@@ -51,7 +51,7 @@ from keepstep.run.stop import StopHandler, StopState
 from keepstep.run.training import TrainerOptions, Training
 from keepstep.state.saved_stages import SavedStage
 from keepstep.state.tree import StateError
-from keepstep.system.compat import call_after_fork
+from keepstep.system.compat import call_after_fork, leak
 
 _RESERVED_PART_NAMES = ("step", "source")
 LAST_STEP_CHANGED = (
@@ -559,6 +559,8 @@ class Run:
         atexit.unregister(self.close)
         self._agent.status_page = None
         self._agent.tracer = None
+        # Freeing their tensors would call the GPU's driver, which aborts a forked process.
+        leak((self._snapshots, self._observers))
         self._snapshots = None
         self._observers = []
 

@@ -5,12 +5,13 @@ Jobs may use the former, and the client and scripts that run alone may use both.
 
 from __future__ import annotations
 
+import ctypes
 import os
 import sys
 from collections.abc import Callable
 from enum import Enum
 
-__all__ = ["HAS_DIR_FD", "POSSESSIVE", "StrEnum", "call_after_fork"]
+__all__ = ["HAS_DIR_FD", "POSSESSIVE", "StrEnum", "call_after_fork", "leak"]
 
 HAS_DIR_FD = hasattr(os, "O_DIRECTORY")  # Windows cannot open a folder
 # After a quantifier, it saves the memory for backtracking. The pattern must match the same without
@@ -36,3 +37,8 @@ def call_after_fork(function: Callable[[], object]) -> None:
     """Call ``function`` in each forked child, if this system has forks."""
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=function)
+
+
+def leak(value: object) -> None:
+    """Keep ``value`` from ever being freed, even when the interpreter exits."""
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))

@@ -304,9 +304,16 @@ class Job:
         return found
 
 
-def char_lm(server: Server, **spec: Any) -> Job:
+SLOWED_TRAINING = """import runpy, time
+from torch.optim.optimizer import register_optimizer_step_post_hook
+register_optimizer_step_post_hook(lambda *_: time.sleep({delay_s}))
+runpy.run_path("train.py", run_name="__main__")"""
+
+
+def char_lm(server: Server, step_delay_s: float = 0, **spec: Any) -> Job:
     """Submit the training that must end with the weights of the ``uninterrupted`` one, despite any faults."""
-    command = ["python", "train.py", "--steps", str(STEPS), "--sample", "1"]
+    script = ["-c", SLOWED_TRAINING.format(delay_s=step_delay_s)] if step_delay_s else ["train.py"]
+    command = ["python", *script, "--steps", str(STEPS), "--sample", "1"]
     checkpoint = {"every_steps": 40, "snapshot_every_steps": 1} | spec.pop("checkpoint", {})
     return server.example("char_lm", command, checkpoint=checkpoint, **spec)
 

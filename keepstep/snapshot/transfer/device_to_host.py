@@ -232,7 +232,6 @@ class PageLock:
         finalizer = weakref.finalize(self, _unlock, vendor, address, memory, device, os.getpid())
         # Unlock when this object is freed, but not at the exit of the process.
         finalizer.atexit = False
-        memory.madvise(mmap.MADV_DONTFORK)  # drivers differ in whether a fork inherits locked pages
 
 
 def _using_device(device: torch.device) -> Any:
@@ -255,9 +254,7 @@ def _unlock(
     locking_pid: int,
 ) -> None:
     """Undo a page lock. ``memory`` is passed so that it stays mapped until then."""
-    # A fork must not call the driver, nor unmap addresses that it may have reused.
-    if os.getpid() != locking_pid:
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(memory))  # leak it, so it is never unmapped
+    if os.getpid() != locking_pid:  # a fork must not call the driver
         return
     with contextlib.suppress(RuntimeError), _using_device(device):  # the GPU may be broken
         vendor.unlock_pages(address)

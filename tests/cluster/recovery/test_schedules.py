@@ -53,7 +53,8 @@ OFFSETS_S = (0.0, 0.01, 0.02, 0.03, 0.05, 0.07, 0.09, 0.12, 0.16, 0.25)
 @pytest.mark.parametrize("second", ["launcher's children", "coordinator", "stop"])
 def test_a_second_fault_at_any_moment_of_a_recovery(server: Server, uninterrupted: str, second: str) -> None:
     """The first ends a rank, the next comes while ranks are ended, state is looked for, ranks start and restore."""
-    job = char_lm(server, timeouts={"deadlock_s": 2}, restart={"max_infrastructure": 100})
+    # On a fast machine, the job would end while the server looks for its coordinator.
+    job = char_lm(server, step_delay_s=0.3, timeouts={"deadlock_s": 2}, restart={"max_infrastructure": 100})
     launchers = [psutil.Process(psutil.Process(job.pid(rank)).ppid()) for rank in (0, 1)]
     for number, offset in enumerate(OFFSETS_S, 1):
         at = number * (STEPS - 40) // len(OFFSETS_S)
