@@ -109,17 +109,6 @@ class Members(TypedDict):
     """
 
 
-class CostStop(TypedDict):
-    """Where a cost limit of the job, its sweep or its project suspends it. An estimate."""
-
-    step: int
-    """The last step that the limit pays for."""
-    needed_cost: float | None
-    """What the whole job would cost. null if prices are missing."""
-    message: str
-    """The same in words, with the command that raises the limit."""
-
-
 class Job(TypedDict):
     """A job, or a sweep or study that runs jobs as its members."""
 
@@ -233,13 +222,9 @@ class Job(TypedDict):
     """The same for a node and its memory."""
     estimated_end_at: Time | None
     """When a running job will reach `success.steps`, from its recent speed and the time that
-    failures have cost so far. At most its time limit, or the time of `cost_stop`. null without
-    `success.steps` or a measured speed.
+    failures have cost so far. At most its time limit. null without `success.steps` or
+    a measured speed.
     """
-    cost_stop: CostStop | None
-    """null unless a cost limit stops the job before `success.steps`."""
-    estimated_start_at: Time | None
-    """When a waiting job will get its nodes. null if that depends on a job whose end is unknown."""
 
 
 class NodeRef(TypedDict):
@@ -339,8 +324,6 @@ class Plan(TypedDict):
     """What the server chose because the spec left it out, by dotted name, such as
     `resources.processes_per_node`.
     """
-    estimated_start_at: Time | None
-    """null if the job fits now, or if KeepStep cannot tell."""
     victims: list[str]
     """Ids of the jobs that would make room for it."""
 

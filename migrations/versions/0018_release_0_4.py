@@ -22,6 +22,7 @@ def upgrade() -> None:
     _migrate_specs()
     _merge_verification_steps()
     _migrate_targets()
+    op.execute("ALTER TABLE jobs DROP COLUMN estimated_start_at")
     op.add_column("nodes", sa.Column("drill_at", sa.Double()))
     op.add_column("nodes", sa.Column("drilled_job", sa.Text))
     op.add_column("jobs", sa.Column("first_job_id", sa.Text))

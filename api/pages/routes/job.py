@@ -278,7 +278,6 @@ def _render_overview(
     attempts = [attempt for attempt, _ in ledger.attempts]
     rank_reports = ledger.newest.ranks if ledger.newest else ()
     ranks = performance.build_rank_rows(rank_reports)
-    forecast = use_cases.costs.forecast([job])[job.id]
     checkpoints, _ = use_cases.queries.checkpoints(job.id, TIMELINE_CHECKPOINTS, None)
     # One extra event tells the template that there are more.
     events, _ = use_cases.queries.events(job.id, OVERVIEW_ROWS + 1, None, newest_first=True)
@@ -301,7 +300,7 @@ def _render_overview(
         ledger=ledger,
         newest=ledger.newest,
         currency=use_cases.costs.currency,
-        headline=build_headline(job, ledger.totals, forecast, rank_reports, now),
+        headline=build_headline(job, ledger.totals, rank_reports, now),
         rail=strips.draw_progress_bar,
         main_metric=choose_main_metric(job.metrics),
         run=timeline,

@@ -70,7 +70,6 @@ def confirm_limit(use_cases: InjectedUseCases, request: Request, ref: JobRefPara
         request,
         "job/limit.html",
         job=job,
-        forecast=use_cases.costs.forecast([job])[job.id],
         currency=use_cases.costs.currency,
     )
 

@@ -54,8 +54,6 @@ def jobs_page(
         state, labels, threads.PAGE, cursor, q, active_first=True, project=project, user=user
     )
     totals = use_cases.costs.sum_by_job([job.id for job in jobs])
-    # A forecast takes queries, so make one only for the jobs that are under a cost limit.
-    forecasts = use_cases.costs.forecast(jobs, only_limited=True)
     incidents = use_cases.queries.incident_steps([job.id for job in jobs if not job.state.final])
     # Count the jobs in each state: in the whole cluster, and among those that match the filters.
     all_counts = use_cases.queries.job_counts({}, "")
@@ -68,7 +66,6 @@ def jobs_page(
             job_list.build_job_row(
                 job,
                 totals[job.id],
-                forecasts[job.id],
                 incidents.get(job.id, ()),
                 use_cases.clock.now(),
             )

@@ -6,15 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from keepstep.common.formatting.speed import format_speed
-from orchestrator.core.ledger.cost_forecast import (
-    CostForecast,
-    ProjectedCostStop,
-    estimate_stop_time,
-)
 from orchestrator.core.ledger.totals import FAILURES, LedgerTotals
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
-from orchestrator.core.placement.estimates import estimated_start
+from orchestrator.core.placement.end_time import estimated_end
 from workers.contract.messages import RankReport
 
 # A pause must exceed both to be mentioned.
@@ -29,18 +24,15 @@ class JobHeadline:
     None means unknown. ``quiet_s``: the time since the last step, if it is unusually long.
     """
 
-    starts_at: float | None
     ends_at: float | None
     speed: str
     quiet_s: float | None
-    final_cost: float | None
-    cost_stop: ProjectedCostStop | None
     lost_s: float
     lost_cost: float | None
 
 
 def build_headline(
-    job: Job, totals: LedgerTotals, forecast: CostForecast, ranks: Sequence[RankReport], now: float
+    job: Job, totals: LedgerTotals, ranks: Sequence[RankReport], now: float
 ) -> JobHeadline:
     """Compute the figures at the top of a job's page.
 
@@ -55,12 +47,9 @@ def build_headline(
         QUIET_S, QUIET_STEPS * step_s
     )
     return JobHeadline(
-        starts_at=estimated_start(job, now),
-        ends_at=estimate_stop_time(job, forecast, now),
+        ends_at=estimated_end(job, now),
         speed=format_speed(job.pace.steps_per_second),
         quiet_s=quiet_s if is_unusually_quiet else None,
-        final_cost=forecast.cost,
-        cost_stop=forecast.stop,
         lost_s=sum(totals.seconds.get(bucket, 0.0) for bucket in FAILURES),
         lost_cost=totals.cost(FAILURES),
     )

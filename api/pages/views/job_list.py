@@ -7,18 +7,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from api.pages.charts.strips import draw_progress_bar
-from api.pages.formats import ago, count, plural
+from api.pages.formats import count, plural
 from keepstep.common.formatting.speed import format_speed
 from keepstep.protocol.reasons import Reason
-from orchestrator.core.ledger.cost_forecast import (
-    CostForecast,
-    ProjectedCostStop,
-    estimate_stop_time,
-)
 from orchestrator.core.ledger.totals import LedgerTotals
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import DesiredJobState, JobState
-from orchestrator.core.placement.estimates import estimated_start, steps_per_second
+from orchestrator.core.placement.end_time import estimated_end, steps_per_second
 from orchestrator.core.spec.sections import Resources
 
 FIRST_WORD = re.compile(r"^[a-z]+(?=[ :,]|$)")  # not a field or a file, whose case matters
@@ -40,13 +35,11 @@ class JobRow:
     speed: str
     why: str
     ends_at: float | None
-    cost_stop: ProjectedCostStop | None
 
 
 def build_job_row(
     job: Job,
     totals: LedgerTotals,
-    forecast: CostForecast,
     incident_steps: Sequence[int],
     now: float,
 ) -> JobRow:
@@ -69,9 +62,8 @@ def build_job_row(
         rail=progress_bar,
         progress=describe_progress(job),
         speed=format_speed(steps_per_second(job)),
-        why=explain_state(job, now),
-        ends_at=estimate_stop_time(job, forecast, now),
-        cost_stop=forecast.stop,
+        why=explain_state(job),
+        ends_at=estimated_end(job, now),
     )
 
 
@@ -91,7 +83,7 @@ def describe_progress(job: Job) -> str:
     return f"{min(100 * job.step // goal, 100)}% · step {count(job.step)} of {count(goal)}"
 
 
-def explain_state(job: Job, now: float) -> str:
+def explain_state(job: Job) -> str:
     """Explain the job's state in sentences. Return "" if state and progress say it all."""
     # Only a sweep or a study has a ``set_state``. Its message is always shown.
     is_experiment = job.set_state is not None
@@ -110,9 +102,6 @@ def explain_state(job: Job, now: float) -> str:
     if runs_normally and not is_experiment:
         return "It has reported no steps." if job.step is None else ""
     clauses = job.message.split("; ")
-    start = estimated_start(job, now)
-    if start is not None:
-        clauses.append(f"likely to start {ago(start, now) if start > now + 1 else 'now'}")
     return " ".join(_format_as_sentence(clause) for clause in clauses if clause)
 
 

@@ -266,14 +266,11 @@ def _job_response(use_cases: UseCases, job: Job) -> schemas.Job:
 
 def _job_responses(use_cases: UseCases, jobs: list[Job]) -> list[schemas.Job]:
     warnings = use_cases.queries.warnings([job.id for job in jobs])
-    # A forecast takes database queries, so make one only for jobs under a cost limit.
-    forecasts = use_cases.costs.forecast(jobs, only_limited=True)
     return [
         serialize_job(
             job,
             warnings[job.id],
             use_cases.folder_of(job),
-            forecasts[job.id],
             use_cases.clock.now(),
         )
         for job in jobs

@@ -19,12 +19,11 @@ from orchestrator.core.insights.work_at_risk import (
     describe_cost,
     estimate_work_at_risk,
 )
-from orchestrator.core.ledger.cost_forecast import CostForecast, estimate_stop_time
 from orchestrator.core.lifecycle.lost_attempts import count_budget_use
 from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
 from orchestrator.core.model.experiment_state import ExperimentState
 from orchestrator.core.model.states import JobState
-from orchestrator.core.placement.estimates import estimated_start, steps_per_second
+from orchestrator.core.placement.end_time import estimated_end, steps_per_second
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from orchestrator.core.spec.job_spec import dump_redacted_spec
 from orchestrator.core.submission.spec_defaults import chosen_values
@@ -33,9 +32,7 @@ from workers.contract.profiles import Profile
 from workers.policy.diagnosis.incidents import describe_doubt
 
 
-def serialize_job(
-    job: Job, warnings: Sequence[JobEvent], folder: str, forecast: CostForecast, now: float
-) -> schemas.Job:
+def serialize_job(job: Job, warnings: Sequence[JobEvent], folder: str, now: float) -> schemas.Job:
     """Return a job as the REST API shows it."""
     # The work that the job would lose now if a rank failed, and if a node failed.
     rank_loss, node_loss = estimate_work_at_risk(job) or (None, None)
@@ -84,10 +81,8 @@ def serialize_job(
         checkpoint_progress=_serialize_progress(job),
         rank_loss=_serialize_loss(rank_loss),
         node_loss=_serialize_loss(node_loss),
-        cost_stop=_serialize_cost_stop(forecast),
         next_step=advise_after_failure(job),
-        estimated_end_at=format_optional_utc(estimate_stop_time(job, forecast, now)),
-        estimated_start_at=format_optional_utc(estimated_start(job, now)),
+        estimated_end_at=format_optional_utc(estimated_end(job, now)),
         chosen=chosen_values(job.spec, job.chosen),
         caveat=job.spec.caveat,
         message_source=job.message_source,
@@ -130,7 +125,6 @@ def serialize_plan(
             origin=_serialize_origin(origin),
             caveat=caveat,
             chosen=chosen,
-            estimated_start_at=format_optional_utc(place.estimated_start_at),
             victims=[eviction.job_id for eviction in place.claim.evictions] if place.claim else [],
             warnings=warnings,
         )
@@ -143,7 +137,6 @@ def serialize_plan(
         nodes=nodes,
         origin=_serialize_origin(origin),
         caveat=caveat,
-        estimated_start_at=None,
         victims=[],
         chosen=chosen,
         warnings=warnings,
@@ -280,13 +273,6 @@ def serialize_profile(profile: Profile) -> schemas.Profile:
         bytes=profile.bytes,
         problem=profile.problem,
     )
-
-
-def _serialize_cost_stop(forecast: CostForecast) -> schemas.CostStop | None:
-    stop = forecast.stop
-    if stop is None:
-        return None
-    return schemas.CostStop(step=stop.step, needed_cost=forecast.cost, message=stop.message)
 
 
 def _serialize_members(state: ExperimentState | None) -> schemas.Members | None:

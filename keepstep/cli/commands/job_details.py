@@ -89,7 +89,7 @@ def _find_last_step_time(job: Job, ranks: Sequence[Rank]) -> str | None:
 
 
 def _describe_times(job: Job) -> FactRows:
-    """Yield (label, text) for the job's past times, and for its estimated start and end."""
+    """Yield (label, text) for the job's past times, and for its estimated end."""
     past_times = {
         "last seen": job["unreachable_since"],
         "submitted": job["created_at"],
@@ -100,15 +100,9 @@ def _describe_times(job: Job) -> FactRows:
     for label, at in past_times.items():
         if at:
             yield label, f"{show.format_time(at)} ({show.format_age(at)} ago)"
-    # This is set if a cost limit will stop the job before its goal.
-    cost_stop = job["cost_stop"]
-    end_label = "will stop" if cost_stop else "will end"
-    future_times = {"will start": job["estimated_start_at"], end_label: job["estimated_end_at"]}
-    for label, at in future_times.items():
-        if at:
-            yield label, f"in about {show.format_time_until(at)} ({show.format_time(at)})"
-    if cost_stop:
-        yield "cost limit", cost_stop["message"]
+    end_at = job["estimated_end_at"]
+    if end_at:
+        yield "will end", f"in about {show.format_time_until(end_at)} ({show.format_time(end_at)})"
     reports_steps = job["best_step"] is not None
     if job["state"] == "RUNNING" and reports_steps and not job["spec"]["success"]["steps"]:
         yield "will end", "unknown; set `success.steps` in the job spec to get an estimate"

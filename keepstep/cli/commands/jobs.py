@@ -364,7 +364,6 @@ def plan(
                 ("message", answer["message"]),
                 ("nodes", [node["name"] for node in answer["nodes"]]),
                 ("starts from", f"step {origin['step']:,}" if origin else None),
-                ("estimated start", show.format_time(answer["estimated_start_at"])),
             ]
         )
 
@@ -450,14 +449,7 @@ def _format_step(job: Job) -> int | str | None:
 
 
 def _format_eta(job: Job) -> str | None:
-    """Return the time until the job's cost limit stops it, until it starts, or until it ends."""
-    start = job["estimated_start_at"]
     end = job["estimated_end_at"]
-    # ``cost_stop`` is set if a cost limit will stop the job before its last step.
-    if end and job["cost_stop"]:
-        return f"max_cost in {show.format_time_until(end)}"
-    if start:
-        return f"starts in {show.format_time_until(start)}"
     return show.format_time_until(end) if end else None
 
 

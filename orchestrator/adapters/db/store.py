@@ -127,7 +127,6 @@ _EXPLANATION_COLUMNS = (
     "reason",
     "message",
     "message_source",
-    "estimated_start_at",
     "look_again_at",
     "turn",
     "pause",

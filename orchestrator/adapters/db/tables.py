@@ -121,7 +121,6 @@ JOBS = Table(
     _instant("look_again_at", null=True),
     _json("saving"),
     _json("pace"),
-    _instant("estimated_start_at", null=True),
     _instant("suspended_at", null=True),
     _double("suspended_s"),
     _instant("resumed_at", null=True),

@@ -124,12 +124,7 @@ def keep_waiting(
     if waiting == saved_explanation(job) and deadline == job.look_again_at:
         return JobUpdate(job, attempt, changed=False)
     decision = JobDecision(job, attempt, now)
-    decision.set_job_state(
-        JobState.PENDING,
-        waiting.reason,
-        waiting.message,
-        estimated_start_at=waiting.estimated_start_at,
-    )
+    decision.set_job_state(JobState.PENDING, waiting.reason, waiting.message)
     decision.update_job(turn=replace(job.turn, claim=waiting.claim))
     if deadline is not None:
         decision.decide_again_at(deadline)
@@ -138,7 +133,7 @@ def keep_waiting(
 
 def saved_explanation(job: Job) -> tuple[object, ...]:
     """Return why the job waits, as a tuple that equals an unchanged ``WaitExplanation``."""
-    return job.reason, job.message, job.estimated_start_at, job.turn.claim
+    return job.reason, job.message, job.turn.claim
 
 
 def wait_for_stray_group(job: Job, attempt: Attempt | None, problem: str, now: float) -> JobUpdate:

@@ -163,7 +163,6 @@ class Job:
     ended_at: float | None = None
     saving: SaveProgress | None = None  # the checkpoint that is being written
     pace: JobPace = field(default_factory=JobPace)
-    estimated_start_at: float | None = None  # valid while it waits for capacity
     # When the reconciler must decide again even if nothing changes.
     look_again_at: float | None = None
     waits: WaitTimes = field(default_factory=WaitTimes)  # since its submit, without the current one

@@ -106,7 +106,7 @@ def is_paused_at_rung(job: Job) -> bool:
     )
 
 
-def advise_raising_limit(owner: Job | Project, amount: str = "AMOUNT") -> str:
+def advise_raising_limit(owner: Job | Project) -> str:
     if isinstance(owner, Job):
-        return f"raise the limit with `keepstep set {owner.id} --max-cost {amount}`"
-    return f"ask an admin to run `keepstep project set {owner.name} --max-cost {amount}`"
+        return f"raise the limit with `keepstep set {owner.id} --max-cost AMOUNT`"
+    return f"ask an admin to run `keepstep project set {owner.name} --max-cost AMOUNT`"

@@ -8,18 +8,16 @@ although its attempt has ended.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from keepstep.protocol.reasons import Reason
 from orchestrator.core.model.claims import CapacityClaim
-from orchestrator.core.model.entities import Attempt, ClusterView, Job
+from orchestrator.core.model.entities import ClusterView, Job
 from orchestrator.core.model.rule_errors import guard_rule
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.model.workloads import PlacementRequest
 from orchestrator.core.nodes.availability import name_closed_nodes
-from orchestrator.core.placement.estimates import estimate_starts, stabilize_estimate
 from orchestrator.core.placement.node_capacity import list_node_capacities
 from orchestrator.core.placement.requests import (
     build_running_job,
@@ -143,15 +141,12 @@ def _run_scheduler(
     # from an earlier pass. That is None if the view changes with time.
     cached_jobs = {job_id: one.running_job for job_id, one in resting.steady.items()}
     running_jobs = []
-    with_known_end = []
     for job, attempt in running:
         with guard_rule(broken, job.id, "schedule this job"):
             running_job = cached_jobs.get(job.id) or build_running_job(
                 job, attempt, cluster, nodes, now
             )
             running_jobs.append(running_job)
-            if running_job.ends_at < math.inf:
-                with_known_end.append((job, attempt))
     gpu_types = {node.id: node.gpu_type or "" for node in nodes.values() if node.gpus}
     schedule = schedule_jobs(
         requests + growing,
@@ -163,7 +158,6 @@ def _run_scheduler(
         {job.id: [place.node_id for place in attempt.reserves] for job, attempt in running},
     )
     answers = explain_schedule(schedule, jobs, pending, any_grows=bool(growing))
-    answers |= _estimate_starts_for_answers(answers, schedule, jobs, with_known_end, now)
     return QueueDecision(
         answers=name_closed_nodes(answers, requests, cluster),
         schedule=schedule,
@@ -206,47 +200,3 @@ def with_newest_reports(cluster: ClusterView) -> ClusterView:
         if view and view.report:
             attempts[attempt.job_id] = replace(attempt, report_version=view.report.version)
     return replace(cluster, attempts=attempts)
-
-
-def _estimate_starts_for_answers(
-    answers: QueueResponses,
-    schedule: SchedulingResult,
-    jobs: dict[str, Job],
-    running: Sequence[tuple[Job, Attempt]],
-    now: float,
-) -> QueueResponses:
-    """Return those of the answers that get an estimated start, with that estimate added."""
-    # Jobs without a claim start when running jobs end, so their queue is played forward.
-    queue = (
-        jobs[job_id]
-        for job_id, answer in answers.items()
-        if isinstance(answer, WaitExplanation)
-        and answer.reason is Reason.WAITING_FOR_ROOM
-        and answer.claim is None
-    )
-    victims = {
-        eviction.job_id for claim in schedule.claims.values() for eviction in claim.evictions
-    }
-    staying = (
-        (job, attempt)
-        for job, attempt in running
-        if job.id not in victims and attempt.state is AttemptState.ACTIVE
-    )
-    starts: dict[str, float] = {}
-    # After a placement, the next pass follows at once and can make the estimates.
-    if not any(job_id in answers for job_id in schedule.placed):
-        starts = estimate_starts(queue, staying, schedule.pool.outlook(), now)
-    # A job with a claim starts when its slowest victim has saved.
-    for job_id, claim in schedule.claims.items():
-        if job_id in answers and claim.evictions:
-            save_s = max(
-                jobs[eviction.job_id].turn.save_s if eviction.job_id in jobs else 0.0
-                for eviction in claim.evictions
-            )
-            starts[job_id] = stabilize_estimate(jobs[job_id], max(now, claim.due_at + save_s), now)
-    estimated: QueueResponses = {}
-    for job_id, start_at in starts.items():
-        answer = answers[job_id]
-        if isinstance(answer, WaitExplanation):
-            estimated[job_id] = answer._replace(estimated_start_at=start_at)
-    return estimated

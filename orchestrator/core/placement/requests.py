@@ -21,7 +21,7 @@ from orchestrator.core.model.node_labels import GPU_TYPE, NodeLabels, get_label
 from orchestrator.core.model.resources import node_requirements
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
-from orchestrator.core.placement.estimates import expected_end
+from orchestrator.core.placement.end_time import expected_end
 from workers.contract.messages import GroupPhase, NodePlace, NodeReport, Outcome
 
 UNSAVED_WORK_S = 900.0  # what we assume that a job loses if it cannot save

@@ -38,7 +38,7 @@ from orchestrator.core.model.entities import (
 from orchestrator.core.model.holds import list_hold_causes
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.model.workloads import LEVELS_S, PlacementRequest, RunningJob
-from orchestrator.core.placement.estimates import remaining_s
+from orchestrator.core.placement.end_time import remaining_s
 from orchestrator.core.placement.requests import (
     build_running_job,
     build_waiting_request,

@@ -18,5 +18,4 @@ class JobPlacement:
 class WaitExplanation(NamedTuple):
     reason: Reason
     message: str
-    estimated_start_at: float | None = None  # Unix seconds
     claim: CapacityClaim | None = None

@@ -14,7 +14,6 @@ from api.pages.views import incidents, performance
 from api.pages.views.headline import build_headline
 from api.pages.views.timeline import choose_main_metric
 from keepstep.protocol.report import RankPhase, Source
-from orchestrator.core.ledger.cost_forecast import CostForecast
 from orchestrator.core.ledger.totals import LedgerTotals
 from orchestrator.core.model.pace import JobPace, ProgressTotals
 from orchestrator.core.model.states import JobState
@@ -108,4 +107,4 @@ def test_failed_and_slow_ranks_come_first() -> None:
 @pytest.mark.parametrize(("step_s", "silent_s", "quiet_s"), [(1, 30, None), (1, 90, 90), (60, 90, None)])
 def test_only_an_unusual_pause_is_mentioned(step_s: float, silent_s: float, quiet_s: float | None) -> None:
     job = make.job(JobState.RUNNING, pace=JobPace(recent=ProgressTotals(1, step_s)))
-    assert build_headline(job, LedgerTotals(), CostForecast(), [rank(0, step_at=make.NOW - silent_s)], make.NOW).quiet_s == quiet_s
+    assert build_headline(job, LedgerTotals(), [rank(0, step_at=make.NOW - silent_s)], make.NOW).quiet_s == quiet_s

@@ -152,14 +152,13 @@ def test_hostile_text_stays_text(server: Running, visitor: Visitor, cluster: Sim
         ("RUNNING", {"step": 999}, "99% · step 999 of 1,000", ""),
         ("RUNNING", {}, "", "It has reported no steps."),
         ("RUNNING", {"step": 0, "unreachable_since": 1.0}, "0% · step 0 of 1,000", "One. Two."),
-        ("PENDING", {"reason": "WaitingForRoom", "estimated_start_at": make.NOW + 600}, "", "One. Two. Likely to start in 10 min."),
         ("FAILED", {"step": 2000}, "100% · step 2,000 of 1,000", "One. Two."),
         ("SUCCEEDED", {"step": 1000}, "Step 1,000", ""),
     ],
 )
 def test_what_a_row_says(state: str, facts: dict[str, Any], progress: str, why: str) -> None:
     job = make.job(JobState(state), message="one; two", spec=make.spec(success={"steps": 1000}), **facts)
-    assert (job_list.describe_progress(job), job_list.explain_state(job, make.NOW)) == (progress, why)
+    assert (job_list.describe_progress(job), job_list.explain_state(job)) == (progress, why)
 
 
 def test_capacity_counts_gpus_if_there_are_any() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from datetime import datetime
 
 import pytest
 
@@ -98,26 +97,10 @@ def test_the_page_exports_what_the_command_does(visitor: Visitor) -> None:
     assert visitor.get(f"{USAGE}&csv=true").text == keepstep("usage", "--csv").stdout
 
 
-def test_the_end_respects_the_cost_limit(server: Running, visitor: Visitor) -> None:
-    before = server.control.clock.now()
-    end = datetime.fromisoformat(server.http.get(f"/api/v1/jobs/{JOB}").json()["estimated_end_at"]).timestamp()
-    assert before + 100 < end < server.control.clock.now() + 101
-    for text in (read_output("get", JOB), read_page(visitor, f"/jobs/{JOB}")):
-        assert "needs about 240.00 USD, but its limit of 120.10 USD stops it near step 400" in text
-        assert f"keepstep set {JOB} --max-cost 270" in text
-    assert "max_cost in" in read_output("ls")
-    assert "cost limit, near step 400" in read_page(visitor, "/jobs")
-
-
 def test_the_page_raises_the_limit(server: Running, visitor: Visitor) -> None:
     path = f"/jobs/{JOB}/limit"
-    assert 'value="270"' in visitor.get(path).text
+    assert 'value="120.1"' in visitor.get(path).text
     assert [visitor.submit(path, max_cost=amount).status_code for amount in ("", "-1", "nan", "270")] == [422, 422, 422, 303]
     assert visitor.submit(path, preemptible="true").status_code == 422
     job = server.http.get(f"/api/v1/jobs/{JOB}").json()
-    assert (job["max_cost"], job["cost_stop"]) == (270, None)
-
-
-def test_the_limit_of_the_project_counts_too(server: Running) -> None:
-    server.http.post("/api/v1/projects/default", json={"max_cost": 0.001}).raise_for_status()
-    assert "monthly limit of 0.0010 USD stops it near step 300. To let it finish, ask an admin" in read_output("get", JOB)
+    assert job["max_cost"] == 270

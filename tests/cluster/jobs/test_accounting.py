@@ -25,10 +25,6 @@ def test_five_kills_a_suspension_and_a_move(server: Server) -> None:
 
     end_at = wait_for("an estimated end", lambda: job.get()["estimated_end_at"])
     assert between(job.get()["created_at"], end_at) > 0.1 * 10**5  # each step sleeps for 0.1 s
-    waiting = server.counting(resources={"nodes": server.nodes, "cpus_per_node": node_of(job, 0)["cpus"]})
-    start_at = wait_for("an estimated start", lambda: waiting.get()["estimated_start_at"])
-    assert between(job.get()["created_at"], start_at) > 0.1 * 10**5
-    server.post(f"/jobs/{waiting.id}/cancel")
 
     kill(*job.actors("Coordinator"))
     wait_event(job, "ComponentRestarted", "a new coordinator")
@@ -49,4 +45,3 @@ def test_five_kills_a_suspension_and_a_move(server: Server) -> None:
     assert recovering_s == pytest.approx(sum(i["recovery_seconds"] for i in incidents), rel=0.3)
     assert buckets["productive"] > 0.1 * steps * 0.8  # first steps are in other buckets
     assert min(buckets[name] for name in ("startup", "first_step", "communication", "checkpoint", "moving", "ending")) > 0
-    assert server.get(f"/jobs/{waiting.id}/ledger")["held_seconds"] == 0

@@ -32,12 +32,12 @@ from sqlalchemy import (
 )
 
 from orchestrator.adapters.db.engine import read_transaction
-from orchestrator.adapters.db.results import decode_readable_rows, select_without
+from orchestrator.adapters.db.results import decode_readable_rows
 from orchestrator.adapters.db.rows import encode_row, escape_for_text_column
 from orchestrator.adapters.db.statements import upsert
 from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS, LABELS, PAST_LABELS, PERIODS
 from orchestrator.core.actions import JobUpdate
-from orchestrator.core.ledger.booking import BILLED_STATES, book_late_timesheet
+from orchestrator.core.ledger.booking import book_late_timesheet
 from orchestrator.core.ledger.totals import LedgerEntry, LedgerQuery
 from orchestrator.core.model.entities import Attempt, Job
 from orchestrator.core.model.periods import (
@@ -47,7 +47,6 @@ from orchestrator.core.model.periods import (
     LedgerPeriod,
     write_off_steps,
 )
-from orchestrator.core.model.states import ACTIVE
 from orchestrator.core.nodes.records import DAY
 from workers.contract.messages import FailureClass
 from workers.contract.timesheet import TIMED_BUCKETS
@@ -122,34 +121,6 @@ class SqlLedger:
             buckets: BucketAmounts = {bucket: seconds for bucket, seconds in pairs if seconds}
             entries.append(LedgerEntry(group, name, start, _parse_shares(shares), buckets, steps))
         return entries
-
-    def holding_attempts(
-        self, ids: Collection[str], projects: Collection[str]
-    ) -> list[tuple[Attempt, str, str]]:
-        """Return the attempts that hold nodes for the jobs or sets ``ids``, or for ``projects``.
-
-        Each comes with its set's id and its project. They lack their nodes and ranks, which can
-        take megabytes.
-        """
-        query = select_without(ATTEMPTS, nodes="[]", ranks="[]").add_columns(
-            JOBS.c.member_of, JOBS.c.project
-        )
-        query = query.join_from(
-            JOBS, ATTEMPTS, (ATTEMPTS.c.job_id == JOBS.c.id) & (ATTEMPTS.c.number == JOBS.c.attempt)
-        )
-        query = query.where(
-            JOBS.c.state.in_([*map(str, ACTIVE)]), ATTEMPTS.c.state.in_([*map(str, BILLED_STATES)])
-        )
-        query = query.where(
-            JOBS.c.id.in_(ids) | JOBS.c.member_of.in_(ids) | JOBS.c.project.in_(projects)
-        )
-        with read_transaction(self._engine) as connection:
-            rows = connection.execute(query).all()
-        return [
-            (attempt, member_of, project)
-            for *attempt_columns, member_of, project in rows
-            for attempt in decode_readable_rows(Attempt, ATTEMPTS, [attempt_columns])
-        ]
 
     def failures(self, since: float, now: float) -> tuple[int, float]:
         """Return the number of the cluster's failures since a Unix time, and its node hours.

@@ -3,7 +3,7 @@
 Prices are applied when reading, so a corrected price also corrects the past.
 
 The ledger records how long each job has held which hardware (its "shares"), by bucket: a use of
-time, such as training or recovery. Time that it does not show yet is "unbooked". A "set" is a sweep
+time, such as training or recovery. A "set" is a sweep
 or a study. A cost limit's "owner" is the job, set or project that has it.
 """
 
@@ -20,8 +20,7 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.access.permissions import Permission
 from orchestrator.core.insights.bottleneck import BottleneckKind, BottleneckVerdict, find_bottleneck
 from orchestrator.core.ledger.advice import advise_on_speed, advise_on_waste
-from orchestrator.core.ledger.booking import unposted_s, waits_until
-from orchestrator.core.ledger.cost_forecast import CostAllowance, CostForecast, forecast_cost
+from orchestrator.core.ledger.booking import waits_until
 from orchestrator.core.ledger.idle_gpus import GpuCapacity, IdleGpuReport, sum_idle_time
 from orchestrator.core.ledger.incident_costs import divide_failures, earliest_cost_at
 from orchestrator.core.ledger.prices import HourlyRate, Price, compute_rate
@@ -33,17 +32,15 @@ from orchestrator.core.ledger.totals import (
     split_entry,
     sum_entries,
 )
-from orchestrator.core.model.cost_limits import CostLimit, CurrentSpending
+from orchestrator.core.model.cost_limits import CostLimit
 from orchestrator.core.model.entities import Attempt, Job
 from orchestrator.core.model.node_labels import GPU_TYPE, get_label
-from orchestrator.core.model.periods import HOUR, HardwareShare, WaitTimes
+from orchestrator.core.model.periods import HardwareShare, WaitTimes
 from orchestrator.core.model.projects import Project
-from orchestrator.core.placement.estimates import remaining_s
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.ports import WallClock
 from orchestrator.principal import Principal, ScopedService
 from workers.contract.messages import Incident
-from workers.contract.timesheet import Bucket
 
 SLOW_SUM_S = 0.1  # a sum over all jobs that takes longer is reused
 REUSE_S = 300.0
@@ -106,7 +103,7 @@ class UsageSubtotal:
 
 
 class CostService(ScopedService):
-    """Sums and forecasts what jobs cost.
+    """Sums what jobs cost.
 
     Every method raises Unavailable if the database does not respond.
     """
@@ -160,91 +157,6 @@ class CostService(ScopedService):
             + self._read_priced_entries(LedgerQuery("job", set_ids=job_ids))
         )
         return {job_id: sum_entries(groups[job_id]) for job_id in job_ids}
-
-    def forecast(
-        self, jobs: Sequence[Job], *, only_limited: bool = False
-    ) -> dict[str, CostForecast]:
-        """Return by id what jobs will cost, and where a limit stops them.
-
-        ``only_limited``: spend no queries on jobs without a limit.
-        """
-        forecasts = {job.id: CostForecast() for job in jobs}
-        # A forecast needs prices, and an estimate of the time that is left.
-        jobs = [
-            job
-            for job in jobs
-            if self.currency and not job.state.final and remaining_s(job) is not None
-        ]
-        owners = self._find_limited_owners(jobs) if jobs else {}
-        if only_limited:
-            jobs = [
-                job
-                for job in jobs
-                if job.cost_limit or job.member_of in owners or _project_key(job.project) in owners
-            ]
-        if not jobs or self.currency is None:
-            return forecasts
-        now = self._clock.now()
-        totals = self.sum_by_job([job.id for job in jobs])
-        unbooked = self._measure_unbooked([*jobs, *owners.values()], now)
-        # The limit of a set or project is shared by its jobs, so measure each only once.
-        shared_allowances = {
-            key: self._measure_allowance(owner, unbooked.get(key), now)
-            for key, owner in owners.items()
-        }
-        for job in jobs:
-            spending = _add_booked(totals[job.id], unbooked.get(job.id))
-            allowances = [
-                shared_allowances[key]
-                for key in (job.member_of, _project_key(job.project))
-                if key in shared_allowances
-            ]
-            forecasts[job.id] = forecast_cost(job, spending, allowances, self.currency, now)
-        return forecasts
-
-    def _measure_unbooked(
-        self, owners: Sequence[Job | Project], now: float
-    ) -> dict[str, CurrentSpending]:
-        """Return what running attempts have spent beyond the ledger, by job, set and project.
-
-        The hourly rate leaves out nodes that are held only for a recovery or a move.
-        """
-        job_ids = [owner.id for owner in owners if isinstance(owner, Job)]
-        projects = [owner.name for owner in owners if isinstance(owner, Project)]
-        spending: dict[str, CurrentSpending] = {}
-        for attempt, member_of, project in self._store.ledger.holding_attempts(job_ids, projects):
-            # An attempt's newest ledger period describes the hardware that it holds now.
-            shares = attempt.meter.open[-1].shares if attempt.meter else ()
-            lasting_shares = tuple(
-                share for share in shares if share.booked_as not in (Bucket.RECOVERY, Bucket.MOVING)
-            )
-            hourly = self.rate(lasting_shares, now).hourly or 0.0
-            spent = hourly * unposted_s(attempt, now) / HOUR
-            for key in (attempt.job_id, member_of, _project_key(project)):
-                before = spending.get(key, CurrentSpending(0.0))
-                spending[key] = CurrentSpending(before.spent + spent, before.hourly + hourly)
-        return spending
-
-    def _find_limited_owners(self, jobs: Sequence[Job]) -> dict[str, Job | Project]:
-        """Return the sets and projects of ``jobs`` that have a cost limit."""
-        projects = self._store.projects.all()
-        owners: dict[str, Job | Project | None] = {
-            _project_key(job.project): projects.get(job.project) for job in jobs
-        }
-        owners |= {
-            set_id: self._store.job(set_id) for set_id in {job.member_of for job in jobs} if set_id
-        }
-        return {key: owner for key, owner in owners.items() if owner and owner.cost_limit}
-
-    def _measure_allowance(
-        self, owner: Job | Project, unbooked: CurrentSpending | None, now: float
-    ) -> CostAllowance:
-        """Return the cost limit of a set or project, with what counts toward it so far."""
-        assert owner.cost_limit is not None
-        limit = owner.cost_limit.in_month(now) if isinstance(owner, Project) else owner.cost_limit
-        return CostAllowance(
-            owner, limit, _add_booked(self.sum(build_limit_query(owner, limit)), unbooked)
-        )
 
     def require_prices(self) -> None:
         """Raise InvalidSpecError if there are no prices, so no cost limit could be reached."""
@@ -373,24 +285,6 @@ def build_limit_query(owner: Job | Project, limit: CostLimit) -> LedgerQuery:
     if isinstance(owner, Project):
         return LedgerQuery(since=limit.month, projects=[owner.name])
     return LedgerQuery(set_ids=[owner.id]) if owner.set_state else LedgerQuery(job_ids=[owner.id])
-
-
-def _project_key(name: str) -> str:
-    return f"project {name}"
-
-
-def _add_booked(booked: LedgerTotals, unbooked: CurrentSpending | None) -> CurrentSpending:
-    """Return the booked plus the unbooked spending.
-
-    While nothing runs, the hourly rate is the average so far.
-    """
-    spent = booked.cost() or 0.0
-    if unbooked is not None and unbooked.hourly:
-        return CurrentSpending(
-            spent + unbooked.spent, unbooked.hourly, missing=booked.missing_prices
-        )
-    hourly = spent / booked.held_s * HOUR if booked.held_s else 0.0
-    return CurrentSpending(spent, hourly, missing=booked.missing_prices)
 
 
 def _group_by_key(priced: PricedEntries) -> defaultdict[str | float | None, PricedEntries]:

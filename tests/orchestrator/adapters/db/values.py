@@ -176,7 +176,6 @@ def full_step(job: Job) -> JobUpdate:
         look_again_at=T0 + 10,
         saving=SaveProgress(20, 5, 10),
         pace=JobPace(ProgressTotals(9, 8.5, 7), ProgressTotals(6, 5.5, 4), ProgressTotals(3, 2.5, 1), 2, 4, behind=SnapshotLag(1, None)),
-        estimated_start_at=1_800_000_000.5,
         suspended_at=T0 + 11,
         waits=WaitTimes(1.5, 2.5),
         suspended_s=0.125,

@@ -11,17 +11,13 @@ from pydantic import ValidationError
 
 from orchestrator.core.model.entities import ClusterView, Job, Node, Wish
 from orchestrator.core.model.node_labels import RAY_GPU_TYPE, matches_gpu_type
-from orchestrator.core.model.states import JobState
-from orchestrator.core.placement.estimates import estimated_start
 from orchestrator.core.placement.node_capacity import list_node_capacities
 from orchestrator.core.placement.queue import decide_queue
-from orchestrator.core.plan import plan_jobs
 from orchestrator.core.scheduling.outcomes import JobPlacement
 from orchestrator.core.spec.errors import list_field_errors
 from orchestrator.core.spec.job_spec import JobSpec, dump_spec
 from tests.orchestrator.decisions import answers_on
-from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
-from workers.contract.messages import NodePlace
+from tests.orchestrator.make import NOW, job, node, spec
 
 
 @pytest.mark.parametrize(
@@ -154,27 +150,6 @@ def test_a_waiting_job_learns_what_the_nodes_have(wanted: Job, part: str) -> Non
 def test_only_cordoned_nodes_of_the_right_type_are_named() -> None:
     wanted, nodes = want(gpu_type="H100"), cluster("A100 cordoned", "H100 cordoned")
     assert decide_queue(ClusterView((wanted,), {}, {}, tuple(nodes)), [wanted], NOW).answers["a"].message.startswith("node 1 is cordoned")
-
-
-@pytest.mark.parametrize(
-    ("hours", "queue", "expected"),
-    [
-        ((1, 2, 3), [want(gpu_type="H100"), want("b", gpu_type="A100")], [2, 1]),
-        ((1, 2, 3), [want(nodes=2)], [3]),
-        ((1, 2, 3), [want(nodes=2, gpu_type=["A100", "H100"])], [2]),
-        ((1, None, None), [want(gpu_type="H100"), want("b", gpu_type="A100")], [None, 1]),
-        ((1, 2, 3), [want(gpu_type="A100"), want("b", gpu_type="H100"), want("c")], [1, 2, 3]),
-    ],
-)
-def test_estimated_starts_count_only_suitable_nodes(hours: tuple[int | None, ...], queue: list[Job], expected: list[int | None]) -> None:
-    specs = [spec(resources={"gpus_per_node": 1}, timeouts={"run_hours": limit}) for limit in hours]
-    holders = [job(JobState.RUNNING, str(number), spec=given, attempt=1, started_at=NOW) for number, given in enumerate(specs)]
-    attempts = {j.id: attempt(job_id=j.id, nodes=(NodePlace(0, j.id),)) for j in holders}
-    world = ClusterView(
-        (*holders, *queue), attempts, {(j.id, 1): seen() for j in holders}, tuple(cluster("A100 busy", "H100 busy", "H100 busy"))
-    )
-    found = {step.job.id: estimated_start(step.job, NOW) for step in plan_jobs(world, NOW, ROOTS).updates}
-    assert [(at := found[j.id]) and (at - NOW) / 3600 for j in queue] == expected
 
 
 @pytest.mark.parametrize(("given", "stored"), [("H100", ["H100"]), (BOTH, BOTH), (None, [])])

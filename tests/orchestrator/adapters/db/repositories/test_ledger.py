@@ -111,14 +111,6 @@ def test_nodes_that_do_not_train(changes: dict[str, Any], expected: dict[int, st
     assert classify_extra_nodes({0, 1, 2}, replace(report, **changes)) == expected
 
 
-def test_attempts_hold_nodes_until_they_end(job: Placed) -> None:
-    expected = [(replace(job.store.attempt(job.id, 1), nodes=()), "", "default")]
-    assert job.store.ledger.holding_attempts([job.id], []) == job.store.ledger.holding_attempts([], ["default"]) == expected
-    assert job.store.ledger.holding_attempts(["job-b"], ["vision"]) == []
-    job.report(sheet(productive=10), **DONE)
-    assert job.store.ledger.holding_attempts([job.id], []) == []
-
-
 def test_a_job_of_less_than_a_second(job: Placed) -> None:
     job.report(sheet(opened=0.1, startup=0.1, unmeasured=0.2), **DONE)
     totals = job.totals(Price(gpu_hour=HOUR))
