@@ -1,7 +1,7 @@
 """A cluster that exists only as numbers, around the real scheduler. Traces and property tests run on it.
 
 A preemption costs ``switch_s``: the victim keeps its nodes for a third of that to save, and needs the rest to restore when it continues.
-A move costs the same. Speed does not depend on the placement, and is proportional to the number of nodes.
+Growing costs the same. Speed does not depend on the placement, and is proportional to the number of nodes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from orchestrator.core.model.claims import CapacityClaim, EvictionKind, PlannedEviction
+from orchestrator.core.model.claims import CapacityClaim, PlannedEviction
 from orchestrator.core.model.node_labels import GPU_TYPE
 from orchestrator.core.model.resources import GPUS
 from orchestrator.core.model.workloads import LEVELS_S, PlacementRequest, RunningJob, SchedulerConfig
@@ -117,7 +117,7 @@ class Replay:
         decided = schedule_jobs(requests, holders, self._pool.snapshot(), self._types, self.rules, self.now)
         self._keep_claims(decided)
         for job_id, nodes in decided.placed.items():
-            self._give(self.asking.get(job_id) or self.running[job_id], nodes)
+            self._give(self.asking[job_id], nodes)
         for claim in decided.claims.values():
             for eviction in claim.evictions if claim.binds and claim.due_at <= self.now else ():
                 self._evict(eviction)
@@ -137,12 +137,11 @@ class Replay:
         assert self._pool.take(
             request.requirements, len(nodes), among=self._pool.nodes_with_capacity(request.requirements) & self._pool.mask(nodes)
         ), "no room"
-        asks, job.asks, job.claim = job.asks, None, None
+        job.asks, job.claim = None, None
         self.asking.pop(request.id, None)
         if job.holder is not None:
             job.holder = replace(job.holder, nodes=(*job.holder.nodes, *nodes))
-            if len(job.holder.nodes) <= request.nodes and asks is not None:
-                self._switch(job, ())  # it grows
+            self._switch(job, ())  # it grows
             return
         job.attempts, job.waited_s, job.since = job.attempts + 1, job.waited_s + self.now - job.since, self.now
         job.first_start_at = self.now if job.first_start_at is None else job.first_start_at
@@ -150,9 +149,7 @@ class Replay:
             id=request.id, requirements=request.requirements, project=request.project, priority=request.priority,
             created_at=request.created_at,
             **self._standing(job), preemptible=request.preemptible,
-            nodes=tuple(nodes), attempt=job.attempts, switch_s=self.switch_s, can_move=request.preemptible,
-            min_nodes=request.min_nodes if request.min_nodes < request.nodes else None, ends_at=self.now + request.longest_run_s,
-            labels=tuple(self._pool.node(node).labels for node in nodes),
+            nodes=tuple(nodes), attempt=job.attempts, switch_s=self.switch_s, ends_at=self.now + request.longest_run_s,
         )  # fmt: skip
         self.running[request.id] = job
         self._train(job, self.switch_s * 2 / 3 if job.attempts > 1 else 0.0)
@@ -171,7 +168,8 @@ class Replay:
             if self.now < (moment := job.since + edge_s - job.run_s + 0.001) < ends_at:
                 self._at(moment, lambda: self._age(job))
         if size < request.nodes:
-            need = request.requirements.with_selector(request.requirements.selector.agreeing_with(holder.labels))
+            labels = tuple(self._pool.node(node).labels for node in holder.nodes)
+            need = request.requirements.with_selector(request.requirements.selector.agreeing_with(labels))
             self._queue(
                 job, replace(request, requirements=need, nodes=request.nodes - size, min_nodes=1, barred_nodes=frozenset(holder.nodes))
             )
@@ -180,9 +178,8 @@ class Replay:
         job = self.running.get(eviction.job_id)
         if job is None or job.holder is None or job.switching or job.holder.attempt != eviction.attempt:
             return
-        if not set(eviction.nodes).isdisjoint(job.holder.nodes) and set(eviction.to) <= set(job.holder.nodes):
-            job.preemptions += 1
-            self._switch(job, job.holder.nodes if eviction.remedy is EvictionKind.SUSPEND else eviction.nodes)
+        job.preemptions += 1
+        self._switch(job, eviction.nodes)
 
     def _switch(self, job: Job, leaving: Sequence[str]) -> None:
         """Stop training, save, and then leave these nodes."""

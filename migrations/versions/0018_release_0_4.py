@@ -20,6 +20,7 @@ REMOVED_FIELDS: list[tuple[str, str]] = [
 def upgrade() -> None:
     op.add_column("attempts", sa.Column("reserves", sa.Text, nullable=False, server_default="[]"))
     _migrate_specs()
+    _drop_claims()
     _merge_verification_steps()
     _migrate_targets()
     op.execute("ALTER TABLE jobs DROP COLUMN estimated_start_at")
@@ -40,6 +41,15 @@ def _migrate_targets() -> None:
             events.append("NeedsAction")
         unique = json.dumps(list(dict.fromkeys(events)))
         connection.execute(sa.update(TARGETS).filter_by(id=target_id).values(events=unique))
+
+
+def _drop_claims() -> None:
+    """Let the scheduler plan each preemption again, because victims no longer move or shrink."""
+    connection = op.get_bind()
+    jobs = sa.table("jobs", sa.column("id"), sa.column("turn"))
+    for job_id, stored in connection.execute(sa.select(jobs).where(jobs.c.turn.contains('"evictions"'))).all():
+        turn = json.dumps(json.loads(stored) | {"claim": None})
+        connection.execute(sa.update(jobs).filter_by(id=job_id).values(turn=turn))
 
 
 def _migrate_specs() -> None:

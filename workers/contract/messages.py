@@ -126,7 +126,7 @@ class NodePlace:
 class Vacate:
     """Why a group gives up healthy nodes.
 
-    ``whole``: it saves and ends, unless it cannot save. Else it leaves the draining nodes.
+    ``whole``: it saves and ends, unless it cannot save. Else it leaves nodes that shut down.
 
     ``urgent``: the nodes go away in any case, so it tries to save even if that will probably fail.
     """

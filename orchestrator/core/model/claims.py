@@ -13,20 +13,17 @@ class EvictionKind(StrEnum):
     """How a job makes room for another one, the cheapest first."""
 
     SPARE = "spare"  # it gives up idle spares
-    MOVE = "move"  # it continues on other nodes
-    SHRINK = "shrink"  # it continues on fewer nodes
     SUSPEND = "suspend"  # it saves, ends its attempt and waits in the queue
 
 
 @dataclass(frozen=True)
 class PlannedEviction:
-    """The victim's ``attempt`` leaves ``nodes``. In a move, it gets the nodes ``to``."""
+    """The victim's ``attempt`` leaves ``nodes``."""
 
     job_id: str
     attempt: int
     remedy: EvictionKind
     nodes: tuple[str, ...]
-    to: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,6 @@ from functools import cached_property, lru_cache
 from typing import Literal, NamedTuple
 
 from orchestrator.core.model.claims import CapacityClaim
-from orchestrator.core.model.node_labels import NodeLabels
 from orchestrator.core.model.projects import DEFAULT_PROJECT, Project
 from orchestrator.core.model.resources import NodeRequirements
 
@@ -105,8 +104,6 @@ class SchedulerWorkload:
     level: int = 0
     overdue: bool = False
     preemptible: bool = False
-    # Nodes that it must not get, such as those that it holds.
-    barred_nodes: frozenset[str] = frozenset()
 
     @cached_property
     def key(self) -> QueueKey:
@@ -120,6 +117,7 @@ class PlacementRequest(SchedulerWorkload):
     nodes: int = 1
     min_nodes: int = 1
     spares: int = 0  # it will ask for these later
+    barred_nodes: frozenset[str] = frozenset()  # nodes that it must not get, such as its own
     avoided_nodes: frozenset[str] = frozenset()  # nodes to choose last
     machines: tuple[str, ...] = ()  # the name of each node that it keeps
     longest_run_s: float = math.inf  # its time limit: by then it has certainly ended
@@ -160,7 +158,6 @@ class RunningJob(SchedulerWorkload):
     releasing_nodes: tuple[str, ...] = ()  # further nodes, which it has left and is about to free
     attempt: int = 1
     spare_nodes: frozenset[str] = frozenset()  # those of ``nodes`` that are spares
-    labels: tuple[NodeLabels, ...] = ()  # of its nodes
     leaving: bool = False  # its attempt is ending
     is_saving_final_state: bool = False  # it gives up by itself if that save stalls
     # It cannot make room at the moment, for example because it is recovering.
@@ -168,8 +165,6 @@ class RunningJob(SchedulerWorkload):
     failed_to_yield: bool = False  # it has tried to make room, and failed
     protected_until: float = 0.0  # the end of its minimum run
     switch_s: float = 0.0  # how long it takes to save and to restore
-    can_move: bool = False  # it can change its nodes without losing a step
-    min_nodes: int | None = None  # how many nodes it can shrink to; None: it cannot shrink
     ends_at: float = math.inf
 
     @cached_property
@@ -187,13 +182,6 @@ class RunningJob(SchedulerWorkload):
     def lendable(self) -> float:
         """The GPUs that it borrows unless a quota covers them."""
         return self.requirements.gpus * len(self.training_nodes) if self.preemptible else 0.0
-
-    @property
-    def surplus_nodes(self) -> int:
-        """How many nodes it can give up by shrinking."""
-        if not self.can_move or self.min_nodes is None:
-            return 0
-        return max(0, len(self.training_nodes) - self.min_nodes)
 
     @cached_property
     def cost(self) -> float:

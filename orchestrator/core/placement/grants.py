@@ -42,7 +42,6 @@ from workers.contract.assignment import Assignment, Revision
 from workers.contract.health import NodeFault
 from workers.contract.messages import NodeReport, Vacate
 
-MOVE_S = 300.0  # a victim that has neither moved nor shrunk by then saves and waits instead
 DEADLINE_MARGIN_S = 10.0  # a job leaves this early, plus the time of two saves and three steps
 # This close to a deadline, a job does not wait for a replacement that is not even granted.
 HOPELESS_S = 150.0
@@ -106,7 +105,7 @@ def grant_nodes(
             )
             if job_id in evictions:
                 eviction, claimant = evictions[job_id]
-                assignment = _apply_eviction(assignment, attempt, eviction, claimant, now)
+                assignment = _apply_eviction(assignment, attempt, eviction, claimant)
             # An assignment has one ``Vacate``, so a hold replaces that of an eviction, and a
             # node's deadline replaces both.
             if hold:
@@ -287,25 +286,19 @@ def _acknowledged_assignment(report: NodeReport) -> Assignment:
 
 
 def _apply_eviction(
-    assignment: Assignment, attempt: Attempt, eviction: PlannedEviction, claimant: Job, now: float
+    assignment: Assignment, attempt: Attempt, eviction: PlannedEviction, claimant: Job
 ) -> Assignment:
     """Add to a victim's assignment that it must leave nodes for the job ``claimant``.
 
-    It gives back spares, drains the nodes to move or shrink, or saves and ends as a whole.
+    It gives back spares, or saves and ends.
     """
     indexes = frozenset(place.index for place in attempt.nodes if place.node_id in eviction.nodes)
     if eviction.attempt != attempt.number or not indexes:
         return assignment
     if eviction.remedy is EvictionKind.SPARE:
         return replace(assignment, recalled=assignment.recalled | indexes)
-    # A victim that has neither moved nor shrunk after ``MOVE_S`` must save and end instead.
-    takes_too_long = claimant.turn.claim is not None and now - claimant.turn.claim.due_at > MOVE_S
-    vacate = Vacate(
-        f"{claimant.id} of project {claimant.project} needs the room",
-        whole=eviction.remedy is EvictionKind.SUSPEND or takes_too_long,
-    )
-    draining = assignment.draining if vacate.whole else assignment.draining | indexes
-    return replace(assignment, vacate=vacate, draining=draining)
+    why = f"{claimant.id} of project {claimant.project} needs the room"
+    return replace(assignment, vacate=Vacate(why, whole=True))
 
 
 def _vacate_for_hold(job: Job, hold: JobHold, now: float) -> Vacate | None:

@@ -218,11 +218,6 @@ def build_running_job(
     )
     is_unable_to_save = cannot_save(job, now)
     switch_s = scheduling.save_s + scheduling.restore_s
-    # It can change its nodes without losing a step if all training ranks have called
-    # ``run.restore``.
-    can_move = bool(attempt.ranks) and all(
-        rank.restored_at for rank in attempt.ranks if not rank.serves
-    )
     view = cluster.groups.get((job.id, attempt.number))
     running_job = RunningJob(
         **_build_workload_fields(job, cluster.scheduler_config, job.waits.queued_s, now),
@@ -231,8 +226,6 @@ def build_running_job(
         releasing_nodes=tuple(place.node_id for place in places if place.index in gone_indexes),
         attempt=attempt.number,
         spare_nodes=frozenset(place.node_id for place in places if place.index in spare_indexes),
-        barred_nodes=report.shunned if report else frozenset(),
-        labels=list_node_labels(attempt, nodes),
         leaving=attempt.state in (AttemptState.ENDING, AttemptState.REMOVING) and not is_stuck,
         is_saving_final_state=bool(view and view.report and view.report.phase is GroupPhase.ENDING),
         # It can make room for another job only while it reports, trains and is able to save.
@@ -243,8 +236,6 @@ def build_running_job(
         protected_until=(scheduling.trains_since or now)
         + cluster.scheduler_config.min_run_for(switch_s),
         switch_s=switch_s,
-        can_move=can_move,
-        min_nodes=job.spec.resources.min_nodes if scheduling.elastic else None,
         ends_at=expected_end(job, now) or math.inf,
     )
     if has_overstayed(job, now):
@@ -256,8 +247,6 @@ def build_running_job(
             failed_to_yield=False,
             protected_until=0.0,
             switch_s=switch_s + UNSAVED_WORK_S,
-            can_move=False,
-            min_nodes=None,
         )
     return running_job
 

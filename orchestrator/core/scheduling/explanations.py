@@ -30,8 +30,6 @@ MAX_NAMED_JOBS = 3  # in one message
 EXACT_POSITIONS = 100  # further back in the queue, a job's position is rounded
 REMEDIES = {
     EvictionKind.SPARE: "gives up a spare",
-    EvictionKind.MOVE: "moves",
-    EvictionKind.SHRINK: "shrinks",
     EvictionKind.SUSPEND: "saves and waits",
 }
 NO_BORROWING = {

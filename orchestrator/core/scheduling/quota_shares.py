@@ -9,8 +9,7 @@ Invariants
 
 A quota guarantees a project some GPUs, of one type or of any. Its limit caps all its GPUs,
 including borrowed ones. A victim is a running job that must leave its nodes. A running job's
-``lendable`` GPUs are those that it borrows unless a quota covers them, and ``surplus_nodes`` is how
-many nodes it can give up by shrinking. A request can start with as few as ``min_nodes`` nodes.
+``lendable`` GPUs are those that it borrows unless a quota covers them.
 """
 
 from __future__ import annotations
@@ -42,8 +41,7 @@ class _QuotaUsage(NamedTuple):
 
     # Returns the GPUs that are left of each quota after the first N jobs.
     left: Callable[[int], GpuCounts]
-    # For each job that borrows: how many of its nodes the quota covers, if it can shrink to them.
-    borrowed: dict[RunningJob, int]
+    borrowed: set[RunningJob]
 
 
 class _UnassignedGpus(NamedTuple):
@@ -138,10 +136,6 @@ class QuotaAccount:
             for name in self._sum_by_quota(self._count_gpus_by_type(running_job, running_job.nodes))
         )
 
-    def count_covered_nodes(self, running_job: RunningJob) -> int:
-        """Return how many nodes of a borrower are within the quota."""
-        return self._get_usage().borrowed.get(running_job, 0)
-
     @property
     def unpreemptible_gpus(self) -> Counter[str]:
         """The GPUs of the jobs that cannot be preempted, by type."""
@@ -173,32 +167,19 @@ class QuotaAccount:
     def _assign_typed_quotas(self, left: GpuCounts) -> _QuotaUsage:
         """Give the GPUs that are ``left`` of the quotas to the preemptible jobs, in their order."""
         left_after = [left]  # item N is what the first N jobs leave
-        borrowed = dict[RunningJob, int]()
+        borrowed = set[RunningJob]()
         for running_job in self.running_jobs:
             if running_job.preemptible:
-                covered, left = self._cover_job(left, running_job)
-                if covered < len(running_job.training_nodes):
-                    borrowed[running_job] = covered
+                # Spares take no quota here, so that an idle spare never displaces another job.
+                used = self._sum_by_quota(
+                    self._count_gpus_by_type(running_job, running_job.training_nodes)
+                )
+                if all(left.get(name, 0.0) >= gpus for name, gpus in used.items()):
+                    left = _subtract_gpus(left, used)
+                else:
+                    borrowed.add(running_job)
             left_after.append(left)
         return _QuotaUsage(left_after.__getitem__, borrowed)
-
-    def _cover_job(self, left: GpuCounts, running_job: RunningJob) -> tuple[int, GpuCounts]:
-        """Return how many training nodes of a job the quotas cover, and what is left of them.
-
-        The job's spare nodes take no quota here, so that an idle spare never displaces another job.
-        """
-        if not running_job.gpus:
-            return 0, left
-        size = len(running_job.training_nodes)
-        smallest_size = size - running_job.surplus_nodes
-        # Try all its nodes first, then each size that it can shrink to.
-        for count in range(size, smallest_size - 1, -1):
-            used = self._sum_by_quota(
-                self._count_gpus_by_type(running_job, running_job.training_nodes[:count])
-            )
-            if all(left.get(name, 0.0) >= gpus for name, gpus in used.items()):
-                return count, _subtract_gpus(left, used)
-        return 0, left
 
     def _count_gpus_by_type(self, running_job: RunningJob, nodes: Iterable[str]) -> GpuCounts:
         gpus: dict[str, float] = {}
@@ -228,22 +209,14 @@ def _assign_single_quota(running_jobs: Sequence[RunningJob], left: float) -> _Qu
     covered_count = max(0, first_negative - 1)
     del left_after[covered_count + 1 :]
     later_jobs = running_jobs[covered_count:]
-    # ``borrowed`` maps each job that borrows to the number of its nodes that the quota covers.
-    # Start with 0 for all later jobs. The loop then gives the remainder to those that still fit.
-    borrowed = dict.fromkeys(filter(attrgetter("lendable"), later_jobs), 0)
+    borrowed = set(filter(attrgetter("lendable"), later_jobs))
     left = left_after[-1]
     for running_job in later_jobs:
         if left <= 0:
             break
         if running_job.lendable <= left:
-            borrowed.pop(running_job, None)
+            borrowed.discard(running_job)
             left -= running_job.lendable
-        elif running_job.surplus_nodes:
-            covered_nodes = int(left // running_job.requirements.gpus)
-            # Cover a part of the job only if it can shrink to that many nodes.
-            if covered_nodes >= len(running_job.training_nodes) - running_job.surplus_nodes:
-                borrowed[running_job] = covered_nodes
-                left -= running_job.requirements.gpus * covered_nodes
         left_after.append(left)
 
     def get_left(job_count: int) -> GpuCounts:
@@ -363,16 +336,6 @@ class QuotaAccounts:
             if limit is not None and new_gpus > limit_left and total_gpus <= limit:
                 is_limit_awaited = True
         return must_wait
-
-    @cached_property
-    def job_count_by_node(self) -> Counter[str]:
-        """How many jobs each node has."""
-        return Counter(
-            node
-            for account in self.accounts.values()
-            for running_job in account.running_jobs
-            for node in running_job.nodes
-        )
 
     @cached_property
     def unassigned(self) -> _UnassignedGpus:

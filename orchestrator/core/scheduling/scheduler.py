@@ -628,7 +628,7 @@ class _SchedulerPass:
 
         The claim binds only once no victim is in its minimum run.
         """
-        evictions = victims.plan_evictions(self.pool, choice)
+        evictions = victims.plan_evictions(choice)
         evictions += [
             (running_job, victims.plan_suspension(running_job)) for running_job in limit_victims
         ]
@@ -665,32 +665,9 @@ class _SchedulerPass:
         return claim
 
     def _continue_claim(self, request: PlacementRequest, claim: CapacityClaim) -> None:
-        """Book a claim of an earlier pass again, with the victims that have not left yet.
-
-        A victim that moves gets its new nodes once the claim is due and they are free. Until then,
-        they are kept for it.
-        """
+        """Book a claim of an earlier pass again, with the victims that have not left yet."""
         for running_job, eviction in self._find_remaining_victims(claim):
             self._evict(running_job, eviction)
-            destinations = [
-                node
-                for node in eviction.to
-                if node not in running_job.nodes
-                and node not in running_job.barred_nodes
-                and node in self.pool
-            ]
-            free_nodes = self.pool.nodes_with_capacity(running_job.requirements) & self.pool.mask(
-                destinations
-            )
-            taken = None
-            if destinations and claim.due_at <= self.now:
-                taken = self.pool.take(
-                    running_job.requirements, len(destinations), among=free_nodes
-                )
-            if taken:
-                self.result.placed[running_job.id] = taken
-            else:
-                self.pool.claim(running_job.requirements, destinations)
         self._grant_claim(request, claim)
 
     def _grant_claim(self, request: PlacementRequest, claim: CapacityClaim) -> None:
@@ -711,12 +688,7 @@ class _SchedulerPass:
             leaving &= set(eviction.nodes)
         self._vacated_nodes[running_job.id] = leaving
         self.pool.expect_free(running_job.requirements, leaving)
-        # A victim that moves will use as many GPUs elsewhere. So for each new node that it gets,
-        # one old node stays in its project's account.
-        new_node_count = len(set(eviction.to) - set(running_job.nodes))
-        self.accounts.account_of(running_job.project).remove(
-            running_job, sorted(leaving)[new_node_count:]
-        )
+        self.accounts.account_of(running_job.project).remove(running_job, leaving)
 
     def _find_remaining_victims(
         self, claim: CapacityClaim

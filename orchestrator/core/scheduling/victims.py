@@ -12,9 +12,7 @@ its borrowed GPUs per weight.
 A borrower uses GPUs beyond its project's quota. A running job's ``key`` is its place in its
 project's queue: by priority, then level, then age. The level rises with a job's run time, if the
 queue's order uses that. A request is overdue after the longest allowed wait. A job cannot be
-preempted during its minimum run. A job ``cannot_yield`` if it cannot make room at the moment,
-``can_move`` if it can change nodes without losing a step, and can give up ``surplus_nodes`` by
-shrinking. Its ``spare_nodes`` nodes are spares.
+preempted during its minimum run. A job ``cannot_yield`` if it cannot make room at the moment.
 """
 
 from __future__ import annotations
@@ -196,11 +194,6 @@ def _find_preemptible_borrowers(
         return
     for running_job in filter(other.borrows, reversed(other.running_jobs)):
         nodes = running_job.training_nodes
-        # A job that can shrink keeps as many nodes as its quota covers. It offers those that it
-        # shares with the fewest other jobs, because they are of most use.
-        if running_job.surplus_nodes:
-            most_shared_first = sorted(nodes, key=lambda node: -accounts.job_count_by_node[node])
-            nodes = tuple(most_shared_first[other.count_covered_nodes(running_job) :])
         is_more_overdue = request.overdue and (
             not running_job.overdue
             or running_job.key.submission_order > request.key.submission_order
@@ -210,15 +203,11 @@ def _find_preemptible_borrowers(
         # The remaining branches compete by share, and take nodes until ``excess_gpus`` is used up.
         elif excess_gpus < 1:
             return
-        elif running_job.preemptible and running_job.gpus and not running_job.overdue:
-            excess_nodes = int(excess_gpus // running_job.requirements.gpus)
-            if excess_nodes >= len(nodes):
-                count = len(nodes)
-            else:  # it may only shrink
-                count = min(excess_nodes, running_job.surplus_nodes, capped.nodes)
-            if count:
-                excess_gpus -= running_job.requirements.gpus * count
-                yield running_job, nodes[-count:]
+        elif running_job.preemptible and not running_job.overdue:
+            gpus = running_job.requirements.gpus * len(nodes)
+            if 0 < gpus <= excess_gpus:
+                excess_gpus -= gpus
+                yield running_job, nodes
 
 
 def find_victims_over_limit(
@@ -389,63 +378,18 @@ def _choose_on_node(
     return min(evicted, single_victim, key=_compute_price)
 
 
-def plan_evictions(
-    pool: NodePool, choice: VictimSelection
-) -> list[tuple[RunningJob, PlannedEviction]]:
-    """Return the cheapest remedy for each victim. Claims the capacity to which victims move."""
+def plan_evictions(choice: VictimSelection) -> list[tuple[RunningJob, PlannedEviction]]:
+    """Return each victim with its eviction. It is suspended unless it loses only spares."""
     nodes_by_victim: dict[RunningJob, list[str]] = {}
     for candidate in choice.candidates:
         nodes_by_victim.setdefault(candidate.running_job, []).append(candidate.node)
-    return [
-        (running_job, _plan_eviction(pool, running_job, tuple(nodes), choice.nodes))
-        for running_job, nodes in nodes_by_victim.items()
-    ]
+    return [(victim, _plan_eviction(victim, nodes)) for victim, nodes in nodes_by_victim.items()]
 
 
-def _plan_eviction(
-    pool: NodePool, running_job: RunningJob, nodes: tuple[str, ...], claimed: tuple[str, ...]
-) -> PlannedEviction:
-    """Return the mildest way for ``running_job`` to leave ``nodes``.
-
-    ``claimed``: all nodes of the waiting job, to which the victim must not move.
-
-    In that order, it gives up only spares, moves to other nodes, shrinks, or is suspended.
-    """
-    lost_training_count = len(set(nodes) - running_job.spare_nodes)
-    if not lost_training_count:
-        return PlannedEviction(running_job.id, running_job.attempt, EvictionKind.SPARE, nodes)
-    if running_job.can_move:
-        # New nodes must agree with its old ones in their labels. It uses its own spares first.
-        requirements = running_job.requirements.with_selector(
-            running_job.requirements.selector.agreeing_with(running_job.labels)
-        )
-        elsewhere = pool.nodes_with_capacity(
-            requirements, {*claimed, *running_job.nodes, *running_job.barred_nodes}
-        )
-        remaining_spares = running_job.spare_nodes - set(nodes)
-        new_node_count = max(0, lost_training_count - len(remaining_spares))
-        if pool.count_in_largest_domain(elsewhere, requirements.selector) >= new_node_count:
-            destinations: list[str] = []
-            # ``take`` would use up the capacity, so it picks the nodes in a copy of the pool. In
-            # the real pool, ``claim`` only keeps other jobs from them.
-            if new_node_count:
-                destinations = (
-                    pool.outlook().take(requirements, new_node_count, among=elsewhere) or []
-                )
-            pool.claim(requirements, destinations)
-            return PlannedEviction(
-                running_job.id,
-                running_job.attempt,
-                EvictionKind.MOVE,
-                nodes,
-                to=tuple(destinations),
-            )
-        if (
-            running_job.min_nodes is not None
-            and len(running_job.nodes) - len(nodes) >= running_job.min_nodes
-        ):
-            return PlannedEviction(running_job.id, running_job.attempt, EvictionKind.SHRINK, nodes)
-    return plan_suspension(running_job)
+def _plan_eviction(victim: RunningJob, nodes: list[str]) -> PlannedEviction:
+    if victim.spare_nodes.issuperset(nodes):
+        return PlannedEviction(victim.id, victim.attempt, EvictionKind.SPARE, tuple(nodes))
+    return plan_suspension(victim)
 
 
 def plan_suspension(running_job: RunningJob) -> PlannedEviction:

@@ -142,10 +142,11 @@ def test_the_wait_of_a_victim_is_not_run_time(run: Run) -> None:
     assert (run_deadline(job(run)) or 0.0) > run.clock.now() + 60
 
 
-def test_an_elastic_victim_shrinks_and_grows_back(run: Run) -> None:
+def test_an_elastic_victim_is_suspended_starts_small_and_grows_back(run: Run) -> None:
     past_minimum_run(run, "elastic", nodes=2, min_nodes=1)
     submit(run, nodes=1, priority=90)
     until(run, lambda: job(run, 1).state is JobState.RUNNING)
+    until(run, lambda: job(run).attempt == 2 and job(run).state is JobState.RUNNING)
     assert len(lineup(run)) == 1
     run.service.cancel(run.jobs[1])
     trains_again(run)

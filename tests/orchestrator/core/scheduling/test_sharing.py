@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.model.claims import CapacityClaim, EvictionKind, PlannedEviction
 from orchestrator.core.model.projects import Project
 from orchestrator.core.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
 from orchestrator.core.scheduling.demand import compute_demand
@@ -76,12 +75,10 @@ PREEMPTION: dict[str, Case] = {
     "the lowest priority goes first": (2, [holds("x", "0", priority=10, switch_s=90), holds("y", "1"), wants("w")], {"w": "suspend x"}),
     "a job that is ending is waited for": (2, [holds("x", "0", leaving=True), holds("y", "1"), wants("w")], {"w": "soon"}),
     "two jobs do not count on one victim": (1, [holds("x", "0"), wants("v"), wants("w", created_at=1.0)], {"v": "suspend x"}),
-    "first remedy: an idle spare": (
+    "an idle spare goes first": (
         3, [holds("x", "01", spare_nodes=frozenset("1"), **FIRM), holds("y", "2", **YOUNG), wants("w")], {"w": "spare x"},
     ),
-    "second: a move": (2, [holds("x", "0", 4, can_move=True), holds("f", "1", 4, **FIRM), wants("w")], {"w": "move x"}),
-    "third: shrinking": (2, [holds("x", "01", can_move=True, min_nodes=1), wants("w")], {"w": "shrink x"}),
-    "but not below min_nodes": (3, [holds("x", "012", can_move=True, min_nodes=2), wants("w", nodes=2)], {"w": "suspend x"}),
+    "a victim does not move to free capacity": (2, [holds("x", "0", 4), holds("f", "1", 4, **FIRM), wants("w")], {"w": "suspend x"}),
     "a spare preempts no job": (1, [holds("x", "0"), wants("w", only_spares=True)], {}),
     "a replacement does": (1, [holds("x", "0"), wants("w", is_replacement=True)], {"w": "suspend x"}),
     "age alone does not count within a level": (1, [holds("x", "0", level=2), wants("w", level=2)], {}),
@@ -210,11 +207,9 @@ def test_a_job_within_its_quota_loses_only_what_it_borrows() -> None:
     others = [holds("z", "2", switch_s=10, project="c"), wants("w", nodes=2, **B)]
     rules = quotas(a=8, b=16)
     assert outcome(decide(3, holds("x", "01", spare_nodes=frozenset("1"), **A), *others, rules=rules)) == {"w": "spare x, suspend z"}
-    assert outcome(decide(3, holds("x", "01", can_move=True, min_nodes=1, **A), *others, rules=rules)) == {"w": "shrink x, suspend z"}
 
 
-def test_a_large_borrower_shares_node_by_node() -> None:
-    assert outcome(decide(8, holds("x", "01234567", can_move=True, min_nodes=1, **A), wants("w", **B))) == {"w": "shrink x"}
+def test_a_borrower_gives_its_spares_to_another() -> None:
     assert outcome(decide(3, holds("x", "012", spare_nodes=frozenset("12"), **A), wants("w", **B))) == {"w": "spare x"}
 
 
@@ -240,30 +235,19 @@ def grows(name: str, nodes: str, **facts: Any) -> PlacementRequest:
     return wants(name, barred_nodes=frozenset(nodes), **{"created_at": 10.0} | facts)
 
 
-ELASTIC: dict[str, Any] = {"can_move": True, "min_nodes": 1}
-C: dict[str, Any] = {"project": "c"}
-
-
 @pytest.mark.parametrize(
     ("nodes", "jobs", "rules", "expected"),
     [
-        (5, [holds("e", "0123", **B, can_move=True, min_nodes=4), holds("x", "4", **A), grows("e", "0123", **B)], quotas(b=16), {}),
+        (5, [holds("e", "0123", **B), holds("x", "4", **A), grows("e", "0123", **B)], quotas(b=16), {}),
         (4, [wants("never", nodes=2, **FIRM), wants("small", 1, **FIRM, **YOUNG)], quotas(a=24), {"never": "QUOTA", "small": "0"}),
         (2, [holds("e", "0", **A, **FIRM), grows("e", "0", **A, **FIRM), wants("small", 4, **A, **FIRM, created_at=20.0)], quotas(a=12),
          {"e": "QUOTA", "small": "1"}),
         (4, [holds("high", "01", **A, priority=90), wants("low", 1, **A)], quotas(a=Project("a", {"any": 8}, limit=16)), {"low": "LIMIT"}),
-        (2, [holds("e", "01", 4, **A, **ELASTIC), holds("f", "1", 4, **C, **FIRM), wants("w", **B)], quotas(a=4, b=8), {"w": "shrink e"}),
     ],
-    ids=["a borrower grows as one", "no wait behind what never fits", "nor behind own GPUs", "priority at the limit", "the useful node"],
+    ids=["a borrower grows as one", "no wait behind what never fits", "nor behind own GPUs", "priority at the limit"],
 )  # fmt: skip
 def test_corners(nodes: int, jobs: list[PlacementRequest | RunningJob], rules: SchedulerConfig, expected: dict[str, str]) -> None:
     assert outcome(decide(nodes, *jobs, rules=rules)) == expected
-
-
-def test_a_claim_to_grow_does_not_turn_the_whole_job_into_a_borrower() -> None:
-    claim = CapacityClaim(("1",), (PlannedEviction("x", 1, EvictionKind.SUSPEND, ("1",)),), NOW)
-    running = [holds("e", "0", **A, **ELASTIC), holds("x", "1", **C)]
-    assert "w" not in decide(2, *running, grows("e", "0", **A, claim=claim), wants("w", **B), rules=quotas(a=8, b=8)).claims
 
 
 def test_the_autoscaler_hears_of_as_much_of_an_elastic_job_as_may_run() -> None:
