@@ -130,9 +130,6 @@ class StillCluster:
     def assign(self, *request: object) -> None:
         """No victim leaves."""
 
-    def ask_for(self, demand: object) -> None:
-        """It has no autoscaler."""
-
 
 def set_aside(world: ClusterView, kind: str) -> ClusterView:
     """Return the world with its waiting jobs changed to one of ``KINDS``."""

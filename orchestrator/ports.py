@@ -18,7 +18,6 @@ from orchestrator.core.model.projects import Project
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import ClusterAlarms, JobSubmitter, NodeEventRecord, NodeRecord
 from orchestrator.core.nodes.shared_storage import StorageProof
-from orchestrator.core.scheduling.demand import ClusterDemand
 from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
@@ -127,17 +126,10 @@ class ArchiveStream:
 
 
 class NodeBackend(Protocol):
-    """The cluster's nodes and its autoscaler."""
+    """The cluster's nodes."""
 
     def nodes(self) -> tuple[Node, ...]:
         """Return living and recently lost nodes. Raises Unavailable."""
-        ...
-
-    def ask_for(self, demand: ClusterDemand) -> None:
-        """Tell the cluster's autoscaler, if it has one, what the jobs need.
-
-        This replaces the last request. Raises Unavailable.
-        """
         ...
 
 

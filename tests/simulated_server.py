@@ -82,9 +82,6 @@ class Cluster:
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         raise ValueError("the simulated cluster has no drills")
 
-    def ask_for(self, demand: object) -> None:
-        """It has no autoscaler."""
-
     def nodes(self) -> tuple[Node, ...]:
         taken = {place.node_id for nodes in self._groups.values() for place in nodes}
         return tuple(_node(number, free=not self._full and node_id(number) not in taken) for number in range(NODES))

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from orchestrator.core.model.entities import Attempt, Job, JobEvent
 from orchestrator.core.model.periods import LedgerPeriod
 from orchestrator.core.model.states import JobState
-from orchestrator.core.scheduling.demand import ClusterDemand
 from workers.contract.assignment import Assignment
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident, RunEnded
@@ -95,4 +94,3 @@ class ReconcilePlan:
     stray_removals: tuple[RemoveGroup, ...] = ()  # stray groups to remove
     # Job id -> log message about a decision or booking that failed.
     broken: dict[str, str] = field(default_factory=dict)
-    demand: ClusterDemand = ()

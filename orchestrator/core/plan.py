@@ -89,7 +89,6 @@ def plan_jobs(
             RemoveGroup(job_id, number) for job_id, number in sorted(cluster.orphaned_groups)
         ),
         broken=broken,
-        demand=queue_decision.demand,
     )
 
 

@@ -17,7 +17,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
 from orchestrator.core.actions import JobUpdate, ReconcilePlan
@@ -29,7 +29,6 @@ from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.nodes.availability import apply_cordons
 from orchestrator.core.placement.unchanged_jobs import RestingJobs
 from orchestrator.core.plan import plan_jobs
-from orchestrator.core.scheduling.demand import ClusterDemand
 from orchestrator.errors import LeaseLost, Unavailable, VersionConflictError
 from orchestrator.loop.cost_pass import CostPass
 from orchestrator.loop.executor import ActionExecutor, TaskSubmitter, UserAssigner
@@ -41,11 +40,6 @@ from orchestrator.services.observer import ClusterObserver
 from orchestrator.services.secrets import JobSecrets
 
 _log = logging.getLogger(__name__)
-
-# Requests to the autoscaler
-DEMAND_INTERVAL_S = 5.0  # between two requests; the autoscaler looks this often
-DEMAND_REPEAT_S = 60.0  # a restarted Ray has forgotten the request
-
 
 # Pauses between passes
 SOON_S = 0.02  # a job changed its state
@@ -130,7 +124,6 @@ class Reconciler:
             groups, lease.require, submit or self._pool.submit, wake, secrets, settle, with_user
         )
         self._node_pass = node_pass
-        self._autoscaling = DemandReporter(nodes, self._pool.submit)
         self._cost_pass = cost_pass
         self._resting = RestingJobs()
         self._member_ended = member_ended
@@ -222,8 +215,6 @@ class Reconciler:
         self.last_pass_at = self._clock.now()
         actions = [action for update in saved_updates for action in update.actions]
         self._executor.start([*actions, *plan.stray_removals])
-        if cluster.nodes is not None:
-            self._autoscaling.ask_for(plan.demand, now)
         # After a change of state or a dropped decision, there is probably more to do at once.
         jobs_before = {job.id: job for job in cluster.jobs}
         if conflicts or any(
@@ -364,40 +355,3 @@ def _choose_pause_s(plan: ReconcilePlan, cluster: ClusterView, now: float) -> fl
     if plan.look_again_at is None:
         return pause_s
     return max(SOON_S, min(pause_s, plan.look_again_at - now))
-
-
-class DemandReporter:
-    """Passes the demand of waiting jobs on to the autoscaler, without blocking the loop."""
-
-    def __init__(self, nodes: NodeBackend, submit: TaskSubmitter) -> None:
-        self._nodes = nodes
-        self._submit = submit
-        # None: unknown, because a call has failed or an earlier server may have left a request.
-        self._delivered_demand: ClusterDemand | None = None
-        self._asked_at = 0.0
-        self._call: Future[bool] | None = None
-
-    def ask_for(self, demand: ClusterDemand, now: float) -> None:
-        """Send ``demand`` in the background, if it has changed or Ray may have forgotten it."""
-        waited_s = abs(now - self._asked_at)
-        needs_repeat = bool(demand) and waited_s >= DEMAND_REPEAT_S
-        is_due = waited_s >= DEMAND_INTERVAL_S and (
-            demand != self._delivered_demand or needs_repeat
-        )
-        if is_due and (self._call is None or self._call.done()):
-            self._call = self._submit(lambda: self._send(demand))
-            self._asked_at = now
-
-    def _send(self, demand: ClusterDemand) -> bool:
-        self._delivered_demand = None
-        try:
-            self._nodes.ask_for(demand)
-        except Exception as error:
-            _log.warning(
-                "the autoscaler did not get the demand; trying again: %s",
-                error,
-                exc_info=not isinstance(error, Unavailable),
-            )
-            return False
-        self._delivered_demand = demand
-        return True

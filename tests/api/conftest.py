@@ -74,9 +74,6 @@ class NoCluster:
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         raise Unavailable("ray: no response")
 
-    def ask_for(self, demand: object) -> None:
-        raise Unavailable("ray: no response")
-
     def existing(self) -> set[tuple[str, int]]:
         raise Unavailable("ray: no response")
 

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Node, NodeState, Wish
-from orchestrator.core.scheduling.demand import ClusterDemand
 from orchestrator.errors import LeaseLost, Unavailable
 from tests.simulation.clock import Crash, Dice, SimClock
 from tests.simulation.group import SimGroup
@@ -38,7 +37,6 @@ class SimCluster:
         self.cordoned: set[str] = set()
         self.deadlines: dict[str, float] = {}  # of draining nodes
         self.shutdowns: dict[str, tuple[float, float]] = {}  # (since, deadline) by node; it goes down sooner if no group needs it
-        self.demand: ClusterDemand = ()
         self.cuts_off = dice.random.random() < 0.5  # what runs on a lost node goes on for a while
         self.cut_off: dict[tuple[Key, str], float] = {}  # until when something of a group runs on such a node, or until that is back
         self.node_ids = [f"node{n}" for n in range(nodes)]
@@ -124,9 +122,6 @@ class SimCluster:
             )
             for node in self.node_ids
         )  # fmt: skip
-
-    def ask_for(self, demand: ClusterDemand) -> None:
-        self.demand = demand
 
     def observe(self, keys: Sequence[Key], fence: int | None) -> dict[Key, GroupView]:
         self._answer()

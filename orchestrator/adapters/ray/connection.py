@@ -26,7 +26,6 @@ from orchestrator.adapters.ray.cluster.session_folder import empty_if_large
 from orchestrator.adapters.ray.driver.client import ClusterAddress, DriverClient
 from orchestrator.adapters.ray.driver.requests import (
     AssignGroupRequest,
-    AutoscaleRequest,
     CallExecRequest,
     CreateGroupRequest,
     DriverRequest,
@@ -42,7 +41,6 @@ from orchestrator.adapters.ray.driver.requests import (
     StartProfileRequest,
 )
 from orchestrator.core.model.entities import GroupView, Node
-from orchestrator.core.scheduling.demand import ClusterDemand
 from orchestrator.errors import ClusterGone, Unavailable
 from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
@@ -175,9 +173,6 @@ class RayCluster:
 
     def nodes(self) -> tuple[Node, ...]:
         return self.call(ListNodesRequest())
-
-    def ask_for(self, demand: ClusterDemand) -> None:
-        self.call(AutoscaleRequest(demand))
 
     def prove_storage(self, node_id: str, url: str, nonce: str) -> str | None:
         return self.call(ProveStorageRequest(node_id, url, nonce))

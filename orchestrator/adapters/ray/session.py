@@ -44,7 +44,7 @@ QUIET_SETTINGS = {
     "RAY_enable_metrics_collection": "0",
     "RAY_io_context_monitor_probe_interval_ms": "10000",
     "RAY_debug_dump_period_milliseconds": "60000",
-    # Load reports for an autoscaler; we ask it for nodes directly
+    # Load reports for an autoscaler
     "RAY_gcs_pull_resource_loads_period_milliseconds": "10000",
     "RAY_report_worker_backlog_interval_ms": "10000",
     # Upkeep of the object store, which our messages bypass

@@ -25,7 +25,6 @@ from orchestrator.core.placement.requests import (
     build_waiting_request,
 )
 from orchestrator.core.placement.unchanged_jobs import RestingJobs
-from orchestrator.core.scheduling.demand import ClusterDemand, compute_demand
 from orchestrator.core.scheduling.explanations import explain_schedule
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from orchestrator.core.scheduling.pool import NodePool
@@ -46,7 +45,6 @@ class QueueDecision:
     answers: dict[str, JobPlacement | WaitExplanation]
     schedule: SchedulingResult | None = None
     jobs: dict[str, Job] = field(default_factory=dict)
-    demand: ClusterDemand = ()
     broken: dict[str, str] = field(default_factory=dict)
 
     @property
@@ -162,7 +160,6 @@ def _run_scheduler(
         answers=name_closed_nodes(answers, requests, cluster),
         schedule=schedule,
         jobs=jobs,
-        demand=compute_demand(schedule, running_jobs),
     )
 
 

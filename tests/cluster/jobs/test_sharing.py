@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from tests.cluster.conftest import Job, Server, running, wait_for
-from tests.cluster.inspecting import ray_view
 from tests.workers.health.metadata import Metadata, metadata
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.timeout(900)]
@@ -76,7 +75,7 @@ def test_a_project_gets_its_quota_back_and_its_victims_lose_nothing_although_the
         job.assert_nothing_left()
 
 
-def test_a_spot_notice_saves_a_job_that_has_nowhere_to_go_and_asks_for_a_node(site: Server, cloud: Metadata) -> None:
+def test_a_spot_notice_saves_a_job_that_has_nowhere_to_go(site: Server, cloud: Metadata) -> None:
     job = submit(site, "vision", 0.5)
     job.wait_step(3, 120)
     cloud.ends_at = time.time() + 120
@@ -84,5 +83,3 @@ def test_a_spot_notice_saves_a_job_that_has_nowhere_to_go_and_asks_for_a_node(si
     assert (waiting["checkpoint_step"], job.items("incidents")) == (waiting["step"], [])
     assert job.messages("Preempted", "goes away")
     assert not (job.home / "work" / "weights").exists()  # the code after its loop has not run
-    wanted = [{"CPU": 0.5, "GPU": 1, "memory": 2**30}]
-    wait_for("the autoscaler knows", lambda: ray_view(site.state_dir / "cluster.json")["wanted"] == wanted)

@@ -12,20 +12,11 @@ session.connect(cluster.address, cluster.ray_variables)
 
 import ray  # noqa: E402
 from ray._private.state import available_resources_per_node  # noqa: E402
-from ray.autoscaler.v2.sdk import get_cluster_status  # noqa: E402
-from ray.autoscaler.v2.utils import is_autoscaler_v2  # noqa: E402
-from ray.experimental.internal_kv import _internal_kv_get  # noqa: E402
 from ray.util.placement_group import placement_group_table  # noqa: E402
 
 free = available_resources_per_node()
 nodes = {node["NodeID"]: node["Resources"] for node in ray.nodes() if node["Alive"]}
-if is_autoscaler_v2():
-    asked = get_cluster_status(cluster["address"]).resource_demands.cluster_constraint_demand
-    wanted = [group.bundle for request in asked for group in request.bundles_by_count for _ in range(group.count)]
-else:
-    wanted = json.loads(_internal_kv_get(b"autoscaler_resource_request") or "[]")
 view = {
-    "wanted": wanted,
     "actors": sorted(
         actor["name"] for actor in ray.util.list_named_actors(all_namespaces=True) if not actor["namespace"].endswith(".monitors")
     ),

@@ -4,29 +4,23 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
-from functools import lru_cache
 from typing import Any
 
 import ray
-from ray._private.label_utils import validate_label_selector
 from ray._private.state import available_resources_per_node
 
 from orchestrator.adapters.ray.session import call_with_timeout
 from orchestrator.core.model.entities import Node, NodeState
-from orchestrator.core.model.node_labels import GPU_TYPE, RAY_GPU_TYPE
-from orchestrator.core.model.resources import CPUS, GPUS, MEMORY, NodeRequirements
 from orchestrator.core.nodes.names import name_of_raylet
-from orchestrator.core.scheduling.demand import ClusterDemand
 from orchestrator.ports import WallClock
 from workers.system.shutdown_notices import connected_notices
 
 SHOW_LOST_S = 600.0
 _GIB = 1024**3
-_RAY_NAMES = {CPUS: "CPU", GPUS: "GPU", MEMORY: "memory"}
 
 
 class RayNodes:
-    """Lists Ray's nodes, and asks its autoscaler for more. Needs ``session.connect``.
+    """Lists Ray's nodes. Needs ``session.connect``.
 
     ``listing``: the monotonic time at which ``nodes`` last asked Ray, and Ray's answer.
     """
@@ -83,53 +77,6 @@ class RayNodes:
                     continue
             shown.append(raw)
         return shown
-
-    def ask_for(self, demand: ClusterDemand) -> None:
-        """Pass the demand to Ray's autoscaler. Raises Unavailable."""
-        from ray.autoscaler.sdk import request_resources
-
-        # ``demand`` has pairs of one node's requirements and the number of such nodes. Ray wants
-        # one bundle for each node, with its memory in bytes.
-        needs_per_node = [requirements for requirements, count in demand for _ in range(count)]
-        bundles = [
-            {
-                _RAY_NAMES[name]: amount * (_GIB if name == MEMORY else 1)
-                for name, amount in node_need.amounts
-                if amount
-            }
-            for node_need in needs_per_node
-        ]
-        call_with_timeout(
-            lambda: request_resources(
-                bundles=bundles,
-                bundle_label_selectors=[
-                    _build_label_selector(requirements) for requirements in needs_per_node
-                ]
-                or None,
-            ),
-            10.0,
-        )
-
-
-@lru_cache(maxsize=1000)
-def _build_label_selector(requirements: NodeRequirements) -> dict[str, str]:
-    """Return the labels that a new node needs, as far as Ray's syntax can say them.
-
-    Ray matches a GPU type by its exact name.
-    """
-    allowed_values = {RAY_GPU_TYPE: frozenset(requirements.selector.gpu_types)}
-    for name, values in requirements.selector.labels:
-        ray_name = RAY_GPU_TYPE if name == GPU_TYPE else name
-        allowed_values[ray_name] = values
-    # Leave out a label without values or with an empty one, and below, each term that Ray rejects.
-    terms = {
-        name: f"in({','.join(sorted(values))})"
-        for name, values in allowed_values.items()
-        if values and all(values)
-    }
-    return {
-        name: term for name, term in terms.items() if validate_label_selector({name: term}) is None
-    }
 
 
 def _convert_node(raw: dict[str, Any], free: dict[str, float]) -> Node:

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
 from orchestrator.core.model.entities import GroupView, Node
-from orchestrator.core.scheduling.demand import ClusterDemand
 from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
@@ -203,18 +202,6 @@ class ListNodesRequest(DriverRequest[tuple[Node, ...]]):
 
     def run(self, adapters: RayAdapters) -> tuple[Node, ...]:
         return adapters.list_nodes()
-
-
-@dataclass(frozen=True)
-class AutoscaleRequest(DriverRequest[None]):
-    """Passes the jobs' demand to the autoscaler."""
-
-    demand: ClusterDemand
-
-    limit_s = 13.0
-
-    def run(self, adapters: RayAdapters) -> None:
-        adapters.nodes.ask_for(self.demand)
 
 
 @dataclass(frozen=True)

@@ -9,9 +9,8 @@ import pytest
 
 from orchestrator.core.model.projects import Project
 from orchestrator.core.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
-from orchestrator.core.scheduling.demand import compute_demand
 from orchestrator.core.scheduling.scheduler import CLAIM_TIMEOUT_S, CONFIRM_S
-from tests.orchestrator.core.scheduling.floor import NOW, decide, holds, need, outcome, quotas, wants
+from tests.orchestrator.core.scheduling.floor import NOW, decide, holds, outcome, quotas, wants
 
 FIRM: dict[str, Any] = {"preemptible": False}
 YOUNG: dict[str, Any] = {"created_at": 20.0}
@@ -189,13 +188,6 @@ class TestASavedClaim:
         assert outcome(decide(1, self.CLAIMANT, replace(self.VICTIM, cannot_yield=True), now=NOW + CLAIM_TIMEOUT_S + 9)) == {}
 
 
-def test_the_autoscaler_hears_of_jobs_that_more_nodes_would_help() -> None:
-    running = [holds("x", "0", **A, **FIRM)]
-    assert compute_demand(decide(1, *running), running) == ()
-    assert compute_demand(decide(1, *running, wants("w", **A), rules=LIMITED), running) == ()
-    assert dict(compute_demand(decide(1, *running, wants("v", nodes=2), wants("w", 4)), running)) == {need(8): 3, need(4): 1}
-
-
 @pytest.mark.parametrize(("rules", "obstacle"), [(quotas(a=16), "QUOTA"), (quotas(a=Project("a", limit=16)), "LIMIT")])
 def test_small_jobs_do_not_starve_a_large_one_of_their_project(rules: SchedulerConfig, obstacle: str) -> None:
     jobs = [holds("x", "0", **A, **FIRM), wants("big", nodes=2, **A, **FIRM), wants("small", **A, **FIRM, **YOUNG)]
@@ -225,12 +217,6 @@ def test_a_claim_ends_with_the_quota_or_limit_that_it_came_from(rules: Scheduler
     assert decide(1, victim, wants("w", **B, claim=claim), rules=rules).claims == {}
 
 
-@pytest.mark.parametrize(("rules", "facts"), [(quotas(a=Project("a", limit=16)), {}), (quotas(a=16), FIRM)])
-def test_the_autoscaler_hears_of_no_more_than_a_project_may_use(rules: SchedulerConfig, facts: dict[str, bool]) -> None:
-    running, waiting = [holds("x", "0", **A, **FIRM)], [wants(f"w{number}", **A, **facts) for number in range(9)]
-    assert dict(compute_demand(decide(1, *running, *waiting, rules=rules), running)) == {need(8): 2}
-
-
 def grows(name: str, nodes: str, **facts: Any) -> PlacementRequest:
     return wants(name, barred_nodes=frozenset(nodes), **{"created_at": 10.0} | facts)
 
@@ -248,10 +234,6 @@ def grows(name: str, nodes: str, **facts: Any) -> PlacementRequest:
 )  # fmt: skip
 def test_corners(nodes: int, jobs: list[PlacementRequest | RunningJob], rules: SchedulerConfig, expected: dict[str, str]) -> None:
     assert outcome(decide(nodes, *jobs, rules=rules)) == expected
-
-
-def test_the_autoscaler_hears_of_as_much_of_an_elastic_job_as_may_run() -> None:
-    assert compute_demand(decide(0, wants("e", nodes=4, min_nodes=1, **A), rules=quotas(a=Project("a", limit=16))), []) == ((need(8), 2),)
 
 
 def test_a_job_that_cannot_be_preempted_pushes_older_ones_out_of_the_quota_only_for_idle_gpus() -> None:
