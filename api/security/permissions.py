@@ -71,7 +71,7 @@ TABLE: dict[str, tuple[Permission, str]] = {
     **{f"GET /{path}": (ADMINISTER, "") for path in ("users", "audit", "audit/export", "admin")},
     **{
         f"GET /{path}": (VIEW, "")
-        for path in ("", "version", "me", "tokens", "usage", "cluster", "uploads", "preemptions")
+        for path in ("", "version", "me", "tokens", "usage", "cluster", "uploads")
     },
     **{f"GET /{path}": (VIEW, "") for path in ("feed", "curves")},
     **{

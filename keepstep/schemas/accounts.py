@@ -95,16 +95,6 @@ class Project(TypedDict):
     """Empty unless the quotas of all projects promise more than the cluster has."""
 
 
-class Preemption(TypedDict):
-    """A job for which others made room."""
-
-    at: Time
-    job_id: str
-    project: str
-    message: str
-    """Names the victims, and what each had to do."""
-
-
 class AuditEntry(TypedDict):
     """One change, or one attempt at it."""
 

@@ -23,19 +23,12 @@ _EXPORTS = threads.RequestPool("audit-export", 1, "database")
 
 
 @router.get("/projects")
-def projects_page(
-    request: Request, use_cases: InjectedUseCases, cursor: CursorParam = None
-) -> Response:
-    preemptions, next_cursor = use_cases.projects.preemptions(threads.PAGE, cursor)
+def projects_page(request: Request, use_cases: InjectedUseCases) -> Response:
     return render_page(
         request,
         "teams/projects.html",
         views=use_cases.projects.all(),
         warning=use_cases.projects.describe_overbooking(),
-        preemptions=preemptions,
-        job_names=use_cases.queries.job_names({entry.target for entry in preemptions}),
-        cursor=cursor,
-        following=next_cursor,
     )
 
 

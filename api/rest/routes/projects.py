@@ -14,7 +14,7 @@ from api.http.body import request_body as body
 from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
 from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
-from api.rest.serializers.accounts import serialize_preemption, serialize_project
+from api.rest.serializers.accounts import serialize_project
 from keepstep import schemas
 from keepstep.common.validation.secret_detection import has_url_secret
 from orchestrator.core.model.projects import ANY_TYPE
@@ -165,14 +165,3 @@ def set_project(
 def remove_project(use_cases: InjectedUseCases, name: ProjectNameParam) -> None:
     """Returns 409 while it has jobs or members. Its targets are removed with it."""
     use_cases.projects.remove(name)
-
-
-@router.get("/preemptions", summary="List who preempted whom")
-def preemptions(
-    use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None
-) -> Page[schemas.Preemption]:
-    """Newest first, including deleted jobs."""
-    entries, next_cursor = use_cases.projects.preemptions(limit, cursor)
-    return Page[schemas.Preemption](
-        items=[serialize_preemption(entry) for entry in entries], next_cursor=next_cursor
-    )

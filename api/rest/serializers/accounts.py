@@ -45,12 +45,6 @@ def serialize_project(view: ProjectView, principal: Principal, warning: str) -> 
     )
 
 
-def serialize_preemption(entry: AuditRecord) -> schemas.Preemption:
-    return schemas.Preemption(
-        at=format_utc(entry.at), job_id=entry.target, project=entry.project, message=entry.detail
-    )
-
-
 def serialize_audit_entry(entry: AuditRecord) -> schemas.AuditEntry:
     return schemas.AuditEntry(
         id=entry.id or 0,

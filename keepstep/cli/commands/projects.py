@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -20,7 +19,6 @@ project = typer.Typer(
 )
 ProjectArgument = Annotated[str, typer.Argument(help="The project's name.")]
 NONE = "none"
-PREEMPTIONS = 5  # below the list
 
 
 @project.command("set")
@@ -106,19 +104,12 @@ def _parse_gpu_count(option: str, text: str) -> int:
 
 @project.command("list")
 def list_projects(as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Show each project's quota, use and queue, and the latest preemptions."""
+    """Show each project's quota, use and queue."""
     client = connect(state_dir)
     if as_json:
         show.print_json_items(client.projects())
         return
     _print_projects(client.projects())
-    latest = list(islice(client.preemptions(), PREEMPTIONS))
-    if latest:
-        print()
-        show.print_table(
-            ["AT", "FOR", "PROJECT", "PREEMPTION"],
-            [[show.format_time(p["at"]), p["job_id"], p["project"], p["message"]] for p in latest],
-        )
 
 
 @project.command("remove")

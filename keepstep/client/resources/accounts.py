@@ -13,7 +13,6 @@ if TYPE_CHECKING:
         ChangedUser,
         NewToken,
         NewUser,
-        Preemption,
         Project,
         Token,
         User,
@@ -84,10 +83,6 @@ class AccountClient(BaseClient):
 
     def remove_project(self, name: str) -> None:
         self._server.delete(resource_path("projects", name))
-
-    def preemptions(self) -> Iterator[Preemption]:
-        """Yield who preempted whom, newest first."""
-        return self._server.iter_items("/preemptions", limit=PAGE)
 
     def audit(self, since: str | None = None, **filters: str | None) -> Iterator[AuditEntry]:
         """Yield the audit log, newest first.

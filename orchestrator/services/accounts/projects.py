@@ -9,11 +9,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from keepstep.protocol.reasons import EventReason
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.access import inspect_isolation, open_passages
 from orchestrator.core.access.isolation import isolation_gaps
-from orchestrator.core.access.permissions import AuditRecord, UserRecord
+from orchestrator.core.access.permissions import UserRecord
 from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.model.cost_limits import CostLimit
 from orchestrator.core.model.projects import DEFAULT_PROJECT, Project
@@ -213,10 +212,3 @@ class ProjectService(ScopedService):
         self._store.projects.remove(name)
         # Start the next reconciler pass now, so that it schedules without this project.
         self._wake.set()
-
-    def preemptions(self, limit: int, after: str | None) -> tuple[list[AuditRecord], str | None]:
-        """Return a page of preemptions, newest first, and the next cursor.
-
-        Raises BadCursorError.
-        """
-        return self._store.audit.page({"action": str(EventReason.PREEMPTING)}, None, limit, after)

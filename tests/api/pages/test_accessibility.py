@@ -79,7 +79,7 @@ def add_team(server: Running, job_id: str) -> None:
         "/api/v1/users", json={"name": f"{LONG}@example.com", "role": "submitter", "projects": ["vision", LONG]}
     ).raise_for_status()
     server.http.post(f"/api/v1/jobs/{LONG}0/cancel", headers={"KeepStep-Reason": LONG})
-    text = "to make room, job-aaaaaaaaaaaa of project vision saves and waits, job-bbbbbbbbbbbb of project vision shrinks"
+    text = "to make room, job-aaaaaaaaaaaa of project vision saves and waits, job-bbbbbbbbbbbb of project vision gives up a spare"
     server.control.store.audit.add(AuditRecord(server.control.clock.now(), "keepstep", "Preempting", job_id, "default", detail=text))
 
 
