@@ -1,9 +1,8 @@
 """Lets clients find the server on this machine, and prevents a second server on the same state
 folder.
 
-A running server holds a lock on ``server.lock`` and publishes its address in ``server.json``. A
-separate reconciler has both files under its own name. Invariant: a process is stopped only if its
-pid and start time match the record.
+A running server holds a lock on ``server.lock`` and publishes its address in ``server.json``.
+A process is stopped only if its pid and start time match the record.
 """
 
 from __future__ import annotations
@@ -22,35 +21,35 @@ from keepstep.client.errors import SettingsError
 from keepstep.protocol.node_files import write_atomically
 from workers.system.private_files import lock_file
 
-SERVER, RECONCILER = NAMES = ("server", "reconciler")  # one process of each may use a state folder
+LOCK_FILE = "server.lock"
 STOP_S = 15.0  # how long to wait for a server to stop
 
 
 @contextmanager
-def hold_state_lock(folder: Path, name: str = SERVER) -> Iterator[None]:
+def hold_state_lock(folder: Path) -> Iterator[None]:
     """Hold the lock of a state folder.
 
-    Raises SettingsError if another process of that name holds it.
+    Raises SettingsError if another server holds it.
     """
-    with lock_file(folder / f"{name}.lock") as locked:
+    with lock_file(folder / LOCK_FILE) as locked:
         if not locked:
-            record = read_server_record(folder, name)
+            record = read_server_record(folder)
             if record is None:
                 raise SettingsError(
-                    f"a {name} is starting or stopping on {folder}; "
+                    f"a server is starting or stopping on {folder}; "
                     "try again, or choose another --state-dir"
                 )
             where = f"at {record.address} (process {record.pid})"
             raise SettingsError(
-                f"a {name} {where} already uses the state folder {folder}; "
+                f"a server {where} already uses the state folder {folder}; "
                 "choose another with --state-dir"
             )
         yield
 
 
-def is_lock_held(folder: Path, name: str = SERVER) -> bool:
-    """Return whether a process of that name is running on this state folder."""
-    path = folder / f"{name}.lock"
+def is_lock_held(folder: Path) -> bool:
+    """Return whether a server is running on this state folder."""
+    path = folder / LOCK_FILE
     if not path.exists():
         return False
     # Try to take the lock for a moment. That fails only if another process holds it.
@@ -59,15 +58,13 @@ def is_lock_held(folder: Path, name: str = SERVER) -> bool:
 
 
 @contextmanager
-def publish_record(
-    folder: Path, address: str, token: str, name: str = SERVER, certificate: str = ""
-) -> Iterator[None]:
+def publish_record(folder: Path, address: str, token: str, certificate: str = "") -> Iterator[None]:
     """Publish this process's address and token while the context lasts.
 
     Only its user can read them. Needs the lock.
     """
     record = ServerRecord(address, os.getpid(), process_start_time(os.getpid()), token, certificate)
-    path = folder / f"{name}.json"
+    path = folder / "server.json"
     draft = folder / f"{path.name}.{os.getpid()}"
     write_atomically(path, json.dumps(asdict(record)).encode(), draft=draft, mode=0o600)
     try:

@@ -30,7 +30,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from api.server.serve import YOUNG_OBJECTS
 from orchestrator.adapters.db.engine import open_engine, write_transaction
-from orchestrator.adapters.db.repositories.leases import SqlLeases
+from orchestrator.adapters.db.repositories.leases import take_lease
 from orchestrator.adapters.db.rows import encode_row
 from orchestrator.adapters.db.schema import upgrade_schema
 from orchestrator.adapters.db.store import SqlStore
@@ -177,16 +177,13 @@ def measure_with_database(nodes: int, waiting: int, passes: int, url: str | None
         save_world(engine, world)
         cluster: Any = StillCluster(world)
         clock: Any = SimpleNamespace(now=lambda: NOW + len(in_pass))
-        leases, wake = SqlLeases(engine), threading.Event()
-        control = assemble_control_plane(
-            SqlStore(engine), cluster, cluster, clock, folder, wake, leases, "still", lambda make: (), sole=True
-        )
+        lease, wake = take_lease(engine, "still"), threading.Event()
+        control = assemble_control_plane(SqlStore(engine), cluster, cluster, clock, folder, wake, lease, lambda make: ())
         executed: list[str] = []
         event.listen(engine, "before_cursor_execute", lambda connection, cursor, statement, *rest: executed.append(statement))
         gc.freeze()
         gc.set_threshold(YOUNG_OBJECTS)
         for _ in range(passes):
-            control.leadership.beat()
             executed.clear()
             timed(control.reconciler.once, in_pass)()
             statements.append(sum(not statement.startswith("BEGIN") for statement in executed))

@@ -25,11 +25,8 @@ from orchestrator import maintenance
 from orchestrator.adapters.db import schema
 from orchestrator.adapters.db.database_copy import backup_file, copy_database
 from orchestrator.adapters.db.engine import sqlite_path
-from orchestrator.adapters.db.repositories.leases import (
-    DatabaseInUseError,
-    SqlLeases,
-    lock_sqlite_file,
-)
+from orchestrator.adapters.db.repositories.leases import read_cluster, take_lease
+from orchestrator.adapters.db.server_lock import lock_database
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.location_check import require_files
 from orchestrator.errors import Unavailable
@@ -87,7 +84,7 @@ def restore_database(
     """
     sqlite_file = sqlite_path(settings.database_url)
     with (
-        _keep_servers_out(settings),
+        lock_database(settings.database_url),
         _temporary_file(sqlite_file or settings.state_dir / "restored.db") as staged_file,
     ):
         if sqlite_file is not None and sqlite_file.exists() and not force:
@@ -114,10 +111,7 @@ def restore_database(
 
 
 def _load_backup(file: Path, staged: Engine) -> int:
-    """Copy the backup into ``staged``, upgrade it, and free its lease.
-
-    Return the lease's new fence: the number that a leading server sends with each order.
-    """
+    """Copy the backup into ``staged``, upgrade it, take its lease, and return the fence."""
     if not file.is_file():
         raise SettingsError(f"FILE: {file} is not a file; name one that `keepstep db backup` wrote")
     try:
@@ -127,9 +121,7 @@ def _load_backup(file: Path, staged: Engine) -> int:
                 raise SettingsError(f"FILE: {file} is damaged ({integrity}); use another backup")
             copy_database(source, staged)
         schema.upgrade_schema(staged)
-        # Coordinators refuse a fence below the newest that they saw. We no longer know that one,
-        # but the time in milliseconds is higher, because fences grow more slowly.
-        return SqlLeases(staged).reset(at_least=int(time.time() * 1000))
+        return take_lease(staged, read_cluster(staged)).fence
     except (SQLAlchemyError, CommandError, Unavailable, schema.SchemaTooOldError) as error:
         raise SettingsError(
             f"FILE: cannot load {file} as a backup ({_describe_cause(error)}); "
@@ -162,25 +154,6 @@ def _replace_database(path: Path, new: Path) -> str | None:
     new.rename(path)
     sync_folder(path.parent)
     return old_folder
-
-
-@contextmanager
-def _keep_servers_out(settings: ServerSettings) -> Iterator[None]:
-    """Lock a SQLite database until the context ends.
-
-    Raises SettingsError if a server uses it, or if it exists only in memory.
-    """
-    if settings.database_url.startswith("sqlite") and sqlite_path(settings.database_url) is None:
-        raise SettingsError(
-            "database_url: a database in memory would not keep the backup; name a file"
-        )
-    try:
-        with lock_sqlite_file(settings.database_url):
-            yield
-    except DatabaseInUseError:
-        raise SettingsError(
-            "a server uses this database; stop it with `keepstep down`, then restore"
-        ) from None
 
 
 @contextmanager

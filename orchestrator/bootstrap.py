@@ -6,18 +6,22 @@ Stopping the server does not affect jobs.
 from __future__ import annotations
 
 import os
-import socket
+import signal
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.db.engine import FAILURES, open_engine
-from orchestrator.adapters.db.repositories.leases import SqlLeases, lock_sqlite_file
+from orchestrator.adapters.db.repositories.leases import (
+    ServerLease,
+    require_same_cluster,
+    take_lease,
+)
+from orchestrator.adapters.db.server_lock import lock_database
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.wakeups import listen_for_wakeups
 from orchestrator.adapters.ray.cluster.embedded_cluster import EmbeddedCluster
 from orchestrator.adapters.ray.connection import ClusterProvider, RayCluster, connect_cluster
 from orchestrator.adapters.ray.existing_cluster import ExistingCluster
@@ -31,25 +35,21 @@ from orchestrator.adapters.storage.uploads import UploadStore
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.access.isolation import DEFAULT_UIDS
 from orchestrator.core.access.user_limits import UserLimits
-from orchestrator.core.lease import LeaderLease, is_foreign_lease
 from orchestrator.core.lifecycle.group_spec import StorageLayout, build_storage_layout, bundle_url
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.loop.cost_pass import CostPass
 from orchestrator.loop.experiment_loop import ExperimentLoop
-from orchestrator.loop.leadership import LeaderElector
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler, ReconcilerStats
-from orchestrator.maintenance import end_cluster_at_other_host, require_schema, upgrade_database
+from orchestrator.maintenance import end_cluster_at_other_host, upgrade_database
 from orchestrator.ports import (
     GroupBackend,
-    LeaseStore,
     MonitorBackend,
     NodeBackend,
     StorageProofs,
     WallClock,
 )
 from orchestrator.principal import Principal
-from orchestrator.roles import ServerRole
 from orchestrator.saved_options import load_storage
 from orchestrator.services.accounts.job_users import JobUsers
 from orchestrator.services.accounts.ownership import OwnershipService
@@ -57,7 +57,6 @@ from orchestrator.services.accounts.project_users import ProjectUsers
 from orchestrator.services.accounts.projects import ProjectService
 from orchestrator.services.accounts.storage_quota import StorageQuota
 from orchestrator.services.accounts.users import UserService
-from orchestrator.services.group_stopwatch import RemoteClock
 from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from orchestrator.services.jobs.checkpoints import CheckpointService
 from orchestrator.services.jobs.deletion import DeletionService
@@ -92,7 +91,7 @@ STOP_S = 5.0  # for the current reconciler pass, which may be waiting for Ray
 class ControlPlane:
     """The parts of a running server.
 
-    Routes get only its ``use_cases``. ``reconciler``: None if it runs in another process.
+    Routes get only its ``use_cases``.
     """
 
     service: JobService
@@ -104,9 +103,8 @@ class ControlPlane:
     drills: DrillService
     references: DataReferences
     nodes: NodeService
-    reconciler: Reconciler | None
-    leadership: LeaderElector
-    leases: LeaseStore
+    reconciler: Reconciler
+    leadership: ServerLease
     store: SqlStore
     bundles: BundleStore
     layout: StorageLayout
@@ -121,7 +119,6 @@ class ControlPlane:
     receivers: ReceiverService
     # Why this server is not connected to Ray; None: it is.
     cluster_problem: Callable[[], str | None] = lambda: None
-    _leader_clock: RemoteClock = field(default_factory=RemoteClock)
 
     @property
     def user_limits(self) -> UserLimits:
@@ -160,21 +157,12 @@ class ControlPlane:
         )
 
     def pass_age_s(self) -> float | None:
-        """Return the seconds since the leading server's last complete pass, or None before one.
+        """Return the seconds since the reconciler's last complete pass, or None before one."""
+        passed_at = self.reconciler.last_pass_at
+        return None if passed_at is None else max(0.0, self.clock.now() - passed_at)
 
-        Raises Unavailable.
-        """
-        stats = self.work()
-        if stats is None or not stats.leads:  # the leader writes that time into its lease
-            # That time is on the leader's clock, which may differ from ours.
-            return self._leader_clock.age(self.leases.lease().passed_at, self.clock.now())
-        return (
-            None if stats.last_pass_at is None else max(0.0, self.clock.now() - stats.last_pass_at)
-        )
-
-    def work(self) -> ReconcilerStats | None:
-        """Return the statistics of this process's reconciler; None: it has no reconciler."""
-        return None if self.reconciler is None else self.reconciler.work
+    def work(self) -> ReconcilerStats:
+        return self.reconciler.work
 
     def database_writable(self) -> bool:
         """Return whether the database accepts writes. Raises Unavailable if it does not respond."""
@@ -193,11 +181,9 @@ def assemble_control_plane(
     clock: WallClock,
     storage: str,
     wake: threading.Event,
-    leases: LeaseStore,
-    cluster: str,
+    leadership: ServerLease,
     keys: Callable[[bool], Sequence[str]],
     *,
-    sole: bool,
     ranks_may_outlive_ray: bool = False,
     monitors: MonitorBackend | None = None,
     proofs: StorageProofs | None = None,
@@ -212,8 +198,7 @@ def assemble_control_plane(
     """Create a server's parts without starting them.
 
     - ``wake`` starts the next reconciler pass.
-    - ``cluster``: the name of the Ray cluster. ``keys`` returns the keys for secrets.
-    - ``sole``: no other server can use the database.
+    - ``keys`` returns the keys for secrets.
     - ``ranks_may_outlive_ray``: nodes may be on other machines.
     - ``closed``: folders that only an admin's jobs may name.
     - ``uids``, ``isolate_admins``: how projects get Unix users; see ``ProjectUsers``.
@@ -260,9 +245,6 @@ def assemble_control_plane(
     )
     node_service = NodeService(store.nodes, nodes, clock, wake)
     drills = DrillService(service, references, node_service, store, clock, groups, wake)
-    leadership = LeaderElector(
-        leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole
-    )
     projects = ProjectService(store, wake, layout, unix_users)
     measurements = MeasurementReader(store, costs, folder_of)
     # A "set" is a sweep or a study. Sets have their own control loop beside the reconciler.
@@ -300,7 +282,6 @@ def assemble_control_plane(
         nodes=node_service,
         reconciler=reconciler,
         leadership=leadership,
-        leases=leases,
         store=store,
         bundles=bundles,
         layout=layout,
@@ -319,7 +300,6 @@ def assemble_control_plane(
 @contextmanager
 def run_control_plane(
     settings: ServerSettings,
-    role: ServerRole,
     nodes: int | None = None,
     gpus_per_node: int | None = None,
     port_guards: Sequence[int] = (),
@@ -327,19 +307,17 @@ def run_control_plane(
     adopts_storage: bool = False,
     say: Callable[[str], None] = lambda _: None,
 ) -> Iterator[ControlPlane]:
-    """Run the parts of a server that belong to ``role`` until the context ends.
+    """Run a server's parts until the context ends.
 
-    API only serves requests, and RECONCILER runs the control loops. UP does both. It also upgrades
-    the database, and starts an embedded cluster unless one runs or the settings name another. That
-    cluster keeps running afterwards.
+    This upgrades the database, and starts an embedded cluster unless one runs or the settings name
+    another. That cluster keeps running afterwards. If another server takes over, this process gets
+    SIGTERM, and the context ends with SettingsError.
 
     ``nodes``, ``gpus_per_node``: the size of the embedded cluster. ``port_guards``: sockets that it
     keeps open, so that no job can take the server's port. ``adopts_storage``: remember the storage
     for later commands, and bring the files along from the default one. ``say`` gets a sentence
     before each long wait. Raises SettingsError, Unavailable.
     """
-    if role is not ServerRole.UP:
-        _require_shared_backends(settings, role)
     problem = StoredCheckpoints().explain_unusable(settings.storage)
     if problem is not None:
         raise SettingsError(f"storage: {problem}")
@@ -347,18 +325,13 @@ def run_control_plane(
     clock = SteadyClock()
     name_of_cluster = cluster_name(settings)
     with ExitStack() as stack:
-        # True for SQLite, which only this server can then use.
-        sole = stack.enter_context(lock_sqlite_file(settings.database_url))
-        if role is ServerRole.UP:
-            upgrade_database(settings)
-            if settings.ray_address is None:
-                end_cluster_at_other_host(settings, say)
-        else:
-            require_schema(settings)
+        stack.enter_context(lock_database(settings.database_url))
+        upgrade_database(settings)
+        if settings.ray_address is None:
+            end_cluster_at_other_host(settings, say)
         engine = open_engine(settings.database_url)
         stack.callback(engine.dispose)
-        leases = SqlLeases(engine)
-        _refuse_foreign_cluster(leases.lease(), name_of_cluster)
+        require_same_cluster(engine, name_of_cluster)
 
         store = SqlStore(engine)
         # Both branches record the storage, and refuse one that lacks the files of active jobs.
@@ -375,26 +348,24 @@ def run_control_plane(
         connection = connect_cluster(
             _choose_cluster_provider(settings, nodes, gpus_per_node, port_guards),
             namespace=f"ks-{store.installation()}",
-            log=settings.state_dir / f"driver-{role}.log",
+            log=settings.state_dir / "driver-up.log",
             wake=wake,
-            # The API can answer from the database while Ray is down.
-            required=role is not ServerRole.API,
         )
         cluster = stack.enter_context(connection)
-        control = _assemble_for_ray(
-            settings, store, leases, cluster, name_of_cluster, clock, wake, sole=sole
-        )
-        if role is ServerRole.API:
-            yield replace(control, reconciler=None)
-            return
-
-        stack.enter_context(listen_for_wakeups(engine, wake))
+        # Only now, so that a mistyped address is not recorded as the jobs' cluster.
+        lease = take_lease(engine, name_of_cluster, lambda: os.kill(os.getpid(), signal.SIGTERM))
+        control = _assemble_for_ray(settings, store, lease, cluster, clock, wake)
         stack.enter_context(run_control_loops(control, settings.keep_days))
         dispatcher = NotificationDispatcher(
             store.outbox, control.receivers, clock, lambda: control.leadership.fence
         )
         stack.enter_context(dispatcher.sending())
         yield control
+    if lease.is_lost:
+        raise SettingsError(
+            "another server has taken over this database or its jobs, so this one has stopped. "
+            "The jobs keep running. Run only one server"
+        )
 
 
 def _choose_cluster_provider(
@@ -419,13 +390,10 @@ def _choose_cluster_provider(
 def _assemble_for_ray(
     settings: ServerSettings,
     store: SqlStore,
-    leases: LeaseStore,
+    lease: ServerLease,
     cluster: RayCluster,
-    name_of_cluster: str,
     clock: WallClock,
     wake: threading.Event,
-    *,
-    sole: bool,
 ) -> ControlPlane:
     """Create a server's parts from its settings, with a Ray cluster behind all backends."""
     is_embedded = settings.ray_address is None
@@ -436,10 +404,8 @@ def _assemble_for_ray(
         clock=clock,
         storage=settings.storage,
         wake=wake,
-        leases=leases,
-        cluster=name_of_cluster,
+        leadership=lease,
         keys=partial(secrets_keys, settings),
-        sole=sole,
         ranks_may_outlive_ray=bool(settings.ray_address or settings.cluster_host),
         monitors=make_monitor_client(cluster, settings),
         proofs=NodeProofs(settings.storage, cluster.prove_storage, is_embedded, wake.set),
@@ -456,16 +422,12 @@ def _assemble_for_ray(
 
 @contextmanager
 def run_control_loops(control: ControlPlane, keep_days: float | None) -> Iterator[None]:
-    """Run the threads for the lease, the control loops and retention until the context ends."""
-    assert control.reconciler is not None
+    """Run the threads for the control loops and retention until the context ends."""
 
     def leads() -> bool:
-        return control.leadership.fence is not None
+        return not control.leadership.is_lost
 
-    # They stop in reverse order, so the lease is released only after all loops have stopped.
     with ExitStack() as stack:
-        stack.callback(control.leadership.stop)
-        control.leadership.start()
         retention = RetentionLoop(
             control.deletion,
             control.references,
@@ -481,38 +443,3 @@ def run_control_loops(control: ControlPlane, keep_days: float | None) -> Iterato
         control.reconciler.start()
         stack.enter_context(control.set_loop.running(STOP_S))
         yield
-
-
-def _require_shared_backends(settings: ServerSettings, role: ServerRole) -> None:
-    """Raise SettingsError unless several processes can share the database and the Ray cluster."""
-    if settings.database_url.startswith("sqlite"):
-        raise SettingsError(
-            f"database_url: `keepstep {role}` needs PostgreSQL, "
-            "because SQLite supports only one server; "
-            "set KEEPSTEP_DATABASE_URL=postgresql://user@host/name, or run `keepstep up`"
-        )
-    if settings.ray_address is None:
-        raise SettingsError(
-            f"ray_address: `keepstep {role}` needs an existing Ray cluster; "
-            "set KEEPSTEP_RAY_ADDRESS=host:port, or run `keepstep up`"
-        )
-
-
-def _refuse_foreign_cluster(lease: LeaderLease, cluster: str) -> None:
-    """Raise SettingsError if this database's jobs run in another cluster.
-
-    This server would consider them lost and restart them.
-    """
-    if is_foreign_lease(lease, cluster):
-        whose = (
-            "jobs of this database"
-            if lease.holder is None
-            else f"the server {lease.holder} uses this database, and its jobs"
-        )
-        raise SettingsError(
-            f"ray_address: {whose} run in the cluster {lease.cluster}; "
-            f"a server for {cluster} would start them a second time. "
-            "Set KEEPSTEP_RAY_ADDRESS to its previous value, "
-            "or end the jobs first (`keepstep down` ends an embedded cluster). "
-            "If that cluster is gone for good, run `keepstep db release`"
-        )

@@ -2,8 +2,8 @@
 
 They work without a running server.
 
-To act on jobs, they take the lease, which makes its holder the only leader. Its number is the
-"fence". A job that is marked as "taken down" continues in the next cluster, and its end does not
+To act on jobs, they take the lease as a server does. A job that
+is marked as "taken down" continues in the next cluster, and its end does not
 count as a failure. ``say`` gets sentences for the user.
 """
 
@@ -20,7 +20,6 @@ from keepstep.client.errors import SettingsError
 from keepstep.common.validation.secret_detection import SECRET_IN_QUERY
 from orchestrator import saved_options
 from orchestrator.core.access.permissions import UserRecord
-from orchestrator.core.lease import LEASE_S, LeaderLease, is_foreign_lease
 from orchestrator.core.lifecycle.group_spec import build_storage_layout
 from orchestrator.core.lifecycle.transitions import has_no_ranks_left
 from orchestrator.core.model.entities import Job
@@ -81,18 +80,6 @@ def _check_existing_cluster(settings: ServerSettings, address: str, engine: Engi
     except Unavailable:
         return
     _connect(settings, SqlStore(engine)).stop()
-
-
-def require_schema(settings: ServerSettings) -> None:
-    """Check the schema.
-
-    Raises SettingsError with the remedy if it does not match this version, Unavailable.
-    """
-    from orchestrator.adapters.db import schema
-
-    with open_database(settings.database_url) as engine:
-        schema.require_current(engine)
-        schema.require_columns(engine)
 
 
 def find_database_drift(settings: ServerSettings) -> list[str]:
@@ -217,22 +204,19 @@ def measure_clock_offset(settings: ServerSettings) -> float | None:
         return database_time - time.time()
 
 
-def release_lease(settings: ServerSettings) -> LeaderLease:
-    """Release the lease of a server and cluster that are gone for good.
+def release_cluster(settings: ServerSettings) -> str:
+    """Record that the jobs' cluster is gone for good, and return its name; empty: there was none.
 
-    Return the old lease. Raises SettingsError, Unavailable.
+    Raises SettingsError, Unavailable.
     """
-    from orchestrator.adapters.db.repositories.leases import SqlLeases
+    from orchestrator.adapters.db.repositories import leases
+    from orchestrator.adapters.db.server_lock import lock_database
 
-    # The queries below need this version's schema.
-    upgrade_database(settings)
-    with open_database(settings.database_url) as engine:
-        leases = SqlLeases(engine)
-        lease = leases.lease()
-        # ``cluster_gone`` also removes the cluster's name from the lease, so that a server of
-        # another cluster may start the unfinished jobs.
-        leases.release(lease.fence, cluster_gone=True)
-        return lease
+    with open_database(settings.database_url) as engine, lock_database(settings.database_url):
+        upgrade_database(settings)
+        cluster = leases.read_cluster(engine)
+        leases.forget_cluster(engine)
+        return cluster
 
 
 def require_own_cluster(settings: ServerSettings) -> None:
@@ -263,12 +247,12 @@ def end_cluster(
 ) -> tuple[bool, list[Job]]:
     """End the embedded cluster. The server must be stopped.
 
-    Take the lease, stop the jobs and mark them as taken down, end the cluster's processes, and
-    release the lease. Return whether there was a cluster, and the jobs that still ran in it.
+    Stop the jobs, mark them as taken down, and end the cluster's processes. Return whether there
+    was a cluster, and the jobs that still ran in it.
 
     ``save``: let jobs save their newest state first. ``say`` gets a sentence before each long wait.
     """
-    from orchestrator.adapters.db.repositories.leases import SqlLeases
+    from orchestrator.adapters.db.repositories import leases
     from orchestrator.adapters.db.store import SqlStore
     from orchestrator.adapters.ray.cluster import embedded_cluster
 
@@ -288,12 +272,11 @@ def end_cluster(
     lease = None
     jobs = list[Job]()
     with open_database(settings.database_url) as engine:
-        leases = SqlLeases(engine)
         try:
             upgrade_database(settings)  # this may be the first command of a new version
-            current_lease = leases.lease()
-            if current_lease.cluster == embedded_name(settings):  # else the jobs run elsewhere
-                lease = leases.take(current_lease, "keepstep down", current_lease.cluster)
+            cluster = leases.read_cluster(engine)
+            if cluster == embedded_name(settings):  # else the jobs run elsewhere
+                lease = leases.take_lease(engine, cluster)
             if is_running and lease is not None:
                 jobs = _take_down(
                     # Connect to the embedded cluster, even if the settings name another.
@@ -311,14 +294,11 @@ def end_cluster(
             )
         embedded_cluster.stop_cluster(settings.state_dir)
         if lease is not None:
-            # If the release fails, the lease keeps naming this state folder's cluster. A server
-            # with the same state folder can still take over.
+            # If this fails, only a server with the same state folder can continue the jobs.
             with suppress(Unavailable):
-                # Ranks on joined machines outlive the cluster for a while. Keep the lease until
-                # they have ended, or the next cluster could start their jobs a second time.
                 if is_joinable:
                     _wait_for_remote_ranks(SqlStore(engine), say)
-                leases.release(lease.fence, cluster_gone=True)
+                leases.forget_cluster(engine)
     return True, jobs
 
 
@@ -381,8 +361,10 @@ def save_jobs(settings: ServerSettings, say: Callable[[str], None]) -> list[Job]
 
     Raises SettingsError, Unavailable.
     """
-    upgrade_database(settings)
-    with open_database(settings.database_url) as engine:
+    from orchestrator.adapters.db.server_lock import lock_database
+
+    with open_database(settings.database_url) as engine, lock_database(settings.database_url):
+        upgrade_database(settings)
         jobs, problem = _save_all(settings, engine, say)
     if problem is not None:
         raise SettingsError(
@@ -397,35 +379,16 @@ def _save_all(
     """Take the lease, let all jobs save their state and stop, and mark them as taken down.
 
     Return the jobs and None. If one is not saved, mark none, and return no jobs and the reason.
-    Raises SettingsError if a server leads.
+    Raises SettingsError if the jobs run in another cluster.
     """
-    from orchestrator.adapters.db.repositories.leases import SqlLeases
+    from orchestrator.adapters.db.repositories import leases
     from orchestrator.adapters.db.store import SqlStore
 
-    leases = SqlLeases(engine)
     store = SqlStore(engine)
-    current_lease = leases.lease()
-    if is_foreign_lease(current_lease, cluster_name(settings)):
-        raise SettingsError(
-            f"ray_address: the jobs of this database run in {current_lease.cluster}; "
-            "set KEEPSTEP_RAY_ADDRESS as for the server"
-        )
-    if current_lease.holder is not None:
-        time.sleep(LEASE_S)  # a living holder renews the lease meanwhile, so that we cannot take it
-    lease = leases.take(current_lease, "keepstep down", cluster_name(settings))
-    if lease is None:
-        raise SettingsError(
-            f"the server {current_lease.holder} would start the jobs again; "
-            "stop all servers and reconcilers first"
-        )
-    try:
-        problem = _stop_jobs(settings, store, lease.fence, save=True, say=say)
-        jobs = (
-            [] if problem else cluster_shutdown.mark_taken_down(store, lease.fence, SteadyClock())
-        )
-        return jobs, problem
-    finally:
-        leases.release(lease.fence)
+    fence = leases.take_lease(engine, cluster_name(settings)).fence
+    problem = _stop_jobs(settings, store, fence, save=True, say=say)
+    jobs = [] if problem else cluster_shutdown.mark_taken_down(store, fence, SteadyClock())
+    return jobs, problem
 
 
 def _take_down(

@@ -11,7 +11,6 @@ from typing import Any, Protocol
 
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.insights.gpu_use import GpuSample
-from orchestrator.core.lease import LeaderLease
 from orchestrator.core.ledger.idle_gpus import CapacityByHour
 from orchestrator.core.model.entities import Attempt, AwaitedJob, GroupView, Job, Node
 from orchestrator.core.model.projects import Project
@@ -318,29 +317,5 @@ class JobStore(Protocol):
         """Update a job's list of checkpoints.
 
         ``new``: the checkpoints to add, oldest first. ``gone``: the URLs of those to remove.
-        """
-        ...
-
-
-class LeaseStore(Protocol):
-    """The database record that says which server leads. Raises Unavailable."""
-
-    def lease(self) -> LeaderLease: ...
-
-    def take(self, known: LeaderLease, holder: str, cluster: str) -> LeaderLease | None:
-        """Take the lease with the next fence.
-
-        Return None if it has changed since it was read as ``known``.
-        """
-        ...
-
-    def renew(self, lease: LeaderLease, passed_at: float | None) -> LeaderLease | None:
-        """Return the renewed lease; None: another server took it."""
-        ...
-
-    def release(self, fence: int, *, cluster_gone: bool = False) -> None:
-        """Release the lease unless another server took it.
-
-        It still names the cluster while attempts run there, except if ``cluster_gone``.
         """
         ...

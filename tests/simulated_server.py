@@ -26,7 +26,7 @@ from api.server import serve
 from api.server.app import create_app
 from keepstep.protocol.report import RankPhase
 from orchestrator.adapters.db.engine import open_engine, write_transaction
-from orchestrator.adapters.db.repositories.leases import SqlLeases
+from orchestrator.adapters.db.repositories.leases import take_lease
 from orchestrator.adapters.db.rows import encode_row
 from orchestrator.adapters.db.schema import upgrade_schema
 from orchestrator.adapters.db.store import SqlStore
@@ -213,9 +213,8 @@ def _serve(url: str, storage: str, full: bool, orders: Connection) -> None:
     cluster = Cluster({(a.job_id, a.number): a.nodes for a in attempts.values()}, full=full)
     costs = CostService(store, clock, [Price(gpu_hour=2.5, cpu_hour=0.04)])
     control = assemble_control_plane(
-        store, cluster, cluster, clock, storage, threading.Event(), SqlLeases(engine), "simulated", lambda make: (), sole=True, costs=costs
+        store, cluster, cluster, clock, storage, threading.Event(), take_lease(engine, "simulated"), lambda make: (), costs=costs
     )
-    control.leadership.beat()
     listener, up = socket.create_server(("127.0.0.1", 0)), threading.Event()
     server = serve.HttpServer(connections.build_uvicorn_config(create_app(control, TOKEN), timeout_keep_alive=60), up.set)
     serve.stay_responsive()

@@ -101,7 +101,6 @@ def create_app(
     control: ControlPlane,
     token: str,
     *,
-    jobs: bool = True,
     provider: OidcProvider | None = None,
     join_gate: JoinGate | None = None,
 ) -> FastAPI:
@@ -110,8 +109,8 @@ def create_app(
     Every request needs ``token`` or a session, except health checks, the login and the API
     documentation.
 
-    ``jobs``: False for a process that serves only health checks and metrics. ``provider``: for
-    single sign-on. ``join_gate``: decides which machines may join the cluster; None admits none.
+    ``provider``: for single sign-on. ``join_gate``: decides which machines may join the cluster;
+    None admits none.
     """
     app = FastAPI(
         title="KeepStep", version=version("keepstep"), description=ABOUT, openapi_url=None
@@ -123,18 +122,16 @@ def create_app(
     errors.install_error_handlers(app)
     app.include_router(health.router)
     app.include_router(metrics.router)
-    if jobs:
-        for router in ROUTERS:
-            app.include_router(
-                router,
-                prefix=PREFIX,
-                dependencies=[Depends(refuse_unknown_params)],
-                responses=errors.error_responses(422),
-            )
+    for router in ROUTERS:
+        app.include_router(
+            router,
+            prefix=PREFIX,
+            dependencies=[Depends(refuse_unknown_params)],
+            responses=errors.error_responses(422),
+        )
     docs.install_docs(app)
-    if jobs:
-        app.include_router(join.machine_router)
-        pages.install_pages(app)
+    app.include_router(join.machine_router)
+    pages.install_pages(app)
     if provider is not None:
         app.add_middleware(
             OidcCookieMiddleware, secret=token, name=f"{app.state.credentials.sessions.cookie}-sso"

@@ -1,6 +1,6 @@
 """Runs a server in the foreground.
 
-- A state folder has at most one server and one reconciler.
+- A state folder has at most one server.
 - The server announces its address only once it accepts requests.
 - SIGINT and SIGTERM stop the server, but not its jobs. Followed logs do not delay this.
 """
@@ -38,7 +38,6 @@ from keepstep.schemas import Invitation
 from orchestrator import bootstrap
 from orchestrator.adapters.ray.cluster import embedded_cluster
 from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
-from orchestrator.roles import ServerRole
 from orchestrator.settings import ServerSettings, access_token
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import private_opener
@@ -118,7 +117,6 @@ class HttpServer(uvicorn.Server):
 
 def serve(
     settings: ServerSettings,
-    role: ServerRole,
     ready: ReadyCallback,
     nodes: int | None = None,
     gpus_per_node: int | None = None,
@@ -134,18 +132,15 @@ def serve(
     """
     prepare_state_dir(settings.state_dir)
     servers: list[HttpServer] = []  # the signal handler finds the server here, once it exists
-    process_name = (
-        server_record.RECONCILER if role is ServerRole.RECONCILER else server_record.SERVER
-    )
     with ExitStack() as stack:
-        stack.enter_context(server_record.hold_state_lock(settings.state_dir, process_name))
+        stack.enter_context(server_record.hold_state_lock(settings.state_dir))
         stack.enter_context(_handle_stop_signals(servers))
         if settings.cluster_host:
             # Other machines are to join, so fail now if they could not reach us at this address.
             resolve_host(settings.cluster_host)
         listener = stack.enter_context(_reserve_port(settings))
         settings = ensure_certificate(settings)
-        _log_to_file(settings.state_dir / f"{process_name}.log")
+        _log_to_file(settings.state_dir / "server.log")
         # These sockets keep other users off our port. The built-in cluster gets them, and holds
         # them while the server is down.
         guard_fds = stack.enter_context(port_guard.guard_port(listener))
@@ -158,7 +153,6 @@ def serve(
         control = stack.enter_context(
             bootstrap.run_control_plane(
                 settings,
-                role,
                 nodes,
                 gpus_per_node,
                 guard_fds,
@@ -181,9 +175,7 @@ def serve(
                 str(settings.tls_certificate.absolute()) if settings.tls_certificate else ""
             )
             stack.enter_context(
-                server_record.publish_record(
-                    settings.state_dir, address, token, process_name, certificate
-                )
+                server_record.publish_record(settings.state_dir, address, token, certificate)
             )
             ready(address, gate.invite() if settings.cluster_host else None)
 
@@ -191,7 +183,6 @@ def serve(
         app = create_app(
             control,
             token,
-            jobs=role is not ServerRole.RECONCILER,
             provider=provider,
             join_gate=gate,
         )

@@ -1,7 +1,7 @@
 # Prometheus alert rules for KeepStep. README.md explains each alert.
 #
-# Severity: critical needs a person now, warning can wait for working hours. KeepStep restarts jobs, moves them to other nodes and
-# changes its leading server by itself, so none of that raises an alert.
+# Severity: critical needs a person now, warning can wait for working hours. KeepStep restarts jobs and moves them to other nodes
+# by itself, so none of that raises an alert.
 groups:
   - name: keepstep
     rules:
@@ -17,16 +17,6 @@ groups:
             Targets. With 401, it has an old token. If the server has stopped, run `keepstep up` on its machine.
           runbook: docs/how-to/monitor.md
 
-      - alert: KeepStepServerDown
-        expr: up{job=~"keepstep.*"} == 0 and on (job) max by (job) (up{job=~"keepstep.*"}) == 1
-        for: 15m
-        labels:
-          severity: warning
-        annotations:
-          summary: One of several KeepStep servers, {{ $labels.instance }}, does not answer.
-          description: The other servers do its work. Start it again before another one fails.
-          runbook: docs/how-to/postgresql.md#several-servers
-
       - alert: KeepStepControlLoopStopped
         expr: >-
           min by (job) (keepstep_reconciler_pass_age_seconds) > 30
@@ -38,7 +28,7 @@ groups:
           summary: No server of {{ $labels.job }} manages the jobs.
           description: >-
             Running jobs keep training, but new jobs wait, and so do jobs that lose a node. Open /readyz for the reason and read server.log.
-            If a server runs but does nothing, restart it. If you run `keepstep reconciler` separately, check that one is running.
+            If a server runs but does nothing, restart it.
           runbook: docs/how-to/monitor.md
 
       - alert: KeepStepDatabaseFailing

@@ -74,7 +74,7 @@ SECTIONS = {
     "Data and results": ("upload", "files", "download"),
     "Nodes": ("node", "join", "top", "record"),
     "Team": ("login", "logout", "project", "user", "token", "target", "audit"),
-    "Server": ("up", "down", "demo", "doctor", "api", "reconciler", "db"),
+    "Server": ("up", "down", "demo", "doctor", "db"),
 }
 
 
@@ -239,8 +239,6 @@ COMMANDS: list[Callable[..., None]] = [
 SERVER_COMMANDS = (
     "up",
     "down",
-    "api",
-    "reconciler",
     "join",
     "head",
     "worker",

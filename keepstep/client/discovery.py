@@ -89,13 +89,13 @@ def read_stored_token(folder: Path) -> str | None:
         return None
 
 
-def read_server_record(folder: Path, name: str = "server") -> ServerRecord | None:
+def read_server_record(folder: Path) -> ServerRecord | None:
     """Return the record of the server that runs, or of the last one that did not end cleanly.
 
     None if there is none.
     """
     try:
-        values = json.loads((folder / f"{name}.json").read_text())
+        values = json.loads((folder / "server.json").read_text())
         return ServerRecord(
             address=str(values["address"]),
             pid=int(values["pid"]),

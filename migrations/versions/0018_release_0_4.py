@@ -19,6 +19,7 @@ REMOVED_FIELDS: list[tuple[str, str]] = [
 
 def upgrade() -> None:
     op.add_column("attempts", sa.Column("reserves", sa.Text, nullable=False, server_default="[]"))
+    _move_lease_to_meta()
     _migrate_specs()
     _drop_claims()
     _merge_verification_steps()
@@ -27,6 +28,12 @@ def upgrade() -> None:
     op.add_column("nodes", sa.Column("drill_at", sa.Double()))
     op.add_column("nodes", sa.Column("drilled_job", sa.Text))
     op.add_column("jobs", sa.Column("first_job_id", sa.Text))
+
+
+def _move_lease_to_meta() -> None:
+    op.execute("INSERT INTO meta (key, value) SELECT 'fence', CAST(fence AS TEXT) FROM leases")
+    op.execute("INSERT INTO meta (key, value) SELECT 'cluster', coalesce(cluster, '') FROM leases")
+    op.drop_table("leases")
 
 
 def _migrate_targets() -> None:

@@ -5,7 +5,7 @@
 - A group never has two actions at the same time.
 
 A "group" is the Ray actors of one attempt of a job. The "fence" is the number of this server's
-lease, by which coordinators refuse a former leader.
+lease, by which coordinators refuse a stale server.
 """
 
 from __future__ import annotations

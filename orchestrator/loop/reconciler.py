@@ -1,6 +1,5 @@
 """The control loop: observe, decide, save, act.
 
-- Only the server that holds the lease runs passes.
 - Actions start only after their decision is saved. If a job changed meanwhile, its decision is
   dropped and made again.
 - One bad job or slow call does not hold up the others.
@@ -8,7 +7,7 @@
 
 ``observe`` is all that a pass has observed. A "group" is
 the Ray actors of one attempt. The "fence" is the number of this server's lease, by which the
-database and the coordinators refuse a former leader.
+database and the coordinators refuse a stale server.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
+from orchestrator.adapters.db.repositories.leases import ServerLease
 from orchestrator.core.actions import JobUpdate, ReconcilePlan
 from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.lifecycle.report_validation import refuse_report
@@ -32,7 +32,6 @@ from orchestrator.core.plan import plan_jobs
 from orchestrator.errors import LeaseLost, Unavailable, VersionConflictError
 from orchestrator.loop.cost_pass import CostPass
 from orchestrator.loop.executor import ActionExecutor, TaskSubmitter, UserAssigner
-from orchestrator.loop.leadership import LeaderElector
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.ports import GroupBackend, JobStore, NodeBackend, WallClock
 from orchestrator.services.event_log import log_events
@@ -47,7 +46,6 @@ UNSETTLED_S = 0.25  # a group is starting, recovering or ending
 WAITING_S = 1.0  # a job waits for its start
 SETTLED_S = 2.0  # all groups train, or only the health of nodes is watched; news ends the pause
 IDLE_S = 5.0  # no groups
-FOLLOW_S = 5.0  # another server leads; getting the lease ends the pause
 RETRY_S = 1.0  # the pass failed
 # For actions; half of the parallel calls to Ray, so that observing always has free slots.
 ACTION_THREADS = 16
@@ -57,8 +55,7 @@ ACTION_THREADS = 16
 class ReconcilerStats:
     """Statistics of a reconciler since its start.
 
-    ``refused``: passes that failed because the database did not respond. ``leads``: it holds
-    the lease now. ``leases_lost``: how often another server took over.
+    ``refused``: passes that failed because the database did not respond.
     """
 
     passes: int
@@ -66,8 +63,6 @@ class ReconcilerStats:
     refused: int
     errors: int
     last_pass_at: float | None
-    leads: bool
-    leases_lost: int
 
 
 class Reconciler:
@@ -81,7 +76,7 @@ class Reconciler:
         clock: WallClock,
         layout: StorageLayout,
         wake: threading.Event,
-        lease: LeaderElector,
+        lease: ServerLease,
         secrets: JobSecrets,
         settle: Callable[[str], None],
         submit: TaskSubmitter | None = None,
@@ -145,15 +140,12 @@ class Reconciler:
 
     @property
     def work(self) -> ReconcilerStats:
-        leads = self._lease.fence is not None
         return ReconcilerStats(
             self._passes,
             self._pass_seconds,
             self._refused_passes,
             self.errors,
             self.last_pass_at,
-            leads,
-            self._lease.leases_lost,
         )
 
     def start(self) -> None:
@@ -170,28 +162,19 @@ class Reconciler:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def once(self) -> float:
-        """Run one pass if this server leads.
+        """Run one pass, and return the pause until the next one in seconds.
 
-        Return the pause until the next one in seconds. Raises Unavailable if the database does not
-        respond.
+        Raises Unavailable if the database does not respond.
         """
-        fence = self._lease.fence
-        if fence is None:
-            return FOLLOW_S
-        # If this pass gets stuck, the lease is no longer renewed, so another server can take over.
-        self._lease.pass_begins()
         began = time.perf_counter()
         try:
-            pause = self._run_pass(fence)
-            self._passes += 1
-            self._pass_seconds += time.perf_counter() - began
+            pause_s = self._run_pass(self._lease.require())
         except LeaseLost as error:
-            _log.warning("the reconciler stopped this pass: %s", error)
-            self._lease.drop(fence)
-            pause = FOLLOW_S
-        finally:
-            self._lease.pass_ends(self.last_pass_at)
-        return pause
+            self._lease.give_up(error)
+            return IDLE_S
+        self._passes += 1
+        self._pass_seconds += time.perf_counter() - began
+        return pause_s
 
     def _run_pass(self, fence: int) -> float:
         """Observe, decide, save and act once. Return the pause until the next pass in seconds."""

@@ -7,7 +7,6 @@ the group.
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -105,31 +104,3 @@ def _advance_times(
     had_break = last.was_presence_unknown or now - last.at > BREAK_S
     watched_s = 0.0 if had_break else last.watched_s + now - last.at
     return _GroupTimes(now, state, in_state_s, absent_s, watched_s, is_unknown)
-
-
-class RemoteClock:
-    """Computes the age of times that another machine reports.
-
-    Its clock may differ: the smallest age ever seen counts as zero.
-    """
-
-    def __init__(self) -> None:
-        self._last_reported: float | None = None
-        self._has_changed = False
-        self._smallest_age_s = math.inf
-
-    def age(self, reported: float | None, now: float) -> float | None:
-        """Return the age of ``reported`` in seconds. ``now``: this machine's clock."""
-        if reported is None:
-            return None
-        # A value that has changed was fresh a moment ago. From then on, the smallest age that we
-        # have seen is a good estimate of the offset between the clocks.
-        if self._last_reported is not None and self._last_reported != reported:
-            self._has_changed = True
-        self._last_reported = reported
-        self._smallest_age_s = min(self._smallest_age_s, now - reported)
-        clock_offset_s = self._smallest_age_s
-        if not self._has_changed:
-            # The time may really be old. Assume that the clocks agree, unless it is in the future.
-            clock_offset_s = min(clock_offset_s, 0.0)
-        return now - reported - clock_offset_s

@@ -26,7 +26,7 @@ from api.security.single_sign_on import OidcProvider
 from api.server.app import create_app
 from keepstep.cli.main import add_server_commands
 from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.repositories.leases import SqlLeases
+from orchestrator.adapters.db.repositories.leases import take_lease
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.bootstrap import ControlPlane, assemble_control_plane
 from orchestrator.core.model.entities import GroupView, Node
@@ -181,13 +181,10 @@ def serving(folder: Path, upgraded: Path, cluster: Any, provider: OidcProvider |
         SteadyClock(),
         str(folder / "storage"),
         threading.Event(),
-        SqlLeases(engine),
-        "none",
+        take_lease(engine, "none"),
         keys,
-        sole=True,
         closed=[str(folder), "/proc"],
     )
-    control.leadership.beat()
     app = create_app(control, TOKEN, provider=provider)
     if pages.ROUTERS is _USUAL_PAGES:  # some tests add a page
         app.router = _FIRST.setdefault("router", app.router)  # routes hold no state, and FastAPI would prepare them again for each test

@@ -7,21 +7,19 @@ tests:
   - name: nothing fires while KeepStep repairs everything by itself
     interval: 1m
     input_series:
-      # Server a dies after an hour and is back 5 minutes later. Server b leads meanwhile.
-      - {series: 'up{job="keepstep", instance="a"}', values: '1+0x59 0+0x4 1+0x200'}
-      - {series: 'up{job="keepstep", instance="b"}', values: '1+0x300'}
-      - {series: 'keepstep_reconciler_pass_age_seconds{job="keepstep", instance="a"}', values: '1+0x59 stale _x4 1+0x200'}
-      - {series: 'keepstep_reconciler_pass_age_seconds{job="keepstep", instance="b"}', values: '1+0x300'}
+      # The server dies after an hour and is back 3 minutes later.
+      - {series: 'up{job="keepstep", instance="a"}', values: '1+0x59 0+0x2 1+0x200'}
+      - {series: 'keepstep_reconciler_pass_age_seconds{job="keepstep", instance="a"}', values: '1+0x59 stale _x2 1+0x200'}
       # The database restarts: two minutes of failures.
-      - {series: 'keepstep_database_failures_total{job="keepstep", instance="b"}', values: '0+0x99 60+60x1 120+0x200'}
+      - {series: 'keepstep_database_failures_total{job="keepstep", instance="a"}', values: '0+0x99 60+60x1 120+0x200'}
       # A node with ten jobs dies, and they are unreachable for two minutes. Other failures are rare.
-      - {series: 'keepstep_failures_total{job="keepstep", instance="b", cause="node_lost", class="infrastructure"}', values: '1+0x149 11+0x150'}
-      - {series: 'keepstep_failures_total{job="keepstep", instance="b", cause="exception", class="user_error"}', values: '0+1x300'}
-      - {series: 'keepstep_jobs_unreachable{job="keepstep", instance="b"}', values: '0+0x149 10+0x1 0+0x150'}
+      - {series: 'keepstep_failures_total{job="keepstep", instance="a", cause="node_lost", class="infrastructure"}', values: '1+0x149 11+0x150'}
+      - {series: 'keepstep_failures_total{job="keepstep", instance="a", cause="exception", class="user_error"}', values: '0+1x300'}
+      - {series: 'keepstep_jobs_unreachable{job="keepstep", instance="a"}', values: '0+0x149 10+0x1 0+0x150'}
       # Some job always waits, but one starts every hour.
-      - {series: 'keepstep_jobs{job="keepstep", instance="b", state="PENDING"}', values: '3+0x300'}
-      - {series: 'keepstep_queue_wait_seconds_count{job="keepstep", instance="b"}', values: '1+0x59 2+0x59 3+0x59 4+0x59 5+0x60'}
-      - {series: 'keepstep_reconciler_errors_total{job="keepstep", instance="b"}', values: '0+0x99 1+0x200'}
+      - {series: 'keepstep_jobs{job="keepstep", instance="a", state="PENDING"}', values: '3+0x300'}
+      - {series: 'keepstep_queue_wait_seconds_count{job="keepstep", instance="a"}', values: '1+0x59 2+0x59 3+0x59 4+0x59 5+0x60'}
+      - {series: 'keepstep_reconciler_errors_total{job="keepstep", instance="a"}', values: '0+0x99 1+0x200'}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[5h])', eval_time: 5h, exp_samples: []}
 
@@ -35,21 +33,10 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{alertname="KeepStepDown", severity="critical"}', value: 1}]
 
-  - name: one of two servers is down
-    interval: 1m
-    input_series:
-      - {series: 'up{job="keepstep", instance="a"}', values: '0+0x60'}
-      - {series: 'up{job="keepstep", instance="b"}', values: '1+0x60'}
-    promql_expr_test:
-      - expr: count by (alertname, severity, instance) (ALERTS{alertstate="firing"})
-        eval_time: 20m
-        exp_samples: [{labels: '{alertname="KeepStepServerDown", severity="warning", instance="a"}', value: 1}]
-
-  - name: no server leads
+  - name: the control loop stands still
     interval: 1m
     input_series:
       - {series: 'keepstep_reconciler_pass_age_seconds{job="keepstep", instance="a"}', values: '1+0x9 60+60x60'}
-      - {series: 'keepstep_reconciler_pass_age_seconds{job="keepstep", instance="b"}', values: '1+0x9 60+60x60'}
       - {series: 'keepstep_reconciler_pass_age_seconds{job="keepstep-test", instance="c"}', values: '1+0x80'}
     promql_expr_test:
       - {expr: 'count by (alertname, severity) (ALERTS{alertstate="firing"})', eval_time: 14m, exp_samples: []}
@@ -96,11 +83,10 @@ tests:
         eval_time: 40m
         exp_samples: [{labels: '{alertname="KeepStepControlLoopErrors", severity="warning"}', value: 1}]
 
-  - name: a bad node kills a process every minute, and both servers count it
+  - name: a bad node kills a process every minute
     interval: 1m
     input_series:
       - {series: 'keepstep_failures_total{job="keepstep", instance="a", cause="signal", class="infrastructure"}', values: '0+1x200'}
-      - {series: 'keepstep_failures_total{job="keepstep", instance="b", cause="signal", class="infrastructure"}', values: '0+1x200'}
     promql_expr_test:
       - {expr: 'count by (alertname, severity) (ALERTS{alertstate="firing"})', eval_time: 2h, exp_samples: []}
       - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})

@@ -174,17 +174,6 @@ def test_the_first_failure_counts_but_not_those_before_prometheus(tmp_path: Path
     check_panel(tmp_path, "Failures A", series, {minute: new if minute == 25 else {} for minute in range(5, 45, 5)})
 
 
-@needs_promtool
-def test_each_server_has_one_row_with_its_state(tmp_path: Path) -> None:
-    series = {
-        'up{instance="a"}': "1+0x9 0+0x9",
-        'keepstep_reconciler_leads{instance="a"}': "1+0x9 stale",
-        'up{instance="api"}': "1+0x20",
-    }
-    leads, down, api = {'{instance="a"}': 1}, {'{instance="a"}': -1}, {'{instance="api"}': 2}
-    check_panel(tmp_path, "Servers A", series, {5: leads | api, 15: down | api})
-
-
 @contextmanager
 def prometheus(folder: Path, keepstep: str, token: str) -> Iterator[httpx.Client]:
     """Run Prometheus with the configuration of the README, but faster and on other ports."""

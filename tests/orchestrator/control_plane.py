@@ -9,7 +9,7 @@ from typing import Any
 
 from cryptography.fernet import Fernet
 
-from orchestrator.adapters.db.repositories.leases import SqlLeases
+from orchestrator.adapters.db.repositories.leases import take_lease
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.vault import FernetVault
@@ -36,7 +36,6 @@ from orchestrator.services.secrets import JobSecrets
 from tests.orchestrator.make import ROOTS, spec
 from tests.simulation.clock import Dice, SimClock, at_once
 from tests.simulation.cluster import SimCluster
-from tests.simulation.leases import leading
 
 KEY = Fernet.generate_key().decode()
 TRAIN = {"command": ["train", "20"]}
@@ -77,7 +76,7 @@ class Place:
         self.deletion = DeletionService(self.service, references, store, self.clock, stored, folder_of)
         self.node_service = NodeService(store.nodes, self.cluster, self.clock, self.wake)
         self.drills = DrillService(self.service, references, self.node_service, store, self.clock, self.cluster, self.wake)
-        self.lease = leading(SqlLeases(store._engine), self.wake)
+        self.lease = take_lease(store._engine, "cluster")
         self.measurements = MeasurementReader(store, self.costs, folder_of)
         self.restart()
 

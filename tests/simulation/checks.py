@@ -10,7 +10,6 @@ from contextlib import closing
 from typing import Any
 
 from keepstep.protocol.reasons import Reason
-from orchestrator.adapters.db.tables import LEASES
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import Attempt, Job
 from orchestrator.core.model.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptState, DesiredJobState, JobState
@@ -68,7 +67,7 @@ class CheckedStore:
     def _check_fence(self, fence: int, save: Callable[[], Any]) -> Any:
         """The newest fence is read beside the code that is tested."""
         with closing(self._store._engine.raw_connection()) as connection:
-            ((newest,),) = connection.execute(f"SELECT fence FROM {LEASES.name}")
+            ((newest,),) = connection.execute("SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'fence'")
         saved = save()
         if fence != newest:
             raise Violation(f"who lost the lease writes nothing: {fence} wrote, {newest} leads")

@@ -12,6 +12,7 @@ from typing import Any
 from sqlalchemy import Engine
 
 from orchestrator.adapters.db.engine import open_engine
+from orchestrator.adapters.db.repositories.leases import ServerLease, take_lease
 from orchestrator.adapters.db.schema import upgrade_schema
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
@@ -22,7 +23,6 @@ from orchestrator.core.model.states import AttemptState, DesiredJobState, JobSta
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.errors import RefusedError, Unavailable
-from orchestrator.loop.leadership import LeaderElector
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler
 from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
@@ -41,7 +41,6 @@ from tests.simulation.checks import CheckedStore, Violation, check_labels, check
 from tests.simulation.clock import Crash, Dice, JumpyClock, SimClock, at_once
 from tests.simulation.cluster import SimCluster
 from tests.simulation.group import CHECKPOINT_EVERY, SLOW_FENCE_S
-from tests.simulation.leases import DicedLeases
 from tests.simulation.leftovers import SEARCH_INTERVAL_S
 from tests.simulation.monitors import SimMonitors
 from tests.simulation.storage import SLOWEST_S
@@ -87,7 +86,6 @@ class Run:
         self.cluster = SimCluster(self.clock, self.dice, nodes=nodes or (5 if self.storm else self.dice.random.randint(1, 4)))
         self.cluster.cuts_off |= cuts_off or self.storm
         self.engine = _empty_database()
-        self.leases = DicedLeases(self.engine, self.dice)
         self.store: Any = CheckedStore(SqlStore(self.engine), self.dice, self.cluster.storage, self.cluster.left_of)
         self.cluster.saved_attempt = self.store.saved_attempt
         self.audit = Audit(self.store.ledger, self.cluster, lambda: any(clock.skew for clock in self.clocks))
@@ -139,11 +137,11 @@ class Run:
         """Start servers that cordon and drain by the nodes' monitors, or else by the sets of the cluster."""
         self._is_watched = is_watched
         self.cluster.read_fault = self.monitors.poll_now if is_watched else lambda node: None
-        self.servers = [self.new_server(0), self.new_server(1)]
+        self.servers: dict[int, tuple[ServerLease, Reconciler]] = {}  # those that run
 
-    def new_server(self, which: int) -> tuple[LeaderElector, Reconciler]:
+    def new_server(self, which: int) -> tuple[ServerLease, Reconciler]:
         node_pass = NodePass(self.store.nodes, self.monitors, self.clock, self.wake, at_once) if self._is_watched else None
-        lease = LeaderElector(self.leases, f"server {which}", "cluster", self.wake, monotonic=self.clock.now)
+        lease = take_lease(self.engine, "cluster")
         reconciler = Reconciler(
             self.store, self.cluster, self.cluster, self.clocks[which], ROOTS, self.wake, lease, self.secrets,
             self.inventory.refresh_after_attempt, submit=at_once,
@@ -413,7 +411,7 @@ class Run:
             case "change":
                 self._change(group.spec.job_id)
             case "processes":  # all of KeepStep's
-                self.servers = [self.new_server(0), self.new_server(1)]
+                self.servers.clear()
                 for key in sorted(self.cluster.groups):
                     self.cluster.vanish(key)
             case "power":  # and the storage is mounted late
@@ -433,9 +431,8 @@ class Run:
             return
         self.nested = True
         try:
-            if self.dice.fault(0.15):  # as long as a lease lasts, so that the other one takes it in the middle of this pass
+            if self.dice.fault(0.15):
                 asleep = self.serving if self.dice.fault(0.5) else None
-                self.turn(asleep)  # the other one looks at the lease
                 self.clock.at += self.dice.between(2.5, 4)
                 self.turn(asleep)
             if self.jobs and self.dice.fault(0.06):
@@ -446,7 +443,7 @@ class Run:
             self.nested = False
 
     def turn(self, asleep: int | None = None) -> None:
-        """Both servers beat and make a pass, unless they sleep."""
+        """Each server makes a pass, unless it sleeps. A sleeping server may lose its lock, so the other one can start."""
         for which in self.dice.random.sample((0, 1), 2):
             if which == asleep:
                 continue
@@ -454,20 +451,28 @@ class Run:
                 self.wakes_at[which] = self.clock.now() + self.dice.between(1, 30)
             if self.dice.fault(0.1 if self.storm else 0.02):
                 self.clocks[which].skew = self.dice.random.choice([-3600.0, -30.0, 0.0, 30.0, 3600.0])
-            if self.clock.now() >= self.wakes_at[which] or not self.dice.faults:
+            other = 1 - which
+            is_lock_free = other not in self.servers or other == asleep or self._is_asleep(other)
+            if not self._is_asleep(which) and (which in self.servers or is_lock_free):
                 self._serve(which)
 
+    def _is_asleep(self, which: int) -> bool:
+        return self.dice.faults and self.clock.now() < self.wakes_at[which]
+
     def _serve(self, which: int) -> None:
+        if which not in self.servers:
+            self.servers[which] = self.new_server(which)
         lease, loop = self.servers[which]
         if not self.nested:
             self.serving = which
         try:
-            lease.beat()
             loop.once()
         except Unavailable:
             pass
         except Crash:
-            self.servers[which] = self.new_server(which)
+            self.servers.pop(which, None)
+        if lease.is_lost:
+            self.servers.pop(which, None)
         if loop.errors:
             raise Violation("the loop raises no unexpected error")
 

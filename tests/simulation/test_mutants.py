@@ -17,7 +17,6 @@ from orchestrator.core.model.absence import OVER_AFTER_S, AbsenceKind, GroupAbse
 from orchestrator.core.model.entities import GroupPresence, GroupView
 from orchestrator.core.model.node_labels import NodeSelector
 from orchestrator.core.model.states import AttemptState, JobState
-from orchestrator.loop import leadership
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
 from tests.simulation.group import SLOW_FENCE_S
@@ -69,7 +68,6 @@ def a_lost_attempt_ends_the_job(patch: pytest.MonkeyPatch) -> None:
 
 def the_database_takes_an_old_fence(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(store, "guard_lease", lambda connection, fence: None)
-    patch.setattr(leadership, "HOLD_S", 1e9)
 
 
 def a_lost_node_is_replaced_at_once(patch: pytest.MonkeyPatch) -> None:

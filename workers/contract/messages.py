@@ -39,7 +39,7 @@ _RECORDS = ValueLimits(1000)
 
 
 class StaleServer(Exception):
-    """The order came from a server whose lease has expired."""
+    """The order came from a server that a newer one has replaced."""
 
 
 class GroupPhase(StrEnum):

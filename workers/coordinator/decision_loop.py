@@ -150,7 +150,7 @@ class CoordinatorCore:
     def follow_server(self, fence: int | None) -> bool:
         """Check the fencing token of a calling server, and return whether that server is new.
 
-        ``fence`` is None for read access. Raises StaleServer if the server's lease has expired.
+        ``fence`` is None for read access. Raises StaleServer if a newer server has called.
         """
         # The saved state may know a newer server than this process has heard from.
         newest = max(self._fence, self.group.fence)
@@ -158,8 +158,7 @@ class CoordinatorCore:
             return False
         if fence < newest:
             raise StaleServer(
-                f"the lease {fence} of this server has expired; "
-                f"the server with lease {newest} leads now"
+                f"another server took over: its fence is {newest}, and ours was {fence}"
             )
         self._fence = fence
         return True

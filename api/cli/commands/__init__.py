@@ -17,7 +17,7 @@ def register(app: typer.Typer) -> None:
     from api.cli.commands import database, join, machine, server
 
     command: Callable[..., None]
-    for command in (server.up, server.down, server.api, server.reconciler, join.join):
+    for command in (server.up, server.down, join.join):
         app.command()(_explain_outages(command))
     # These two are hidden, because they are for Kubernetes and Slurm, which pass Ray's token
     # themselves.

@@ -79,7 +79,7 @@ def restore(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Replace the database with a backup. Stop all servers first. PostgreSQL must be empty.
+    """Replace the database with a backup. Stop the server first. PostgreSQL must be empty.
 
     The backup may come from either kind of database. Jobs that were active in it continue from
     their newest checkpoints.
@@ -130,25 +130,19 @@ def _clean_up_on_sigterm() -> None:
 
 
 def release(as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Let a server on another cluster take over. Use this only if the last server or its cluster is
-    gone for good.
+    """Let a server on another Ray cluster take over. Use this only if the old cluster is gone for
+    good.
 
     Jobs that ran there start again.
     """
     from orchestrator import maintenance
 
-    # The lease is one server's right to lead. This returns the lease as it was before.
-    lease = maintenance.release_lease(load_settings(state_dir))
+    cluster = maintenance.release_cluster(load_settings(state_dir))
     if as_json:
-        show.print_json({"released": lease.holder, "cluster": lease.cluster})
-    else:
+        show.print_json({"cluster": cluster or None})
+    elif cluster:
         show.print_line(
-            "no server held the lease"
-            if lease.holder is None
-            else f"released the lease of {lease.holder}"
+            f"KeepStep now treats the cluster {cluster} as gone; jobs that ran there start again"
         )
-        if lease.cluster is not None:
-            show.print_line(
-                f"KeepStep now treats the cluster {lease.cluster} as gone; "
-                "jobs that ran there start again"
-            )
+    else:
+        show.print_line("the database names no cluster")

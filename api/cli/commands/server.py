@@ -1,4 +1,4 @@
-"""The commands `keepstep up`, `api`, `reconciler`, `down`, `doctor` and `demo`.
+"""The commands `keepstep up`, `down`, `doctor` and `demo`.
 
 Modules that only a server needs are imported where they are used, so that `keepstep --help` is
 fast.
@@ -12,8 +12,9 @@ import signal
 import sys
 import threading
 import time
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import asdict
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import psutil
@@ -28,7 +29,6 @@ from keepstep.cli.output import show
 from keepstep.client.discovery import LOGIN_FILE, read_server_record
 from keepstep.client.errors import SettingsError
 from orchestrator import saved_options
-from orchestrator.roles import ServerRole
 
 if TYPE_CHECKING:
     from keepstep.schemas import Invitation
@@ -36,23 +36,10 @@ if TYPE_CHECKING:
 
 DOWN_SIGNAL = signal.SIGINT
 SLOW_START_S = 20.0  # print the reason if a start takes longer
-RECONCILER_PORT = 8766
-NAME_SUFFIXES = {
-    ServerRole.UP: "",
-    ServerRole.API: "'s API",
-    ServerRole.RECONCILER: "'s reconciler",
-}
-GOODBYE = {
-    ServerRole.UP: (
-        "\nserver stopped. Jobs keep running, unless `keepstep down` stops the built-in cluster. "
-        "`keepstep up` manages them again."
-    ),
-    ServerRole.API: "\nserver stopped. Jobs keep running.",
-    ServerRole.RECONCILER: (
-        "\nreconciler stopped. Running jobs continue; "
-        "waiting and lost jobs start when a reconciler runs again."
-    ),
-}
+GOODBYE = (
+    "\nserver stopped. Jobs keep running, unless `keepstep down` stops the built-in cluster. "
+    "`keepstep up` manages them again."
+)
 PortOption = Annotated[
     int | None,
     typer.Option(min=0, max=65535, help="TCP port. 0 picks a free one.  [default: 8765]"),
@@ -63,7 +50,6 @@ ServiceOption = Annotated[
         "--service", help="Install or update a systemd service that survives reboots. Needs root."
     ),
 ]
-HostOption = Annotated[str | None, typer.Option(help="Address to listen on.  [default: 127.0.0.1]")]
 
 
 def up(
@@ -128,7 +114,6 @@ def up(
     else:
         _serve(
             settings,
-            ServerRole.UP,
             as_json,
             nodes,
             gpus_per_node,
@@ -167,40 +152,8 @@ def _install_service(
         show.print_remark(obstacle)
 
 
-def api(
-    port: PortOption = None,
-    host: HostOption = None,
-    as_json: AsJson = False,
-    state_dir: StateDir = None,
-) -> None:
-    """Run only the API. Run `keepstep reconciler` as well, on this or another machine.
-
-    You provide PostgreSQL and a Ray cluster. Run `keepstep db upgrade` first. You can run several
-    API servers. Give them all the same settings and the same KEEPSTEP_TOKEN.
-    """
-    _serve(load_settings(state_dir, port=port, host=host), ServerRole.API, as_json)
-
-
-def reconciler(
-    port: Annotated[
-        int,
-        typer.Option(min=0, max=65535, help="TCP port for health and metrics. 0 picks a free one."),
-    ] = RECONCILER_PORT,
-    host: HostOption = None,
-    as_json: AsJson = False,
-    state_dir: StateDir = None,
-) -> None:
-    """Run only the control loop, which starts and recovers jobs. Run `keepstep api` as well.
-
-    You provide PostgreSQL and a Ray cluster. You can run several: one leads, and another takes over
-    within seconds if it fails. It serves /healthz, /readyz, /metrics and /version.
-    """
-    _serve(load_settings(state_dir, port=port, host=host), ServerRole.RECONCILER, as_json)
-
-
 def _serve(
     settings: ServerSettings,
-    role: ServerRole,
     as_json: bool,
     nodes: int | None = None,
     gpus_per_node: int | None = None,
@@ -222,7 +175,7 @@ def _serve(
         # The invitation has a secret join token, and other users may read the journal.
         if _prints_to_journal():
             invitation = None
-        _print_server_address(settings, role, address, invitation, as_json)
+        _print_server_address(settings, address, invitation, as_json)
         sys.stdout.flush()
         obstacle = explain_join_obstacle(settings)
         if obstacle:
@@ -236,7 +189,6 @@ def _serve(
     try:
         stopped_by = serve(
             settings,
-            role,
             announce_ready,
             nodes,
             gpus_per_node,
@@ -250,19 +202,17 @@ def _serve(
     finally:
         slow_start_timer.cancel()
     # A service may stop the jobs next, so it must not say that they keep running.
-    show.print_remark("server stopped" if notify_systemd else GOODBYE[role])
+    show.print_remark("server stopped" if notify_systemd else GOODBYE)
     # Everything is closed. A normal exit waits for all threads, and a thread stuck on unresponsive
     # storage never ends.
     logging.shutdown()
     # The service of `keepstep up` exits with an error unless `keepstep down` has stopped it,
     # because only that command may end the service for good.
-    is_service = role is ServerRole.UP and notify_systemd is not None
-    os._exit(choose_exit_code(is_service, stopped_by))
+    os._exit(choose_exit_code(notify_systemd is not None, stopped_by))
 
 
 def _print_server_address(
     settings: ServerSettings,
-    role: ServerRole,
     address: str,
     invitation: Invitation | None,
     as_json: bool,
@@ -278,12 +228,12 @@ def _print_server_address(
             }
         )
         return
-    show.print_line(f"KeepStep{NAME_SUFFIXES[role]} listens at {address}")
-    if role is not ServerRole.RECONCILER:
-        show.print_line(
-            "Open that address in a browser, or run `keepstep open`, which also signs you in."
-        )
-    show.print_line(f"State folder: {settings.state_dir}\nCtrl-C stops it; jobs keep running.")
+    show.print_line(
+        f"KeepStep listens at {address}\n"
+        "Open that address in a browser, or run `keepstep open`, which also signs you in.\n"
+        f"State folder: {settings.state_dir}\n"
+        "Ctrl-C stops it; jobs keep running."
+    )
     if invitation:
         show_invitation(invitation)
     elif settings.cluster_host:
@@ -359,7 +309,7 @@ def down(
 
     Jobs in that cluster save their state first, and continue from there at the next `keepstep up`.
     Jobs in an existing Ray cluster keep running, unless you say --save-jobs: do that before you
-    restart or upgrade that cluster. This also stops a reconciler that uses the same state folder.
+    restart or upgrade that cluster.
     """
     from orchestrator import maintenance
 
@@ -372,7 +322,7 @@ def down(
         # from here that cluster looks lost, and we would delete its record.
         maintenance.require_own_cluster(settings)
         maintenance.require_same_version(settings)  # before we stop its server
-    stopped_processes = [name for name in server_record.NAMES if _stop_process(settings, name)]
+    had_server = _stop_server(settings.state_dir)
     # Hold the lock, so that no server starts on this cluster while it is being stopped.
     with (
         server_record.hold_state_lock(settings.state_dir)
@@ -385,12 +335,10 @@ def down(
         if save_jobs and settings.ray_address:
             stopped_jobs += maintenance.save_jobs(settings, say)
     if as_json:
-        was_stopped = {name: name in stopped_processes for name in server_record.NAMES}
-        show.print_json(
-            {**was_stopped, "cluster": had_cluster, "jobs": [job.id for job in stopped_jobs]}
-        )
-    elif stopped_processes or had_cluster or stopped_jobs:
-        stopped_parts = list(stopped_processes)
+        job_ids = [job.id for job in stopped_jobs]
+        show.print_json({"server": had_server, "cluster": had_cluster, "jobs": job_ids})
+    elif had_server or had_cluster or stopped_jobs:
+        stopped_parts = ["server"] if had_server else []
         if had_cluster:
             stopped_parts.append("cluster")
         show.print_line(f"stopped: {' and '.join(stopped_parts) or 'jobs'}")
@@ -400,31 +348,22 @@ def down(
         show.print_line(f"nothing is running on the state folder {settings.state_dir}")
 
 
-def _stop_process(settings: ServerSettings, name: str) -> bool:
-    """Stop the server or reconciler that runs on the state folder. Return whether there was one.
-
-    ``name``: "server" or "reconciler". Such a process holds a lock while it lives, and publishes a
-    record with its pid only while it accepts requests. It is killed if it takes too long to stop.
-    """
-    record = read_server_record(settings.state_dir, name)
-    process = server_record.find_process(record) if record else None
-    if process is None or not server_record.is_lock_held(settings.state_dir, name):
-        if server_record.is_lock_held(settings.state_dir, name):
-            # Some process holds the lock, but no record says which one.
-            raise SettingsError(
-                f"a {name} is starting or stopping on {settings.state_dir}; try again"
-            )
+def _stop_server(state_dir: Path) -> bool:
+    """Stop the server of a state folder, by force if it takes too long. Return whether one ran."""
+    if not server_record.is_lock_held(state_dir):
         return False
+    # A server holds the lock while it lives, but has a record only while it accepts requests.
+    record = read_server_record(state_dir)
+    process = server_record.find_process(record) if record else None
+    if process is None:
+        raise SettingsError(f"a server is starting or stopping on {state_dir}; try again")
     process.send_signal(DOWN_SIGNAL)
     deadline = time.monotonic() + server_record.STOP_S
-    # The process has stopped once its lock is free.
-    while server_record.is_lock_held(settings.state_dir, name):
+    while server_record.is_lock_held(state_dir):
         if time.monotonic() > deadline:
             process.kill()
-        try:
+        with suppress(psutil.TimeoutExpired):
             process.wait(0.1)
-        except psutil.TimeoutExpired:
-            continue
     return True
 
 

@@ -57,7 +57,7 @@ def choose_state_dir(state_dir_option: Path | None) -> Path:
 
 
 def _had_server(folder: Path) -> bool:
-    return os.path.exists(folder / f"{server_record.SERVER}.lock")
+    return os.path.exists(folder / server_record.LOCK_FILE)
 
 
 def _explain_takeover(folder: Path) -> str:

@@ -83,7 +83,7 @@ def readyz(
     status: ServerStatus, has_own_token: Annotated[bool, Depends(_has_own_token)]
 ) -> JSONResponse:
     """Returns 200 if the database accepts writes and the control loop finished a pass within the
-    last 30 s, on whichever server leads. Otherwise returns 503. Needs no token.
+    last 30 s. Otherwise returns 503. Needs no token.
     """
     is_ready = False
     pass_age_s = None

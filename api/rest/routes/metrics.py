@@ -233,17 +233,15 @@ def _gpu_metrics(usage: Mapping[str, Usage]) -> Iterator[Metric]:
 def _reconciler_metrics(pass_age_s: float | None) -> Iterator[Metric]:
     yield GaugeMetricFamily(
         "keepstep_reconciler_pass_age_seconds",
-        "Time since the leading server last finished a pass. +Inf before the first.",
+        "Time since the reconciler last finished a pass. +Inf before the first.",
         value=math.inf if pass_age_s is None else pass_age_s,
     )
 
 
-def _server_metrics(stats: ReconcilerStats | None, database_failures: int) -> Iterator[Metric]:
-    """Yield the metrics of this process. ``stats``: None if it runs no reconciler."""
+def _server_metrics(stats: ReconcilerStats, database_failures: int) -> Iterator[Metric]:
+    """Yield the metrics of this process."""
     failures_help = "Transactions of this server that failed because the database did not respond."
     yield CounterMetricFamily("keepstep_database_failures", failures_help, value=database_failures)
-    if stats is None:
-        return
     passes_help = "Reconciler passes that this server has finished, and their duration."
     yield CounterMetricFamily("keepstep_reconciler_passes", passes_help, value=stats.passes)
     yield CounterMetricFamily("keepstep_reconciler_pass_seconds", passes_help, value=stats.seconds)
@@ -254,13 +252,6 @@ def _server_metrics(stats: ReconcilerStats | None, database_failures: int) -> It
     )
     yield CounterMetricFamily(
         "keepstep_reconciler_errors", "Unexpected errors in the reconciler.", value=stats.errors
-    )
-    leads_help = "1 if this server leads, so that its reconciler manages all jobs, else 0."
-    yield GaugeMetricFamily("keepstep_reconciler_leads", leads_help, value=stats.leads)
-    yield CounterMetricFamily(
-        "keepstep_leases_lost",
-        "How often another server took over from this one.",
-        value=stats.leases_lost,
     )
 
 

@@ -155,7 +155,7 @@ def _count_outages() -> Iterator[None]:
     Errors in a statement pass unchanged.
     """
     try:
-        with _translate_errors():
+        with translate_errors():
             yield
     except Unavailable:
         FAILURES["unavailable"] += 1
@@ -163,7 +163,7 @@ def _count_outages() -> Iterator[None]:
 
 
 @contextmanager
-def _translate_errors() -> Iterator[None]:
+def translate_errors() -> Iterator[None]:
     """Raise Unavailable if the pool is exhausted, a table is missing or the database is down."""
     try:
         yield

@@ -17,7 +17,6 @@ from sqlalchemy.dialects import postgresql, sqlite
 from keepstep.protocol.reasons import EventReason
 from orchestrator.adapters.db.rows import encode_row, escape_for_text_column
 from orchestrator.adapters.db.tables import CHECKPOINTS, EVENTS, JOBS, LABELS, REFERENCES, SECRETS
-from orchestrator.adapters.db.wakeups import wake_servers
 from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.submission.references import DataReference
 from orchestrator.errors import VersionConflictError
@@ -86,7 +85,6 @@ def insert_job(
         ]
         connection.execute(insert(LABELS), labels)
     insert_events(connection, job, [event])
-    wake_servers(connection)
 
 
 def insert_references(

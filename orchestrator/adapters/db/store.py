@@ -89,7 +89,6 @@ from orchestrator.adapters.db.tables import (
     META,
     SECRETS,
 )
-from orchestrator.adapters.db.wakeups import wake_servers
 from orchestrator.adapters.db.write_probe import WriteProbe
 from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.actions import JobUpdate
@@ -298,7 +297,6 @@ class SqlStore(JobQueries):
             if sealed is not None:
                 upsert(connection, SECRETS, [{"job_id": job.id, "sealed": sealed}], ("job_id",))
             insert_events(connection, job, [event])
-            wake_servers(connection)
         return saved
 
     def add_event(self, job: Job, event: JobEvent) -> bool:
@@ -311,7 +309,6 @@ class SqlStore(JobQueries):
             if not connection.execute(increment).rowcount:
                 return False
             insert_events(connection, job, [event])
-            wake_servers(connection)
         return True
 
     # status

@@ -9,7 +9,6 @@ import logging
 import math
 import threading
 import time
-from secrets import token_hex
 
 from sqlalchemy import Engine, delete, insert
 
@@ -52,7 +51,7 @@ class WriteProbe:
 
         A small row could still fit into the existing pages of a full database.
         """
-        key = f"write_probe_{token_hex(8)}"  # several servers may probe at once
+        key = "write_probe"
         try:
             with write_transaction(self._engine) as connection:
                 connection.execute(insert(META).values(key=key, value="." * PROBE_BYTES))

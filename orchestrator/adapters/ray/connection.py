@@ -300,18 +300,12 @@ def connect_cluster(
     namespace: str,
     log: Path,
     wake: threading.Event,
-    required: bool = True,
 ) -> Iterator[RayCluster]:
     """Connect, and stay connected until the context ends.
 
-    Raises Unavailable if the first try fails and is ``required``.
+    Raises Unavailable if the first try fails.
     """
     cluster = RayCluster(home, namespace, log, wake)
-    try:
-        cluster.open()
-    except Unavailable as error:
-        if required:
-            raise
-        _log.warning("starting without Ray: %s", error)
+    cluster.open()
     with background_loop("cluster", cluster.watch, cluster.stop, CHECK_INTERVAL_S):
         yield cluster

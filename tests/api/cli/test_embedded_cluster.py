@@ -18,7 +18,7 @@ from keepstep.cli.main import app
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance, saved_options
 from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.repositories.leases import SqlLeases
+from orchestrator.adapters.db.repositories.leases import take_lease
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.ray.cluster import cluster_processes, cluster_record, embedded_cluster
 from orchestrator.bootstrap import run_control_plane
@@ -26,7 +26,6 @@ from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.errors import Unavailable
-from orchestrator.roles import ServerRole
 from orchestrator.settings import ServerSettings, embedded_name, load_server_settings
 from tests.orchestrator.adapters.db.values import new_job, submitted
 from tests.orchestrator.make import attempt
@@ -84,13 +83,11 @@ def left_running(settings: ServerSettings, cluster: str) -> SqlStore:
     """A database with one job, which runs in that cluster since the server was stopped."""
     maintenance.upgrade_database(settings)
     engine = open_engine(settings.database_url)
-    store, leases, job = SqlStore(engine), SqlLeases(engine), new_job()
+    store, job = SqlStore(engine), new_job()
     store.add_job(job, submitted(job), None, "")
-    lease = leases.take(leases.lease(), "a server", cluster)
-    assert lease is not None
+    lease = take_lease(engine, cluster)
     runs = replace(job, state=JobState.RUNNING, attempt=1)
     store.save_update(JobUpdate(runs, attempt(job_id=job.id)), lease.fence)
-    leases.release(lease.fence)
     return store
 
 
@@ -100,13 +97,13 @@ def test_down_marks_jobs_as_taken_down_and_allows_a_new_cluster(head: list[subpr
     store = left_running(settings, embedded_name(settings))
     with (
         pytest.raises(SettingsError, match=r"run in the cluster embedded in .*`keepstep down`.*`keepstep db release`"),
-        run_control_plane(elsewhere, ServerRole.UP),
+        run_control_plane(elsewhere),
     ):
         pass
     ended, (job,) = maintenance.end_cluster(settings)
     assert (ended, job.state, job.reason) == (True, JobState.RECOVERING, "TakenDown")
     assert all(process.poll() is not None for process in head)
-    with pytest.raises(Unavailable, match="cannot connect to"), run_control_plane(elsewhere, ServerRole.UP):
+    with pytest.raises(Unavailable, match="cannot connect to"), run_control_plane(elsewhere):
         pass
     store.close()
 
@@ -140,7 +137,7 @@ def old_head(head: list[subprocess.Popen[bytes]], tmp_path: Path) -> list[subpro
 @pytest.mark.parametrize(
     "operation",
     [
-        pytest.param(lambda settings: run_control_plane(settings, ServerRole.UP).__enter__(), id="up"),
+        pytest.param(lambda settings: run_control_plane(settings).__enter__(), id="up"),
         pytest.param(lambda settings: maintenance.save_and_end_cluster(settings, "must restart", print), id="up --service"),
         maintenance.end_cluster,
         maintenance.upgrade_database,
@@ -168,7 +165,7 @@ def test_down_says_nothing_of_jobs_that_run_in_another_cluster(head: list[subpro
     assert (job.state, attempts[job.id].state) == (JobState.RUNNING, AttemptState.ACTIVE)
     with (
         pytest.raises(SettingsError, match=r"run in the cluster 10\.0\.0\.1:6379; a server for"),
-        run_control_plane(load_server_settings(tmp_path), ServerRole.UP),
+        run_control_plane(load_server_settings(tmp_path)),
     ):
         pass
     store.close()
@@ -188,7 +185,7 @@ def test_the_address_stays_until_down_has_outwaited_other_machines(
     assert load_server_settings(tmp_path, ray_address="other:1").host == "127.0.0.1"
     with (
         pytest.raises(SettingsError, match="may cut them off"),
-        run_control_plane(load_server_settings(tmp_path, host="127.0.0.1"), ServerRole.UP),
+        run_control_plane(load_server_settings(tmp_path, host="127.0.0.1")),
     ):
         pass
     assert "until the ranks on other machines have ended" in CliRunner().invoke(app, ["down", "--state-dir", str(tmp_path)]).output

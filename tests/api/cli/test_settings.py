@@ -133,9 +133,10 @@ def test_the_command_line_finds_the_token_that_the_running_server_asks_for(tmp_p
 
 @pytest.mark.exhaustive
 def test_a_server_that_other_machines_can_reach_warns(tmp_path: Path) -> None:
-    start = [sys.executable, "-m", "keepstep.cli.main", "api", "--host", "0.0.0.0", "--port", "0", "--state-dir", str(tmp_path)]
-    said = subprocess.run(start, capture_output=True, text=True, check=False).stderr
-    assert "needs PostgreSQL" in said  # so the start stops there
+    start = [sys.executable, "-m", "keepstep.cli.main", "up", "--host", "0.0.0.0", "--port", "0", "--state-dir", str(tmp_path)]
+    environment = os.environ | {"KEEPSTEP_DATABASE_URL": "nonsense"}
+    said = subprocess.run(start, capture_output=True, text=True, check=False, env=environment).stderr
+    assert "not a database URL" in said  # so the start stops there
     assert "see docs/how-to/security.md" in said
     assert "without TLS" in (tmp_path / "server.log").read_text()
 

@@ -28,7 +28,7 @@ from workers.contract.messages import Outcome
 
 CLI = [Path(__file__).parents[3] / package / "cli" for package in ("keepstep", "api")]
 # These ask no server.
-ON_THIS_MACHINE = {"up", "api", "reconciler", "down", "doctor", "demo", "upgrade", "check", "release", "head", "worker", "record"}
+ON_THIS_MACHINE = {"up", "down", "doctor", "demo", "upgrade", "check", "release", "head", "worker", "record"}
 
 
 class HostileCluster(NoCluster):

@@ -1,4 +1,4 @@
-"""Several real servers on one PostgreSQL database and one Ray cluster."""
+"""A second server on a PostgreSQL database and a Ray cluster that a first one uses."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import psycopg
 import pytest
 
 from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
@@ -25,10 +26,10 @@ COUNTS = "import time\nfor n in range(10**6): print(n, flush=True); time.sleep(0
 
 
 class Server:
-    """``keepstep up``, ``api`` or ``reconciler`` with a state folder of its own."""
+    """``keepstep up`` with a state folder of its own."""
 
-    def __init__(self, folder: Path, environment: dict[str, str], role: str = "up") -> None:
-        command = [sys.executable, "-m", "keepstep.cli.main", role, "--port", "0", "--json", "--state-dir", str(folder)]
+    def __init__(self, folder: Path, environment: dict[str, str]) -> None:
+        command = [sys.executable, "-m", "keepstep.cli.main", "up", "--port", "0", "--json", "--state-dir", str(folder)]
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment)
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
@@ -36,9 +37,6 @@ class Server:
         self.http = httpx.Client(
             base_url=json.loads(line)["address"], headers={"Authorization": f"Bearer {TOKEN}"}, trust_env=False, timeout=20
         )
-
-    def leads(self) -> bool:
-        return "keepstep_reconciler_leads 1.0" in self.http.get("/metrics").text
 
     def state(self, job_id: str) -> str:
         return str(self.http.get(f"/api/v1/jobs/{job_id}").json()["state"])
@@ -67,7 +65,7 @@ def environment(postgres: PostgresServer, cluster: cluster_record.ClusterRecord,
 
 def keepstep(environment: dict[str, str], *words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "keepstep.cli.main", *words], capture_output=True, text=True, timeout=60, check=False, env=environment
+        [sys.executable, "-m", "keepstep.cli.main", *words], capture_output=True, text=True, timeout=120, check=False, env=environment
     )
 
 
@@ -80,73 +78,40 @@ def wait_for(check: Callable[[], Any], limit_s: float = 60.0) -> float:
     return time.monotonic() - began
 
 
-def test_another_server_leads_when_one_sleeps_and_the_one_that_wakes_does_nothing(environment: dict[str, str], tmp_path: Path) -> None:
+def start_counting(server: Server) -> str:
+    spec = {"name": "counts", "framework": "plain", "command": ["python", "-c", COUNTS]}
+    job_id = str(server.http.post("/api/v1/jobs", json=spec).raise_for_status().json()["id"])
+    wait_for(lambda: server.state(job_id) == "RUNNING")
+    return job_id
+
+
+def test_a_second_server_is_refused(environment: dict[str, str], tmp_path: Path) -> None:
     first = Server(tmp_path / "first", environment)
-    wait_for(first.leads)
+    try:
+        second = keepstep(environment, "up", "--port", "0", "--state-dir", str(tmp_path / "second"))
+        assert second.returncode == 2
+        assert "another server already uses this database" in second.stderr
+        assert first.http.get("/readyz").status_code == 200
+    finally:
+        first.end()
+
+
+def test_a_server_that_was_replaced_while_it_slept_stops_and_leaves_the_job_alone(environment: dict[str, str], tmp_path: Path) -> None:
+    first = Server(tmp_path / "first", environment)
+    job_id = start_counting(first)
+    first.process.send_signal(signal.SIGSTOP)
+    with psycopg.connect(environment["KEEPSTEP_DATABASE_URL"]) as database:  # as a restart of PostgreSQL would
+        database.execute("SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory'")
     second = Server(tmp_path / "second", environment)
     try:
-        assert not second.leads()
-        assert second.http.get("/readyz").status_code == 200
-        spec = {"name": "counts", "framework": "plain", "command": ["python", "-c", COUNTS]}
-        job_id = second.http.post("/api/v1/jobs", json=spec).raise_for_status().json()["id"]
-        wait_for(lambda: second.state(job_id) == "RUNNING")
-
-        first.process.send_signal(signal.SIGSTOP)
-        wait_for(second.leads, 20)
         first.process.send_signal(signal.SIGCONT)
-        wait_for(lambda: "keepstep_leases_lost_total 1.0" in first.http.get("/metrics").text)
-        assert not first.leads()
+        _, errors = first.process.communicate(timeout=stretch_by_load(40))
+        assert first.process.returncode == 2
+        assert "another server has taken over" in errors
         job = second.http.get(f"/api/v1/jobs/{job_id}").json()
         assert (job["state"], job["attempt"], job["restarts"]) == ("RUNNING", 1, 0)
-
-        second.process.kill()
-        second.process.communicate()
-        wait_for(first.leads, 20)
-        first.http.post(f"/api/v1/jobs/{job_id}/cancel").raise_for_status()
-        wait_for(lambda: first.state(job_id) == "CANCELLED")
-
-        embedded = {name: value for name, value in environment.items() if name != "KEEPSTEP_RAY_ADDRESS"}
-        elsewhere = keepstep(embedded, "up", "--port", "0", "--state-dir", str(tmp_path / "third"))
-        assert (elsewhere.returncode, "its jobs run in the cluster" in elsewhere.stderr) == (2, True)
+        second.http.post(f"/api/v1/jobs/{job_id}/cancel").raise_for_status()
+        wait_for(lambda: second.state(job_id) == "CANCELLED")
     finally:
-        for server in (first, second):
-            server.end()
-
-
-def test_api_and_reconciler_run_apart(environment: dict[str, str], tmp_path: Path) -> None:
-    folder = tmp_path / "one"
-    early = keepstep(environment, "api", "--port", "0", "--state-dir", str(folder))
-    assert (early.returncode, "run `keepstep db upgrade`" in early.stderr) == (2, True)
-    assert keepstep(environment, "db", "upgrade", "--state-dir", str(folder)).returncode == 0
-    api = Server(folder, environment, "api")
-    reconciler = None
-    try:
-        assert (api.http.get("/readyz").status_code, "keepstep_reconciler_leads" in api.http.get("/metrics").text) == (503, False)
-        spec = {"name": "counts", "framework": "plain", "command": ["python", "-c", COUNTS]}
-        job_id = api.http.post("/api/v1/jobs", json=spec).raise_for_status().json()["id"]
-        assert {node["state"] for node in api.http.get("/api/v1/nodes").json()["items"]} == {"READY"}
-
-        reconciler = Server(folder, environment, "reconciler")  # both in one state folder
-        wait_for(lambda: api.state(job_id) == "RUNNING")
-        assert (api.http.get("/readyz").status_code, reconciler.leads()) == (200, True)
-        assert reconciler.http.get("/api/v1/jobs").status_code == 404
-        assert reconciler.http.get("/metrics", headers={"Authorization": ""}).status_code == 401
-
-        reconciler.process.kill()
-        reconciler.process.communicate()
-        reconciler = Server(tmp_path / "two", environment, "reconciler")
-        api.http.post(f"/api/v1/jobs/{job_id}/cancel").raise_for_status()
-        wait_for(lambda: api.state(job_id) == "CANCELLED")
-        assert keepstep(environment, "db", "check", "--state-dir", str(folder)).returncode == 0
-        down = keepstep(environment, "down", "--json", "--state-dir", str(folder))
-        assert json.loads(down.stdout) == {"server": True, "reconciler": False, "cluster": False, "jobs": []}
-
-        reconciler.end()
-        reconciler = None
-        api = Server(folder, environment | {"KEEPSTEP_RAY_ADDRESS": "127.0.0.1:1"}, "api")  # it starts without Ray, and knows the nodes
-        node = api.http.post("/api/v1/nodes/local-1/cordon", json={"reason": "new fan"}).json()
-        assert (node["status"], node["stale"]) == ("cordoned", True)
-    finally:
-        for server in (api, reconciler):
-            if server is not None:
-                server.end()
+        first.process.kill()
+        second.end()

@@ -6,7 +6,7 @@ import pytest
 
 from orchestrator.core.model.entities import GroupView
 from orchestrator.core.model.states import AttemptState as A
-from orchestrator.services.group_stopwatch import MAX_COUNTED_GAP_S, GroupStopwatch, RemoteClock
+from orchestrator.services.group_stopwatch import MAX_COUNTED_GAP_S, GroupStopwatch
 from tests.orchestrator.make import ABSENT, SILENT, UNKNOWN, attempt, seen
 
 KEY = ("job-aaaaaaaaaaaa", 1)
@@ -42,13 +42,3 @@ def test_time_in_which_another_server_led_does_not_count(fences: tuple[int, ...]
     watch = GroupStopwatch(iter((0.0, 5.0, 10.0)).__next__)
     *_, timed = (watch.time({KEY: ABSENT}, {KEY[0]: attempt()}, fence)[KEY] for fence in fences)
     assert (timed.watched_s, timed.in_state_s, timed.absence and timed.absence.for_s) == (seconds,) * 3
-
-
-@pytest.mark.parametrize("ahead", [0.0, 600.0, -31.0])
-def test_a_time_of_another_machine_is_as_old_as_it_stands_still_whatever_its_clock(ahead: float) -> None:
-    other = RemoteClock()
-    assert other.age(None, 100.0) is None
-    assert other.age(100.0 + ahead, 100.0) == max(0.0, -ahead)  # clocks mostly agree
-    assert other.age(101.0 + ahead, 101.0) == 0.0
-    assert other.age(101.0 + ahead, 131.0) == 30.0
-    assert other.age(140.0 + ahead, 400.0) == 260.0  # it moved once more and then no longer

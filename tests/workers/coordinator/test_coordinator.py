@@ -227,7 +227,7 @@ def test_a_server_that_does_not_lead_any_more_is_refused(tmp_path: Path, monkeyp
                 coordinator.close,
             ]
             for order in orders:
-                with pytest.raises(StaleServer, match="lease 4 of this server has expired; the server with lease 5 leads"):
+                with pytest.raises(StaleServer, match="its fence is 5, and ours was 4"):
                     await order(4)
             await group.until(lambda: coordinator.group.fence == 5)
             group.kill()

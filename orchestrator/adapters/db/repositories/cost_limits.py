@@ -14,7 +14,6 @@ from orchestrator.adapters.db.repositories.notifications import add_notification
 from orchestrator.adapters.db.rows import encode_row
 from orchestrator.adapters.db.statements import insert_events
 from orchestrator.adapters.db.tables import JOBS, PROJECTS
-from orchestrator.adapters.db.wakeups import wake_servers
 from orchestrator.core.model.cost_limits import CostLimit
 from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.projects import Project
@@ -68,5 +67,4 @@ class SqlCostLimits:
             if isinstance(owner, Job):  # projects have no events
                 insert_events(connection, owner, events)
             add_notifications(connection, notifications)
-            wake_servers(connection)
         return changed

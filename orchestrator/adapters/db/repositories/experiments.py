@@ -43,7 +43,6 @@ from orchestrator.adapters.db.rows import (
 )
 from orchestrator.adapters.db.statements import guarded_update, insert_events, insert_job, upsert
 from orchestrator.adapters.db.tables import JOBS, MEMBERS, REPORTS, SECRETS
-from orchestrator.adapters.db.wakeups import wake_servers
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.experiments.decision import ExperimentDecision, MemberObservation
 from orchestrator.core.model.entities import AwaitedJob, Job, JobEvent
@@ -208,7 +207,6 @@ class SqlExperiments:
             # A set notifies like a job, such as when it ends. That rule takes a JobUpdate.
             job_update = JobUpdate(job, attempt=None, events=tuple(decision.events))
             add_notifications(connection, build_job_notifications(job_update))
-            wake_servers(connection)
 
     def _read_members(self, query: Any, with_jobs: bool) -> list[MemberObservation]:
         """Return the members that ``query`` selects and, ``with_jobs``, the job of each."""

@@ -1,117 +1,70 @@
-"""The reconciler's lease: one row that says which server leads.
+"""A server's right to manage the jobs of a database.
 
-``guard_lease`` checks the lease inside a transaction. No server can take the lease until that
-transaction ends; renewals still work.
-
-The ``fence`` grows with each new leader, so that writes of an earlier one can be refused. ``beats``
-grows with each renewal, which shows other servers that the holder lives. ``cluster`` names the Ray
-cluster in which jobs may run, and ``passed_at`` is when the leader last finished a pass.
+A server takes the lease once, at its start, and gets a higher fence than any server before it. The
+database and the coordinators refuse lower fences. So a stale server can do no harm, even if the
+lock in ``server_lock.py`` has failed to keep a second server out.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import replace
+import logging
+import time
+from collections.abc import Callable
 
-from sqlalchemy import URL, Connection, Engine, case, exists, null, select, update
+from sqlalchemy import Connection, Engine, exists, select, update
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.db.engine import read_transaction, sqlite_path, write_transaction
-from orchestrator.adapters.db.tables import ATTEMPTS, LEASES
-from orchestrator.core.lease import LeaderLease
+from orchestrator.adapters.db.engine import read_transaction, write_transaction
+from orchestrator.adapters.db.tables import ATTEMPTS, META
 from orchestrator.core.model.states import AttemptState
 from orchestrator.errors import LeaseLost
-from workers.system.private_files import lock_file
 
-RECONCILER = "reconciler"
-_IS_LEASE = LEASES.c.name == RECONCILER
-_UNENDED_STATES = sorted(state.value for state in AttemptState if state is not AttemptState.ENDED)
-_LEASE = select(
-    LEASES.c.fence, LEASES.c.holder, LEASES.c.cluster, LEASES.c.beats, LEASES.c.passed_at
-).where(_IS_LEASE)
-_LOCK_FENCE = select(LEASES.c.fence).where(_IS_LEASE).with_for_update(read=True, key_share=True)
+_log = logging.getLogger(__name__)
+_IS_FENCE = META.c.key == "fence"
+_IS_CLUSTER = META.c.key == "cluster"  # the Ray cluster of the newest server; "": none
+_FENCE = select(META.c.value).where(_IS_FENCE)
+_CLUSTER = select(META.c.value).where(_IS_CLUSTER)
+_HAS_LIVE_ATTEMPTS = select(exists().where(ATTEMPTS.c.state != AttemptState.ENDED.value))
 
 
-class SqlLeases:
-    """Stores the leader's lease. Implements orchestrator.ports.LeaseStore."""
+class ServerLease:
+    """The lease of this process. ``on_lost`` is called once, when a newer server has taken over."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, fence: int, on_lost: Callable[[], None]) -> None:
         self._engine = engine
+        self._on_lost = on_lost
+        self.fence = fence
+        self.is_lost = False
 
-    def lease(self) -> LeaderLease:
+    def require(self) -> int:
+        """Return the fence if it is still the newest. Raises LeaseLost, Unavailable."""
         with read_transaction(self._engine) as connection:
-            return LeaderLease(*connection.execute(_LEASE).one())
+            _require_newest(self.fence, int(connection.scalars(_FENCE).one()))
+        return self.fence
 
-    def take(self, known: LeaderLease, holder: str, cluster: str) -> LeaderLease | None:
-        """Take the lease with the next fence.
+    def give_up(self, error: LeaseLost) -> None:
+        """Record that the database or a coordinator has refused the fence."""
+        if not self.is_lost:
+            self.is_lost = True
+            _log.error("this server stops: %s", error)
+            self._on_lost()
 
-        None if it has changed since it was read as ``known``.
-        """
-        taken = replace(
-            known,
-            fence=known.fence + 1,
-            holder=holder,
-            cluster=cluster,
-            beats=known.beats + 1,
-            passed_at=None,
-        )
-        return taken if self._compare_and_swap(known, taken) else None
 
-    def renew(self, lease: LeaderLease, passed_at: float | None) -> LeaderLease | None:
-        """Return the renewed lease. None if another server took it."""
-        renewed = replace(lease, beats=lease.beats + 1, passed_at=passed_at)
-        return renewed if self._compare_and_swap(lease, renewed, any_beat=True) else None
+def take_lease(
+    engine: Engine, cluster: str, on_lost: Callable[[], None] = lambda: None
+) -> ServerLease:
+    """Take the lease for a server of the Ray cluster ``cluster``.
 
-    def release(self, fence: int, *, cluster_gone: bool = False) -> None:
-        """Give up the lease, unless another server has taken it.
-
-        While attempts have not ended, the lease keeps naming their Ray cluster, so that no server
-        of another cluster starts those jobs again. ``cluster_gone`` clears the name in any case.
-        """
-        may_run = exists().where(ATTEMPTS.c.state.in_(_UNENDED_STATES))
-        cluster = null() if cluster_gone else case((may_run, LEASES.c.cluster), else_=null())
-        released = {"holder": None, "cluster": cluster, "beats": LEASES.c.beats + 1}
-        with write_transaction(self._engine) as connection:
-            connection.execute(
-                update(LEASES).where(_IS_LEASE, LEASES.c.fence == fence).values(released)
-            )
-
-    def reset(self, at_least: int) -> int:
-        """Free the lease of a database that was restored from a backup and that no server uses.
-
-        Raise the fence to ``at_least``, and return it. Coordinators may have seen a higher fence
-        than the backup has, and refuse a lower one. The lease keeps naming its Ray cluster.
-        """
-        fence = max(self.lease().fence, at_least)
-        with write_transaction(self._engine) as connection:
-            connection.execute(
-                update(LEASES).where(_IS_LEASE).values(fence=fence, holder=None, passed_at=None)
-            )
-        return fence
-
-    def _compare_and_swap(
-        self, before: LeaderLease, after: LeaderLease, *, any_beat: bool = False
-    ) -> bool:
-        """Write ``after`` if the stored lease still is ``before``, and return whether it was.
-
-        ``any_beat``: compare only the fence, not the number of beats.
-        """
-        unchanged = [_IS_LEASE, LEASES.c.fence == before.fence]
-        if not any_beat:
-            unchanged.append(LEASES.c.beats == before.beats)
-        values = {
-            "holder": after.holder,
-            "cluster": after.cluster,
-            "beats": after.beats,
-            "passed_at": after.passed_at,
-        }
-        # Assign the fence only if it changes. PostgreSQL locks a key column for any assignment, so
-        # a renewal would wait for each transaction that has called ``guard_lease``.
-        if after.fence != before.fence:
-            values["fence"] = after.fence
-        with write_transaction(self._engine) as connection:
-            return connection.execute(update(LEASES).where(*unchanged).values(values)).rowcount == 1
+    Raises SettingsError if jobs may run in another cluster, Unavailable.
+    """
+    with write_transaction(engine) as connection:
+        previous = int(connection.scalars(_FENCE.with_for_update()).one())
+        _refuse_other_cluster(connection, cluster)
+        # A restored backup has an old fence. The time is above all that coordinators have seen.
+        fence = max(previous + 1, time.time_ns() // 1_000_000)
+        connection.execute(update(META).where(_IS_FENCE).values(value=str(fence)))
+        connection.execute(update(META).where(_IS_CLUSTER).values(value=cluster))
+    return ServerLease(engine, fence, on_lost)
 
 
 def guard_lease(connection: Connection, fence: int) -> None:
@@ -119,33 +72,39 @@ def guard_lease(connection: Connection, fence: int) -> None:
 
     Raises LeaseLost if ``fence`` is no longer the newest.
     """
-    newest = connection.execute(_LOCK_FENCE).scalar_one()
+    _require_newest(fence, int(connection.scalars(_FENCE.with_for_update(read=True)).one()))
+
+
+def _require_newest(fence: int, newest: int) -> None:
     if newest != fence:
-        raise LeaseLost(
-            f"another server took over: its lease is {newest}, this server's was {fence}"
+        raise LeaseLost(f"another server took over: its fence is {newest}, and ours was {fence}")
+
+
+def read_cluster(engine: Engine) -> str:
+    """Return the name of the Ray cluster in which jobs may run; empty if there is none."""
+    with read_transaction(engine) as connection:
+        return str(connection.scalars(_CLUSTER).one())
+
+
+def forget_cluster(engine: Engine) -> None:
+    """Record that the cluster is gone, so that a server of another one may restart its jobs."""
+    with write_transaction(engine) as connection:
+        connection.execute(update(META).where(_IS_CLUSTER).values(value=""))
+
+
+def require_same_cluster(engine: Engine, cluster: str) -> None:
+    """Raise SettingsError if jobs may run in another Ray cluster than ``cluster``."""
+    with read_transaction(engine) as connection:
+        _refuse_other_cluster(connection, cluster)
+
+
+def _refuse_other_cluster(connection: Connection, cluster: str) -> None:
+    previous = connection.scalars(_CLUSTER).one()
+    if previous not in ("", cluster) and connection.scalar(_HAS_LIVE_ATTEMPTS):
+        raise SettingsError(
+            f"ray_address: jobs of this database run in the cluster {previous}; "
+            f"a server for {cluster} would start them a second time. "
+            "Set KEEPSTEP_RAY_ADDRESS to its previous value, "
+            "or end the jobs first (`keepstep down` ends an embedded cluster). "
+            "If that cluster is gone for good, run `keepstep db release`"
         )
-
-
-class DatabaseInUseError(SettingsError):
-    """Another server uses this SQLite file."""
-
-
-@contextmanager
-def lock_sqlite_file(url: str | URL) -> Iterator[bool]:
-    """Reserve a SQLite file for this server and yield True; yield False for other databases.
-
-    Raises DatabaseInUseError if it is in use.
-    """
-    path = sqlite_path(url)
-    if path is None:
-        yield False
-        return
-    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    # Lock a separate file: closing any descriptor of the database would drop SQLite's own locks.
-    with lock_file(path.with_name(f"{path.name}.lock")) as locked:
-        if not locked:
-            raise DatabaseInUseError(
-                f"database_url: another server already uses {path}, and SQLite supports only one; "
-                "to run several servers, set KEEPSTEP_DATABASE_URL to a PostgreSQL database"
-            )
-        yield True

@@ -29,7 +29,6 @@ from orchestrator.adapters.db.tables import (
     NODE_GPU_SAMPLES,
     NODES,
 )
-from orchestrator.adapters.db.wakeups import wake_servers
 from orchestrator.core.insights.gpu_use import GpuSample
 from orchestrator.core.ledger.idle_gpus import CapacityByHour
 from orchestrator.core.model.entities import Node, NodeState, Wish
@@ -206,12 +205,10 @@ class SqlNodes:
         """Save a plan's records, alarms and events. Raises VersionConflictError, LeaseLost.
 
         ``fence`` is the number of the leader's lease. It is None for a person's request, which
-        needs no lease, and wakes the leading server instead.
+        needs no lease.
         """
         with write_transaction(self._engine) as connection:
-            if fence is None:
-                wake_servers(connection)
-            else:
+            if fence is not None:
                 guard_lease(connection, fence)
             for change in plan.changes:
                 _write_record(connection, change.record)

@@ -27,7 +27,6 @@ from orchestrator.adapters.db.tables import (
     STORED_ITEMS,
     TARGETS,
 )
-from orchestrator.adapters.db.wakeups import wake_servers
 from orchestrator.core.model.projects import DEFAULT_PROJECT, Project
 from orchestrator.core.model.states import AttemptState, JobState
 
@@ -73,7 +72,6 @@ class SqlProjects:
                     update(PROJECTS).where(PROJECTS.c.name == project.name),
                     encode_row(PROJECTS, project, changed),
                 )
-            wake_servers(connection)
 
     def assign_uid(self, name: str, uids: range) -> int | None:
         """Return a project's uid.

@@ -16,10 +16,11 @@ from sqlalchemy import Engine, select, text
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
-from orchestrator.adapters.db.repositories.leases import SqlLeases, lock_sqlite_file
+from orchestrator.adapters.db.repositories.leases import read_cluster, take_lease
 from orchestrator.adapters.db.repositories.notifications import add_notifications
+from orchestrator.adapters.db.server_lock import lock_database
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import EVENTS, LEASES, META, METADATA
+from orchestrator.adapters.db.tables import EVENTS, META, METADATA
 from orchestrator.adapters.storage.location_check import require_home
 from orchestrator.backups import back_up_database, restore_database
 from orchestrator.core.model.entities import Job
@@ -45,7 +46,7 @@ def add(store: SqlStore, number: int, **fields: Any) -> Job:
 def rows(engine: Engine) -> dict[str, list[Any]]:
     """Return all rows that a restore must not change."""
     with read_transaction(engine) as connection:
-        tables = (table for table in METADATA.sorted_tables if table not in (LEASES, META))
+        tables = (table for table in METADATA.sorted_tables if table is not META)
         return {table.name: connection.execute(select(table).order_by(*table.primary_key)).all() for table in tables}  # type: ignore[misc]
 
 
@@ -169,16 +170,16 @@ def test_a_wrong_url_is_named(backup: Path, tmp_path: Path, wrong: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_next_leader_outranks_all_servers_since_the_backup_and_keeps_to_the_cluster(sqlite_store: SqlStore, tmp_path: Path) -> None:
+def test_the_next_server_outranks_all_servers_since_the_backup_and_keeps_to_the_cluster(sqlite_store: SqlStore, tmp_path: Path) -> None:
     source = settings(tmp_path, f"sqlite:///{tmp_path}/keepstep.db")
     with maintenance.open_database(source.database_url) as engine:
-        taken = SqlLeases(engine).take(SqlLeases(engine).lease(), "a server", "a cluster")
-    back_up_database(source, tmp_path / "backup.db")
+        take_lease(engine, "a cluster")
+        back_up_database(source, tmp_path / "backup.db")
+        later_fences = [take_lease(engine, "a cluster").fence for _ in range(5)]
     restore_database(target := settings(tmp_path), tmp_path / "backup.db", force=False)
     with maintenance.open_database(target.database_url) as engine:
-        lease = SqlLeases(engine).lease()
-    assert replace(lease, fence=1, holder="a server") == taken
-    assert (lease.holder, lease.fence > 10**9) == (None, True)
+        assert read_cluster(engine) == "a cluster"
+        assert take_lease(engine, "a cluster").fence > max(later_fences)
 
 
 @pytest.mark.slow
@@ -188,7 +189,7 @@ def test_a_damaged_sqlite_database_is_replaced_only_with_force_and_kept(backup: 
         (target.state_dir / name).write_text(f"the remains of {name}")
     with pytest.raises(SettingsError, match="already exists; add --force"):
         restore_database(target, backup, force=False)
-    with lock_sqlite_file(target.database_url), pytest.raises(SettingsError, match="stop it with `keepstep down`"):
+    with lock_database(target.database_url), pytest.raises(SettingsError, match="Stop it with `keepstep down`"):
         restore_database(target, backup, force=True)
     kept = Path(str(restore_database(target, backup, force=True)[1]))
     assert sorted(file.read_text() for file in kept.iterdir()) == ["the remains of keepstep.db", "the remains of keepstep.db-wal"]

@@ -18,14 +18,13 @@ from sqlalchemy.exc import DBAPIError
 
 from orchestrator.adapters.db import engine as engine_module
 from orchestrator.adapters.db.engine import disable_timeouts, open_engine, write_transaction
-from orchestrator.adapters.db.repositories.leases import SqlLeases
+from orchestrator.adapters.db.repositories.leases import take_lease
 from orchestrator.adapters.db.schema import upgrade_schema
 from orchestrator.adapters.db.silence_timeout import TimeoutConnection
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import JobEvent
 from orchestrator.errors import Unavailable
-from orchestrator.loop.leadership import LeaderElector
 from tests.orchestrator.adapters.db.conftest import PostgresServer
 from tests.orchestrator.adapters.db.values import FENCE, T0, full_step, new_job, spec, submitted
 
@@ -252,10 +251,9 @@ def test_a_postgresql_server_that_stands_still_is_unavailable_and_then_works(
     upgrade_schema(engine)
     store, job = SqlStore(engine), new_job(1)
     store.add_job(job, submitted(job), None, "h")
-    lease = LeaderElector(SqlLeases(engine), "a", "here", Flag())
-    lease.beat()
+    lease = take_lease(engine, "here")
     fence = lease.require()
-    calls: list[Callable[[], object]] = [store.ping, lease.beat, store.open_jobs, lambda: store.save_update(full_step(job), fence)]
+    calls: list[Callable[[], object]] = [store.ping, lease.require, store.open_jobs, lambda: store.save_update(full_step(job), fence)]
     with pytest.raises(Unavailable), write_transaction(engine) as connection, postgres.frozen():
         connection.execute(text("SELECT 1"))
     with postgres.frozen():

@@ -141,9 +141,8 @@ def test_a_server_refuses_a_database_that_lacks_a_column(empty_url: str, tmp_pat
     with write_transaction(engine) as connection:
         connection.execute(text("ALTER TABLE secrets DROP COLUMN sealed"))
     engine.dispose()
-    for start in (maintenance.upgrade_database, maintenance.require_schema):
-        with pytest.raises(SettingsError, match=r"the column secrets\.sealed is missing"):
-            start(settings)
+    with pytest.raises(SettingsError, match=r"the column secrets\.sealed is missing"):
+        maintenance.upgrade_database(settings)
     assert maintenance.find_database_drift(settings) == ["column secrets.sealed is missing"]
 
 

@@ -1,194 +1,115 @@
-"""Only one server leads, and a server that lost the lease writes nothing. Runs on both databases."""
+"""One server uses a database, and a stale server writes nothing. Runs on both databases."""
 
 from __future__ import annotations
 
 import threading
+import time
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from sqlalchemy import Engine, text
 
-from orchestrator.adapters.db.engine import open_engine, write_transaction
-from orchestrator.adapters.db.repositories.leases import DatabaseInUseError, SqlLeases, guard_lease, lock_sqlite_file
+from keepstep.client.errors import SettingsError
+from orchestrator.adapters.db import server_lock
+from orchestrator.adapters.db.engine import read_transaction, write_transaction
+from orchestrator.adapters.db.repositories.leases import forget_cluster, guard_lease, read_cluster, take_lease
+from orchestrator.adapters.db.server_lock import lock_database
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.wakeups import listen_for_wakeups
-from orchestrator.core.lease import is_foreign_lease
 from orchestrator.core.model.states import AttemptState
 from orchestrator.errors import LeaseLost
-from orchestrator.loop.leadership import LeaderElector
 from tests.orchestrator.adapters.db.values import full_step, new_job, submitted
 
-
-class Clock:
-    """A monotonic clock that the test advances."""
-
-    at = 100.0
-
-    def __call__(self) -> float:
-        return self.at
+LOCK_HOLDERS = "FROM pg_locks JOIN pg_database ON oid = database WHERE locktype = 'advisory' AND datname = current_database()"
 
 
-def servers(engine: Engine) -> tuple[LeaderElector, LeaderElector, Clock]:
-    clock = Clock()
-    first, second = (LeaderElector(SqlLeases(engine), name, "here", threading.Event(), monotonic=clock) for name in ("a", "b"))
-    return first, second, clock
+@pytest.fixture(autouse=True)
+def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server_lock, "LOCK_WAIT_S", 0.2)
+    monkeypatch.setattr(server_lock, "RETRY_S", 0.05)
 
 
-def test_a_lease_is_taken_once_and_again_when_it_was_given_back(engine: Engine) -> None:
-    first, second, _ = servers(engine)
-    first.beat()
-    second.beat()
-    assert (first.fence, second.fence) == (1, None)
-    first.stop()
-    second.beat()
-    assert (first.fence, second.fence) == (None, 2)
+def leave_attempt(engine: Engine, cluster: str, state: AttemptState) -> None:
+    store, job = SqlStore(engine), new_job(1)
+    store.add_job(job, submitted(job), None, "h")
+    step = full_step(job)
+    assert step.attempt is not None
+    store.save_update(replace(step, attempt=replace(step.attempt, state=state)), take_lease(engine, cluster).fence)
 
 
-def test_a_leader_that_sleeps_loses_the_lease_and_knows_it_when_it_wakes(engine: Engine) -> None:
-    first, second, clock = servers(engine)
-    first.beat()
-    for _ in range(8):  # it is renewed, so it stays
-        clock.at += 0.5
-        first.beat()
-        second.beat()
-    assert (first.fence, second.fence) == (1, None)
-    clock.at += 1.9
-    second.beat()
-    assert (first.fence, second.fence) == (1, None)
-    clock.at += 0.2
-    assert first.fence is None  # by its own clock, before anyone else may take it
+def test_a_second_server_is_refused(url: str) -> None:
+    with lock_database(url), pytest.raises(SettingsError, match="another server already uses this database"), lock_database(url):
+        pass
+
+
+def test_the_lock_ends_with_its_server(url: str) -> None:
+    for _ in range(2):
+        with lock_database(url):
+            pass
+
+
+@pytest.mark.parametrize("backend", ["postgresql"])
+def test_a_server_takes_the_lock_again_after_an_outage(url: str, engine: Engine) -> None:
+    def list_holders() -> set[int]:
+        with read_transaction(engine) as connection:
+            return set(connection.scalars(text(f"SELECT pid {LOCK_HOLDERS}")))
+
+    with lock_database(url):
+        before = list_holders()
+        with write_transaction(engine) as connection:
+            connection.execute(text(f"SELECT pg_terminate_backend(pid) {LOCK_HOLDERS}"))
+        deadline = time.monotonic() + 20
+        while not list_holders() - before:
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
+
+
+def test_a_stale_server_may_not_act(engine: Engine) -> None:
+    old, new = take_lease(engine, "here"), take_lease(engine, "here")
+    assert new.require() > old.fence
     with pytest.raises(LeaseLost):
-        first.require()
-    clock.at += 1.0
-    second.beat()
-    assert second.fence == 2
-    first.beat()
-    assert (first.fence, first.leases_lost, second.require()) == (None, 1, 2)
+        old.require()
 
 
-def test_a_lease_that_only_could_not_be_renewed_for_a_while_is_kept(engine: Engine) -> None:
-    clock, wake = Clock(), threading.Event()
-    first = LeaderElector(SqlLeases(engine), "a", "here", wake, monotonic=clock)
-    first.beat()
-    clock.at += 60
-    assert first.fence is None
-    wake.clear()
-    first.beat()
-    assert (first.fence, first.leases_lost, wake.is_set()) == (1, 0, True)
-
-
-def test_the_lease_of_another_cluster_is_never_taken(engine: Engine) -> None:
-    first, _, clock = servers(engine)
-    first.beat()
-    other = LeaderElector(SqlLeases(engine), "c", "elsewhere", threading.Event(), monotonic=clock)
-    for _ in range(20):
-        clock.at += 1
-        other.beat()
-    assert other.fence is None
-
-
-@pytest.mark.parametrize(
-    ("state", "gone", "free"),
-    [(None, False, True), (AttemptState.ENDED, False, True), (AttemptState.ACTIVE, False, False), (AttemptState.ACTIVE, True, True)],
-)
-def test_a_server_of_another_cluster_leads_only_when_nothing_may_run_in_the_one_before(
-    engine: Engine, state: AttemptState | None, gone: bool, free: bool
-) -> None:
-    first, second, clock = servers(engine)
-    first.beat()
-    store, leases, job = SqlStore(engine), SqlLeases(engine), new_job(1)
+def test_a_stale_server_writes_nothing(engine: Engine) -> None:
+    store, job = SqlStore(engine), new_job(1)
     store.add_job(job, submitted(job), None, "h")
-    if state is not None:
-        step = full_step(job)
-        assert step.attempt is not None
-        store.save_update(replace(step, attempt=replace(step.attempt, state=state)), first.fence)
-    first.stop()
-    if gone:
-        leases.release(leases.lease().fence, cluster_gone=True)
-    assert is_foreign_lease(leases.lease(), "elsewhere") is not free
-    other = LeaderElector(leases, "c", "elsewhere", threading.Event(), monotonic=clock)
-    other.beat()
-    assert (other.fence is not None) is free
-    second.beat()
-    assert (second.fence is None) is free
-
-
-def test_of_two_that_take_at_once_one_leads(engine: Engine) -> None:
-    leases = SqlLeases(engine)
-    known = leases.lease()
-    assert [taken is not None for taken in (leases.take(known, "a", "here"), leases.take(known, "b", "here"))] == [True, False]
-    assert leases.lease().holder == "a"
-
-
-def test_a_server_that_lost_the_lease_writes_nothing(engine: Engine) -> None:
-    store, leases = SqlStore(engine), SqlLeases(engine)
-    job = new_job(1)
-    store.add_job(job, submitted(job), None, "h")
-    old = leases.take(leases.lease(), "a", "here")
-    assert old is not None
-    new = leases.take(leases.lease(), "b", "here")
-    assert new is not None
-    with pytest.raises(LeaseLost, match="its lease is 2, this server's was 1"):
+    old, new = take_lease(engine, "here"), take_lease(engine, "here")
+    with pytest.raises(LeaseLost):
         store.save_update(full_step(job), old.fence)
     with pytest.raises(LeaseLost):
         store.save_explanations([job], old.fence)
-    assert leases.renew(old, None) is None
     assert store.job(job.id) == job
     assert store.save_update(full_step(job), new.fence).version == 2
 
 
-def test_a_lease_cannot_be_taken_while_its_leader_commits_but_can_be_renewed(engine: Engine) -> None:
-    if engine.dialect.name == "sqlite":
-        pytest.skip("SQLite has one writer at a time")
-    leases = SqlLeases(engine)
-    mine = leases.take(leases.lease(), "a", "here")
-    assert mine is not None
-    order: list[str] = []
-
-    def take() -> None:
-        assert leases.take(leases.lease(), "b", "here") is not None
-        order.append("taken")
-
+@pytest.mark.parametrize("backend", ["postgresql"])
+def test_the_lease_cannot_be_taken_while_its_holder_commits(engine: Engine) -> None:
+    mine = take_lease(engine, "here")
+    other = threading.Thread(target=take_lease, args=(engine, "here"))
     with write_transaction(engine) as connection:
         guard_lease(connection, mine.fence)
-        mine = leases.renew(mine, 1.0)
-        assert mine is not None
-        other = threading.Thread(target=take)
         other.start()
         other.join(0.3)
-        order.append("committed")
+        assert other.is_alive()
     other.join(10)
-    assert order == ["committed", "taken"]
+    with pytest.raises(LeaseLost):
+        mine.require()
 
 
-def test_what_another_server_writes_wakes_this_one(engine: Engine) -> None:
-    if engine.dialect.name == "sqlite":
-        pytest.skip("SQLite has one server")
-    wake, store = threading.Event(), SqlStore(engine)
-    with listen_for_wakeups(engine, wake):
-        assert wake.wait(10)  # it listens
-        for number in range(2):
-            wake.clear()
-            job = new_job(number)
-            store.add_job(job, submitted(job), None, "h")
-            assert wake.wait(10)
-        with write_transaction(engine) as connection:
-            connection.execute(text("SELECT 1"))
-    engine.dispose()
+def test_a_server_of_another_cluster_is_refused_while_a_job_may_run(engine: Engine) -> None:
+    leave_attempt(engine, "here", AttemptState.ACTIVE)
+    with pytest.raises(SettingsError, match="run in the cluster here"):
+        take_lease(engine, "elsewhere")
 
 
-def test_a_sqlite_file_has_one_server(tmp_path: Path) -> None:
-    url = f"sqlite:///{tmp_path}/keepstep.db"
-    with lock_sqlite_file(url) as sole:
-        assert sole
-        with (
-            pytest.raises(DatabaseInUseError, match="SQLite supports only one; to run several servers, set KEEPSTEP_DATABASE_URL"),
-            lock_sqlite_file(url),
-        ):
-            pass
-        open_engine(url).dispose()
-    with lock_sqlite_file(url) as sole:
-        assert sole
-    with lock_sqlite_file("postgresql://u@h/d") as sole:
-        assert not sole
+def test_a_server_of_another_cluster_starts_when_all_attempts_have_ended(engine: Engine) -> None:
+    leave_attempt(engine, "here", AttemptState.ENDED)
+    take_lease(engine, "elsewhere")
+    assert read_cluster(engine) == "elsewhere"
+
+
+def test_a_server_of_another_cluster_starts_when_the_old_cluster_is_gone(engine: Engine) -> None:
+    leave_attempt(engine, "here", AttemptState.ACTIVE)
+    forget_cluster(engine)
+    take_lease(engine, "elsewhere")
+    assert read_cluster(engine) == "elsewhere"

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, update
 
-from orchestrator.adapters.db.repositories.leases import SqlLeases
+from orchestrator.adapters.db.repositories.leases import take_lease
 from orchestrator.adapters.db.repositories.nodes import SqlNodes
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import NODES
@@ -85,9 +85,9 @@ def test_the_server_may_die_after_any_pass(engine: Engine) -> None:
 
 
 def test_a_server_that_lost_the_lease_saves_and_starts_nothing(engine: Engine) -> None:
-    site, leases = Site(engine), SqlLeases(engine)
+    site = Site(engine)
     site.restart(submit=lambda call: pytest.fail("it started a check"))
-    leases.take(leases.lease(), "another", "cluster")
+    take_lease(engine, "cluster")
     with pytest.raises(LeaseLost):
         site.look()
     assert site.store.records() == {}
