@@ -15,7 +15,7 @@ from orchestrator.core.ledger.idle_gpus import CapacityByHour
 from orchestrator.core.model.entities import Attempt, AwaitedJob, GroupView, Job, Node
 from orchestrator.core.model.projects import Project
 from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import ClusterAlarms, JobSubmitter, NodeEventRecord, NodeRecord
+from orchestrator.core.nodes.records import ClusterAlarms, NodeEventRecord, NodeRecord
 from orchestrator.core.nodes.shared_storage import StorageProof
 from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
@@ -196,10 +196,6 @@ class NodeStore(Protocol):
     def records(self) -> dict[str, NodeRecord]: ...
 
     def alarms(self) -> ClusterAlarms: ...
-
-    def submitters(self, job_ids: Collection[str]) -> dict[str, JobSubmitter]:
-        """Return who submitted these jobs, by job id. Leaves out deleted jobs."""
-        ...
 
     def blaming(self, after: int, since: float) -> list[tuple[int, Incident]]:
         """Return the incidents that blame a node, with their ids, oldest first.

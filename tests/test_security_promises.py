@@ -136,8 +136,8 @@ PROMISES = {
         "workers/coordinator/test_checkpoint_listing.py::test_another_project_cannot_offer_a_later_step_than_the_chosen_one",
         "workers/launchers/test_rank_environment.py::test_the_state_of_another_project_counts_as_imported",
     ],
-    "Healthy nodes, from the failures of one project or user": [
-        "orchestrator/adapters/db/repositories/test_nodes.py::test_only_independent_jobs_cordon_a_node",
+    "The cluster, from a script that keeps crashing": [
+        "orchestrator/core/nodes/test_suspects.py::test_suspicion_cordons_at_most_a_quarter_of_the_nodes",
         "workers/coordinator/test_refusing_storage.py::test_an_unwritable_storage_is_the_jobs_error",
     ],
     "The GPUs of other jobs, from a job's `env`, `secrets` and sweep parameters": [

@@ -27,6 +27,7 @@ def upgrade() -> None:
     op.execute("ALTER TABLE jobs DROP COLUMN estimated_start_at")
     op.add_column("nodes", sa.Column("drill_at", sa.Double()))
     op.add_column("nodes", sa.Column("drilled_job", sa.Text))
+    op.add_column("nodes", sa.Column("avoided_at", sa.Double, nullable=False, server_default=sa.text("0")))
     op.add_column("jobs", sa.Column("first_job_id", sa.Text))
 
 

@@ -154,13 +154,6 @@ class NodePass:
         # The regular reports may be older than a clear, and still show its condition.
         self._reports |= reports_after_clear
         alarms = self._store.alarms()
-        # The rules weigh an incident by who submitted the job. They also get the hash of its code
-        # (``bundles``), to notice a program that fails on other nodes too.
-        submitters = (
-            self._store.submitters({incident.job_id for _, incident in incidents})
-            if incidents
-            else {}
-        )
         return NodePlanInput(
             records=records,
             nodes=nodes,
@@ -171,7 +164,6 @@ class NodePass:
             checked=check_results,
             cleared=reports_after_clear,
             bundles={job.id: job.spec.bundle for job in cluster.jobs},
-            submitters=submitters,
             jobs=cluster.jobs,
             proofs=self._read_proofs(nodes, records),
         )

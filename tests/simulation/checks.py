@@ -130,10 +130,9 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
     forgotten = {(f.at, f.signature) for f in before.failures} - {(f.at, f.signature) for f in after.failures}
     if forgotten and len(after.failures) < KEPT_FAILURES:  # no run is as long as the window of the budgets
         raise Violation("budgets survive: a failure was forgotten")
-    move = after.turn.node_history.move
+    has_left_for_crashes = any(node.trouble == "repeated_crashes" for node in after.turn.node_history.avoided_nodes)
     crash_count = sum(not failure.signature.startswith("signal SIGKILL") for failure in after.failures)
-    had_outlier = any(rollback.cause == "replicas_differ" for rollback in after.protection.rollbacks)
-    if move and not move.is_for_speed and crash_count < 3 and not had_outlier:
+    if has_left_for_crashes and crash_count < 3:
         raise Violation(f"a job leaves a node only after repeated crashes: {after.failures}")
     if before.desired is not after.desired and after.reason != Reason.NEEDS_ACTION:
         raise Violation("only the service writes what is desired")

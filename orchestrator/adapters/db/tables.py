@@ -353,6 +353,7 @@ NODES = Table(
     _text("monitor_memory"),
     _json("strikes"),
     _number("incidents_seen"),
+    Column("avoided_at", Double, nullable=False, server_default=text("0")),
     _json("losses"),
     _json("returns"),
     _json("pending_check"),

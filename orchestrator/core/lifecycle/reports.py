@@ -16,10 +16,10 @@ from dataclasses import replace
 from typing import TypeVar
 
 from keepstep.protocol.reasons import EventReason
+from orchestrator.core.lifecycle.avoided_nodes import watch_nodes
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.overdue_saves import watch_saving
 from orchestrator.core.lifecycle.preemptibility import update_scheduling_status
-from orchestrator.core.lifecycle.trial_moves import watch_nodes
 from orchestrator.core.lifecycle.verification import pause_if_differs, record_incidents
 from orchestrator.core.model.entities import Job, JobEvent, attempt_source
 from orchestrator.core.model.pace import SnapshotLag

@@ -3,7 +3,7 @@
 It samples the median step time, which evaluations, saves and single stalls do not change.
 
 ``speed`` holds the job's recent samples, its usual step time, and the time that waiting for one
-slow node has cost. ``trial_moves`` moves the job once that loss reaches ``tolerated_loss_s``.
+slow node has cost. ``avoided_nodes`` moves the job once that loss reaches ``tolerated_loss_s``.
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ from statistics import median
 
 from keepstep.common.formatting.units import format_duration
 from keepstep.protocol.reasons import EventReason
+from keepstep.protocol.status_page import RING_STEPS
 from orchestrator.core.insights.bottleneck import BottleneckVerdict, find_bottleneck, mean_step
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.node_history import SpeedSamples
-from workers.contract.messages import RankReport
+from workers.contract.messages import GroupPhase, GroupReport, RankReport
 
 # At least this much training lies between two samples.
 SAMPLE_S = 10.0
@@ -35,7 +36,23 @@ def tolerated_loss_s(job: Job) -> float:
     return max(MIN_LOSS_S, 2 * (job.turn.save_s + job.turn.restore_s))
 
 
-def sample_speed(
+def follow_speed(decision: JobDecision, report: GroupReport, has_new_stage: bool) -> SpeedSamples:
+    """Return the job's speed samples after this report. A new stage or size starts them again."""
+    speed = decision.job.turn.node_history.speed
+    is_running = report.phase is GroupPhase.RUNNING
+    ranks = [
+        rank
+        for rank in decision.attempt.ranks
+        if is_running and not rank.serves and rank.generation == report.generation
+    ]
+    if has_new_stage or (ranks and len(ranks) != speed.ranks):
+        total = decision.job.pace.total
+        # A rank reports the median of its last ``RING_STEPS`` steps, so wait until half are new.
+        return SpeedSamples(len(ranks), total.stepping_s, total.steps + RING_STEPS // 2)
+    return _sample_speed(decision, speed, ranks) if ranks else speed
+
+
+def _sample_speed(
     decision: JobDecision, speed: SpeedSamples, ranks: Sequence[RankReport]
 ) -> SpeedSamples:
     """Return ``speed`` with a new sample if one is due, and report a slowdown.

@@ -436,8 +436,6 @@ class ClusterView:
     nodes_without_storage: frozenset[str] = frozenset()
     # Id of a node that KeepStep drains -> its fault.
     fault_by_node: dict[str, NodeFault] = field(default_factory=dict)
-    # Project -> ids of suspect nodes on which its jobs could not start.
-    barred_nodes_by_project: dict[str, set[str]] = field(default_factory=dict)
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
     scheduler_config: SchedulerConfig = field(default_factory=SchedulerConfig)
     # Sweeps and studies that have not ended; they are not in ``jobs``.

@@ -323,7 +323,7 @@ def _explain_no_cordon(record: NodeRecord, worst: Condition, alarms: ClusterAlar
     if worst.type in (ServerCondition.SUSPECT, ServerCondition.FLAPPING):
         return (
             "It keeps taking jobs, because too few other nodes do, "
-            "or no check and no second project has confirmed the fault"
+            "or no check and no second job has confirmed the fault"
         )
     return "It keeps taking jobs"
 

@@ -28,7 +28,7 @@ from orchestrator.core.nodes.checks import awaits_first_check, is_blocking_jobs
 from orchestrator.core.nodes.former_names import find_former_records, inherit_record
 from orchestrator.core.nodes.records import NodeRecord
 from orchestrator.core.nodes.shared_storage import StorageProof, awaits_proof
-from orchestrator.core.nodes.suspects import FLAPS, barred_projects
+from orchestrator.core.nodes.suspects import FLAPS, count_losses
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from workers.contract.health import GPU_DRILL, find_node_fault
 
@@ -45,8 +45,7 @@ def apply_cordons(
     """Return ``cluster`` with the cordons, checks and faults that the nodes' ``records`` have.
 
     The result also names the nodes for whose check new jobs wait, those without the shared storage,
-    the ``sick`` ones that KeepStep drains for a fault, and by project the ``barred`` ones on which
-    its jobs could not start.
+    and the ``sick`` ones that KeepStep drains for a fault.
 
     ``monitored``: new nodes will get a check. ``proofs``: the tests of the shared storage, by node
     id.
@@ -86,16 +85,11 @@ def apply_cordons(
             if node.wish is Wish.SCHEDULABLE:
                 node = replace(node, wish=Wish.CORDONED)
         nodes.append(node)
-    barred: dict[str, set[str]] = {}
-    for record in records.values():
-        for project in barred_projects(record, now):
-            barred.setdefault(project, set()).update(worker.id for worker in record.workers)
     return replace(
         cluster,
         nodes=_close_for_shutdowns(tuple(nodes)),
         nodes_in_check=frozenset(in_check),
         fault_by_node=sick,
-        barred_nodes_by_project=barred,
         nodes_without_storage=frozenset(without_storage),
     )
 
@@ -114,7 +108,7 @@ def _close_for_shutdowns(nodes: tuple[Node, ...]) -> tuple[Node, ...]:
     )
 
 
-def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job]) -> set[str]:
+def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job], now: float) -> set[str]:
     """Return the names of the flapping or automatically cordoned nodes that some job needs.
 
     A job needs those that suit it if two things hold. The healthy nodes do not cover its full size
@@ -131,7 +125,8 @@ def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job]) -> s
     doubtful = {
         record.name: record.workers
         for record in usable
-        if record.automatic or len(record.losses) >= FLAPS
+        if record.automatic
+        or ((record.strikes or record.losses) and count_losses(record, now) >= FLAPS)
     }
     needed: set[str] = set()
     if not doubtful:
@@ -180,7 +175,7 @@ def name_closed_nodes(
         if node.state is NodeState.READY
         and (node.wish is not Wish.SCHEDULABLE or node.id in cluster.nodes_in_check)
     ]
-    if not closed and not cluster.barred_nodes_by_project:
+    if not closed:
         return answers
     head_stops = any(node.head and node.shuts_down for node in closed)
 
@@ -191,18 +186,6 @@ def name_closed_nodes(
         suitable = [node for node in closed if _is_suitable(node, requirements)]
         return _describe_closed_nodes(suitable, cluster.nodes_without_storage)
 
-    @cache
-    def describe_barred(project: str) -> str:
-        barred = [
-            node
-            for node in cluster.nodes or ()
-            if node.id in cluster.barred_nodes_by_project.get(project, ())
-            and node.wish is Wish.SCHEDULABLE
-        ]
-        return _describe_nodes(
-            barred, "avoided, because jobs of this project could not start there"
-        )
-
     explained = dict(answers)
     shared_answers: dict[tuple[int, int], WaitExplanation] = {}  # a long queue has only a few
     for request in requests:
@@ -212,7 +195,7 @@ def name_closed_nodes(
             # answer object. So we build the new answer only once for each pair of objects.
             key = (id(answer), id(request.shape))
             if key not in shared_answers:
-                preface = describe_closed(request.requirements) + describe_barred(request.project)
+                preface = describe_closed(request.requirements)
                 shared_answers[key] = answer._replace(message=preface + answer.message)
             explained[request.id] = shared_answers[key]
     return explained

@@ -20,7 +20,6 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from orchestrator.core.model.entities import Job, Node, NodeState, Wish
-from orchestrator.core.model.node_history import MoveResult
 from orchestrator.core.nodes import checks, suspects
 from orchestrator.core.nodes.advice import BREAKER_TRIPPED, NO_NODE_LEFT
 from orchestrator.core.nodes.availability import find_needed_nodes
@@ -30,7 +29,6 @@ from orchestrator.core.nodes.records import (
     KEEPSTEP,
     WISH_OF,
     ClusterAlarms,
-    JobSubmitter,
     NodeChange,
     NodeCordon,
     NodeEventRecord,
@@ -45,6 +43,7 @@ from workers.contract.messages import Incident
 BREAKER_WINDOW_S = 300.0
 BREAKER_CALM_S = 3600.0
 BREAKER_MIN_NODES = 4  # in a smaller cluster, one or two real faults would trip it
+SUSPECT_SHARE = 0.25  # no node is cordoned on suspicion while so many are out
 # The drill ``gpu`` ends when the node's jobs have left, but within these limits.
 DRILL_MIN_S = 10.0
 DRILL_MAX_S = 600.0
@@ -65,8 +64,6 @@ class NodePlanInput:
     checked: Mapping[str, tuple[CheckResult, ...]] = field(default_factory=dict)
     cleared: Collection[str] = ()  # nodes whose pending clear is done
     bundles: Mapping[str, str | None] = field(default_factory=dict)  # by job id
-    # By job id, for the jobs of ``incidents``.
-    submitters: Mapping[str, JobSubmitter] = field(default_factory=dict)
     jobs: Sequence[Job] = ()
     proofs: Mapping[str, StorageProof] = field(default_factory=dict)  # by Ray id
 
@@ -100,19 +97,6 @@ def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
         node_id: name for name, change in changes.items() for node_id in change.record.ids
     }
     busy_names = {name_by_id.get(node_id) for node_id in world.busy}
-    incidents_by_name: dict[str | None, list[tuple[int, Incident]]] = {}
-    for incident_id, incident in world.incidents:
-        blamed_name = name_by_id.get(incident.blamed_node or "")
-        incidents_by_name.setdefault(blamed_name, []).append((incident_id, incident))
-    # A job that is slow or keeps failing may move off a node as an experiment. If the job has run
-    # well since, that node gets a strike.
-    for job, result in _list_helpful_moves(world.jobs):
-        blamed_name = name_by_id.get(result.node_id)
-        if blamed_name:
-            suspects.add_move_strike(changes[blamed_name], job, result, blamed_name in busy_names)
-    # Apply the rest of the news to each node: its health report, finished clears and checks, the
-    # proofs that it reaches the shared storage, and the incidents that blame it.
-    new_strikes = {}
     for name, change in changes.items():
         if name in world.reports:
             apply_health_report(change, world.reports[name])
@@ -122,15 +106,21 @@ def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
             checks.finish_check(change, world.checked[name], name in busy_names)
         _end_drill(change, name in busy_names)
         apply_proofs(change, world.proofs)
-        new_strikes[name] = suspects.add_strikes(
-            change, incidents_by_name.get(name, ()), world.bundles, world.submitters
-        )
+    for incident_id, incident in world.incidents:
+        if name := name_by_id.get(incident.blamed_node or "", ""):
+            bundle = world.bundles.get(incident.job_id)
+            suspects.blame_for_incident(changes[name], incident_id, incident, bundle)
+    for job in world.jobs:
+        for avoided in job.turn.node_history.avoided_nodes:
+            if name := name_by_id.get(avoided.node_id, ""):
+                suspects.blame_for_avoidance(changes[name], job, avoided)
     # Decide only now, because a cordon depends on the state of the other nodes too.
-    needed = find_needed_nodes([change.record for change in changes.values()], world.jobs)
+    needed = find_needed_nodes([change.record for change in changes.values()], world.jobs, now)
     is_breaker_tripped = _cordon_all(changes.values(), world.alarms, needed, now)
     for name, change in changes.items():
+        new_strikes = [one for one in change.record.strikes if one not in change.before.strikes]
         checks.request_due_check(
-            change, world.reports.get(name), new_strikes[name], name in busy_names, name in needed
+            change, world.reports.get(name), new_strikes, name in busy_names, name in needed
         )
     forget = _find_records_to_forget(changes, world.nodes, now)
     records = [change.record for change in changes.values()]
@@ -152,17 +142,6 @@ def _end_drill(change: NodeChange, busy: bool) -> None:
         change.set(automatic=None, uncordoned_at=change.now)
         if record.manual is None:
             change.log(NodeReason.UNCORDONED, "the drill has ended")
-
-
-def _list_helpful_moves(jobs: Sequence[Job]) -> list[tuple[Job, MoveResult]]:
-    """Return the moves that have cured a slow or failing job, each with that job, oldest first."""
-    moves = [
-        (job, result)
-        for job in jobs
-        for result in job.turn.node_history.results
-        if result.has_helped
-    ]
-    return sorted(moves, key=lambda job_and_result: job_and_result[1].at)
 
 
 def _find_records_to_forget(
@@ -192,19 +171,19 @@ def _cordon_all(
     # Skip nodes without CPUs for jobs, such as a head that runs none.
     workers = [change for change in changes if change.record.seen.cpus > 0]
     # Strikes do not count if the same program has failed in the same way on another node.
-    excused = suspects.find_excused_strikes(change.record for change in workers)
+    excused = suspects.find_excused_programs(change.record for change in workers)
     open_count = sum(1 for change in workers if change.record.takes_jobs)
     cluster_size = sum(1 for change in workers if change.record.reachable)
     recent_cordons = sum(1 for change in workers if _counts_for_breaker(change.record, alarms, now))
     is_tripped = alarms.breaker_since is not None
+    out_count = sum(1 for change in workers if change.record.automatic and change.record.reachable)
     for change in workers:
         other_open_count = open_count - 1 if change.record.takes_jobs else open_count
         is_needed = change.record.name in needed
         cordon = change.record.automatic
         is_stopped = is_tripped and not any(fault.is_fatal for fault in change.record.faults)
-        # Judge the node's strikes and losses. That may add the faults Suspect and Flapping, but
-        # only if enough other nodes take jobs.
-        suspects.judge_node(change, excused, other_open_count, is_needed)
+        can_spare = other_open_count > 0 and out_count < max(1, SUSPECT_SHARE * cluster_size)
+        suspects.judge_node(change, excused, can_spare or cordon is not None, is_needed)
         if is_needed and cordon is not None and cordon.is_precaution and not change.record.faults:
             _lift_precaution(change)
         elif change.record.automatic is not None:
@@ -215,6 +194,7 @@ def _cordon_all(
             # This is a new cordon. It may trip the breaker for the nodes that follow in this loop.
             _update_automatic_cordon(change, may_drain=True)
             open_count = other_open_count
+            out_count += 1
             recent_cordons += _counts_for_breaker(change.record, alarms, now)
             is_tripped |= cluster_size >= BREAKER_MIN_NODES and 2 * recent_cordons >= cluster_size
     return is_tripped

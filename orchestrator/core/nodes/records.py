@@ -127,23 +127,13 @@ class NodeCordon:
 
 
 @dataclass(frozen=True)
-class JobSubmitter:
-    """Who stands behind a job."""
-
-    project: str
-    user: str
-
-
-@dataclass(frozen=True)
 class NodeStrike:
     """A failure of a job that was blamed on the node."""
 
     at: float
     job_id: str
-    attempt: int
     cause: str
     program: str  # the job's code bundle, or its id if that is unknown
-    submitter: JobSubmitter | None = None  # None: unknown
 
 
 @dataclass(frozen=True)
@@ -217,7 +207,7 @@ class NodeRecord:
     monitor_memory: str = ""
     strikes: tuple[NodeStrike, ...] = ()
     incidents_seen: int = 0  # id of the newest incident that gave a strike
-    moves_seen: float = 0.0  # time of the newest trial move that blamed it
+    avoided_at: float = 0.0  # when a job last began to avoid it
     losses: tuple[float, ...] = ()  # when Ray recently lost it
     returns: tuple[float, ...] = ()  # when KeepStep recently took it back
     pending_check: PendingCheck | None = None

@@ -26,9 +26,9 @@ from datetime import UTC, datetime
 
 from keepstep.protocol.reasons import EventReason
 from orchestrator.core.actions import AssignGroup, JobUpdate
+from orchestrator.core.lifecycle.avoided_nodes import find_unwanted_node
 from orchestrator.core.lifecycle.group_spec import StorageLayout, build_group_spec
 from orchestrator.core.lifecycle.preemptibility import asks_again_at
-from orchestrator.core.lifecycle.trial_moves import find_unwanted_node
 from orchestrator.core.model.claims import EvictionKind, PlannedEviction
 from orchestrator.core.model.entities import Attempt, ClusterView, Job, JobEvent, Node, Wish
 from orchestrator.core.model.holds import JobHold, find_hold
@@ -95,13 +95,13 @@ def grant_nodes(
                 changed_updates[job_id] = update
             hold = find_hold(job, cluster.experiments, cluster.scheduler_config.projects, now)
             is_revised = _has_old_revision(job, cluster)
-            has_news = hold or job_id in evictions or is_revised
-            if not has_news and _is_undisturbed(job, attempt, report, closing_node_ids):
+            unwanted = find_unwanted_node(job, attempt, now)
+            has_news = hold or job_id in evictions or is_revised or unwanted is not None
+            if not has_news and _is_undisturbed(attempt, report, closing_node_ids):
                 continue
             assignment = replace(
                 _assign_nodes(attempt, report, nodes, cluster.fault_by_node),
-                # The job may want another node in place of one that is slow or keeps failing.
-                unwanted=find_unwanted_node(job, attempt, now),
+                unwanted=unwanted,
             )
             if job_id in evictions:
                 eviction, claimant = evictions[job_id]
@@ -220,19 +220,17 @@ def _find_due_evictions(
     return due
 
 
-def _is_undisturbed(
-    job: Job, attempt: Attempt, report: NodeReport, closing: Collection[str]
-) -> bool:
+def _is_undisturbed(attempt: Attempt, report: NodeReport, closing: Collection[str]) -> bool:
     """Return whether a job's nodes certainly call for no new assignment, as in most passes.
 
     ``closing``: the ids of the nodes that are cordoned, draining, faulty or about to go away.
     """
     # The coordinator still follows an earlier request to leave nodes, which may have to be
-    # withdrawn. Or the job is trying a move off a suspect node.
+    # withdrawn.
     has_open_request = (
         report.draining or report.sick or report.vacate or report.unwanted is not None
     )
-    if has_open_request or job.turn.node_history.move:
+    if has_open_request:
         return False
     return report.reserves == {place.index for place in attempt.reserves} and all(
         report.has_accepted(place.index) and place.node_id not in closing for place in attempt.nodes

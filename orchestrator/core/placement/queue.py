@@ -133,8 +133,6 @@ def _run_scheduler(
     )
     pool = NodePool(list_node_capacities(usable, cluster.attempts.values(), cluster.groups))
     requests = list(pending.values())
-    if cluster.barred_nodes_by_project:
-        requests = [_bar_suspect_nodes(request, cluster, pool) for request in requests]
     # A steady job is one that trains and has reported no news. Reuse the scheduler's view of it
     # from an earlier pass. That is None if the view changes with time.
     cached_jobs = {job_id: one.running_job for job_id, one in resting.steady.items()}
@@ -169,20 +167,6 @@ def _keep_changed_answers(answers: QueueResponses, resting: RestingJobs) -> Queu
     return {
         job_id: answer for job_id, answer in answers.items() if answer != get_saved_answer(job_id)
     }
-
-
-def _bar_suspect_nodes(
-    request: PlacementRequest, cluster: ClusterView, pool: NodePool
-) -> PlacementRequest:
-    """Keep a new attempt off the nodes on which its project could not start jobs.
-
-    Leave the request as it is if the job could run nowhere else.
-    """
-    barred = cluster.barred_nodes_by_project.get(request.project)
-    # The search returns nothing if too few of the other nodes are large enough.
-    if barred and pool.find_closest_to_fitting(request.requirements, request.min_nodes, barred):
-        return replace(request, barred_nodes=frozenset(barred))
-    return request
 
 
 def with_newest_reports(cluster: ClusterView) -> ClusterView:

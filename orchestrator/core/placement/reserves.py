@@ -49,7 +49,6 @@ def choose_reserves(
             report.shunned,
             report.unfit,
             job.turn.node_history.avoided,
-            cluster.barred_nodes_by_project.get(job.project, ()),
             cluster.nodes_in_check - own,  # imports would disturb a check, but waiting does not
         )
         fitting = _list_fitting_nodes(job, attempt, nodes, pool, barred)

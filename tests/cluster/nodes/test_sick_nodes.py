@@ -83,11 +83,11 @@ def test_xid_79_drains_a_node_although_the_server_keeps_dying(site: Server, rece
 
 
 @pytest.mark.parametrize(
-    ("only_with", "condition", "wish"),
-    [("", "CheckFailed", "cordoned"), ("OF_A_JOB", "Suspect", "schedulable")],
+    ("only_with", "condition"),
+    [("", "CheckFailed"), ("OF_A_JOB", "Suspect")],
     ids=["obvious", "hidden from checks"],
 )
-def test_a_black_hole_gets_no_fourth_job_and_returns_through_a_check(site: Server, only_with: str, condition: str, wish: str) -> None:
+def test_a_black_hole_gets_no_fourth_job_and_returns_through_a_check(site: Server, only_with: str, condition: str) -> None:
     hole, flag = site.get("/nodes/local-1"), Path(site.settings["PYTHONPATH"]) / "local-1"
     flag.write_text(only_with)
     spec = {"framework": "plain", "command": ["true"], "checkpoint": {}, "env": {"OF_A_JOB": "1"}}
@@ -95,10 +95,7 @@ def test_a_black_hole_gets_no_fourth_job_and_returns_through_a_check(site: Serve
     assert {job.wait(180)["state"] for job in jobs} == {"SUCCEEDED"}
     eaten = {job.id for job in jobs for attempt in job.items("attempts") if attempt["nodes"][0]["node_id"] == hole["id"]}
     assert 1 <= len(eaten) <= 3
-    assert condition in {c["type"] for c in wait_node(site, "local-1", wish=wish, pending_check=None)["conditions"]}
-    if wish == "schedulable":  # only this project avoids it
-        flag.unlink()
-        return
+    assert condition in {c["type"] for c in wait_node(site, "local-1", wish="cordoned", pending_check=None)["conditions"]}
     both = site.submit({"a": ""}, **spec)
     wait_for("the job says why it waits", lambda: "local-1 is cordoned" in both.get()["message"])
     flag.unlink()

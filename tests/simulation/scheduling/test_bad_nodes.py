@@ -20,14 +20,15 @@ from tests.simulation.scenarios import run as run  # a fixture
 pytestmark = pytest.mark.exhaustive
 
 
-@pytest.mark.parametrize(("nodes", "where", "flaw"), [(1, "node0", "crash"), (2, "node1", "slow"), (2, 1, "crash")])
-def test_the_move_shows_whether_node_or_rank_has_the_flaw(run: Run, nodes: int, where: str | int, flaw: str) -> None:
+@pytest.mark.parametrize(("nodes", "where", "flaw"), [(1, "node0", "crash"), (2, "node1", "slow")])
+def test_a_job_leaves_a_bad_node_which_becomes_suspect(run: Run, nodes: int, where: str, flaw: str) -> None:
     run.watch_health()
     group = training(run, "sharded", nodes=nodes)
     group.rate = 1  # each step gets a snapshot
     run.cluster.flaws[where] = flaw
-    until(run, lambda: job(run).turn.node_history.results, 900)
-    run.wait(1)
+    until(run, lambda: job(run).turn.node_history.avoided, 900)
+    run.wait(60)
+    assert where not in lineup(run)
     records = run.store.nodes.records()
     assert [name for name, record in records.items() if record.suspicion] == [name for name in records if name == where]
     assert not any(record.cordon for record in records.values())
@@ -36,11 +37,21 @@ def test_the_move_shows_whether_node_or_rank_has_the_flaw(run: Run, nodes: int, 
     assert messages(run, 0, "WorkSkipped") == []
 
 
+def test_a_rank_that_crashes_on_every_node_cordons_none(run: Run) -> None:
+    run.watch_health()
+    group = training(run, "sharded", nodes=2)
+    group.rate = 1
+    run.cluster.flaws[1] = "crash"
+    until(run, lambda: len(job(run).turn.node_history.avoided) == 2, 900)
+    run.wait(1)
+    assert not any(record.cordon for record in run.store.nodes.records().values())
+
+
 def test_without_a_free_node_the_job_trains_on_and_disturbs_no_other(run: Run) -> None:
     group = training(run, "elastic", nodes=2, min_nodes=1, priority=90)
     training(run, nodes=2, preemptible=True)
     run.cluster.flaws["node1"] = "slow"
-    until(run, lambda: job(run).turn.node_history.move)
+    until(run, lambda: job(run).turn.node_history.avoided)
     group.coordinator.dies(run.clock.now(), back_in=1, forgets=True)
     run.wait(400)
     assert len(starts(run)) == 1

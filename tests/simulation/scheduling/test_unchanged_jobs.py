@@ -69,7 +69,7 @@ def disturb(world: ClusterView, dice: Random, now: float) -> dict[str, Any]:
         {"nodes": dice.choice([None, tuple(others)])},
         {"nodes": (replace(first, wish=Wish.DRAINING), *others)},
         {"nodes": (first, *others, replace(first, id=f"new{now}", free_gpus=2))},
-        {"fault_by_node": {first.id: NodeFault("hot")}, "barred_nodes_by_project": {one.project: {first.id}}},
+        {"fault_by_node": {first.id: NodeFault("hot")}},
         {"groups": world.groups | {key: dice.choice([SILENT, replace(view, invalid="odd")])}},
         {"groups": world.groups | {key: replace(view, report=replace(view.report, **dice.choice(reports)))}},
     ]

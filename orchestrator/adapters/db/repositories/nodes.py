@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -23,7 +23,6 @@ from orchestrator.adapters.db.statements import insert_new, upsert
 from orchestrator.adapters.db.tables import (
     ATTEMPTS,
     INCIDENTS,
-    JOBS,
     META,
     NODE_EVENTS,
     NODE_GPU_SAMPLES,
@@ -37,7 +36,6 @@ from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import (
     DAY,
     ClusterAlarms,
-    JobSubmitter,
     NodeCordon,
     NodeEventRecord,
     NodeRecord,
@@ -125,13 +123,6 @@ class SqlNodes:
             return ClusterAlarms(
                 **{key: json.loads(text) for key, text in connection.execute(_ALARMS)}
             )
-
-    def submitters(self, job_ids: Collection[str]) -> dict[str, JobSubmitter]:
-        query = select(JOBS.c.id, JOBS.c.project, JOBS.c.user).where(JOBS.c.id.in_(job_ids))
-        with read_transaction(self._engine) as connection:
-            return {
-                job.id: JobSubmitter(job.project, job.user) for job in connection.execute(query)
-            }
 
     def blaming(self, after: int, since: float) -> list[tuple[int, Incident]]:
         """Return the incidents that blame a node, with their ids, oldest first.

@@ -9,7 +9,7 @@ from typing import Any
 from orchestrator.core.model.entities import Job
 from orchestrator.core.nodes.advice import NodeAdvice, explain_node
 from orchestrator.core.nodes.plan import NodePlan, NodePlanInput, plan_nodes
-from orchestrator.core.nodes.records import ClusterAlarms, JobSubmitter, NodeChange, NodeEventRecord, NodeRecord
+from orchestrator.core.nodes.records import ClusterAlarms, NodeChange, NodeEventRecord, NodeRecord
 from tests.orchestrator.make import NOW, node
 from workers.contract.health import CheckResult, CheckStatus, Condition, ConditionStatus, HealthAction, HealthReport, Severity
 from workers.contract.messages import FailureClass, FollowUp, Incident
@@ -32,7 +32,7 @@ def failure(job: str = "job-a", **changes: Any) -> Incident:
 
 
 class Fleet:
-    """Nodes n0, n1, ... that have just passed their first check. Each job has its own project and user, unless ``submitters`` has it."""
+    """Nodes n0, n1, ... that have just passed their first check."""
 
     def __init__(self, size: int = 3, gpus: int = 0) -> None:
         self.now, self.alarms, self.busy = NOW, ClusterAlarms(), set[str]()
@@ -41,7 +41,6 @@ class Fleet:
         self.records: dict[str, NodeRecord] = {}
         self.events: list[NodeEventRecord] = []
         self.incidents: list[Incident] = []
-        self.submitters: dict[str, JobSubmitter] = {}
         self.jobs: list[Job] = []
         self.look()
         self.look(checked=dict.fromkeys(self.nodes, PASSED))
@@ -67,7 +66,6 @@ class Fleet:
         """Every pass gets all incidents again, like the first pass of a new server."""
         self.now += seconds
         incidents = list(enumerate(self.incidents, 1))
-        news["submitters"] = {one.job_id: JobSubmitter(one.job_id, one.job_id) for one in self.incidents} | self.submitters
         news["jobs"] = self.jobs
         plan = plan_nodes(
             NodePlanInput(self.records, [*self.nodes.values()], self.alarms, self.busy, self.reports, incidents, **news), self.now

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from orchestrator.core.model.claims import SchedulingStatus
-from orchestrator.core.model.node_history import MoveResult, NodeHistory
+from orchestrator.core.model.node_history import AvoidedNode, NodeHistory, NodeTrouble
 from orchestrator.core.nodes import availability
 from orchestrator.core.nodes.checks import MAX_RETURNS, PROBATION_S
 from orchestrator.core.nodes.plan import BREAKER_CALM_S
@@ -71,18 +71,14 @@ def test_the_breaker_resets_itself_once_all_nodes_are_well() -> None:
     assert (fleet.alarms.breaker_since, fleet.reasons[-1]) == (None, "BreakerReset")
 
 
-@pytest.mark.parametrize(
-    ("is_for_speed", "has_helped", "busy", "status"),
-    [(False, True, {"n0"}, "warning"), (True, True, set(), "warning"), (True, True, {"n0"}, "healthy"), (False, False, set(), "healthy")],
-)
-def test_moves_of_one_job_only_warn_until_a_check_passes(is_for_speed: bool, has_helped: bool, busy: set[str], status: str) -> None:
+def test_a_node_that_a_job_avoids_only_warns_until_a_check_passes() -> None:
     fleet = Fleet(5)
-    results = tuple(MoveResult("n0", fleet.now - age, is_for_speed, has_helped) for age in range(8))
-    fleet.jobs, fleet.busy = [job(turn=SchedulingStatus(node_history=NodeHistory(results=results)))], busy
+    history = NodeHistory(avoided_nodes=(AvoidedNode("n0", fleet.now, NodeTrouble.SLOWNESS),))
+    fleet.jobs = [job(turn=SchedulingStatus(node_history=history))]
     fleet.look()
-    assert fleet.advice.status == status
-    fleet.busy = set()
-    fleet.look(DAY)
+    assert fleet.advice.status == "warning"
+    fleet.look(PROBATION_S)
+    assert fleet.n0.pending_check.level == "load"
     fleet.checked(PASSED)
     fleet.look()
     assert fleet.advice.status == "healthy"
@@ -92,7 +88,7 @@ def test_one_outlier_among_replicas_only_warns_until_a_check_passes() -> None:
     fleet = Fleet(5)
     fleet.blame("job-a", cause="replicas_differ")
     assert (fleet.advice.status, fleet.cordoned) == ("warning", [])
-    fleet.look(DAY)
+    fleet.look(PROBATION_S)
     fleet.checked(PASSED)
     assert fleet.advice.status == "healthy"
 
@@ -102,5 +98,5 @@ def test_one_cordon_does_not_compare_each_job_with_each_node() -> None:
     fleet.report(fault())
     jobs = [job(spec=spec(resources={"memory_gb": 1 + n / 100})) for n in range(10)]
     with patch.object(availability, "_is_suitable", wraps=availability._is_suitable) as suits:
-        assert not availability.find_needed_nodes(fleet.records.values(), jobs)
+        assert not availability.find_needed_nodes(fleet.records.values(), jobs, fleet.now)
     assert suits.call_count < len(fleet.nodes)

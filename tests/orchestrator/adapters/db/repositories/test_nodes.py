@@ -143,24 +143,6 @@ def test_blame_that_moves_gives_one_strike(engine: Engine, store: SqlStore) -> N
     assert {name: len(record.strikes) for name, record in site.store.records().items()} == {"n0": 0, "n1": 1, "n2": 0}
 
 
-@pytest.mark.parametrize("cause", ["cannot_start", "start_timeout", "hardware", "signal", "hang", "agent_lost", "node_lost"])
-@pytest.mark.parametrize(
-    ("projects", "users", "wish"),
-    [("aaa", "xyz", "schedulable"), ("abc", "xxx", "schedulable"), ("aab", "xxy", "cordoned")],
-    ids=["one project", "one user", "independent"],
-)
-def test_only_independent_jobs_cordon_a_node(sqlite_store: SqlStore, cause: str, projects: str, users: str, wish: str) -> None:
-    site = Site(sqlite_store.nodes._engine)
-    for number, (project, user) in enumerate(zip(projects, users, strict=True)):
-        new = replace(new_job(number), project=project, user=user)
-        saved, _ = sqlite_store.add_job(new, submitted(new), None, "")
-        incidents = tuple(failure(saved.id, at=site.clock.at, cause=cause, generation=generation) for generation in range(3))
-        sqlite_store.save_update(JobUpdate(saved, None, incidents=incidents), 0)
-        site.look()
-        site.clock.at += 100
-    assert site.look().nodes[0].wish == wish
-
-
 @pytest.mark.parametrize("person_is_first", [False, True])
 def test_a_machine_keeps_its_record_when_it_gets_its_hosts_name(engine: Engine, person_is_first: bool) -> None:
     site = Site(engine)

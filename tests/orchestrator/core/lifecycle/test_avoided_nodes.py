@@ -1,4 +1,4 @@
-"""When a job leaves a node, whom it blames afterwards, and when it reports a slowdown. Each letter is a node with one rank."""
+"""When a job leaves a node, and when it reports a slowdown. Each letter is a node with one rank."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import StepTimes
+from orchestrator.core.lifecycle.avoided_nodes import find_unwanted_node
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.reports import apply_report
-from orchestrator.core.lifecycle.trial_moves import find_unwanted_node
 from orchestrator.core.model.states import JobState
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.placement.requests import build_waiting_request
@@ -53,10 +53,6 @@ class Training:
         index = find_unwanted_node(self.job, self.attempt, NOW + self.seconds)
         return "" if index is None else self.nodes[index]
 
-    @property
-    def blamed(self) -> str:
-        return "".join(result.node_id for result in self.job.turn.node_history.results if result.has_helped)
-
     def count(self, words: str) -> int:
         return sum(words in event for event in self.events)
 
@@ -68,8 +64,7 @@ class Training:
         ("ab", "bbb", {}, "b"),
         ("a", "aaaaaa", {"cause": "hardware", "signal": None}, "a"),
         ("ab", "babb", {}, "b"),
-        ("ab", "ababbaab", {}, ""),
-        ("ab", "ababababbbbb", {}, "b"),
+        ("ab", "abab", {}, ""),
         ("ab", "bbbb", {"signal": 9}, ""),
         ("ab", "bbbb", {"cause": "hang"}, ""),
         ("ab", "bbb", {"cause": "hang", "kind": FailureClass.UNKNOWN}, "b"),
@@ -84,26 +79,31 @@ def test_which_crashes_move_a_job(nodes: str, crashes: str, changes: dict[str, A
     assert build_waiting_request(training.job, None, SchedulerConfig(), NOW).avoided_nodes == set(unwanted)
 
 
-@pytest.mark.parametrize(
-    ("nodes", "crashes", "seconds", "blamed", "words"),
-    [
-        ("ac", "", 130, "", "tries another node"),
-        ("ac", "", 160, "b", "well since it left node b"),
-        ("ac", "c", 160, "b", "well since"),
-        ("ac", "cccccc", 300, "", "your script"),
-        ("ab", "", 160, "", "stays there"),
-        ("a", "", 300, "", "tries another node"),
-    ],
-)
-def test_the_verdict_after_crashes(nodes: str, crashes: str, seconds: int, blamed: str, words: str) -> None:
+def test_a_bug_that_follows_the_job_moves_it_only_three_times_a_day() -> None:
+    training = Training()
+    for name in "bcdef":
+        training.nodes = f"a{name}"
+        training.crash(3 * name)
+    assert training.job.turn.node_history.avoided == set("bcd")
+    assert training.unwanted == ""
+
+
+def test_a_job_does_not_go_back_and_forth_between_two_avoided_nodes() -> None:
+    training = Training("a")
+    training.crash("aaa")
+    training.nodes = "b"
+    training.crash("bbb")
+    training.nodes = "a"
+    training.train(100)
+    assert training.unwanted == ""
+
+
+def test_a_job_avoids_a_node_for_a_day() -> None:
     training = Training()
     training.crash("bbb")
-    training.nodes = nodes
+    training.seconds += 86400
     training.train(10)
-    training.crash(crashes)
-    training.train(seconds)
-    assert (training.blamed, training.unwanted, training.count("tries another")) == (blamed, "", 1)
-    assert words in training.events[-1]
+    assert not training.job.turn.node_history.avoided
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,6 @@ def test_the_verdict_after_crashes(nodes: str, crashes: str, seconds: int, blame
         pytest.param([(900, 1.15, "b")], "", id="a little slower"),
         pytest.param([(300, 3, "a", 1)], "", id="one long evaluation on rank 0"),
         pytest.param([(300, 3)], "", id="all are slow"),
-        pytest.param([(600, 3, "b"), (70, 1)], "", id="it recovers before a node is free"),
     ],
 )
 def test_which_slowness_moves_a_job(stretches: list[tuple[Any, ...]], unwanted: str) -> None:
@@ -123,18 +122,7 @@ def test_which_slowness_moves_a_job(stretches: list[tuple[Any, ...]], unwanted: 
     for stretch in stretches:
         training.train(*stretch)
     assert training.unwanted == unwanted
-    assert training.count("tries another") == (stretches[0] in [(150, 3, "b"), (600, 3, "b")])
-
-
-@pytest.mark.parametrize(
-    ("step_s", "slow", "words"), [(1, "", "well since"), (3, "c", "your script"), (3, "a", "help. KeepStep blames no")]
-)
-def test_the_verdict_after_slowness(step_s: float, slow: str, words: str) -> None:
-    training = Training()
-    training.train(150, 3, "b")
-    training.nodes = "ac"
-    training.train(600, step_s, slow)
-    assert (training.blamed, len(training.events), training.count(words)) == ("" if slow else "b", 2, 1)
+    assert training.count("tries another") == len(unwanted)
 
 
 def test_a_job_without_snapshots_moves_only_at_a_failure() -> None:
@@ -172,10 +160,3 @@ def test_other_work_has_its_own_speed(nodes: str, events: tuple[GroupEvent, ...]
     training.train(10, events=events)
     training.train(300, 2)
     assert not training.count("Slowdown")
-
-
-@pytest.mark.parametrize(("seconds", "slowdowns"), [(200, 0), (900, 1)])
-def test_a_node_that_is_slow_from_the_start_is_reported_if_the_job_cannot_leave(seconds: int, slowdowns: int) -> None:
-    training = Training()
-    training.train(seconds, 3, "b")
-    assert (training.unwanted, training.count("Slowdown: the job keeps waiting for node b")) == ("b", slowdowns)
