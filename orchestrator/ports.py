@@ -121,7 +121,6 @@ class ArchiveStream:
 
     size: int
     chunks: Generator[bytes]
-    memory: int = 0  # bytes that its list of files holds until the download ends
 
 
 class NodeBackend(Protocol):

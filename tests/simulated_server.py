@@ -19,9 +19,9 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+import uvicorn
 from sqlalchemy import insert
 
-from api.http import connections
 from api.server import serve
 from api.server.app import create_app
 from keepstep.protocol.report import RankPhase
@@ -215,11 +215,11 @@ def _serve(url: str, storage: str, full: bool, orders: Connection) -> None:
     control = assemble_control_plane(
         store, cluster, cluster, clock, storage, threading.Event(), take_lease(engine, "simulated"), lambda make: (), costs=costs
     )
-    listener, up = socket.create_server(("127.0.0.1", 0)), threading.Event()
-    server = serve.HttpServer(connections.build_uvicorn_config(create_app(control, TOKEN), timeout_keep_alive=60), up.set)
+    listener = socket.create_server(("127.0.0.1", 0))
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+    server = uvicorn.Server(serve.build_uvicorn_config(create_app(control, TOKEN), timeout_keep_alive=60))
     serve.stay_responsive()
     threading.Thread(target=lambda: asyncio.run(server.serve(sockets=[listener])), daemon=True).start()
-    up.wait()
     orders.send(listener.getsockname()[1])
     while True:
         match orders.recv():

@@ -14,6 +14,7 @@ ROOT = Path(__file__).parents[1]
 PROMISES = {
     "The server, from people without a token": [
         "api/security/test_auth.py::test_no_route_answers_without_the_token",
+        "api/http/test_limits.py::test_a_body_is_not_awaited_without_a_token",
         "api/pages/test_login.py::test_links_and_sessions_expire",
         "api/pages/test_login.py::test_another_server_accepts_the_session_but_not_the_used_link",
         "api/security/test_single_sign_on.py::test_others_learn_why_not",
@@ -146,17 +147,6 @@ PROMISES = {
     ],
     "Your files, from links in code that you submit": [
         "api/client/test_bundle.py::test_a_link_that_leaves_the_folder_needs_consent",
-    ],
-    "Health checks and admins, from users and untrusted peers who hold connections or threads": [
-        "api/security/test_user_limits.py::test_health_checks_and_admins_get_into_a_full_server",
-        "api/security/test_user_limits.py::test_admins_do_not_wait_for_the_threads_of_users",
-        "api/server/test_tls.py::test_the_oldest_unfinished_handshakes_give_way",
-    ],
-    "The server's memory, from what a request contains": [
-        "api/http/test_request_memory.py::test_upload_manifests",
-        "api/http/test_request_memory.py::test_job_specs",
-        "api/http/test_request_memory.py::test_every_route_with_a_body",
-        "api/security/test_user_limits.py::test_the_open_requests_of_a_user_share_a_memory_limit",
     ],
     "The server and its records, from what a job reports": [
         "orchestrator/loop/test_hostile_reports.py::test_a_job_that_lies_pays_and_can_be_cancelled_and_deleted",

@@ -20,7 +20,12 @@ from starlette.requests import ClientDisconnect
 from keepstep.schemas import FieldProblem, Problem
 from orchestrator.adapters.storage.bundles import BundleTooLargeError
 from orchestrator.adapters.storage.zip_check import BadBundleError
-from orchestrator.core.spec.errors import MAX_PROBLEMS, InvalidSpecError, describe_field_error
+from orchestrator.core.spec.errors import (
+    MAX_PROBLEMS,
+    InvalidSpecError,
+    describe_errors,
+    describe_field_error,
+)
 from orchestrator.errors import (
     BadCursorError,
     ForbiddenError,
@@ -42,7 +47,6 @@ TITLES = {
     403: "Forbidden",
     404: "Not found",
     405: "Method not allowed",
-    408: "Request timeout",
     409: "Conflict",
     413: "Content too large",
     416: "Range not satisfiable",
@@ -100,12 +104,9 @@ def problem_response(
 def error_responses(*statuses: int) -> dict[int | str, dict[str, object]]:
     """Return the ``responses`` of a route for OpenAPI.
 
-    Adds 400, 401, 403, 429, 500 and 503, which any route may return. A route with 413 reads a body,
-    so it also gets 408, the answer to a client that stalls while it sends the body.
+    Adds 400, 401, 403, 429, 500 and 503, which any route may return.
     """
     all_statuses = {400, 401, 403, 429, 500, 503, *statuses}
-    if 413 in statuses:
-        all_statuses.add(408)
     return {
         status: {
             "description": TITLES[status],
@@ -146,6 +147,8 @@ def _build_response(request: Request, error: ExpectedError) -> JSONResponse:
     match error:
         case HttpError():
             return problem_response(error.status, error.code, error.detail, error.errors)
+        case HTTPException(__cause__=cause) if isinstance(cause, ExpectedError):
+            return _build_response(request, cause)  # FastAPI wraps the errors of reading a body
         case HTTPException():
             return problem_response(
                 error.status_code,
@@ -154,9 +157,10 @@ def _build_response(request: Request, error: ExpectedError) -> JSONResponse:
                 headers=error.headers,
             )
         case RequestValidationError():
-            return _build_response(
-                request, validation_error(_list_parameter_problems(request, error))
+            problems = _list_body_problems(request, error) + _list_parameter_problems(
+                request, error
             )
+            return _build_response(request, validation_error(problems))
         case ClientDisconnect():  # the client is gone, and the server did not fail
             return problem_response(
                 400, "refused", "the client disconnected before it had sent the whole body"
@@ -211,6 +215,19 @@ def _build_response(request: Request, error: ExpectedError) -> JSONResponse:
             )
 
 
+def _list_body_problems(request: Request, error: RequestValidationError) -> list[FieldProblem]:
+    items = [item | {"loc": item["loc"][1:]} for item in error.errors() if item["loc"][0] == "body"]
+    if not items:
+        return []
+    if items[0]["type"] == "json_invalid":
+        return [FieldProblem(field="", message=f"not valid JSON: {items[0]['ctx']['error']}")]
+    model = request.scope["route"].body_field.field_info.annotation
+    return [
+        FieldProblem(field=problem.field, message=problem.message)
+        for problem in describe_errors(items, model)
+    ]
+
+
 def _list_parameter_problems(request: Request, error: RequestValidationError) -> list[FieldProblem]:
     """Return the first problem of each bad path, query or header parameter.
 
@@ -227,6 +244,8 @@ def _list_parameter_problems(request: Request, error: RequestValidationError) ->
     }
     messages_by_field: dict[str, str] = {}
     for item in error.errors():
+        if item["loc"][0] == "body":
+            continue
         field = str(item["loc"][1])  # "loc" is like ("query", "limit")
         messages_by_field.setdefault(field, describe_field_error(item, descriptions.get(field)))
     return [

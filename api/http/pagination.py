@@ -10,6 +10,7 @@ from pydantic import BaseModel, Field
 from api.http.errors import validation_error
 from keepstep.schemas import FieldProblem
 
+PAGE_SIZE = 50  # of a list on a web page
 Item = TypeVar("Item")
 
 

@@ -1,163 +1,77 @@
-"""Thread pools that keep requests of one kind from delaying the others.
+"""Keeps a storage or a node that hangs from stopping the rest of the API.
 
-Invariants: every caller gets an answer or an error in time; calls that hang block only their own
-pool; a call that cannot start in time never runs; admins never wait for a thread that another user
-holds.
-Logs and metrics have one pool per storage, because jobs may choose their own storage.
+The server has two thread pools. FastAPI's own runs the routes that only compute and use the
+database. Ours runs the calls that may hang, and divides its threads into lanes.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar, copy_context
+from contextlib import suppress
+from contextvars import copy_context
+from dataclasses import dataclass
 from functools import partial, wraps
-from inspect import iscoroutinefunction
-from typing import Any, ParamSpec, TypeVar
+from typing import ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
-from fastapi import Response
-from fastapi.routing import APIRoute
-
-from api.http.pagination import Page
 from orchestrator.errors import Unavailable
-from orchestrator.principal import Principal
 
-PAGE = 50  # default length of a list
-THREADS = 4  # per pool; more would compete with the event loop for the interpreter lock
+LANE_THREADS = 8
 ANSWER_S = 20.0  # for a list or part of a file; the client gives up after 30 s
 P = ParamSpec("P")
 T = TypeVar("T")
-_FOR_ADMIN = ContextVar("for_admin", default=False)
+_POOL = ThreadPoolExecutor(32 * LANE_THREADS, "keepstep-slow")  # starts threads only on demand
+_FREE_THREADS = WeakValueDictionary[str, asyncio.Semaphore]()  # of the lanes that are in use
 
 
-@contextmanager
-def use_threads_of(principal: Principal) -> Iterator[None]:
-    """Let the block use the threads that each pool reserves for admins, if ``principal`` is one."""
-    reset_token = _FOR_ADMIN.set(principal.is_admin)
-    try:
-        yield
-    finally:
-        _FOR_ADMIN.reset(reset_token)
+@dataclass(frozen=True)
+class Lane:
+    """Runs calls that may hang, ``LANE_THREADS`` at a time, so that they block no other lane.
 
-
-class RequestPool:
-    """A thread pool for one kind of work. It ends after its last reference and call are gone.
-
-    ``what``: the component to name in errors, such as storage.
+    Each method raises Unavailable at its time limit, and if the call raises OSError. That error
+    names the ``component``.
     """
 
-    def __init__(self, name: str, count: int = THREADS, what: str = "storage") -> None:
-        self._user_threads = ThreadPoolExecutor(count, f"keepstep-{name}")
-        self._admin_threads = ThreadPoolExecutor(count, f"keepstep-{name}-admin")
-        self._component = what
-
-    @property
-    def _pool(self) -> ThreadPoolExecutor:
-        return self._admin_threads if _FOR_ADMIN.get() else self._user_threads
+    name: str
+    component: str = "storage"
 
     async def run_with_timeout(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
-        """Run ``call`` in a thread.
-
-        Raises Unavailable if it fails with an OSError or takes longer than ``ANSWER_S``.
-        """
+        """Wait at most ``ANSWER_S`` for the result of ``call``."""
         return await self.run_within(ANSWER_S, partial(call, *args, **options))
 
-    async def run_within(self, limit_s: float, call: Callable[[], T]) -> T:
-        """Run ``call`` in a thread, and wait at most ``limit_s`` seconds for its result.
+    async def run(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
+        """Wait at most ``ANSWER_S`` for a thread, and then for as long as ``call`` takes."""
+        return await self.run_within(ANSWER_S, partial(call, *args, **options), only_start=True)
 
-        Raises Unavailable at the time limit, or if the call raises OSError or ImportError.
-        """
+    async def run_within(
+        self, limit_s: float, call: Callable[[], T], only_start: bool = False
+    ) -> T:
+        """Wait at most ``limit_s`` for the result. A call that is not started by then never is."""
+        free_threads = _FREE_THREADS.setdefault(self.name, asyncio.Semaphore(LANE_THREADS))
         try:
-            async with asyncio.timeout(limit_s):
-                return await asyncio.get_running_loop().run_in_executor(
-                    self._pool, copy_context().run, self._run, call
-                )
+            async with asyncio.timeout(limit_s) as deadline:
+                await free_threads.acquire()
+                result = asyncio.wrap_future(_POOL.submit(copy_context().run, call))
+                # A call that hangs keeps its place in the lane, even after its caller has given up.
+                result.add_done_callback(lambda _: free_threads.release())
+                if only_start:
+                    deadline.reschedule(None)
+                return await asyncio.shield(result)
         except (OSError, ImportError) as error:  # ImportError: the storage driver is not installed
             # The timeout raises TimeoutError, which is an OSError without a message.
-            raise Unavailable(
-                f"{self._component}: {str(error) or f'no answer within {limit_s:g} s'}"
-            ) from error
+            problem = str(error) or f"no answer within {limit_s:g} s"
+            raise Unavailable(f"{self.component}: {problem}") from error
 
     async def iterate(self, items: Generator[T]) -> AsyncGenerator[T]:
-        """Yield ``items``, producing each in a thread.
-
-        A slow consumer blocks no thread. Raises as ``run_with_timeout``.
-        """
+        """Yield ``items``, each within ``ANSWER_S``. A slow consumer blocks no thread."""
         exhausted = object()
         try:
             while (item := await self.run_with_timeout(next, items, exhausted)) is not exhausted:
                 yield item  # type: ignore[misc]
         finally:
-            # Closing runs the generator's cleanup, which may block, so that happens in a thread
-            # too.
-            self._pool.submit(_close, items)
-
-    async def run(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
-        """Run ``call`` in a thread without a time limit.
-
-        Raises Unavailable if it cannot start within ``ANSWER_S``.
-        """
-        future = self._pool.submit(copy_context().run, self._run, partial(call, *args, **options))
-        waiting = asyncio.wrap_future(future)
-        try:
-            # Unlike ``wait_for``, this cancels nothing at the timeout, so a call that has started
-            # goes on.
-            done, _ = await asyncio.wait([waiting], timeout=ANSWER_S)
-            if not done and future.cancel():  # only a call that has not started can be cancelled
-                raise Unavailable(
-                    f"server: it was busy with other requests of this kind for {ANSWER_S:g} s"
-                )
-            return await waiting
-        finally:
-            # This also cancels ``future``. Otherwise asyncio would log an unretrieved error.
-            waiting.cancel()
-
-    def _run(self, call: Callable[[], T]) -> T:
-        """Run ``call``.
-
-        As a method, this keeps the pool alive while a call hangs. Otherwise the next request would
-        create new threads.
-        """
-        return call()
-
-
-class PooledRoute(APIRoute):
-    """A route whose endpoint has its own threads, unless it is async.
-
-    So requests only wait for others of the same kind.
-    """
-
-    def __init__(self, path: str, endpoint: Callable[..., Any], **options: Any) -> None:
-        super().__init__(
-            path, endpoint if iscoroutinefunction(endpoint) else _in_threads(endpoint), **options
-        )
-
-
-def _in_threads(endpoint: Callable[..., T]) -> Callable[..., Awaitable[T | Response]]:
-    """Wrap a blocking endpoint as an async one that runs in its own thread pools.
-
-    Requests for a long page of a list get a separate pool, so that they do not delay the others.
-    """
-    default_pool = RequestPool(endpoint.__name__)
-    long_page_pool = RequestPool(f"{endpoint.__name__}-long", count=1)
-
-    def call(**arguments: Any) -> T | Response:
-        answer = endpoint(**arguments)
-        # Serialize pages here, because FastAPI would do it in the event loop.
-        if isinstance(answer, Page):
-            return Response(answer.model_dump_json(by_alias=True), media_type="application/json")
-        return answer
-
-    @wraps(endpoint)
-    async def run(**arguments: Any) -> T | Response:
-        is_long_page = arguments.get("limit", 0) > PAGE  # such a page takes several times as long
-        pool = long_page_pool if is_long_page else default_pool
-        return await pool.run(call, **arguments)
-
-    return run
+            _POOL.submit(_close, items)  # the generator's cleanup may hang too
 
 
 def _close(items: Generator[object]) -> None:
@@ -165,24 +79,21 @@ def _close(items: Generator[object]) -> None:
         items.close()
 
 
-# Parsing is pure computation, so a second thread would not help.
-BODIES = RequestPool("bodies", 1, "server")
-BUNDLES = RequestPool("bundles")
-STREAMS = RequestPool("streams")  # for following logs and events
-UPLOADS = RequestPool("uploads", 2)  # few, because checking a bundle keeps a core busy for seconds
-DOWNLOADS = RequestPool("downloads")
-_LOGS = WeakValueDictionary[str | None, RequestPool]()
-_METRICS = WeakValueDictionary[str | None, RequestPool]()
-# Formatting keeps a core busy: with 4 threads, other requests took twice as long, and logs arrived
-# later too.
-LOG_THREADS = 2
+def in_own_lane(endpoint: Callable[P, T]) -> Callable[P, Awaitable[T]]:
+    """Decorate a blocking route that waits for a storage, a node or another server."""
+    lane = Lane(f"{endpoint.__module__}.{endpoint.__name__}", "server")
+
+    @wraps(endpoint)
+    async def run(*args: P.args, **options: P.kwargs) -> T:
+        return await lane.run(endpoint, *args, **options)
+
+    return run
 
 
-def get_metrics_pool(storage: str | None) -> RequestPool:
-    """Return the pool for the metric history of jobs with this ``checkpoint.storage``."""
-    return _METRICS.setdefault(storage, RequestPool("metric-history", 2))
+def storage_lane(storage: str | None) -> Lane:
+    """Return the lane for the logs and metrics of jobs with this ``checkpoint.storage``."""
+    return Lane(f"storage {storage}")
 
 
-def get_logs_pool(storage: str | None) -> RequestPool:
-    """Return the pool for logs of jobs with this ``checkpoint.storage``."""
-    return _LOGS.setdefault(storage, RequestPool("logs", LOG_THREADS))
+BUNDLES = Lane("bundles")
+DOWNLOADS = Lane("downloads")

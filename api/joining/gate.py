@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import cast
 
 from cryptography import x509
+from fastapi.concurrency import run_in_threadpool
 from starlette.requests import Request
 
 from api.http import threads
@@ -54,7 +55,7 @@ WITHOUT_TLS = (
     "and connect to it without a proxy"
 )
 PROBE_PORTS_S = 60.0  # they stay open this long after the latest request
-THREADS = threads.RequestPool("join", 16, "server")
+THREADS = threads.Lane("join", "server")
 
 
 class JoinTokenError(Exception):
@@ -140,7 +141,7 @@ class JoinGate:
             raise JoinTokenError(f"the join token expired at {format_utc(token.expires_at)}")
         # ``token.issuer`` is the id of the admin's token, which may have been revoked since.
         if token.issuer:
-            issuer = await THREADS.run_with_timeout(self._control.users.by_token_id, token.issuer)
+            issuer = await run_in_threadpool(self._control.users.by_token_id, token.issuer)
         else:  # it was created with the server's own token
             issuer = first_admin(FIRST_ADMIN)
         if issuer is None or not issuer.is_admin:

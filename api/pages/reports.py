@@ -113,7 +113,6 @@ router = APIRouter(
     prefix="/jobs/{ref}/report",
     tags=["jobs"],
     responses=error_responses(404, 409, 422),
-    route_class=threads.PooledRoute,
 )
 
 
@@ -128,6 +127,7 @@ router = APIRouter(
         }
     },
 )
+@threads.in_own_lane
 def report_page(
     use_cases: InjectedUseCases, ref: JobRefParam, limit: MemberLimitParam = 100
 ) -> Response:

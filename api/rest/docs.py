@@ -19,11 +19,10 @@ from fastapi.responses import HTMLResponse
 from fastapi.staticfiles import StaticFiles
 from pydantic import TypeAdapter
 
-from api.http import threads
 from api.rest import examples
 from api.rest.openapi import describe_fields, name_enums
-from api.rest.routes import jobs, join, live_inspection, nodes, profiles, projects, receivers, users
 from keepstep.schemas import Problem
+from orchestrator.core.spec.job_spec import JobSpec
 
 SCRIPT = (
     'SwaggerUIBundle({url: "openapi.json", dom_id: "#page", '
@@ -63,7 +62,7 @@ def install_docs(app: FastAPI) -> None:
 
     It covers all routes that exist at the first request for it.
     """
-    router = APIRouter(include_in_schema=False, route_class=threads.PooledRoute)
+    router = APIRouter(include_in_schema=False)
 
     @cache
     def document() -> bytes:
@@ -85,8 +84,8 @@ def install_docs(app: FastAPI) -> None:
 def build_openapi(app: FastAPI) -> dict[str, Any]:
     """Return the OpenAPI document of ``app``.
 
-    This adds what FastAPI cannot see: the token, and the models of bodies that routes read
-    themselves.
+    This adds what FastAPI cannot see: the token, the errors, and the job spec, which its routes
+    read themselves.
     """
     schema = name_enums(
         get_openapi(
@@ -94,19 +93,8 @@ def build_openapi(app: FastAPI) -> dict[str, Any]:
         )
     )
     components = schema["components"]
-    models: tuple[Any, ...] = (
-        *jobs.list_body_models(),
-        *nodes.BODIES,
-        *live_inspection.BODIES,
-        *users.BODIES,
-        *receivers.BODIES,
-        join.InvitationRequest,
-        projects.ProjectRequest,
-        profiles.ProfileRequest,
-        Problem,
-    )
     _, definitions = TypeAdapter.json_schemas(
-        [(model, "validation", TypeAdapter(model)) for model in models],
+        [(model, "validation", TypeAdapter(model)) for model in (JobSpec, Problem)],
         ref_template="#/components/schemas/{model}",
     )
     components["schemas"].update(definitions["$defs"])

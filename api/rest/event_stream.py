@@ -9,7 +9,8 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator
 
-from api.http import threads
+from fastapi.concurrency import run_in_threadpool
+
 from api.http.streaming import ALIVE_S, KEEPALIVE_COMMENT, format_sse_event
 from api.rest.serializers.jobs import serialize_event
 from orchestrator.core.model.entities import Job
@@ -25,9 +26,7 @@ async def stream_job_events(use_cases: UseCases, job_id: str, since: int) -> Asy
     """
     sent_at = time.monotonic()
     while True:
-        job, since, new_events = await threads.STREAMS.run(
-            _read_new_events, use_cases, job_id, since
-        )
+        job, since, new_events = await run_in_threadpool(_read_new_events, use_cases, job_id, since)
         if new_events:
             sent_at = time.monotonic()
             yield new_events

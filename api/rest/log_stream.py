@@ -24,6 +24,8 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from operator import itemgetter
 
+from fastapi.concurrency import run_in_threadpool
+
 from api.http import threads
 from api.http.streaming import ALIVE_S, KEEPALIVE_COMMENT, format_sse_event
 from api.http.timestamps import format_log_time
@@ -180,12 +182,12 @@ async def stream_logs(
     # When the next generation has begun, output of the current one may still arrive. So we wait one
     # more poll before we move on.
     has_waited_for_late_output = False
-    pool = threads.get_logs_pool(job.spec.checkpoint.storage)
+    lane = threads.storage_lane(job.spec.checkpoint.storage)
     # Where to start in each generation. There are several only if a ``tail`` reaches back across
     # restarts.
     start_cursors = {}
     if not since:
-        start_cursors = await pool.run_with_timeout(
+        start_cursors = await lane.run_with_timeout(
             _find_start_cursors,
             logs,
             selection,
@@ -201,7 +203,7 @@ async def stream_logs(
         expects_more = selection.follow and not job.state.final
         if expects_more and time.monotonic() - reloaded_at >= JOB_INTERVAL_S:
             previous_job = job
-            job = await threads.STREAMS.run(reload_job)
+            job = await run_in_threadpool(reload_job)
             reloaded_at = time.monotonic()
             expects_more = not job.state.final
             if _visible_job_state(job) != _visible_job_state(previous_job):
@@ -210,17 +212,17 @@ async def stream_logs(
         # Without a tail, ``world_size`` is not used.
         if cursor is None:
             cursor = _oldest_cursor(
-                await pool.run_with_timeout(
+                await lane.run_with_timeout(
                     _find_start_cursors, logs, selection, attempt, tail=None, world_size=0
                 )
             )
-        later_generations = await pool.run_with_timeout(_list_later_generations, logs, cursor)
+        later_generations = await lane.run_with_timeout(_list_later_generations, logs, cursor)
         # Send unfinished lines too if nothing more can come in this generation: the stream is about
         # to end, we have already waited for late output, or two later generations have begun.
         flush = not expects_more or has_waited_for_late_output or len(later_generations) > 1
         has_sent = False
         if cursor is not None:
-            async for data in pool.iterate(
+            async for data in lane.iterate(
                 _read_new_output(logs, selection.rank, cursor, flush, plain)
             ):
                 has_sent = True

@@ -17,6 +17,8 @@ from typing import IO, Any
 
 import yaml
 from fastapi import Request
+from fastapi.concurrency import run_in_threadpool
+from pydantic import ValidationError
 from starlette.datastructures import FormData, UploadFile
 
 from api.http import body, threads
@@ -28,7 +30,9 @@ from keepstep.common.validation.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPAC
 from keepstep.common.validation.secret_detection import find_written_secret
 from keepstep.schemas import FieldProblem
 from orchestrator.adapters.storage.code_archives import StagedBundle, stage_bundle
+from orchestrator.core.spec.errors import InvalidSpecError, list_field_errors
 from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.spec.value_types import SUBMITTED
 from orchestrator.use_cases import UseCases
 
 LIMITS = (
@@ -36,10 +40,6 @@ LIMITS = (
     f"{MAX_ENTRIES} entries"
 )
 STORE_S = 240.0  # to check and store a bundle; the client gives up after 300 s
-# Separate, because large YAML takes seconds.
-PARSING = threads.RequestPool("job-files", 2, "server")
-# The defaults of curl and others.
-GENERIC_TYPES = ("application/x-www-form-urlencoded", "application/octet-stream", "text/plain")
 USAGE = "send `-F spec=@job.yaml -F code=@code.zip`"
 TOO_LARGE = f"has more than {body.MAX_JSON_BYTES} bytes; put long text into a file of the code"
 PARTS = {
@@ -64,18 +64,17 @@ class JobSubmission:
 
 def describe_body() -> dict[str, Any]:
     """Return the three kinds of request body for ``openapi_extra``."""
-    described = body.request_body(JobSpec)
-    content = described["requestBody"]["content"]
     example = yaml.safe_dump(BODIES["JobSpec"], sort_keys=False)
-    content["application/yaml"] = {"schema": {"type": "string"}, "example": example}
     parts = {
         name: {"type": "string", "format": "binary", "description": text}
         for name, text in PARTS.items()
     }
-    content[body.MULTIPART] = {
-        "schema": {"type": "object", "required": ["spec"], "properties": parts}
+    content = {
+        "application/json": {"schema": {"$ref": "#/components/schemas/JobSpec"}},
+        "application/yaml": {"schema": {"type": "string"}, "example": example},
+        body.MULTIPART: {"schema": {"type": "object", "required": ["spec"], "properties": parts}},
     }
-    return described
+    return {"requestBody": {"required": True, "content": content}}
 
 
 async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
@@ -86,29 +85,28 @@ async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
     Raises HttpError, BadBundleError, Unavailable.
     """
     if body.media_type(request) != body.MULTIPART:
-        yield JobSubmission(await _read_spec(request))
+        fields = await run_in_threadpool(_parse_job_file, await request.body())
+        yield JobSubmission(await run_in_threadpool(validate_spec, fields))
         return
     form = await body.read_form(request, max_files=len(PARTS))
     try:
         _check_parts(form)
         job_file_bytes = await _read_part(form["spec"])
-        fields = await PARSING.run_with_timeout(_parse_job_file, job_file_bytes)
+        fields = await run_in_threadpool(_parse_job_file, job_file_bytes)
         upload = form.get("code")
         if not isinstance(upload, UploadFile):
-            yield JobSubmission(await PARSING.run_with_timeout(validate_spec, fields))
+            yield JobSubmission(await run_in_threadpool(validate_spec, fields))
             return
         if fields.get("bundle") is not None:
             raise _field_error("bundle", "give either bundle or the form's `code`, not both")
         fields.pop("working_dir", None)  # the uploaded code takes its place
         async with stage_code(upload.file) as code:
-            spec = await PARSING.run_with_timeout(validate_spec, fields | {"bundle": code.sha256})
+            spec = await run_in_threadpool(validate_spec, fields | {"bundle": code.sha256})
             # All viewers of a job can download its code. So if the job file has a secret value, the
             # code must not contain that file.
             secret_field = find_written_secret(fields)
             if secret_field:
-                await PARSING.run_with_timeout(
-                    _refuse_packed_job_file, job_file_bytes, secret_field, code
-                )
+                await run_in_threadpool(_refuse_packed_job_file, job_file_bytes, secret_field, code)
             yield JobSubmission(spec, code)
     finally:
         await form.close()
@@ -121,7 +119,7 @@ async def stage_code(upload: IO[bytes]) -> AsyncIterator[StagedBundle]:
     Raises BadBundleError, Unavailable.
     """
     with tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
-        yield await threads.UPLOADS.run_within(STORE_S, partial(stage_bundle, upload, file))
+        yield await threads.BUNDLES.run_within(STORE_S, partial(stage_bundle, upload, file))
 
 
 async def store_code(use_cases: UseCases, code: StagedBundle) -> None:
@@ -134,12 +132,12 @@ async def store_code(use_cases: UseCases, code: StagedBundle) -> None:
         with use_cases.storage_quota.storing(code.sha256, code.path.stat().st_size):
             use_cases.bundles.store(code.sha256, code.path)
 
-    await threads.UPLOADS.run_within(STORE_S, store)
+    await threads.BUNDLES.run_within(STORE_S, store)
     await threads.BUNDLES.run_with_timeout(use_cases.ownership.record_content_sent, code.sha256)
 
 
 def validate_spec(fields: dict[str, Any]) -> JobSpec:
-    """Validate a parsed job file like a JSON body. Raises HttpError."""
+    """Validate a parsed job file. Raises HttpError, InvalidSpecError."""
     data = bytearray()
     # Encode the fields as JSON piece by piece, and stop at the size limit. YAML aliases can repeat
     # a long text so often that the whole JSON would fill the memory.
@@ -147,19 +145,11 @@ def validate_spec(fields: dict[str, Any]) -> JobSpec:
         data += piece.encode()
         if len(data) > body.MAX_JSON_BYTES:
             raise _field_error("", TOO_LARGE)
-    return body.validate_body(JobSpec, data)
-
-
-async def _read_spec(request: Request) -> JobSpec:
-    """Read a body that is only a spec, in YAML or JSON. Guess if its media type doesn't say."""
-    data = await body.read_body(request)
-    media_type = body.media_type(request)
-    # Tools such as curl send a generic type by default. Such a body counts as JSON if it starts
-    # with "{", and else as YAML.
-    is_unlabeled = media_type in GENERIC_TYPES
-    if media_type.endswith("yaml") or (is_unlabeled and not data.lstrip().startswith(b"{")):
-        return await PARSING.run_with_timeout(lambda: validate_spec(_parse_job_file(data)))
-    return await body.parse_json(JobSpec, data)
+    try:
+        # ``SUBMITTED`` makes a job spec require the values of its secrets.
+        return JobSpec.model_validate_json(data, context=SUBMITTED)
+    except ValidationError as error:
+        raise InvalidSpecError(*list_field_errors(error)) from error
 
 
 def _check_parts(form: FormData) -> None:

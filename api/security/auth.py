@@ -19,25 +19,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import cast
 from urllib.parse import unquote, urlencode
 
+from fastapi.concurrency import run_in_threadpool
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from api.http import connections, errors, threads
-from api.http.request_limits import (
-    MAX_REFUSALS,
-    RESERVE_MEMORY_KEY,
-    ConnectionLimiter,
-    MemoryLimiter,
-    RefusalCounter,
-    refusal_limit_error,
-)
+from api.http import errors
 from api.joining.gate import JoinTokenError, get_join_gate
 from api.joining.messages import PATHS as JOIN_PATHS
 from api.joining.tokens import GET_A_NEW_LINE
@@ -48,6 +42,7 @@ from orchestrator.errors import ForbiddenError, RefusedError, Unavailable
 from orchestrator.principal import Principal
 
 log = logging.getLogger(__name__)
+LOGIN = "/login"
 SINGLE_SIGN_ON = "/login/sso"
 OPEN_PATHS = frozenset(
     {
@@ -55,7 +50,7 @@ OPEN_PATHS = frozenset(
         "/readyz",
         "/openapi.json",
         "/docs",
-        connections.LOGIN,
+        LOGIN,
         SINGLE_SIGN_ON,
         f"{SINGLE_SIGN_ON}/callback",
     }
@@ -67,14 +62,12 @@ PAGES = re.compile(
 PRINCIPAL = "keepstep.principal"  # key in the scope of an authenticated request
 # Key in the scope of a joining machine's request: the admin who has created its token.
 ISSUER = "keepstep.issuer"
-STATUS = "keepstep.status"  # key in the scope of an audited request, once its answer begins
 LOGOUT = "/logout"
 READ_METHODS = ("GET", "HEAD")
 # A browser's next request would wait behind the body that we do not read.
 CLOSE_HEADERS = {"Connection": "close"}
 RECHECK_S = 5.0
 REFUSING_ERRORS = (Unavailable, ForbiddenError, errors.HttpError)
-_AUDIT = threads.RequestPool("audit", 4, "database")
 
 
 def get_principal(scope: Scope) -> Principal:
@@ -103,9 +96,7 @@ class AuthMiddleware:
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
-        self._connections = ConnectionLimiter()
-        self._memory = MemoryLimiter()
-        self._refusals = RefusalCounter()
+        self._open_requests: Counter[str] = Counter()  # by user
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if (
@@ -128,10 +119,7 @@ class AuthMiddleware:
             await issuer_or_refusal(scope, receive, send)
             return
         scope[ISSUER] = issuer_or_refusal
-        # Mark the connection as authenticated, so that the request's body may be read. The sender
-        # is a joining machine, not the admin who has issued its token.
-        with connections.trust_connection(scope, is_admin=False):
-            await self._app(scope, receive, send)
+        await self._app(scope, receive, send)
 
     async def _answer(
         self, scope: Scope, receive: Receive, send: Send, until_answered: ExitStack
@@ -149,15 +137,9 @@ class AuthMiddleware:
                 # the audit log.
                 principal = replace(principal_or_refusal, permission=rule.permission, facts={})
                 scope[PRINCIPAL] = principal
-                self._apply_user_limits(request, principal, until_answered)
-                # Refused changes fill the audit log, so each user may cause only so many a minute.
-                # The first request over that limit is still audited, so the log shows the limit.
-                refusals = self._refusals.count(principal, rule.action)
-                if rule.action and refusals <= MAX_REFUSALS:
+                until_answered.enter_context(self._count_open_request(request, principal))
+                if rule.action:
                     send = await _audit_request(request, principal, rule, send)
-                    until_answered.callback(self._count_refusal, scope, rule.action)
-                if refusals >= MAX_REFUSALS:
-                    raise refusal_limit_error(principal)
                 # A path without a rule needs an admin. For anyone else, it does not exist.
                 if not rule.is_listed and not principal.may(rule.permission):
                     raise errors.HttpError(404, "no_such_route", "Not Found")
@@ -169,30 +151,27 @@ class AuthMiddleware:
             return
         # The request is allowed, so its body may now be read. The user may lose their rights while
         # a long response or a slow body is under way, so both are watched.
-        with (
-            connections.trust_connection(scope, principal.is_admin),
-            _cancel_on_revocation(request, principal),
-        ):
+        # A revocation cancels this task, and so does a shutdown. uvicorn would log a failure.
+        with suppress(asyncio.CancelledError), _cancel_on_revocation(request, principal):
             await self._app(scope, _recheck_after_body(request, principal, receive), send)
 
-    def _apply_user_limits(
-        self, request: Request, principal: Principal, until_answered: ExitStack
-    ) -> None:
-        """Charge the request to its user's connections, memory and threads.
-
-        Raises HttpError 429, Unavailable.
-        """
-        max_connections = request.app.state.control.user_limits.connections
-        until_answered.enter_context(self._connections.admit(principal, max_connections))
-        request.scope[RESERVE_MEMORY_KEY] = until_answered.enter_context(
-            self._memory.admit(principal)
-        )
-        until_answered.enter_context(threads.use_threads_of(principal))
-
-    def _count_refusal(self, scope: Scope, action: str) -> None:
-        """Count an audited request if it was refused, or if its client left before the answer."""
-        if STATUS not in scope or 400 <= scope[STATUS] < 500:
-            self._refusals.add(get_principal(scope), action)
+    @contextmanager
+    def _count_open_request(self, request: Request, principal: Principal) -> Iterator[None]:
+        """Count a request until the block ends. Raises HttpError 429, but not for admins."""
+        user = principal.user
+        limit = request.app.state.control.user_limits.connections
+        if self._open_requests[user] >= limit and not principal.is_admin:
+            raise errors.HttpError(
+                429,
+                "too_many_connections",
+                f"user {user} has {limit} open requests and streams, which is the limit; "
+                "close some, or ask an admin to raise the setting user_connections",
+            )
+        self._open_requests[user] += 1
+        try:
+            yield
+        finally:
+            self._open_requests[user] -= 1
 
 
 async def _build_refusal(request: Request, error: Exception) -> Response:
@@ -310,7 +289,7 @@ async def _audit_request(
         token=principal.token.id if principal.token else "",
     )
     try:
-        entry_id = await _AUDIT.run(verifier.audit.add, entry)
+        entry_id = await run_in_threadpool(verifier.audit.add, entry)
     except Unavailable:
         if request.scope["path"] == LOGOUT:  # signing out must work without the database
             return send
@@ -318,10 +297,8 @@ async def _audit_request(
 
     async def send_with_outcome(message: Message) -> None:
         if message["type"] == "http.response.start":
-            # ``_count_refusal`` reads this after the response.
-            request.scope[STATUS] = message["status"]
             try:
-                await _AUDIT.run(
+                await run_in_threadpool(
                     verifier.audit.finish,
                     entry_id,
                     message["status"],
@@ -374,7 +351,7 @@ def _cancel_on_revocation(request: Request, principal: Principal) -> Iterator[No
             await asyncio.sleep(RECHECK_S)
             with suppress(Unavailable):
                 users = credentials.get_verifier(request).users
-                current = await credentials.LOOKUPS.run_with_timeout(users.by_token_id, token_id)
+                current = await run_in_threadpool(users.by_token_id, token_id)
                 if current != principal:
                     answer_task.cancel()
 
@@ -388,8 +365,8 @@ def _cancel_on_revocation(request: Request, principal: Principal) -> Iterator[No
 def _redirect_to_login(request: Request) -> Response:
     """Send the browser to the login form. After a GET, it returns to this page from there."""
     if request.method not in READ_METHODS:
-        return RedirectResponse(connections.LOGIN, 303, CLOSE_HEADERS)
+        return RedirectResponse(LOGIN, 303, CLOSE_HEADERS)
     next_path = (request.scope["raw_path"] + b"?" + request.scope["query_string"]).removesuffix(
         b"?"
     )
-    return RedirectResponse(f"{connections.LOGIN}?{urlencode({'next': next_path})}", 303)
+    return RedirectResponse(f"{LOGIN}?{urlencode({'next': next_path})}", 303)

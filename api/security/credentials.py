@@ -15,9 +15,9 @@ from collections import Counter
 from contextlib import suppress
 from typing import cast
 
+from fastapi.concurrency import run_in_threadpool
 from starlette.requests import Request
 
-from api.http import threads
 from api.security import sessions
 from orchestrator.bootstrap import ControlPlane
 from orchestrator.core.access.permissions import AuditRecord
@@ -37,8 +37,6 @@ REFUSE_S = 1.0  # delay of a refusal; limits 1000 connections to 1000 guesses a 
 WINDOW_S = 60.0
 MAX_ENTRIES_PER_ADDRESS = 5
 MAX_ENTRIES_PER_WINDOW = 50
-LOOKUPS = threads.RequestPool("tokens", 4, "database")
-_FAILURES = threads.RequestPool("failed-logins", 1, "database")
 
 
 class CredentialVerifier:
@@ -62,7 +60,7 @@ class CredentialVerifier:
         secret = given.decode("latin-1")
         if not SECRET.fullmatch(secret):  # it cannot be a user's token, so spare the database
             return None
-        return await LOOKUPS.run_with_timeout(self.users.by_secret, secret)
+        return await run_in_threadpool(self.users.by_secret, secret)
 
     async def verify_ticket(self, request: Request, ticket_id: str) -> Principal | None:
         """Return the user of a session or a login link.
@@ -72,7 +70,7 @@ class CredentialVerifier:
         token_id = sessions.ticket_token_id(ticket_id)
         if not token_id:  # the server's own token has started it
             return first_admin(client_address(request))
-        return await LOOKUPS.run_with_timeout(self.users.by_token_id, token_id)
+        return await run_in_threadpool(self.users.by_token_id, token_id)
 
     async def verify_session(self, request: Request) -> Principal | None:
         session = await self.sessions.read_active(request)
@@ -93,7 +91,7 @@ class CredentialVerifier:
             token=token_id,
             status=303,
         )
-        await LOOKUPS.run_with_timeout(self.audit.add, entry)
+        await run_in_threadpool(self.audit.add, entry)
 
     async def refuse(self, request: Request, why: str) -> None:
         """Log a refused request and make its sender wait.
@@ -137,7 +135,7 @@ class CredentialVerifier:
 
     async def _add_failure_entry(self, address: str, why: str) -> None:
         with suppress(Unavailable):  # the server's log has it too
-            await _FAILURES.run_with_timeout(
+            await run_in_threadpool(
                 self.audit.add,
                 AuditRecord(
                     self.clock.now(), "", "LoginFailed", detail=why, address=address, status=401

@@ -10,12 +10,12 @@ import hashlib
 import hmac
 import secrets
 
+from fastapi.concurrency import run_in_threadpool
 from itsdangerous import BadSignature, Signer
 from starlette.datastructures import Headers
 from starlette.requests import Request
 from starlette.types import Scope
 
-from api.http import threads
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.ports import WallClock
 from orchestrator.principal import Principal
@@ -23,7 +23,6 @@ from orchestrator.principal import Principal
 SESSION_S = 7 * 24 * 3600
 LINK_S = 5 * 60
 RECHECK_S = 5.0  # other replicas learn of a sign-out this late, which saves most polls a query
-THREADS = threads.RequestPool("sessions", 2, "database")
 CSRF = "keepstep.csrf"  # key in the scope of a request with a session
 
 
@@ -97,7 +96,7 @@ class SessionManager(TicketSigner):
         verified_sessions = self._verified_sessions
         if session is not None and session not in verified_sessions:
             # Signing out marks the session's ticket as used in the database.
-            has_signed_out = await THREADS.run_with_timeout(self._store.is_ticket_used, session)
+            has_signed_out = await run_in_threadpool(self._store.is_ticket_used, session)
             if has_signed_out:
                 return None
             verified_sessions.add(session)
@@ -105,13 +104,13 @@ class SessionManager(TicketSigner):
 
     async def use_link(self, link_id: str) -> bool:
         """Use up a login link. Return False if it was used before. Raises Unavailable."""
-        return await THREADS.run(self._store.use_ticket, link_id, self._clock.now())
+        return await run_in_threadpool(self._store.use_ticket, link_id, self._clock.now())
 
     async def revoke(self, request: Request) -> None:
         """End the request's session, for every copy of its cookie. Raises Unavailable."""
         session = self.read(request)
         if session:
-            await THREADS.run_with_timeout(self._store.use_ticket, session, self._clock.now())
+            await run_in_threadpool(self._store.use_ticket, session, self._clock.now())
             self._verified_sessions = set()
 
 

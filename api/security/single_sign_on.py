@@ -17,7 +17,6 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from api.http import connections
 from api.security.auth import SINGLE_SIGN_ON
 from keepstep.client.transport import CERTIFICATE_VARIABLES
 from orchestrator.errors import Unavailable
@@ -25,6 +24,7 @@ from orchestrator.settings import ServerSettings
 
 FLOW_S = 600  # to sign in at the provider
 ANSWER_S = 10.0
+MAX_SIGN_INS = 100  # that wait for the provider; each holds a socket
 
 
 class SignInError(Exception):
@@ -54,9 +54,7 @@ class OidcProvider:
         assert settings.oidc_client_secret
         self._public_url = settings.public_url
         self._trusts_email = settings.oidc_trust_email
-        # Each sign-in that waits for the provider holds a socket. So their limit follows that of
-        # the server's connections, which depends on the available file descriptors.
-        self._slots = asyncio.Semaphore(connections.connection_limit() // 2)
+        self._slots = asyncio.Semaphore(MAX_SIGN_INS)
         self._client = OAuth().register(
             "provider",
             client_id=settings.oidc_client_id,

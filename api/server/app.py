@@ -10,6 +10,7 @@ from importlib.metadata import version
 from fastapi import Depends, FastAPI
 
 from api.http import errors
+from api.http.body import BodyMiddleware
 from api.http.security_headers import SecurityHeaders
 from api.joining.gate import JoinGate
 from api.pages import app as pages
@@ -136,6 +137,7 @@ def create_app(
         app.add_middleware(
             OidcCookieMiddleware, secret=token, name=f"{app.state.credentials.sessions.cookie}-sso"
         )
+    app.add_middleware(BodyMiddleware)
     app.add_middleware(AuthMiddleware)  # middleware that is added later runs earlier
     app.add_middleware(SecurityHeaders)
     return app

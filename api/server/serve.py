@@ -11,12 +11,13 @@ import asyncio
 import gc
 import logging
 import logging.handlers
+import os
 import signal
 import socket
 import ssl
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from io import TextIOWrapper
 from ipaddress import ip_address
@@ -25,14 +26,14 @@ from typing import Any
 
 import uvicorn
 from pythonjsonlogger.json import JsonFormatter
+from starlette.types import ASGIApp
 
 from api import server_record
-from api.http import connections
 from api.joining.gate import JoinGate
 from api.security.single_sign_on import OidcProvider
 from api.server import port_guard
 from api.server.app import create_app
-from api.server.tls import TlsConnection, ensure_certificate
+from api.server.tls import ensure_certificate
 from keepstep.client.errors import SettingsError
 from keepstep.schemas import Invitation
 from orchestrator import bootstrap
@@ -44,7 +45,7 @@ from workers.system.private_files import private_opener
 
 log = logging.getLogger(__name__)
 SWITCH_INTERVAL_S = 0.001
-DATE_HEADER_INTERVAL_S = 1.0
+HEAD_BYTES = 64 * 1024  # of a request's URL and headers; the id to resume a log from can be long
 YOUNG_OBJECTS = 20_000
 COLLECT_S = 120  # between full garbage collections
 DRAIN_S = 2  # to finish responses at shutdown; then followed logs are cut off
@@ -55,64 +56,6 @@ ReadyCallback = Callable[[str, Invitation | None], None]
 
 class StartupInterrupt(BaseException):
     """A signal arrived before the server was running."""
-
-
-class HttpServer(uvicorn.Server):
-    """Calls ``ready`` when it accepts requests, and leaves signals to its caller.
-
-    Pass the sockets to ``serve``.
-    """
-
-    def __init__(self, config: uvicorn.Config, ready: Callable[[], None]) -> None:
-        self._wake: Callable[[], object] = lambda: None
-        super().__init__(config)
-        self._ready = ready
-        self.stopped_by: int | None = None  # the latest signal
-
-    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        """Start to listen, unless another server already does, and then call ``ready``."""
-        for listener in sockets or ():
-            # ``_reserve_port`` has turned sharing off, but closed connections of a previous server
-            # may still hold the port.
-            _set_port_sharing(listener, shared=True)
-            with _explain_listen_errors(*listener.getsockname()[:2]):
-                listener.listen(connections.KERNEL_BACKLOG)
-                # Another server may have started at the same time.
-                port_guard.refuse_other_listeners(listener)
-        await super().startup(sockets)
-        for listener in sockets or ():
-            # asyncio has just set the backlog to its limit of accepts per pass, so raise it again.
-            listener.listen(connections.KERNEL_BACKLOG)
-        self._ready()
-
-    @property
-    def should_exit(self) -> bool:
-        return self._should_exit
-
-    @should_exit.setter
-    def should_exit(self, value: bool) -> None:
-        """Set the exit flag and wake the main loop. Signal handlers and other threads may do so."""
-        self._should_exit = value
-        with suppress(RuntimeError):  # the loop has ended
-            self._wake()
-
-    async def main_loop(self) -> None:
-        """Sleep until the server must exit, and wake only to renew the Date header.
-
-        uvicorn's own loop would check ``should_exit`` ten times per second.
-        """
-        loop = asyncio.get_running_loop()
-        wake_up = asyncio.Event()
-        # Setting ``should_exit`` calls this, from a signal handler or from any thread.
-        self._wake = partial(loop.call_soon_threadsafe, wake_up.set)
-        # ``on_tick(0)`` renews the header, and returns True when the server must exit.
-        while not await self.on_tick(0):
-            loop.call_later(DATE_HEADER_INTERVAL_S, wake_up.set)
-            await wake_up.wait()
-            wake_up.clear()
-
-    def capture_signals(self) -> nullcontext[None]:  # type: ignore[override]
-        return nullcontext()
 
 
 def serve(
@@ -131,10 +74,9 @@ def serve(
     other arguments and for errors, see ``bootstrap.run_control_plane``.
     """
     prepare_state_dir(settings.state_dir)
-    servers: list[HttpServer] = []  # the signal handler finds the server here, once it exists
     with ExitStack() as stack:
         stack.enter_context(server_record.hold_state_lock(settings.state_dir))
-        stack.enter_context(_handle_stop_signals(servers))
+        stop = stack.enter_context(_handle_stop_signals())
         if settings.cluster_host:
             # Other machines are to join, so fail now if they could not reach us at this address.
             resolve_host(settings.cluster_host)
@@ -188,14 +130,32 @@ def serve(
         )
         # uvicorn calls this callback at regular intervals.
         gc_timer = {"callback_notify": _collect_garbage, "timeout_notify": COLLECT_S}
-        config = connections.build_uvicorn_config(
+        config = build_uvicorn_config(
             app, timeout_graceful_shutdown=DRAIN_S, **gc_timer, **tls_options
         )
-        server = HttpServer(config, announce)
-        servers.append(server)
+        stop.server = uvicorn.Server(config)
         stay_responsive()
-        asyncio.run(server.serve(sockets=[listener]))
-    return server.stopped_by
+        _listen(listener)
+        announce()  # the kernel holds the first connections until uvicorn accepts them
+        asyncio.run(stop.server.serve(sockets=[listener]))
+    return stop.received
+
+
+def build_uvicorn_config(app: ASGIApp, **options: Any) -> uvicorn.Config:
+    """Return the uvicorn settings for ``app``, with further ``options``."""
+    return uvicorn.Config(
+        app,
+        http="h11",
+        ws="none",
+        h11_max_incomplete_event_size=HEAD_BYTES,
+        log_config=None,
+        log_level="error",  # any client could flood the log with warnings
+        access_log=False,
+        server_header=False,
+        # By default, uvicorn trusts the X-Forwarded headers of every local client, even of a job.
+        proxy_headers=bool(os.environ.get("FORWARDED_ALLOW_IPS")),
+        **options,
+    )
 
 
 async def _collect_garbage() -> None:
@@ -220,24 +180,30 @@ def stay_responsive() -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
 
 
-@contextmanager
-def _handle_stop_signals(servers: list[HttpServer]) -> Iterator[None]:
-    """On SIGINT or SIGTERM, stop the server in ``servers``.
+class _StopHandler:
+    """Stops the ``server`` on a signal, or raises StartupInterrupt while there is none.
 
-    While that list is still empty, the signal raises StartupInterrupt.
+    uvicorn handles the signals itself while it runs, and repeats them when it has stopped.
     """
 
-    def stop(number: int, _frame: object) -> None:
-        if not servers:
-            raise StartupInterrupt
-        servers[0].stopped_by = number
-        servers[0].should_exit = True
+    server: uvicorn.Server | None = None
+    received: int | None = None
 
+    def __call__(self, number: int, _frame: object) -> None:
+        if self.server is None:
+            raise StartupInterrupt
+        self.received = number
+        self.server.should_exit = True
+
+
+@contextmanager
+def _handle_stop_signals() -> Iterator[_StopHandler]:
+    stop = _StopHandler()
     previous_handlers = {
         number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM)
     }
     try:
-        yield
+        yield stop
     finally:
         for number, handler in previous_handlers.items():
             signal.signal(number, handler)
@@ -254,7 +220,10 @@ def _reserve_port(settings: ServerSettings) -> Iterator[socket.socket]:
         family, _, _, _, address = socket.getaddrinfo(
             settings.host, settings.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )[0]
-        listener = socket.socket(family, socket.SOCK_STREAM)
+        # asyncio turns Nagle's algorithm off only for sockets that name their protocol.
+        listener = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+        # The request of a client that has vanished must not count against its user forever.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, True)
         # Closed connections of a previous server must not keep us from binding.
         _set_port_sharing(listener, shared=True)
         try:
@@ -266,6 +235,15 @@ def _reserve_port(settings: ServerSettings) -> Iterator[socket.socket]:
             raise
     with listener:
         yield listener
+
+
+def _listen(listener: socket.socket) -> None:
+    """Listen on the socket from ``_reserve_port``. Raises SettingsError if another server does."""
+    # Closed connections of a previous server may still hold the port.
+    _set_port_sharing(listener, shared=True)
+    with _explain_listen_errors(*listener.getsockname()[:2]):
+        listener.listen()
+        port_guard.refuse_other_listeners(listener)
 
 
 @contextmanager
@@ -300,9 +278,7 @@ def _tls_options(settings: ServerSettings) -> dict[str, Any]:
             "give both in PEM format, and the key without a password"
         )
         raise SettingsError(text) from error
-    # Our own protocol class does the TLS, so that it can limit the unfinished handshakes, which
-    # would otherwise use up the file descriptors. All connections share the dict that tracks them.
-    return {"http": partial(TlsConnection, context, handshakes={})}
+    return {"ssl_context_factory": lambda _config, _default: context}
 
 
 def _warn_if_open(listener: socket.socket) -> None:

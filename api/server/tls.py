@@ -1,17 +1,9 @@
-"""Serves TLS within the limits of ``api.http.connections``, and makes our own certificate.
-
-With uvicorn's own TLS, a connection counts only after its handshake. Clients that never finish one
-could take all file descriptors.
-"""
+"""Makes the server's own certificate."""
 
 from __future__ import annotations
 
-import asyncio
-import ssl
-from asyncio.sslproto import SSLProtocol
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
@@ -19,7 +11,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from api.http import connections
 from orchestrator.settings import ServerSettings
 from workers.system.private_files import replace_private
 from workers.system.ray_tls import alternative_name
@@ -30,49 +21,6 @@ _NAME = x509.Name.from_rfc4514_string("CN=KeepStep server")
 # A machine with a wrong clock must get far enough to learn that.
 _VALID_FROM = datetime(1970, 1, 1, tzinfo=UTC)
 _VALID_UNTIL = datetime(9999, 12, 31, tzinfo=UTC)
-
-
-HANDSHAKE_BYTES = 4096  # per read
-PendingHandshakes = dict[asyncio.Future[None], asyncio.Transport]  # unfinished, oldest first
-
-
-class TlsConnection(SSLProtocol):
-    """Encrypts one ``ClientConnection``.
-
-    ``handshakes``: shared by all connections of a server. ``arguments``: from uvicorn.
-    """
-
-    def __init__(
-        self, context: ssl.SSLContext, handshakes: PendingHandshakes, **arguments: Any
-    ) -> None:
-        loop = asyncio.get_running_loop()
-        self._http = connections.ClientConnection(**arguments)
-        self._handshakes = handshakes
-        self._handshake: asyncio.Future[None] = loop.create_future()
-        self._handshake.add_done_callback(self._on_handshake_done)
-        super().__init__(loop, self._http, context, self._handshake, server_side=True)
-
-    @property
-    def max_size(self) -> int:  # type: ignore[override]
-        """The most bytes that TLS reads at once.
-
-        ``ClientConnection`` sets its limit on its own transport, where TLS would ignore it.
-        """
-        return getattr(self._http.transport, "max_size", HANDSHAKE_BYTES)
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        # The HTTP layer needs the TCP transport, because the TLS one breaks if it is closed twice.
-        self._http.below_tls = transport
-        super().connection_made(transport)
-        self._handshakes[self._handshake] = transport
-        # Clients that never finish their handshake must not use up the file descriptors.
-        if len(self._handshakes) > connections.connection_limit() // 2:
-            oldest = next(iter(self._handshakes))
-            self._handshakes.pop(oldest).abort()
-
-    def _on_handshake_done(self, handshake: asyncio.Future[None]) -> None:
-        handshake.exception()  # or asyncio would log each failed one
-        self._handshakes.pop(handshake, None)
 
 
 def ensure_certificate(settings: ServerSettings) -> ServerSettings:

@@ -19,11 +19,11 @@ import pytest
 import typer.main
 import uvicorn
 
-from api.http import connections
 from api.pages import app as pages
 from api.security import credentials
 from api.security.single_sign_on import OidcProvider
 from api.server.app import create_app
+from api.server.serve import build_uvicorn_config
 from keepstep.cli.main import add_server_commands
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.repositories.leases import take_lease
@@ -147,6 +147,20 @@ class _Thread(uvicorn.Server):
         return int(self.servers[0].sockets[0].getsockname()[1])
 
 
+@contextmanager
+def serving_at(listener: socket.socket, app: Any, **options: Any) -> Iterator[None]:
+    """Run ``app`` in a thread, with further ``options`` for uvicorn."""
+    server = uvicorn.Server(build_uvicorn_config(app, timeout_graceful_shutdown=1, **options))
+    listener.listen()
+    thread = threading.Thread(target=lambda: asyncio.run(server.serve(sockets=[listener])))
+    thread.start()
+    try:
+        yield
+    finally:
+        server.should_exit = True
+        thread.join(60)
+
+
 @pytest.fixture(autouse=True, scope="session")
 def _commands_built_once() -> Iterator[None]:
     """Typer would build all commands again for each call."""
@@ -188,7 +202,7 @@ def serving(folder: Path, upgraded: Path, cluster: Any, provider: OidcProvider |
     app = create_app(control, TOKEN, provider=provider)
     if pages.ROUTERS is _USUAL_PAGES:  # some tests add a page
         app.router = _FIRST.setdefault("router", app.router)  # routes hold no state, and FastAPI would prepare them again for each test
-    config = connections.build_uvicorn_config(app, port=0, timeout_graceful_shutdown=1)
+    config = build_uvicorn_config(app, port=0, timeout_graceful_shutdown=1)
     running = _Thread(config)
     thread = threading.Thread(target=running.run_here)
     thread.start()

@@ -7,34 +7,29 @@ client that knows its size sees that it is incomplete.
 from __future__ import annotations
 
 import tarfile
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 
 import xxhash
 
 from keepstep.snapshot.formats.checkpoint_format import MANIFEST, FileEntry
 from workers.checkpoint.catalog import read_manifest, read_verified_chunks
 from workers.storage.folders import LocalFolder, RemoteFolder, open_folder
-from workers.system.memory_budget import estimate_size
 
 BLOCK = tarfile.BLOCKSIZE
 RECORD = tarfile.RECORDSIZE
 CHUNK = 1 << 20  # bytes; the server holds two or three chunks in memory per slow client
 
 
-def stream_archive(
-    url: str, reserve: Callable[[int], None] = lambda size: None
-) -> tuple[int, Generator[bytes]]:
+def stream_archive(url: str) -> tuple[int, Generator[bytes]]:
     """Return the size in bytes of the checkpoint's tar archive, and a generator of its chunks.
 
-    ``reserve`` is called with the bytes of memory that the list of files takes. Raises StateError
-    if the manifest is damaged, and OSError.
+    Raises StateError if the manifest is damaged, and OSError.
     """
     folder = open_folder(url)
     # We need only the list of files. ``scan`` finds it without parsing a large manifest, which
     # saves memory.
     manifest, manifest_size = read_manifest(folder, scan=True)
     files = [_describe_manifest(folder, manifest_size), *manifest.files]
-    reserve(sum(estimate_size(file.name, file.xxh3) for file in files))
     folder_name = url.rstrip("/").rsplit("/", 1)[-1]
     # Each file has a header of one block, and is padded to whole blocks.
     content_bytes = sum(BLOCK + _round_up(file.bytes, BLOCK) for file in files)

@@ -4,7 +4,7 @@ Each call runs in its own daemon thread. So a call that hangs blocks neither the
 other calls, nor the exit of the process. We cannot stop such a thread. It counts toward the limit
 of its ``BoundedExecutor`` until it returns, and it must do no harm if it finishes late.
 
-Only ``api.http.threads`` has pools of its own: a request that could not begin in time must never
+Only ``api.http.threads`` has a pool of its own: a request that could not begin in time must never
 run.
 """
 

@@ -7,9 +7,11 @@ from collections.abc import Callable, Sequence
 from typing import Annotated, Literal
 
 from fastapi import APIRouter, Query, Request, Response
+from fastapi.concurrency import run_in_threadpool
 
 from api.http import threads
 from api.http.errors import validation_error
+from api.http.pagination import PAGE_SIZE
 from api.pages.charts.lines import MAX_SERIES
 from api.pages.rendering import render_page
 from api.pages.routes.job_list import JobSearchParam
@@ -24,8 +26,7 @@ from orchestrator.use_cases import UseCases
 POINTS = 200  # of each curve
 MAX_OFFERED_JOBS = 20  # other jobs to choose from
 WAIT_S = 10.0  # for storage
-router = APIRouter(route_class=threads.PooledRoute)
-_THREADS = threads.RequestPool("curves-page", 2)
+router = APIRouter()
 
 
 @router.get("/curves")
@@ -45,13 +46,13 @@ async def curves_page(
             "go back and choose fewer"
         )
         raise validation_error([FieldProblem(field="job", message=message)])
-    jobs = await _THREADS.run(
+    jobs = await run_in_threadpool(
         lambda: {found.id: found for found in map(use_cases.jobs.job, job_refs)}
     )
     shown_metric, curves = await read_curves(use_cases, [*jobs.values()], metric)
 
     def render() -> Response:
-        matching_jobs, _ = use_cases.queries.jobs(None, {}, threads.PAGE, None, q.strip())
+        matching_jobs, _ = use_cases.queries.jobs(None, {}, PAGE_SIZE, None, q.strip())
         # Offer only jobs that have had an attempt to run, because the others have no metrics.
         addable_jobs = [other for other in matching_jobs if other.attempt and other.id not in jobs]
         metric_names = {shown_metric}
@@ -74,7 +75,7 @@ async def curves_page(
             max_bands=MAX_BANDS,
         )
 
-    return await _THREADS.run(render)
+    return await run_in_threadpool(render)
 
 
 async def read_curves(
@@ -95,7 +96,7 @@ async def read_curves(
 
     async def read_in_pool(read: Callable[[JobCurve], JobCurve], curve: JobCurve) -> JobCurve:
         try:
-            pool = threads.get_metrics_pool(curve.job.spec.checkpoint.storage)
+            pool = threads.storage_lane(curve.job.spec.checkpoint.storage)
             return await pool.run_within(WAIT_S, lambda: read(curve))
         except Unavailable as error:
             return curve._replace(problem=str(error))

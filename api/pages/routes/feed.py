@@ -7,7 +7,7 @@ from typing import Literal
 
 from fastapi import APIRouter, Request, Response
 
-from api.http import threads
+from api.http.pagination import PAGE_SIZE
 from api.pages.formats import DAY
 from api.pages.rendering import render_page
 from api.pages.views import feed
@@ -16,7 +16,7 @@ from orchestrator.core.insights.feed import FeedItem, FeedTopic, rank_overview
 from orchestrator.core.nodes.advice import NodeStatus
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(route_class=threads.PooledRoute)
+router = APIRouter()
 FeedFilter = Literal["notable", "ends", "failures", "preemptions", "warnings", "nodes", "all"]
 
 
@@ -34,7 +34,7 @@ def feed_page(
         topics = [*FeedTopic]
     else:
         topics = [FeedTopic(show)]
-    items, next_cursor = use_cases.queries.feed.page(topics, threads.PAGE, cursor)
+    items, next_cursor = use_cases.queries.feed.page(topics, PAGE_SIZE, cursor)
     # If the default view has several pages, older trouble could hide on a later one. So its first
     # page begins with an overview of the last month's trouble.
     needs_overview = next_cursor is not None and cursor is None and show == "notable"

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from fastapi import APIRouter, Request, Response
 
-from api.http import threads
 from api.http.pagination import paginate
 from api.pages import rendering
 from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam
 from api.rest.routes.files import STORAGE
 
 PAGE = 200
-router = APIRouter(route_class=threads.PooledRoute)
+router = APIRouter()
 
 
 @router.get("/jobs/{ref}/files")
@@ -25,6 +24,4 @@ async def files_page(
             request, "job/list.html", job=job, kind="files", rows=rows, following=next_cursor
         )
 
-    # Listing reads the storage, which may hang. So it runs in the thread pool for files, with a
-    # time limit.
     return await STORAGE.run_with_timeout(render)

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Annotated, Any
 
 from fastapi import APIRouter, Query, Request, Response
+from fastapi.concurrency import run_in_threadpool
 
 from api.http import threads
 from api.http.pagination import paginate
@@ -57,8 +58,7 @@ TIMELINE_CHECKPOINTS = 200
 # How long to wait for storage. If the curve is too slow for the first paint, a poll adds it.
 FIRST_WAIT_S = 0.5
 POLL_WAIT_S = 3.0
-router = APIRouter(prefix="/jobs/{ref}", route_class=threads.PooledRoute)
-_THREADS = threads.RequestPool("job-page", 2)
+router = APIRouter(prefix="/jobs/{ref}")
 _render_job_page = partial(
     rendering.render_page, few=OVERVIEW_ROWS, bars=bars, shapes=SHAPES, performance=performance
 )
@@ -78,12 +78,12 @@ async def job_page(
 
     An unknown metric or range shows the default, because both come and go while a job runs.
     """
-    job = await _THREADS.run(use_cases.jobs.job, ref)
+    job = await run_in_threadpool(use_cases.jobs.job, ref)
     if job.set_state is not None:  # it is a sweep or a study
-        return await threads.get_metrics_pool(job.spec.checkpoint.storage).run(
+        return await threads.storage_lane(job.spec.checkpoint.storage).run(
             _render_experiment, request, use_cases, job, sort, descending
         )
-    ledger, incidents = await _THREADS.run(_read_records, use_cases, job)
+    ledger, incidents = await run_in_threadpool(_read_records, use_cases, job)
     attempts = [attempt for attempt, _ in ledger.attempts]
     time_ranges = (
         list_time_ranges(job, attempts, incidents, use_cases.clock.now()) if attempts else {}
@@ -98,13 +98,11 @@ async def job_page(
         read = partial(_read_curve, use_cases.metrics_of(job), metric, since)
         wait_s = POLL_WAIT_S if rendering.is_poll(request) else FIRST_WAIT_S
         try:
-            curve = await threads.get_metrics_pool(job.spec.checkpoint.storage).run_within(
-                wait_s, read
-            )
+            curve = await threads.storage_lane(job.spec.checkpoint.storage).run_within(wait_s, read)
         except Unavailable as error:
             curve = TimelineCurve(problem=str(error))
     outputs = await _list_outputs(use_cases, job)
-    return await _THREADS.run(
+    return await run_in_threadpool(
         _render_overview,
         request,
         use_cases,
@@ -144,7 +142,7 @@ async def _list_outputs(use_cases: UseCases, job: Job) -> list[JobFileEntry]:
     """Return the stored outputs of a job that has succeeded; none if its storage fails."""
     if job.spec.outputs and job.state is JobState.SUCCEEDED:
         with suppress(Unavailable, RefusedError):  # the list of all files shows the error
-            return await threads.get_metrics_pool(job.spec.checkpoint.storage).run_within(
+            return await threads.storage_lane(job.spec.checkpoint.storage).run_within(
                 POLL_WAIT_S, lambda: use_cases.files_of(job).list_files_below("outputs")
             )
     return []

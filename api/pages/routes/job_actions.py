@@ -16,7 +16,7 @@ from api.pages.views.job_actions import FAULTS, list_job_actions
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 from api.rest.routes.jobs import ChangeRequest, DrillRequest
 
-router = APIRouter(prefix="/jobs/{ref}", route_class=threads.PooledRoute)
+router = APIRouter(prefix="/jobs/{ref}")
 TEMPLATES.globals["actions_of"] = list_job_actions
 
 
@@ -82,6 +82,7 @@ def set_limit(use_cases: InjectedUseCases, ref: JobRefParam, form: CheckedForm) 
 
 
 @router.post("/drill")
+@threads.in_own_lane
 def drill(use_cases: InjectedUseCases, ref: JobRefParam, form: CheckedForm) -> Response:
     drill_form = validate_form(DrillForm, form)
     # A drill injects a real fault. Use up the form's key, so that sending the form twice injects
@@ -98,6 +99,7 @@ def drill(use_cases: InjectedUseCases, ref: JobRefParam, form: CheckedForm) -> R
 
 
 @router.post("/delete")
+@threads.in_own_lane
 def delete(use_cases: InjectedUseCases, ref: JobRefParam) -> Response:
     use_cases.deletion.delete(ref)
     return redirect("/jobs")

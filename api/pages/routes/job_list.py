@@ -7,8 +7,8 @@ from urllib.parse import urlencode
 
 from fastapi import APIRouter, Query, Request, Response
 
-from api.http import threads
 from api.http.errors import HttpError
+from api.http.pagination import PAGE_SIZE
 from api.pages.charts.strips import USES, draw_capacity_strip
 from api.pages.rendering import render_page
 from api.pages.views import job_list, nodes
@@ -17,7 +17,7 @@ from api.rest.routes.jobs import parse_labels
 from orchestrator.core.model.states import ACTIVE, JobState
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(route_class=threads.PooledRoute)
+router = APIRouter()
 STATES = (*ACTIVE, JobState.FAILED, JobState.SUCCEEDED, JobState.CANCELLED)
 JobSearchParam = Annotated[str, Query(max_length=264, description="Up to 264 characters.")]
 
@@ -51,7 +51,7 @@ def jobs_page(
         return f"/jobs?{query}" if query else "/jobs"
 
     jobs, next_cursor = use_cases.queries.jobs(
-        state, labels, threads.PAGE, cursor, q, active_first=True, project=project, user=user
+        state, labels, PAGE_SIZE, cursor, q, active_first=True, project=project, user=user
     )
     totals = use_cases.costs.sum_by_job([job.id for job in jobs])
     incidents = use_cases.queries.incident_steps([job.id for job in jobs if not job.state.final])

@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import Annotated
 
 from fastapi import APIRouter, Query, Request, Response
+from fastapi.concurrency import run_in_threadpool
 from pydantic import BeforeValidator, NonNegativeInt
 
-from api.http import threads
 from api.http.errors import HttpError
 from api.pages.rendering import render_page
 from api.pages.views.log import build_log_rows
@@ -39,7 +39,7 @@ async def log(
     rank: OptionalNumberParam = None,
     generation: OptionalNumberParam = None,
 ) -> Response:
-    job = await threads.STREAMS.run(use_cases.jobs.job, ref)
+    job = await run_in_threadpool(use_cases.jobs.job, ref)
     # If the search fails, the page still appears, without lines and with the problem.
     matches = LogSearchResult([], complete=True)
     status = 200
@@ -66,4 +66,4 @@ async def log(
             request, "job/log_page.html", status, job=job, log_wanted=filters, log_result=result
         )
 
-    return await threads.STREAMS.run(render)
+    return await run_in_threadpool(render)

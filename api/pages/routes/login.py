@@ -11,8 +11,9 @@ import re
 from contextlib import suppress
 
 from fastapi import APIRouter, Request, Response
+from fastapi.concurrency import run_in_threadpool
 
-from api.http import connections
+from api.http import body
 from api.http.errors import HttpError
 from api.pages import forms
 from api.pages.rendering import redirect, render_page
@@ -27,6 +28,9 @@ LOCAL_PATH = re.compile(r"/(?![/\\])[!-~]{0,999}")
 NOT_REVOKED = (
     "this browser is signed out, but the database did not answer, "
     "so copies of its cookie stay valid. If there may be any, change the token"
+)
+LOGIN_LIMIT = body.BodyLimit(  # the only body that is read without a token
+    4096, "body_too_large", "the login form may have 4096 bytes; paste only the token"
 )
 public = APIRouter()
 router = APIRouter()
@@ -73,13 +77,8 @@ async def login_form(request: Request, next: str = HOME, code: str = "") -> Resp
 @public.post("/login")
 async def sign_in(request: Request) -> Response:
     """Exchange a token for a session."""
-    if not connections.is_small_login(request.scope):
-        raise HttpError(
-            413,
-            "body_too_large",
-            f"the login form may have {connections.LOGIN_BYTES} bytes; paste only the token",
-        )
-    fields = await forms.read_form_fields(request)
+    body.set_limit(request, LOGIN_LIMIT)
+    fields = await forms.read_form_fields(request, max_files=0)
     verifier = credentials.get_verifier(request)
     next_path = choose_redirect_path(fields.get("next", HOME))
     principal = await verifier.verify_token(request, fields.get("token", "").strip().encode())
@@ -119,9 +118,7 @@ async def from_provider(request: Request) -> Response:
         # This limits how many sign-ins wait for the provider at once.
         async with provider.slot():
             email = await provider.fetch_verified_email(request)
-        principal = await credentials.LOOKUPS.run_with_timeout(
-            verifier.users.sign_in, email, SINGLE_SIGN_ON_S
-        )
+        principal = await run_in_threadpool(verifier.users.sign_in, email, SINGLE_SIGN_ON_S)
         if principal is None:
             raise single_sign_on.SignInError(
                 f"KeepStep has no user {email[:200]}; ask an admin to add you"

@@ -8,8 +8,7 @@ from typing import Literal
 
 from fastapi import APIRouter, Request, Response
 
-from api.http import threads
-from api.http.pagination import paginate
+from api.http.pagination import PAGE_SIZE, paginate
 from api.pages.forms import CheckedForm, validate_form
 from api.pages.rendering import redirect, render_page
 from api.pages.routes.job_list import JobSearchParam
@@ -25,7 +24,7 @@ from orchestrator.errors import RefusedError
 from orchestrator.services.node_service import NodeService
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(route_class=threads.PooledRoute)
+router = APIRouter()
 NodeActionName = Literal["cordon", "drain", "uncordon", "check", "clear"]
 BREAKER = "/nodes/-/breaker/reset"  # too deep to collide with the page of a node
 
@@ -42,7 +41,7 @@ def nodes_page(
     urgency = {record.name: nodes.rate_urgency(record) for record in records}
     matching = [record for record in records if not q or nodes.matches_search(record, q)]
     on_page, next_cursor = paginate(
-        sorted(matching, key=lambda record: urgency[record.name]), threads.PAGE, cursor
+        sorted(matching, key=lambda record: urgency[record.name]), PAGE_SIZE, cursor
     )
     # Adding each node's jobs and advice is slow, so do it only for the nodes on this page.
     views = use_cases.nodes.explain(on_page)

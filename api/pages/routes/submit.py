@@ -13,6 +13,7 @@ import uuid
 from typing import IO, Literal
 
 from fastapi import APIRouter, Request, Response
+from fastapi.concurrency import run_in_threadpool
 from pydantic import BaseModel, Field
 
 from api.http import threads
@@ -40,8 +41,8 @@ from orchestrator.errors import ForbiddenError, NotFoundError, RefusedError, Una
 from orchestrator.services.jobs.service import require_verb_allowed
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(route_class=threads.PooledRoute)
-THREADS = threads.RequestPool("submit-form")
+router = APIRouter()
+THREADS = threads.Lane("submit-form")
 
 
 class SubmissionDraft(BaseModel):
@@ -90,7 +91,7 @@ async def submit(
 async def retry(
     use_cases: InjectedUseCases, request: Request, ref: JobRefParam, form: forms.CheckedForm
 ) -> Response:
-    parent = await THREADS.run(use_cases.jobs.job, ref)
+    parent = await run_in_threadpool(use_cases.jobs.job, ref)
     draft = forms.validate_form(SubmissionDraft, form)
     return await _handle_stage(use_cases, request, parent, draft)
 
@@ -157,7 +158,7 @@ async def _choose_bundle(
         return code.sha256
     if not draft.code_of:
         return draft.bundle
-    source = await THREADS.run(use_cases.jobs.job, draft.code_of.strip())
+    source = await run_in_threadpool(use_cases.jobs.job, draft.code_of.strip())
     if source.spec.bundle is None:
         raise InvalidSpecError(
             FieldError("code", f"job {source.id} has no code; choose another job or a zip")

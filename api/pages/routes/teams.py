@@ -12,14 +12,15 @@ from fastapi import APIRouter, Request, Response
 from fastapi.responses import StreamingResponse
 
 from api.http import threads
+from api.http.pagination import PAGE_SIZE
 from api.pages.rendering import render_page
 from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.audit import AuditFilterParam, drop_empty_filters
 from api.rest.serializers.accounts import serialize_audit_entry
 
-router = APIRouter(route_class=threads.PooledRoute)
+router = APIRouter()
 EXPORT_PAGE = 1000
-_EXPORTS = threads.RequestPool("audit-export", 1, "database")
+_EXPORTS = threads.Lane("audit-export", "database")
 
 
 @router.get("/projects")
@@ -53,7 +54,7 @@ def audit_page(
     cursor: CursorParam = None,
 ) -> Response:
     filters = drop_empty_filters(user=user, action=action, target=target)
-    entries, next_cursor = use_cases.audit(filters, None, threads.PAGE, cursor)
+    entries, next_cursor = use_cases.audit(filters, None, PAGE_SIZE, cursor)
     return render_page(
         request,
         "teams/audit.html",

@@ -8,9 +8,8 @@ from urllib.parse import urlencode
 
 from fastapi import APIRouter, Request, Response
 
-from api.http import threads
 from api.http.errors import validation_error
-from api.http.pagination import paginate
+from api.http.pagination import PAGE_SIZE, paginate
 from api.pages.charts import bars
 from api.pages.formats import DAY
 from api.pages.rendering import render_page
@@ -22,7 +21,7 @@ from keepstep.cli.commands.costs import write_csv
 from keepstep.schemas import FieldProblem
 
 MAX_DAYS = 1100
-router = APIRouter(route_class=threads.PooledRoute)
+router = APIRouter()
 
 
 @router.get("/usage")
@@ -61,7 +60,7 @@ def usage_page(
         groups = days[::-1]  # newest first
     else:
         groups, _ = use_cases.costs.usage(group_by, since, until)
-    rows, next_cursor = paginate(groups, threads.PAGE, cursor)
+    rows, next_cursor = paginate(groups, PAGE_SIZE, cursor)
     unit = usage.choose_unit(totals, idle, use_cases.costs.currency)
 
     def link(**changes: object) -> str:

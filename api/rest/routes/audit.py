@@ -6,14 +6,13 @@ from typing import Annotated
 
 from fastapi import APIRouter, Query
 
-from api.http import threads
 from api.http.pagination import Page
 from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from api.rest.routes.costs import HOUR_HELP, parse_time_param
 from api.rest.serializers.accounts import serialize_audit_entry
 from keepstep import schemas
 
-router = APIRouter(tags=["users"], route_class=threads.PooledRoute)
+router = APIRouter(tags=["users"])
 AuditFilterParam = Annotated[
     str, Query(max_length=300, description="Only entries with this value, up to 300 characters.")
 ]

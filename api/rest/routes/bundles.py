@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
 import pathlib
 import tempfile
 from functools import partial
-from typing import IO, Annotated
+from typing import Annotated
 
 from fastapi import APIRouter, Path, Request, Response
+from fastapi.concurrency import run_in_threadpool
 from pydantic import BaseModel
 
 from api.http import threads
-from api.http.body import STALLED_BYTES, STALLED_S, stream_body
+from api.http.body import CODE_LIMIT, set_limit
 from api.http.errors import HttpError, error_responses
 from api.rest.dependencies import InjectedUseCases
 from api.rest.submissions import LIMITS, STORE_S
-from keepstep.common.validation.limits import MAX_PACKED
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(prefix="/bundles", tags=["bundles"], route_class=threads.PooledRoute)
+router = APIRouter(prefix="/bundles", tags=["bundles"])
 Sha256Param = Annotated[
     str,
     Path(pattern=r"^[0-9a-f]{64}$", description="sha256 of the zip file, 64 lowercase hex digits."),
@@ -35,12 +34,11 @@ class StoredBundle(BaseModel):
 @router.put(
     "/{sha256}",
     summary="Upload a code bundle",
-    responses=error_responses(408, 409, 413, 422),
+    responses=error_responses(409, 413, 422),
     description=(
         "Upload your training code as a zip file, then submit a job with its sha256 as `bundle`. "
         f"The zip may contain only regular files with relative paths. Limits: {LIMITS}. "
-        f"Idempotent. Returns 408 if fewer than {STALLED_BYTES} bytes arrive within {STALLED_S:g} "
-        "s."
+        "Idempotent."
     ),
     openapi_extra={
         "requestBody": {
@@ -50,10 +48,12 @@ class StoredBundle(BaseModel):
     },
 )
 async def put(use_cases: InjectedUseCases, request: Request, sha256: Sha256Param) -> StoredBundle:
+    set_limit(request, CODE_LIMIT)
     with tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
-        await _receive(request, file)
-        await asyncio.to_thread(file.flush)
-        await threads.UPLOADS.run_within(
+        async for chunk in request.stream():
+            await run_in_threadpool(file.write, chunk)
+        await run_in_threadpool(file.flush)
+        await threads.BUNDLES.run_within(
             STORE_S, partial(_store, use_cases, sha256, pathlib.Path(file.name))
         )
     # Sending the content proves that the user has this code, so their jobs may now name it.
@@ -64,17 +64,6 @@ async def put(use_cases: InjectedUseCases, request: Request, sha256: Sha256Param
 def _store(use_cases: UseCases, sha256: str, file: pathlib.Path) -> None:
     with use_cases.storage_quota.storing(sha256, file.stat().st_size):
         use_cases.bundles.put(sha256, file)
-
-
-async def _receive(request: Request, file: IO[bytes]) -> None:
-    """Write the body to a file without blocking a thread.
-
-    Stops once the bundle is too large; ``bundles.put`` then refuses it.
-    """
-    async for chunk in stream_body(request):
-        await asyncio.to_thread(file.write, chunk)
-        if file.tell() > MAX_PACKED:
-            return
 
 
 @router.head(

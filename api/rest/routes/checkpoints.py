@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from fastapi import APIRouter, Path, Request
+from fastapi import APIRouter, Path
 from pydantic import Field
 
 from api.http import threads
-from api.http.body import no_fields
 from api.http.errors import error_responses
 from api.http.pagination import Page
-from api.http.request_limits import reserve_memory
 from api.http.streaming import GuardedStreamResponse
 from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
 from api.rest.serializers.jobs import serialize_checkpoint
@@ -22,7 +20,6 @@ router = APIRouter(
     prefix="/jobs/{ref}/checkpoints",
     tags=["checkpoints"],
     responses=error_responses(404, 409, 422),
-    route_class=threads.PooledRoute,
 )
 StepParam = Annotated[
     Annotated[int, Field(ge=0, lt=2**63)] | Literal["latest"],
@@ -75,9 +72,8 @@ def checkpoint(
 @router.post(
     "/{step}/verify",
     summary="Verify a checkpoint",
-    dependencies=[no_fields],
-    responses=error_responses(413),
 )
+@threads.in_own_lane
 def verify(use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
     """Reads every byte of the checkpoint, which may take minutes.
 
@@ -92,9 +88,8 @@ def verify(use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam) -> sc
 @router.post(
     "/{step}/pin",
     summary="Pin a checkpoint",
-    dependencies=[no_fields],
-    responses=error_responses(409, 413),
 )
+@threads.in_own_lane
 def pin(use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
     """KeepStep will not remove this checkpoint until you unpin it.
 
@@ -110,9 +105,8 @@ def pin(use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam) -> schem
 @router.post(
     "/{step}/unpin",
     summary="Unpin a checkpoint",
-    dependencies=[no_fields],
-    responses=error_responses(409, 413),
 )
+@threads.in_own_lane
 def unpin(use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
     """KeepStep may remove this checkpoint again.
 
@@ -138,7 +132,7 @@ def unpin(use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam) -> sch
     },
 )
 async def download(
-    use_cases: InjectedUseCases, request: Request, ref: JobRefParam, step: StepParam
+    use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam
 ) -> GuardedStreamResponse:
     """Verifies the data while sending it.
 
@@ -149,8 +143,6 @@ async def download(
             *_resolve_job_and_step(use_cases, ref, step)
         )
     )
-    # Charge the memory that the download needs to the user, until the response has been sent.
-    reserve_memory(request, archive.memory)
     name = f"{record.job_id}-step-{record.step}.tar"
     headers = {
         "Content-Length": str(archive.size),

@@ -7,7 +7,6 @@ from typing import Annotated
 
 from fastapi import APIRouter, Query
 
-from api.http import threads
 from api.http.errors import error_responses, validation_error
 from api.http.pagination import paginate
 from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
@@ -20,7 +19,7 @@ from api.rest.serializers.costs import (
 from keepstep import schemas
 from orchestrator.core.ledger.prices import parse_full_hour
 
-router = APIRouter(tags=["costs"], route_class=threads.PooledRoute)
+router = APIRouter(tags=["costs"])
 HOUR_HELP = "A date or a full hour in UTC, such as `2026-03-01` or `2026-03-01T14:00Z`."
 
 

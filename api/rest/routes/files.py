@@ -12,7 +12,6 @@ from fastapi import APIRouter, Header, Query, Request, Response
 from api.http import threads
 from api.http.errors import error_responses, problem_response, validation_error
 from api.http.pagination import Page
-from api.http.request_limits import reserve_memory
 from api.http.streaming import GuardedStreamResponse
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 from keepstep import schemas
@@ -23,7 +22,6 @@ router = APIRouter(
     prefix="/jobs/{ref}/files",
     tags=["files"],
     responses=error_responses(404, 409, 422),
-    route_class=threads.PooledRoute,
 )
 FilePath = Annotated[
     str,
@@ -59,7 +57,7 @@ FileCursorParam = Annotated[
 BINARY = "application/octet-stream"
 TAR = "application/x-tar"
 RANGE = re.compile(r"bytes=(\d{1,18})?-(\d{1,18})?")
-STORAGE = threads.RequestPool("files")
+STORAGE = threads.Lane("files")
 
 
 @router.get("", summary="List a job's files")
@@ -164,9 +162,6 @@ async def download_file(
         archive = await STORAGE.run_with_timeout(
             source.pack_folder, path, entries, use_cases.clock.now()
         )
-        # The list of files stays in memory during the download, so count it toward the user's
-        # memory limit.
-        reserve_memory(request, archive.memory)
         headers = {
             "Content-Length": str(archive.size),
             "Content-Disposition": _content_disposition(f"{name}.tar"),

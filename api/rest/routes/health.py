@@ -9,7 +9,6 @@ from fastapi import APIRouter, Depends, Request
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel, Field
 
-from api.http import threads
 from api.http.errors import RETRY_AFTER_S, error_responses
 from api.rest.dependencies import ServerStatus
 from api.security import credentials
@@ -17,7 +16,7 @@ from orchestrator.errors import Unavailable
 from orchestrator.services.accounts.users import SECRET
 from workers.contract.messages import SCHEMA
 
-router = APIRouter(tags=["health"], route_class=threads.PooledRoute)
+router = APIRouter(tags=["health"])
 MAX_PASS_AGE_S = 30.0
 NOT_CONNECTED = "the server is not connected to its cluster; server.log says why"
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Annotated
 
 from fastapi import APIRouter, Header, Query
+from fastapi.concurrency import run_in_threadpool
 
-from api.http import streaming, threads
+from api.http import streaming
 from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
 from api.http.streaming import EVENT_STREAM_TYPE, GuardedStreamResponse
@@ -31,7 +32,6 @@ router = APIRouter(
     prefix="/jobs/{ref}",
     tags=["history"],
     responses=error_responses(404, 409, 422),
-    route_class=threads.PooledRoute,
 )
 
 
@@ -138,12 +138,12 @@ async def events(
     With `Accept: text/event-stream`, sends new events until the job has ended, and ignores `limit`
     and `cursor`.
     """
-    job = await threads.STREAMS.run(use_cases.jobs.job, ref)
+    job = await run_in_threadpool(use_cases.jobs.job, ref)
     if EVENT_STREAM_TYPE in accept:
         return streaming.sse_response(
             event_stream.stream_job_events(use_cases, job.id, last_event_id or 0)
         )
-    items, next_cursor = await threads.STREAMS.run(
+    items, next_cursor = await run_in_threadpool(
         use_cases.queries.events, job.id, limit, cursor, newest_first=newest_first
     )
     return Page[schemas.Event](

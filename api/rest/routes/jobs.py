@@ -6,10 +6,8 @@ import hashlib
 import json
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Depends, Header, Query, Request, Response
+from fastapi import APIRouter, Body, Depends, Header, Query, Request, Response
 from pydantic import (
-    BaseModel,
-    ConfigDict,
     Field,
     JsonValue,
     StringConstraints,
@@ -19,8 +17,7 @@ from pydantic import (
 )
 
 from api.http import threads
-from api.http.body import json_body, no_fields
-from api.http.body import request_body as body
+from api.http.body import RequestBody
 from api.http.errors import error_responses, validation_error
 from api.http.pagination import Page
 from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
@@ -37,15 +34,14 @@ from orchestrator.core.submission.spec_defaults import chosen_values, list_unset
 from orchestrator.services.secrets import masking_warnings
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(prefix="/jobs", tags=["jobs"], route_class=threads.PooledRoute)
-ADMISSION = threads.RequestPool("admission")
+router = APIRouter(prefix="/jobs", tags=["jobs"])
+ADMISSION = threads.Lane("admission")
 LABELS = TypeAdapter(dict[LabelName, LabelValue])
 
 
-class CancelRequest(BaseModel):
+class CancelRequest(RequestBody):
     """How to cancel a job."""
 
-    model_config = ConfigDict(extra="forbid", strict=True)
     grace_s: float | None = Field(
         None,
         ge=0,
@@ -64,10 +60,9 @@ class CancelRequest(BaseModel):
         return self
 
 
-class RetryRequest(BaseModel):
+class RetryRequest(RequestBody):
     """How to run a job again."""
 
-    model_config = ConfigDict(extra="forbid", strict=True)
     step: Annotated[int | None, Field(ge=1, lt=2**53), OrLatest] = Field(
         None,
         description=(
@@ -101,10 +96,9 @@ class RetryRequest(BaseModel):
         return self
 
 
-class ChangeRequest(BaseModel):
+class ChangeRequest(RequestBody):
     """What to change while the job is active. A field that you leave out stays as it is."""
 
-    model_config = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
     max_cost: float | None = Field(
         None, gt=0, le=1e12, description="The new cost limit, above 0, up to 10^12; null: no limit."
     )
@@ -140,10 +134,9 @@ class ChangeRequest(BaseModel):
         return self
 
 
-class DrillRequest(BaseModel):
+class DrillRequest(RequestBody):
     """The fault to inject."""
 
-    model_config = ConfigDict(extra="forbid", strict=True)
     fault: DrillFault = Field(
         description=(
             "kill: send SIGKILL to the rank. stop: send SIGSTOP to the rank. "
@@ -204,7 +197,7 @@ async def _keep_bundle(use_cases: UseCases, sha256: object) -> None:
 
 async def _keep_retry_bundle(
     use_cases: InjectedUseCases,
-    asked: Annotated[RetryRequest, Depends(json_body(RetryRequest, required=False))],
+    asked: Annotated[RetryRequest, Body(default_factory=RetryRequest)],
 ) -> RetryRequest:
     """Read the body of a retry, and keep the new bundle that it may name."""
     await _keep_bundle(use_cases, asked.set.get("bundle"))
@@ -238,6 +231,7 @@ IdempotencyKeyHeader = Annotated[
     },
     openapi_extra=describe_body(),
 )
+@threads.in_own_lane
 def submit(
     use_cases: InjectedUseCases,
     request: Request,
@@ -310,6 +304,7 @@ def fingerprint_spec(spec: JobSpec) -> str:
     responses=error_responses(413, 422),
     openapi_extra=describe_body(),
 )
+@threads.in_own_lane
 def plan(use_cases: InjectedUseCases, submitted: SubmissionBody) -> schemas.Plan:
     """Takes the same body as a submit, and checks it.
 
@@ -434,12 +429,11 @@ def job(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
     "/{ref}",
     summary="Change an active job",
     responses=error_responses(404, 409, 413, 422),
-    openapi_extra=body(ChangeRequest),
 )
 def change(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
-    asked: Annotated[ChangeRequest, Depends(json_body(ChangeRequest))],
+    asked: ChangeRequest,
 ) -> schemas.Job:
     """Changes the budgets, priority, secrets or cost limit of a job or sweep, or lets it borrow
     GPUs.
@@ -463,12 +457,11 @@ def change(
     "/{ref}/cancel",
     summary="Cancel a job",
     responses=error_responses(404, 409, 413, 422),
-    openapi_extra=body(CancelRequest, required=False),
 )
 def cancel(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
-    asked: Annotated[CancelRequest, Depends(json_body(CancelRequest, required=False))],
+    asked: Annotated[CancelRequest, Body(default_factory=CancelRequest)],
 ) -> schemas.Job:
     """Sends SIGTERM to all ranks, and SIGKILL after the grace period.
 
@@ -482,7 +475,6 @@ def cancel(
 @router.post(
     "/{ref}/suspend",
     summary="Suspend a job",
-    dependencies=[no_fields],
     responses=error_responses(404, 409, 413, 422),
 )
 def suspend(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
@@ -500,7 +492,6 @@ def suspend(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
 @router.post(
     "/{ref}/resume",
     summary="Resume a suspended job",
-    dependencies=[no_fields],
     responses=error_responses(404, 409, 413, 422),
 )
 def resume(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
@@ -522,8 +513,8 @@ def resume(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
         200: {"model": schemas.Job, "description": "The existing retry"},
         **error_responses(404, 409, 413, 422),
     },
-    openapi_extra=body(RetryRequest, required=False),
 )
+@threads.in_own_lane
 def retry(
     use_cases: InjectedUseCases,
     request: Request,
@@ -547,6 +538,7 @@ def retry(
 @router.delete(
     "/{ref}", status_code=204, summary="Delete a job", responses=error_responses(404, 409, 422)
 )
+@threads.in_own_lane
 def delete(use_cases: InjectedUseCases, ref: JobRefParam) -> None:
     """Deletes an ended job with its checkpoints, logs and history.
 
@@ -560,22 +552,15 @@ def delete(use_cases: InjectedUseCases, ref: JobRefParam) -> None:
     "/{ref}/drills",
     summary="Run a drill",
     responses=error_responses(404, 409, 413, 422),
-    openapi_extra=body(DrillRequest),
 )
+@threads.in_own_lane
 def drill(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
-    asked: Annotated[DrillRequest, Depends(json_body(DrillRequest))],
+    asked: DrillRequest,
 ) -> schemas.Drill:
     """Injects a real fault into a running job, so that you can watch it recover.
 
     The incident is marked as a drill.
     """
     return schemas.Drill(message=use_cases.drills.drill(ref, asked.fault, asked.rank))
-
-
-def list_body_models() -> list[type[Any]]:
-    """Return the models of request bodies, which FastAPI does not see because the routes parse the
-    bodies themselves.
-    """
-    return [JobSpec, CancelRequest, RetryRequest, ChangeRequest, DrillRequest]

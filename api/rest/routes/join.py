@@ -7,11 +7,10 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Request
-from pydantic import BaseModel, ConfigDict, Field
+from fastapi import APIRouter, Body, Request
+from pydantic import Field
 
-from api.http.body import json_body
-from api.http.body import request_body as body
+from api.http.body import RequestBody
 from api.http.errors import error_responses
 from api.joining import messages
 from api.joining.gate import THREADS, get_join_gate
@@ -25,10 +24,9 @@ router = APIRouter(tags=["nodes"])
 machine_router = APIRouter(include_in_schema=False)
 
 
-class InvitationRequest(BaseModel):
+class InvitationRequest(RequestBody):
     """How long machines can join."""
 
-    model_config = ConfigDict(extra="forbid", strict=True)
     expires_in_s: float = Field(
         LIFETIME_S, ge=1, le=31536000, description="Seconds until the token expires, 1 to 31536000."
     )
@@ -39,12 +37,11 @@ class InvitationRequest(BaseModel):
     summary="Create a join token",
     status_code=201,
     responses=error_responses(409, 413, 422),
-    openapi_extra=body(InvitationRequest, required=False),
 )
 async def create_join_token(
     use_cases: InjectedUseCases,
     request: Request,
-    asked: Annotated[InvitationRequest, Depends(json_body(InvitationRequest, required=False))],
+    asked: Annotated[InvitationRequest, Body(default_factory=InvitationRequest)],
 ) -> schemas.Invitation:
     """Returns the line that adds machines to the cluster.
 
@@ -63,7 +60,7 @@ async def describe_server(request: Request) -> messages.ServerFacts:
 @machine_router.post(messages.STORAGE)
 async def prove_storage(
     request: Request,
-    asked: Annotated[messages.StorageChallenge, Depends(json_body(messages.StorageChallenge))],
+    asked: messages.StorageChallenge,
 ) -> messages.StorageResponse:
     return await THREADS.run(get_join_gate(request).respond, asked)
 
@@ -71,7 +68,7 @@ async def prove_storage(
 @machine_router.post(messages.JOIN)
 async def join(
     request: Request,
-    asked: Annotated[messages.JoinRequest, Depends(json_body(messages.JoinRequest))],
+    asked: messages.JoinRequest,
 ) -> messages.JoinVerdict:
     # Decide whether a machine may join the cluster. The checks block on the network and on storage,
     # so they run in a thread. ISSUER is the admin who created the join token.

@@ -5,12 +5,11 @@ from __future__ import annotations
 from base64 import b64decode, b64encode
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Path, Query
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from fastapi import APIRouter, Path, Query
+from pydantic import AfterValidator, Field
 
 from api.http import threads
-from api.http.body import json_body
-from api.http.body import request_body as body
+from api.http.body import RequestBody
 from api.http.errors import error_responses
 from api.http.pagination import Page
 from api.rest.dependencies import InjectedUseCases, JobRefParam
@@ -24,14 +23,13 @@ router = APIRouter(
     prefix="/jobs/{ref}",
     tags=["inside a job"],
     responses=error_responses(404, 409, 422),
-    route_class=threads.PooledRoute,
 )
 ExecId = Annotated[
     str, Path(min_length=1, max_length=100, description="Id of the command, 1 to 100 characters.")
 ]
 COMMAND_BYTES = 16 * 1024
 # They mostly wait; more would use up the calls to Ray that the control loop needs too.
-_OUTPUT = threads.RequestPool("exec-output", 8)
+_OUTPUT = threads.Lane("exec-output", "server")
 
 
 def _validate_command(command: list[str]) -> list[str]:
@@ -56,11 +54,7 @@ def _validate_base64(text: str) -> str:
     return text
 
 
-class _ExecBody(BaseModel):
-    model_config = ConfigDict(extra="forbid", strict=True)
-
-
-class TerminalRequest(_ExecBody):
+class TerminalRequest(RequestBody):
     """The client's terminal."""
 
     rows: int = Field(ge=0, le=65535, description="0 to 65535.")
@@ -72,7 +66,7 @@ class TerminalRequest(_ExecBody):
     )
 
 
-class ExecRequest(_ExecBody):
+class ExecRequest(RequestBody):
     """A command to run beside a rank."""
 
     rank: int = Field(
@@ -89,7 +83,7 @@ class ExecRequest(_ExecBody):
     )
 
 
-class InputRequest(_ExecBody):
+class InputRequest(RequestBody):
     """Input for a command. An empty body only shows that the client is still there."""
 
     offset: int = Field(
@@ -108,14 +102,12 @@ class InputRequest(_ExecBody):
     )
 
 
-BODIES = (ExecRequest, InputRequest)
-
-
 def _to_terminal(asked: TerminalRequest | None) -> Terminal | None:
     return None if asked is None else Terminal(asked.rows, asked.columns, asked.term)
 
 
 @router.get("/stacks", summary="Get the stacks of all ranks", responses=error_responses(409))
+@threads.in_own_lane
 def stacks(use_cases: InjectedUseCases, ref: JobRefParam) -> Page[schemas.Stack]:
     """Shows what each rank does now, without pausing it.
 
@@ -135,7 +127,6 @@ def stacks(use_cases: InjectedUseCases, ref: JobRefParam) -> Page[schemas.Stack]
     summary="Run a command in a job",
     status_code=201,
     responses=error_responses(409, 413),
-    openapi_extra=body(ExecRequest),
     description=(
         "Records the command in the job's events. "
         "It starts with the first request for its input or output. "
@@ -143,10 +134,11 @@ def stacks(use_cases: InjectedUseCases, ref: JobRefParam) -> Page[schemas.Stack]
         "KeepStep kills it and all that it has started."
     ),
 )
+@threads.in_own_lane
 def open_exec(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
-    asked: Annotated[ExecRequest, Depends(json_body(ExecRequest))],
+    asked: ExecRequest,
 ) -> schemas.Exec:
     job, exec_id = use_cases.inspection.open(
         ref, asked.rank, asked.command, _to_terminal(asked.terminal)
@@ -158,13 +150,13 @@ def open_exec(
     "/execs/{exec_id}/input",
     summary="Send input to a command",
     responses=error_responses(413),
-    openapi_extra=body(InputRequest),
 )
+@threads.in_own_lane
 def write_exec(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
     exec_id: ExecId,
-    asked: Annotated[InputRequest, Depends(json_body(InputRequest))],
+    asked: InputRequest,
 ) -> schemas.ExecInput:
     """The command may accept only a part of `data`. Send the rest again."""
     exec_input = ExecInput(
@@ -195,8 +187,6 @@ async def read_exec(
 
     Secrets are masked as in logs.
     """
-    # These reads mostly wait. Their own small thread pool keeps them from using up the calls to
-    # Ray.
     output = await _OUTPUT.run(use_cases.inspection.read, ref, exec_id, number)
     return schemas.ExecOutput(
         stdout=b64encode(output.stdout).decode(),
@@ -206,6 +196,7 @@ async def read_exec(
 
 
 @router.delete("/execs/{exec_id}", summary="End a command", status_code=204)
+@threads.in_own_lane
 def end_exec(use_cases: InjectedUseCases, ref: JobRefParam, exec_id: ExecId) -> None:
     """Kills the command and all that it has started."""
     use_cases.inspection.end(ref, exec_id)

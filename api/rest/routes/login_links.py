@@ -5,12 +5,10 @@ from __future__ import annotations
 from fastapi import APIRouter, Request
 from pydantic import BaseModel, Field
 
-from api.http import connections
-from api.http.body import no_fields
 from api.http.errors import error_responses
 from api.rest.dependencies import InjectedUseCases
 from api.rest.routes.users import require_token
-from api.security import credentials, sessions
+from api.security import auth, credentials, sessions
 
 router = APIRouter(tags=["web pages"])
 
@@ -30,7 +28,6 @@ class LoginLink(BaseModel):
     "/login-links",
     summary="Create a login link",
     status_code=201,
-    dependencies=[no_fields],
     responses=error_responses(403, 413),
 )
 async def create_login_link(use_cases: InjectedUseCases, request: Request) -> LoginLink:
@@ -40,4 +37,4 @@ async def create_login_link(use_cases: InjectedUseCases, request: Request) -> Lo
     """
     require_token(request)
     code = credentials.get_verifier(request).links.create(use_cases.principal)
-    return LoginLink(path=f"{connections.LOGIN}?code={code}", expires_in_s=sessions.LINK_S)
+    return LoginLink(path=f"{auth.LOGIN}?code={code}", expires_in_s=sessions.LINK_S)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from fastapi import APIRouter, Header, Query
+from fastapi.concurrency import run_in_threadpool
 
 from api.http import streaming, threads
 from api.http.errors import HttpError, error_responses, validation_error
@@ -19,7 +20,7 @@ from orchestrator.core.model.entities import Job
 from orchestrator.core.spec.sections import MAX_WORLD_SIZE
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(prefix="/jobs/{ref}", tags=["logs"], route_class=threads.PooledRoute)
+router = APIRouter(prefix="/jobs/{ref}", tags=["logs"])
 ANSWER = (
     "Plain text. With `Accept: text/event-stream`, a stream of the events `log`, `job` and `end`"
 )
@@ -97,15 +98,14 @@ async def logs(
     `log` event has `attempt`, `generation`, `rank`, `text` and `at`: when the line was finished, or
     null if that is unknown.
     """
-    job = await threads.STREAMS.run(use_cases.jobs.job, ref)
+    job = await run_in_threadpool(use_cases.jobs.job, ref)
     _require_rank_and_generation(job, rank, generation)
 
     def reload_job() -> Job:
         return use_cases.jobs.job(job.id)
 
     selection = log_stream.LogSelection(rank, generation, tail, follow)
-    # Open the logs in the thread pool of the job's storage, which may hang.
-    store = await threads.get_logs_pool(job.spec.checkpoint.storage).run_with_timeout(
+    store = await threads.storage_lane(job.spec.checkpoint.storage).run_with_timeout(
         use_cases.logs_of, job
     )
     wants_events = EVENT_STREAM_TYPE in accept
@@ -139,8 +139,8 @@ async def preparation(use_cases: InjectedUseCases, ref: JobRefParam) -> GuardedS
 
     Empty if there was nothing to prepare.
     """
-    job = await threads.STREAMS.run(use_cases.jobs.job, ref)
-    source = threads.get_logs_pool(job.spec.checkpoint.storage).iterate(
+    job = await run_in_threadpool(use_cases.jobs.job, ref)
+    source = threads.storage_lane(job.spec.checkpoint.storage).iterate(
         read_preparation_log(use_cases.folder_of(job))
     )
     # Read the first chunk now, while an error can still set the response's status.
@@ -180,7 +180,7 @@ async def search_logs(
         int, Query(ge=1, le=log_search.MAX_LINES, description="Maximum number of lines, 1 to 1000.")
     ] = 100,
 ) -> schemas.LogSearch:
-    job = await threads.STREAMS.run(use_cases.jobs.job, ref)
+    job = await run_in_threadpool(use_cases.jobs.job, ref)
     result = await find_lines(use_cases, job, text, rank, generation, limit, threads.ANSWER_S)
     lines = [
         schemas.LogLine(
@@ -209,7 +209,7 @@ async def find_lines(
     Raises HttpError 404, and Unavailable if that takes longer than ``wait_s``.
     """
     _require_rank_and_generation(job, rank, generation)
-    pool = threads.get_logs_pool(job.spec.checkpoint.storage)
+    pool = threads.storage_lane(job.spec.checkpoint.storage)
     return await pool.run_within(
         wait_s,
         lambda: log_search.search_logs(use_cases.logs_of(job), text, rank, generation, limit),

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Annotated
 
 from fastapi import APIRouter, Query, Response
+from fastapi.concurrency import run_in_threadpool
 
 from api.http import threads
-from api.http.connections import HEAD_PARTS
 from api.http.errors import error_responses
 from api.http.pagination import Page
 from api.rest.dependencies import InjectedUseCases, JobRefParam
@@ -20,16 +20,11 @@ router = APIRouter(
     prefix="/jobs/{ref}/metrics",
     tags=["history"],
     responses=error_responses(404, 409, 422),
-    route_class=threads.PooledRoute,
 )
 MetricNamesParam = Annotated[
     list[str] | None,
     Query(
-        description=(
-            "Only these metrics. Separate names with commas, or repeat this. Default: all. "
-            f"A request has at most {HEAD_PARTS} header lines and parameters, so use commas for "
-            "more names."
-        ),
+        description="Only these metrics. Separate names with commas, or repeat this. Default: all."
     ),
 ]
 FromStep = Annotated[
@@ -103,7 +98,7 @@ async def _build_response(
     read: Callable[[MetricHistory], tuple[CurvesByName, int | None]],
 ) -> Response:
     """Answer with a page of metrics. ``read`` returns the curves, and the next page's step."""
-    job = await threads.STREAMS.run(use_cases.jobs.job, ref)
+    job = await run_in_threadpool(use_cases.jobs.job, ref)
 
     def build_json() -> str:
         curves, next_step = read(use_cases.metrics_of(job))
@@ -114,8 +109,7 @@ async def _build_response(
             Page[schemas.Metric].model_construct(items=items, next_cursor=cursor).model_dump_json()
         )
 
-    # Each storage has its own threads for these reads, so one that hangs blocks no other.
     return Response(
-        await threads.get_metrics_pool(job.spec.checkpoint.storage).run_with_timeout(build_json),
+        await threads.storage_lane(job.spec.checkpoint.storage).run_with_timeout(build_json),
         media_type="application/json",
     )

@@ -14,7 +14,6 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from api.http import threads
 from api.http.errors import error_responses
 from api.rest.dependencies import InjectedUseCases
 from orchestrator.core.insights.metrics import DurationHistogram, JobMetrics
@@ -27,7 +26,7 @@ from orchestrator.services.node_service import NodeView
 from workers.contract.health import Usage
 from workers.contract.timesheet import Bucket
 
-router = APIRouter(tags=["health"], route_class=threads.PooledRoute)
+router = APIRouter(tags=["health"])
 TEXT: dict[int | str, dict[str, Any]] = {
     200: {"description": "Metrics in Prometheus text format", "content": {"text/plain": {}}}
 }

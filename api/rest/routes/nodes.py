@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Depends, Path, Response
-from pydantic import BaseModel, ConfigDict, Field, field_validator
+from fastapi import APIRouter, Path, Response
+from pydantic import ConfigDict, Field, field_validator
 
-from api.http import threads
-from api.http.body import json_body
-from api.http.body import request_body as body
+from api.http.body import RequestBody
 from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
 from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
@@ -21,7 +19,7 @@ from orchestrator.core.spec.value_types import Visible, make_spec_error
 from orchestrator.services.node_service import NodeService, NodeView
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(tags=["nodes"], route_class=threads.PooledRoute)
+router = APIRouter(tags=["nodes"])
 NodeRefParam = Annotated[
     str, Path(min_length=1, max_length=255, description="Node name or id, 1 to 255 characters.")
 ]
@@ -30,10 +28,10 @@ ACCEPTED: dict[int | str, dict[str, Any]] = {
 }
 
 
-class NodeRequest(BaseModel):
+class NodeRequest(RequestBody):
     """Who asks, and why. Both go into the history."""
 
-    model_config = ConfigDict(extra="forbid", strict=True, str_strip_whitespace=True)
+    model_config = ConfigDict(str_strip_whitespace=True)
     reason: Annotated[str, Field(min_length=1, max_length=500), Visible] = Field(
         description="A reason of 1 to 500 characters."
     )
@@ -95,7 +93,6 @@ class ClearRequest(NodeRequest):
 
 
 BODIES = (NodeRequest, DrainRequest, UncordonRequest, ClearRequest)  # for the OpenAPI document
-NodeRequestBody = Annotated[NodeRequest, Depends(json_body(NodeRequest))]
 
 
 @router.get("/nodes", summary="List nodes", responses=error_responses(422))
@@ -125,9 +122,8 @@ def node(use_cases: InjectedUseCases, name: NodeRefParam) -> schemas.Node:
     "/nodes/{name}/cordon",
     summary="Cordon a node",
     responses=error_responses(404, 413, 422),
-    openapi_extra=body(NodeRequest),
 )
-def cordon(use_cases: InjectedUseCases, name: NodeRefParam, asked: NodeRequestBody) -> schemas.Node:
+def cordon(use_cases: InjectedUseCases, name: NodeRefParam, asked: NodeRequest) -> schemas.Node:
     """Keeps new jobs off the node until a person uncordons it.
 
     Running jobs stay. This also stops a drain that a person asked for.
@@ -139,12 +135,11 @@ def cordon(use_cases: InjectedUseCases, name: NodeRefParam, asked: NodeRequestBo
     "/nodes/{name}/drain",
     summary="Drain a node",
     responses=ACCEPTED | error_responses(404, 413, 422),
-    openapi_extra=body(DrainRequest),
 )
 def drain(
     use_cases: InjectedUseCases,
     name: NodeRefParam,
-    asked: Annotated[DrainRequest, Depends(json_body(DrainRequest))],
+    asked: DrainRequest,
     response: Response,
 ) -> schemas.Node:
     """Cordons the node and moves its jobs to other nodes.
@@ -162,12 +157,11 @@ def drain(
     "/nodes/{name}/uncordon",
     summary="Uncordon a node",
     responses=error_responses(404, 409, 413, 422),
-    openapi_extra=body(UncordonRequest),
 )
 def uncordon(
     use_cases: InjectedUseCases,
     name: NodeRefParam,
-    asked: Annotated[UncordonRequest, Depends(json_body(UncordonRequest))],
+    asked: UncordonRequest,
 ) -> schemas.Node:
     """Lets the node take jobs again at once, and forgets its strikes.
 
@@ -184,9 +178,8 @@ def uncordon(
     summary="Check a node",
     status_code=202,
     responses=error_responses(404, 409, 413, 422),
-    openapi_extra=body(NodeRequest),
 )
-def check(use_cases: InjectedUseCases, name: NodeRefParam, asked: NodeRequestBody) -> schemas.Node:
+def check(use_cases: InjectedUseCases, name: NodeRefParam, asked: NodeRequest) -> schemas.Node:
     """Starts an active check.
 
     A cordoned node without jobs is checked under load, and KeepStep lifts its own cordon if it
@@ -200,12 +193,11 @@ def check(use_cases: InjectedUseCases, name: NodeRefParam, asked: NodeRequestBod
     "/nodes/{name}/clear",
     summary="Clear a node's conditions",
     responses=ACCEPTED | error_responses(404, 409, 413, 422),
-    openapi_extra=body(ClearRequest),
 )
 def clear(
     use_cases: InjectedUseCases,
     name: NodeRefParam,
-    asked: Annotated[ClearRequest, Depends(json_body(ClearRequest))],
+    asked: ClearRequest,
     response: Response,
 ) -> schemas.Node:
     """Ends conditions after a repair.
@@ -232,9 +224,8 @@ def cluster(use_cases: InjectedUseCases) -> schemas.Cluster:
     "/cluster/reset-breaker",
     summary="Reset the circuit breaker",
     responses=error_responses(413, 422),
-    openapi_extra=body(NodeRequest),
 )
-def reset_breaker(use_cases: InjectedUseCases, asked: NodeRequestBody) -> schemas.Cluster:
+def reset_breaker(use_cases: InjectedUseCases, asked: NodeRequest) -> schemas.Cluster:
     """Lets KeepStep cordon nodes again, including those that have a fault now.
 
     Does nothing unless the breaker has tripped.

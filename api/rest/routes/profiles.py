@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Path
-from pydantic import BaseModel, ConfigDict, Field
+from fastapi import APIRouter, Path
+from pydantic import Field
 
 from api.http import threads
-from api.http.body import json_body
-from api.http.body import request_body as body
+from api.http.body import RequestBody
 from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
 from api.http.streaming import GuardedStreamResponse
@@ -22,19 +21,17 @@ router = APIRouter(
     prefix="/jobs/{ref}/profiles",
     tags=["profiles"],
     responses=error_responses(404, 409, 422),
-    route_class=threads.PooledRoute,
 )
 ProfileId = Annotated[
     str, Path(min_length=1, max_length=100, description="Id of the profile, 1 to 100 characters.")
 ]
 BINARY = "application/octet-stream"
-_STORAGE = threads.RequestPool("profiles")
+_STORAGE = threads.Lane("profiles")
 
 
-class ProfileRequest(BaseModel):
+class ProfileRequest(RequestBody):
     """The rank to profile."""
 
-    model_config = ConfigDict(extra="forbid", strict=True)
     rank: int = Field(
         0,
         ge=0,
@@ -48,12 +45,12 @@ class ProfileRequest(BaseModel):
     summary="Profile a job",
     status_code=202,
     responses=error_responses(409, 413),
-    openapi_extra=body(ProfileRequest),
 )
+@threads.in_own_lane
 def start_profile(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
-    asked: Annotated[ProfileRequest, Depends(json_body(ProfileRequest))],
+    asked: ProfileRequest,
 ) -> schemas.Profile:
     """Traces the next five steps of one rank with the framework's own profiler.
 

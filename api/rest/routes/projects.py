@@ -5,12 +5,11 @@ from __future__ import annotations
 import re
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Depends, Path
-from pydantic import BaseModel, ConfigDict, Field, StringConstraints, field_validator
+from fastapi import APIRouter, Body, Path
+from pydantic import Field, StringConstraints, field_validator
 
 from api.http import threads
-from api.http.body import json_body
-from api.http.body import request_body as body
+from api.http.body import RequestBody
 from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
 from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
@@ -21,7 +20,7 @@ from orchestrator.core.model.projects import ANY_TYPE
 from orchestrator.core.spec.sections import NO_PASSWORD, GpuName
 from orchestrator.core.spec.value_types import NAME_RULE, Visible, make_spec_error
 
-router = APIRouter(tags=["projects"], route_class=threads.PooledRoute)
+router = APIRouter(tags=["projects"])
 ProjectNameParam = Annotated[
     str,
     Path(
@@ -33,10 +32,9 @@ ProjectNameParam = Annotated[
 GpuCount = Annotated[int, Field(ge=0, le=10**6)]
 
 
-class ProjectRequest(BaseModel):
+class ProjectRequest(RequestBody):
     """The fields to change. Those that you leave out stay as they are."""
 
-    model_config = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
     quota: dict[GpuName, GpuCount] = Field(
         {},
         max_length=32,
@@ -136,12 +134,12 @@ def projects(
     "/projects/{name}",
     summary="Create or change a project",
     responses=error_responses(413),
-    openapi_extra=body(ProjectRequest),
 )
+@threads.in_own_lane
 def set_project(
     use_cases: InjectedUseCases,
     name: ProjectNameParam,
-    asked: Annotated[ProjectRequest, Depends(json_body(ProjectRequest, required=False))],
+    asked: Annotated[ProjectRequest, Body(default_factory=ProjectRequest)],
 ) -> schemas.Project:
     """A lower quota or limit stops no job by itself.
 

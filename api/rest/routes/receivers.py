@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Path
-from pydantic import BaseModel, ConfigDict, Field, StringConstraints, field_validator
+from fastapi import APIRouter, Path
+from pydantic import Field, Strict, StringConstraints, field_validator
 
 from api.http import threads
-from api.http.body import json_body, no_fields
-from api.http.body import request_body as body
+from api.http.body import RequestBody
 from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
 from api.http.timestamps import format_optional_utc, format_utc
@@ -20,17 +19,16 @@ from orchestrator.core.notifications.messages import NoticeEvent
 from orchestrator.core.notifications.receivers import MAX_URL, NotificationReceiver
 from orchestrator.core.spec.value_types import NAME_RULE, make_spec_error
 
-router = APIRouter(tags=["notices"], route_class=threads.PooledRoute)
+router = APIRouter(tags=["notices"])
 ReceiverNameParam = Annotated[
     str, Path(min_length=1, max_length=63, description="The target's name, 1 to 63 characters.")
 ]
 EVENTS = f"The events that it gets, up to 50 of {', '.join(NoticeEvent)}. Empty: all."
 
 
-class TargetRequest(BaseModel):
+class TargetRequest(RequestBody):
     """A new target."""
 
-    model_config = ConfigDict(extra="forbid", strict=True)
     name: Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9._-]*$", max_length=63)] = (
         Field(description=f"{NAME_RULE}.")
     )
@@ -43,7 +41,9 @@ class TargetRequest(BaseModel):
             "It is a secret."
         )
     )
-    events: list[NoticeEvent] = Field([], max_length=50, description=EVENTS)
+    events: list[Annotated[NoticeEvent, Strict(False)]] = Field(
+        [], max_length=50, description=EVENTS
+    )
 
     @field_validator("url", mode="before")
     @classmethod
@@ -54,14 +54,10 @@ class TargetRequest(BaseModel):
         return value
 
 
-class TargetChange(BaseModel):
+class TargetChange(RequestBody):
     """What to change about a target."""
 
-    model_config = ConfigDict(extra="forbid", strict=True)
-    events: list[NoticeEvent] = Field(max_length=50, description=EVENTS)
-
-
-BODIES = (TargetRequest, TargetChange)
+    events: list[Annotated[NoticeEvent, Strict(False)]] = Field(max_length=50, description=EVENTS)
 
 
 def _serialize_receiver(receiver: NotificationReceiver, waiting: int) -> schemas.Target:
@@ -105,11 +101,8 @@ def targets(
     summary="Add a target",
     status_code=201,
     responses=error_responses(409, 413),
-    openapi_extra=body(TargetRequest),
 )
-def add_target(
-    use_cases: InjectedUseCases, asked: Annotated[TargetRequest, Depends(json_body(TargetRequest))]
-) -> schemas.NewTarget:
+def add_target(use_cases: InjectedUseCases, asked: TargetRequest) -> schemas.NewTarget:
     """For a webhook, the answer has the signing secret. Returns 409 if the name is taken."""
     receiver, secret = use_cases.receivers.add(asked.name, asked.project, asked.url, asked.events)
     return {**_serialize_receiver(receiver, waiting=0), "secret": secret}
@@ -119,12 +112,11 @@ def add_target(
     "/targets/{name}",
     summary="Change a target",
     responses=error_responses(404, 409, 413),
-    openapi_extra=body(TargetChange),
 )
 def change_target(
     use_cases: InjectedUseCases,
     name: ReceiverNameParam,
-    asked: Annotated[TargetChange, Depends(json_body(TargetChange))],
+    asked: TargetChange,
 ) -> schemas.Target:
     """Notifications that wait already are still sent.
 
@@ -138,8 +130,8 @@ def change_target(
     "/targets/{name}/test",
     summary="Send a test notification",
     responses=error_responses(404, 413),
-    dependencies=[no_fields],
 )
+@threads.in_own_lane
 def test_target(use_cases: InjectedUseCases, name: ReceiverNameParam) -> schemas.TargetTest:
     """Sends the event `Test` once, and waits up to 25 s for the receiver.
 

@@ -16,7 +16,6 @@ router = APIRouter(
     prefix="/jobs/{ref}/report",
     tags=["jobs"],
     responses=error_responses(404, 409, 422),
-    route_class=threads.PooledRoute,
 )
 MemberLimitParam = Annotated[
     int,
@@ -29,6 +28,7 @@ MemberLimitParam = Annotated[
 
 
 @router.get("", summary="Get the report of a sweep or a study")
+@threads.in_own_lane
 def report(
     use_cases: InjectedUseCases, ref: JobRefParam, limit: MemberLimitParam = 100
 ) -> schemas.Report:

@@ -15,10 +15,9 @@ from fastapi import APIRouter, Path, Request
 from pydantic import BaseModel
 
 from api.http import threads
-from api.http.body import stream_body
-from api.http.errors import HttpError, error_responses
+from api.http.body import BodyLimit, set_limit
+from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
-from api.http.request_limits import reserve_memory
 from api.http.timestamps import format_utc
 from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
 from keepstep import schemas
@@ -33,7 +32,7 @@ from orchestrator.adapters.storage.uploads import UploadRecord
 from orchestrator.errors import NotFoundError
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(prefix="/uploads", tags=["uploads"], route_class=threads.PooledRoute)
+router = APIRouter(prefix="/uploads", tags=["uploads"])
 UploadId = Annotated[
     str,
     Path(
@@ -58,8 +57,8 @@ BYTES: dict[str, Any] = {
     }
 }
 STORE_S = 240.0  # the client gives up after 300 s
-_PARTS = threads.RequestPool("upload-parts")
-_STORAGE = threads.RequestPool("upload-lists")
+_PARTS = threads.Lane("upload-parts")
+_STORAGE = threads.Lane("upload-lists")
 
 
 class StoredPart(BaseModel):
@@ -194,14 +193,8 @@ def _require_may_send(use_cases: UseCases, upload_id: str) -> None:
 
 async def _read_body(request: Request, limit: int) -> bytes:
     """Return the request's body. Raises HttpError 413 as soon as it exceeds ``limit`` bytes."""
-    body = bytearray()
-    async for chunk in stream_body(request):
-        # Count the chunk toward the memory that this user's open requests may take.
-        reserve_memory(request, len(chunk))
-        body += chunk
-        if len(body) > limit:
-            raise HttpError(413, "body_too_large", f"this body may have {limit} bytes")
-    return bytes(body)
+    set_limit(request, BodyLimit(limit, "body_too_large", f"this body may have {limit} bytes"))
+    return await request.body()
 
 
 def _serialize_upload(upload: UploadRecord) -> schemas.Upload:

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from fastapi import APIRouter, Depends, Path, Request
-from pydantic import BaseModel, ConfigDict, Field, StringConstraints
+from fastapi import APIRouter, Path, Request
+from pydantic import Field, StringConstraints
 
-from api.http import threads
-from api.http.body import json_body
-from api.http.body import request_body as body
+from api.http.body import RequestBody
 from api.http.errors import HttpError, error_responses
 from api.http.pagination import Page, paginate
 from api.http.timestamps import format_utc
@@ -20,7 +18,7 @@ from keepstep import schemas
 from orchestrator.core.access.permissions import ALL_PROJECTS, UserRole
 from orchestrator.core.spec.value_types import NAME_RULE, Visible
 
-router = APIRouter(tags=["users"], route_class=threads.PooledRoute)
+router = APIRouter(tags=["users"])
 USER_RULE = "1 to 200 lowercase letters, digits and . _ + @ -, with a letter or digit first"
 UserName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9._+@-]*$", max_length=200)]
 ProjectOrWildcard = Annotated[
@@ -44,11 +42,7 @@ PROJECTS = (
 )
 
 
-class _AccountBody(BaseModel):
-    model_config = ConfigDict(extra="forbid", strict=True)
-
-
-class UserRequest(_AccountBody):
+class UserRequest(RequestBody):
     """A new user."""
 
     name: UserName = Field(description=f"{USER_RULE}. For single sign-on, use the email address.")
@@ -59,7 +53,7 @@ class UserRequest(_AccountBody):
     days: ExpiryDays = 365
 
 
-class UserChange(_AccountBody):
+class UserChange(RequestBody):
     """What to change about a user."""
 
     role: RoleName | None = Field(
@@ -70,7 +64,7 @@ class UserChange(_AccountBody):
     )
 
 
-class TokenRequest(_AccountBody):
+class TokenRequest(RequestBody):
     """A new token."""
 
     name: Annotated[str, Field(min_length=1, max_length=100), Visible] = Field(
@@ -81,9 +75,6 @@ class TokenRequest(_AccountBody):
         description=f"Its user: {USER_RULE}. Only an admin may name another one. Default: you.",
     )
     days: ExpiryDays = 365
-
-
-BODIES = (UserRequest, UserChange, TokenRequest)
 
 
 def require_token(request: Request) -> None:
@@ -127,12 +118,11 @@ def users(
     summary="Add a user",
     status_code=201,
     responses=error_responses(409, 413),
-    openapi_extra=body(UserRequest),
 )
 def add_user(
     use_cases: InjectedUseCases,
     request: Request,
-    asked: Annotated[UserRequest, Depends(json_body(UserRequest))],
+    asked: UserRequest,
 ) -> schemas.NewUser:
     """The answer has the user's first token. Returns 409 if the name is taken."""
     require_token(request)
@@ -153,12 +143,11 @@ def add_user(
     "/users/{name}",
     summary="Change a user",
     responses=error_responses(404, 413),
-    openapi_extra=body(UserChange),
 )
 def change_user(
     use_cases: InjectedUseCases,
     name: UserNameParam,
-    asked: Annotated[UserChange, Depends(json_body(UserChange))],
+    asked: UserChange,
 ) -> schemas.ChangedUser:
     """The change applies at once to all their tokens and sessions."""
     role = UserRole(asked.role) if asked.role else None
@@ -191,12 +180,11 @@ def tokens(
     summary="Create a token",
     status_code=201,
     responses=error_responses(404, 409, 413),
-    openapi_extra=body(TokenRequest),
 )
 def add_token(
     use_cases: InjectedUseCases,
     request: Request,
-    asked: Annotated[TokenRequest, Depends(json_body(TokenRequest))],
+    asked: TokenRequest,
 ) -> schemas.NewToken:
     """Unless you are an admin, the new token expires no later than the one that you send."""
     require_token(request)

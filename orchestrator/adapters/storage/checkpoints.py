@@ -128,12 +128,8 @@ class StoredCheckpoints:
 
     def archive(self, url: str) -> ArchiveStream:
         """Return a checkpoint as a tar. Raises ValueError if its manifest is unreadable."""
-        # The archive reports here how many bytes of memory its list of files holds.
-        memory_sizes: list[int] = []
-        size, chunks = self._call_storage(
-            lambda: archives.stream_archive(url, memory_sizes.append), damage=ValueError
-        )
-        return ArchiveStream(size, _translate_state_errors(chunks), sum(memory_sizes))
+        size, chunks = self._call_storage(lambda: archives.stream_archive(url), damage=ValueError)
+        return ArchiveStream(size, _translate_state_errors(chunks))
 
     def remove_folder(self, url: str) -> None:
         """Remove a job's folder with its checkpoints, logs and working directory, if it exists."""

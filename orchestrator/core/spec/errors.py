@@ -5,6 +5,7 @@ PURE.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any, get_args, get_origin
@@ -35,6 +36,7 @@ TEXT_BY_ERROR_TYPE: dict[
     "string_type": "must be a string; put it in quotes",
     "string_unicode": "must be valid Unicode without lone surrogates",
     "tuple_type": "must be a list",
+    "list_type": "must be a list",
     "dict_type": "must be a mapping of names to strings",
     "model_type": "must be a mapping; leave it out for the defaults",
     "model_attributes_type": "must be a mapping; leave it out for the defaults",
@@ -83,8 +85,13 @@ def list_field_errors(error: ValidationError, model: type[BaseModel] = JobSpec) 
 
     Return at most ``MAX_PROBLEMS`` + 1, so that callers notice if there are more.
     """
+    return describe_errors(error.errors(include_url=False), model)
+
+
+def describe_errors(items: Iterable[Any], model: type[BaseModel]) -> list[FieldError]:
+    """Do what ``list_field_errors`` does, with the items of pydantic's error."""
     errors: dict[str, FieldError] = {}
-    for item in error.errors(include_url=False):
+    for item in items:
         path, info, section = _locate_field(item["loc"], model)
         if path[:1] == ["secrets"] and not all(map(is_env_name, path[1:])):
             path = ["secrets"]  # an invalid name may be a secret's value, so do not show it
@@ -143,6 +150,8 @@ def _describe_error(item: Any, info: FieldInfo | None, section: type[BaseModel])
     """Return the message for one pydantic error. ``info``: its field in ``section``, if known."""
     if item["type"] == "keepstep":  # from ``make_spec_error``
         return str(item["msg"])
+    if item["type"] == "json_invalid":  # its input is the whole text, which may hold a secret
+        return f"not valid JSON in UTF-8: {item['ctx']['error']}"
     if item["type"] == "extra_forbidden":
         if remedy := REMEDY_BY_REMOVED_FIELD.get(".".join(map(str, item["loc"]))):
             return f"was removed in 0.4; {remedy}"

@@ -10,21 +10,20 @@ import pytest
 
 from orchestrator.adapters.db import cursors
 from tests.api.conftest import NoCluster, Running, serving
-from tests.machine_speed import limit_cpu_time
 
 REST = '"framework": "plain", "command": ["true"]'
 LONG = "x" * 201
 
 SPECS = {  # fields added to a valid spec -> (field, part of the message)
-    '"name": "a", "name": "b"': ("name", "is given twice"),
-    '"name": "a", "env": {"A": "1", "A": "1"}': ("env.A", "is given twice"),
+    '"name": "a", "name": "b"': ("spec", "name: is given twice"),
+    '"name": "a", "env": {"A": "1", "A": "1"}': ("spec", "env.A: is given twice"),
     '"name": "a", "resources": {"cpus_per_node": NaN}': ("resources.cpus_per_node", "must be a finite number"),
     '"name": "a", "resources": {"memory_gb": Infinity}': ("resources.memory_gb", "must be a finite number"),
     '"name": "a", "resources": {"memory_gb": -Infinity}': ("resources.memory_gb", "must be a finite number"),
     '"name": "a", "timeouts": {"grace_s": 1e999}': ("timeouts.grace_s", "must be a finite number"),
     '"name": "a", "success": {"steps": 9223372036854775808}': ("success.steps", "1 to 10^12"),
     f'"name": "a", "priority": {10**40}': ("priority", "0 to 100"),
-    f'"name": "a", "priority": {"9" * 5000}': ("", "number out of range"),
+    f'"name": "a", "priority": {"9" * 5000}': ("spec", "looks like a number"),
     f'"name": "{LONG}"': ("name", "1 to 200 visible characters"),
     '"name": "a\\u0000"': ("name", "contains the invisible character U+0000"),
     '"name": "a", "labels": {"team": "\\u0000"}': ("labels.team", "contains the invisible character U+0000"),
@@ -61,7 +60,7 @@ def test_specs(strict: Running, beside: str) -> None:
 @pytest.mark.parametrize("body", [b"", b"null", b"[]", b'"x"', b"{}x", b"[" * 100_000, "{}".encode("utf-16"), b'{"name": "a\xed\xa0\x80"}'])
 def test_bodies_that_are_not_mappings_are_refused(strict: Running, body: bytes) -> None:
     answer = strict.http.post("/api/v1/jobs", content=body)
-    assert (answer.status_code, [problem["field"] for problem in answer.json()["errors"]]) == (422, [""])
+    assert (answer.status_code, [problem["field"] for problem in answer.json()["errors"]]) == (422, ["spec"])
 
 
 def test_other_bodies_have_limits_too(server: Running) -> None:
@@ -69,7 +68,9 @@ def test_other_bodies_have_limits_too(server: Running) -> None:
     cases = [
         ("cancel", '{"grace_s": NaN}', "grace_s", "Seconds between SIGTERM and SIGKILL, 0 to 3600"),
         ("cancel", '{"grace_s": 3601}', "grace_s", "0 to 3600"),
-        ("cancel", '{"grace_s": 1, "grace_s": 2}', "grace_s", "is given twice"),
+        ("cancel", '{"grace_s": 1', "", "not valid JSON"),
+        ("retry", '{"set": {"env.A": "\\ud800"}}', "", "lone surrogates"),
+        ("drills", "", "", "is required"),
         ("cancel", '{"when": 1}', "when", "known here: grace_s"),
         ("drills", '{"fault": "kill", "rank": 9223372036854775808}', "rank", "at most 8191"),
         ("drills", '{"fault": "kill\\u0000"}', "fault", "is not one of the known values"),
@@ -101,34 +102,15 @@ def test_at_most_a_hundred_bad_fields_are_reported(strict: Running) -> None:
         assert answer.json()["detail"].endswith(f" and {more}")
 
 
-HEAVY = {  # nearly a megabyte that is wrong all over
-    "names": {"env": {f"{number}": "" for number in range(70_000)}},
-    "numbers": {"command": [1] * 300_000},
-    "fields": {f"{number}": 1 for number in range(70_000)},
-    "labels of a retry": {"set": {"labels": {f"{number}!": "" for number in range(60_000)}}},
-    "lists in lists": {"x": [[[]] * 5] * 40_000},
-}
+def test_a_body_is_not_awaited_without_a_token(server: Running, prompt_refusals: None) -> None:
+    with server.connection() as connection:
+        connection.sendall(b"POST /api/v1/jobs/a/drills HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\nExpect: 100-continue\r\n\r\n")
+        assert connection.recv(12) == b"HTTP/1.1 401"
 
 
-@pytest.mark.parametrize("kind", HEAVY)
-def test_a_body_that_is_wrong_all_over_takes_no_longer_than_a_good_one(strict: Running, kind: str) -> None:
-    body = json.dumps(HEAVY[kind])
-    with limit_cpu_time(million_additions=80):  # the server runs in this process
-        for path in ("jobs/plan", "jobs/a/retry"):
-            answer = strict.http.post(f"/api/v1/{path}", content=body)
-            assert answer.status_code == 422
-            assert "5000 in all" in answer.json()["errors"][0]["message"]
-
-
-@pytest.mark.parametrize("text", ['"' * 900_000, '"' + '\\"' * 450_000, "\\" * 900_000, '"a"1' * 200_000, "[" * 900_000])
-def test_invalid_json_is_refused_quickly(strict: Running, text: str) -> None:
-    with limit_cpu_time(million_additions=40):
-        assert strict.http.post("/api/v1/jobs", content=text).status_code == 422
-
-
-def test_commas_in_strings_do_not_count_as_entries(strict: Running) -> None:
-    text = 'print([1, 2, {"a": 3}])\n' * 3000
-    assert "fits" in strict.http.post("/api/v1/jobs/plan", json=strict.spec(command=["python", "-c", text])).text
+def test_json_needs_no_content_type(server: Running) -> None:
+    headers = {"Content-Type": "application/x-www-form-urlencoded"}  # of `curl -d`
+    assert server.http.post("/api/v1/users", content='{"name": "ann", "role": "admin"}', headers=headers).status_code == 201
 
 
 PARAMETERS = [
@@ -182,14 +164,6 @@ def test_parameters_that_no_route_takes_are_refused(server: Running) -> None:
         assert answer.status_code == 422, path
         assert method == "HEAD" or answer.json()["errors"][0]["message"] == f"unknown parameter; known here: {known}"
     assert server.http.get(f"/api/v1/jobs/{job}").json()["state"] == "PENDING"
-
-
-@pytest.mark.parametrize("call", ["suspend", "resume", "checkpoints/1/verify", "checkpoints/1/pin", "checkpoints/1/unpin"])
-def test_a_call_without_fields_refuses_any(server: Running, call: str) -> None:
-    path = f"/api/v1/jobs/{server.submit()['id']}/{call}"
-    answer = server.http.post(path, json={"grace": 1})
-    assert (answer.status_code, answer.json()["errors"]) == (422, [{"field": "grace", "message": "unknown field; known here: none"}])
-    assert server.http.post(path).status_code == server.http.post(path, json={}).status_code != 422
 
 
 @pytest.mark.parametrize(("name", "value", "path"), [

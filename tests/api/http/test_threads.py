@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from typing import Any
 
 import pytest
 
 from api.http import threads
 from orchestrator.services.jobs.planning import JobPlanner
-from tests.api.conftest import TOKEN, Running
+from tests.api.conftest import Running
 
 CLIENTS = 60  # more than all threads that Starlette would give to all routes together
 
@@ -32,43 +30,17 @@ def test_requests_of_one_kind_hang(server: Running, monkeypatch: pytest.MonkeyPa
     with ThreadPoolExecutor(CLIENTS) as pool:
         asked = [pool.submit(server.http.post, "/api/v1/jobs/plan", json=server.spec()) for _ in range(CLIENTS)]
         try:
-            for _ in range(threads.THREADS):
+            for _ in range(threads.LANE_THREADS):
                 begun.acquire()
             for path in ("/metrics", "/api/v1/jobs", f"/api/v1/jobs/{server.submit()['id']}/attempts"):
                 assert server.http.get(path, timeout=10).status_code == 200
-            while sum(each.done() for each in asked) < CLIENTS - threads.THREADS:
+            while sum(each.done() for each in asked) < CLIENTS - threads.LANE_THREADS:
                 assert server.http.get("/api/v1/jobs", timeout=10).status_code == 200
         finally:
             free.set()
     answers = [each.result() for each in asked]
-    assert Counter(answer.status_code for answer in answers) == {200: threads.THREADS, 503: CLIENTS - threads.THREADS}
+    assert Counter(answer.status_code for answer in answers) == {200: threads.LANE_THREADS, 503: CLIENTS - threads.LANE_THREADS}
     assert {answer.json().get("detail") for answer in answers} == {
         None,
-        "server: it was busy with other requests of this kind for 1 s; try again",
+        "server: no answer within 1 s; try again",
     }
-
-
-def test_work_that_waits_is_dropped_when_its_client_leaves(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    begun, free, plan = threading.Semaphore(0), threading.Event(), JobPlanner.plan
-
-    def hanging(*arguments: Any) -> Any:
-        begun.release()
-        free.wait()
-        return plan(*arguments)
-
-    monkeypatch.setattr(JobPlanner, "plan", hanging)
-    body = json.dumps(server.spec())
-    head = f"POST /api/v1/jobs/plan HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {TOKEN}\r\nContent-Length: {len(body)}\r\n\r\n"
-    try:
-        with ExitStack() as clients:
-            for _ in range(2 * threads.THREADS):
-                clients.enter_context(server.connection()).sendall((head + body).encode())
-            for _ in range(threads.THREADS):
-                assert begun.acquire(timeout=20)
-            assert server.http.get("/api/v1/jobs").status_code == 200  # by now the others wait
-        assert server.http.get("/api/v1/jobs").status_code == 200  # by now the server knows that they left
-    finally:
-        free.set()
-    assert server.http.post("/api/v1/jobs/plan", json=server.spec()).status_code == 200
-    assert begun.acquire(timeout=0)
-    assert not begun.acquire(timeout=0)

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import socket
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,14 +16,13 @@ import httpx
 import psutil
 import pytest
 
-from api.http import connections
 from api.joining import join_client, membership, messages
 from api.joining.gate import JoinGate
 from api.joining.pinned_server import PinnedServer
 from api.joining.tokens import parse_token
 from api.rest import examples
 from api.server.app import create_app
-from api.server.serve import HttpServer, _tls_options
+from api.server.serve import _tls_options
 from api.server.tls import ensure_certificate
 from keepstep.client.errors import ApiError, SettingsError
 from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord
@@ -34,7 +31,7 @@ from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.errors import RefusedError
 from orchestrator.settings import load_server_settings
 from tests.api.cli.calls import keepstep
-from tests.api.conftest import TOKEN, NoCluster, Running
+from tests.api.conftest import TOKEN, NoCluster, Running, serving_at
 from workers.health import storage_proof
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_refusals")]
@@ -85,18 +82,15 @@ def site(server: Running, tmp_path: Path) -> Iterator[Site]:
     settings = ensure_certificate(load_server_settings(tmp_path, host="first.test"))
     Path(settings.storage).mkdir(exist_ok=True)
     with socket.create_server((HOST, 0)) as listener, socket.create_server((HOST, 0)) as head:
-        url, up = f"https://{HOST}:{listener.getsockname()[1]}", threading.Event()
+        url = f"https://{HOST}:{listener.getsockname()[1]}"
         embedded = ClusterRecord("id", f"{HOST}:{head.getsockname()[1]}", RAY_TOKEN, "", 1)
         gate = JoinGate(settings, server.control, url, lambda: embedded)
         app = create_app(server.control, TOKEN, join_gate=gate)
-        running = HttpServer(connections.build_uvicorn_config(app, timeout_graceful_shutdown=1, **_tls_options(settings)), up.set)
-        thread = threading.Thread(target=lambda: asyncio.run(running.serve(sockets=[listener])))
-        thread.start()
-        assert up.wait(60)
-        with httpx.Client(base_url=url, headers=server.http.headers, verify=False, trust_env=False, timeout=60) as admin:
+        with (
+            serving_at(listener, app, **_tls_options(settings)),
+            httpx.Client(base_url=url, headers=server.http.headers, verify=False, trust_env=False, timeout=60) as admin,
+        ):
             yield Site(url, gate, admin, head, tmp_path / "node")
-        running.should_exit = True
-        thread.join(60)
 
 
 def test_one_token_admits_many_machines_without_a_proxy(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from api.http import threads
 from api.pages.routes import job as routes
 from keepstep.client import Client
 from orchestrator.core.actions import JobUpdate
@@ -141,10 +140,9 @@ def test_long_names_fit_on_a_phone(server: Running) -> None:
 
 def test_hanging_storage_costs_only_the_curve(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(routes, "FIRST_WAIT_S", 0.05)
-    job, back, pool = trained(server), threading.Event(), threads.get_metrics_pool(None)
+    job, back = trained(server), threading.Event()
+    monkeypatch.setattr(routes, "_read_curve", lambda *_: back.wait())
     try:
-        for _ in range(2):
-            pool._admin_threads.submit(back.wait)
         assert not missing(page_text(server, job.id), "Running at step 2,000", "The curve is not available")
     finally:
         back.set()

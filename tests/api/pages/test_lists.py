@@ -11,7 +11,6 @@ import httpx
 import pytest
 from markupsafe import Markup
 
-from api.http import threads
 from api.pages.charts.strips import draw_capacity_strip, draw_progress_bar
 from api.pages.views import job_list, nodes
 from orchestrator.core.model.entities import NodeState, Wish
@@ -56,7 +55,7 @@ def test_an_empty_cluster_says_so(visitor: Visitor) -> None:
 
 
 def test_filters_hold_across_pages(server: Running, visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads, "PAGE", 2)
+    monkeypatch.setattr("api.pages.routes.job_list.PAGE_SIZE", 2)
     for name, team in [("r&d-0", "a"), ("r&d-1", "a"), ("r&d-2", "a"), ("r&d-3", "b"), ("other-4", "a"), ("r&d-5", "a")]:
         server.submit(name=name, labels={"team": team}, resources={"nodes": 9})
     server.control.service.cancel("r&d-0")
@@ -83,7 +82,7 @@ def test_advice_links_to_the_node_of_a_slow_rank(server: Running, visitor: Visit
 
 
 def test_sick_nodes_come_first(server: Running, visitor: Visitor, cluster: SimCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads, "PAGE", 2)
+    monkeypatch.setattr("api.pages.routes.nodes.PAGE_SIZE", 2)
     sicken(server, cluster.nodes(), "node2")
     server.control.nodes.acting_for(make.ANN).cordon("node1", "new fan")
     first = visitor.get("/nodes")

@@ -8,7 +8,7 @@ import threading
 import pytest
 from playwright.sync_api import expect
 
-from api.http import threads
+from orchestrator.use_cases import UseCases
 from tests.api.awkward_texts import HOSTILE
 from tests.api.conftest import TOKEN, Running
 from tests.api.job_logs import Logs
@@ -58,10 +58,9 @@ def test_long_lines_keep_the_page_small(server: Running, visitor: Visitor) -> No
 
 
 def test_storage_that_hangs_is_named(server: Running, visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
-    logs, pool, back = Logs(server), threads.get_logs_pool(None), threading.Event()
+    logs, back = Logs(server), threading.Event()
     monkeypatch.setattr("api.pages.routes.log.WAIT_S", 0.5)
-    for _ in range(threads.LOG_THREADS):
-        pool._admin_threads.submit(back.wait, 30)
+    monkeypatch.setattr(UseCases, "logs_of", lambda *_: back.wait(30))
     answer = visitor.get(f"/jobs/{logs.id}/logs")
     back.set()
     assert "storage: no answer within 0.5 s" in answer.text

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import json
 import re
-import time
 from collections.abc import Iterator
-from http.client import HTTPResponse
 from pathlib import Path
 
 import pytest
 
-from api.http import connections
 from api.pages.app import ROUTERS
-from api.pages.routes.login import choose_redirect_path
+from api.pages.routes.login import LOGIN_LIMIT, choose_redirect_path
 from api.security import auth, credentials, sessions
 from keepstep import Client
 from orchestrator.adapters.db.repositories.tickets import KEEP_S
@@ -124,18 +121,11 @@ def test_no_other_site_may_frame_or_read_an_answer(visitor: Visitor) -> None:
 
 
 def test_only_a_small_login_form_is_read(server: Running) -> None:
-    form = f"&token={TOKEN}".rjust(connections.LOGIN_BYTES, "x")
-    for header, body, status in (
-        (f"Content-Length: {len(form)}", form, 303),
-        (f"Content-Length: {len(form) + 1}", "", 413),
-        ("Transfer-Encoding: chunked", "", 413),
-    ):
-        with server.connection() as connection, HTTPResponse(connection) as answer:
-            connection.sendall(f"POST /login HTTP/1.1\r\nHost: x\r\n{header}\r\n\r\n".encode())
-            time.sleep(0.02)  # browsers often send the body in a packet of its own
-            connection.sendall(body.encode())
-            answer.begin()
-            assert answer.status == status
+    form = f"&token={TOKEN}".rjust(LOGIN_LIMIT.size, "x")
+    headers = {"Content-Type": "application/x-www-form-urlencoded"}
+    assert server.http.post("/login", content=form, headers=headers).status_code == 303
+    assert server.http.post("/login", content=f"x{form}", headers=headers).status_code == 413
+    assert server.http.post("/login", files={"token": ("file", form)}).status_code == 413
 
 
 def test_open_gives_the_browser_a_private_file(server: Running, stranger: Visitor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 import pytest
 
+from api.http.body import DEFAULT_LIMIT
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
 from tests.api.archives import zipped
@@ -76,7 +77,7 @@ def test_uploads_are_checked(visitor: Visitor, monkeypatch: pytest.MonkeyPatch) 
     assert "nearest file is code/train.py" in send(visitor, form, zipped("code/train.py")).text
     assert "will not find train.py" in send(visitor, form, spec=SPEC).text
     assert send(visitor, form, zipped("x"), csrf="other").status_code == 403
-    monkeypatch.setattr("api.http.body.MAX_PACKED", 0)
+    monkeypatch.setattr("api.http.body.CODE_LIMIT", DEFAULT_LIMIT)
     assert send(visitor, form, bytes(1024**2)).status_code == 413
 
 

@@ -166,11 +166,11 @@ def test_parsing_stops_in_the_middle_of_a_long_list(server: Running) -> None:
     assert "more than 11000 names and values" in post(server, "x: [" + "0," * 15_000 + "never closed").text
 
 
-@pytest.mark.parametrize(("charset", "cut", "status"), [("UTF-8", 0, 201), ("punycode", 0, 400), ("utf-8", 30, 400)])
-def test_a_form_must_be_whole_and_in_a_plain_charset(server: Running, charset: str, cut: int, status: int) -> None:
+@pytest.mark.parametrize(("charset", "status"), [("UTF-8", 201), ("punycode", 400)])
+def test_a_form_must_be_in_a_plain_charset(server: Running, charset: str, status: int) -> None:
     headers = {"Content-Type": f"multipart/form-data; boundary=b; charset={charset}"}
     form = httpx.Request("POST", JOBS, files={"spec": SPEC.encode(), "code": CODE}, headers=headers).read()
-    assert server.http.post(JOBS, content=form[: len(form) - cut], headers=headers).status_code == status
+    assert server.http.post(JOBS, content=form, headers=headers).status_code == status
 
 
 def test_a_wrong_form_gets_the_right_command(server: Running) -> None:

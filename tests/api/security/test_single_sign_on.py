@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 import ssl
-import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -16,13 +14,12 @@ import trustme
 from fastapi import FastAPI
 
 from api import server_record
-from api.http import connections
 from api.security.single_sign_on import OidcProvider
-from api.server.serve import HttpServer, _reserve_port, _tls_options
+from api.server.serve import _reserve_port, _tls_options
 from keepstep.client import Client
 from keepstep.client.errors import SettingsError
 from orchestrator.settings import load_server_settings
-from tests.api.conftest import NoCluster, serving
+from tests.api.conftest import NoCluster, serving, serving_at
 from tests.api.security.conftest import Team
 
 
@@ -113,29 +110,22 @@ def test_the_server_serves_tls_and_clients_check_it(tmp_path: Path, monkeypatch:
     authority.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(tmp_path / "server.pem")
     with pytest.raises(SettingsError, match="tls_certificate: cannot be used with its key"):
         _tls_options(load_server_settings(tmp_path, tls_certificate=tmp_path / "ca.pem"))
-    settings, app, up = load_server_settings(tmp_path, port=0, tls_certificate=tmp_path / "server.pem"), FastAPI(), threading.Event()
+    settings, app = load_server_settings(tmp_path, port=0, tls_certificate=tmp_path / "server.pem"), FastAPI()
     app.get("/api/v1/me")(lambda: {"name": "ann"})
-    server = HttpServer(connections.build_uvicorn_config(app, timeout_graceful_shutdown=1, **_tls_options(settings)), up.set)
-    with _reserve_port(settings) as listener:
+    with _reserve_port(settings) as listener, serving_at(listener, app, **_tls_options(settings)):
         port = listener.getsockname()[1]
-        (thread := threading.Thread(target=lambda: asyncio.run(server.serve(sockets=[listener])))).start()
-        try:
-            assert up.wait(20)
-            with pytest.raises(SettingsError, match="set SSL_CERT_FILE"):
-                Client(f"https://localhost:{port}", "token").me()
-            with server_record.publish_record(tmp_path, f"https://127.0.0.1:{port}", "token", certificate=str(tmp_path / "server.pem")):
-                assert Client(state_dir=tmp_path).me()["name"] == "ann"
-            monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
-            assert Client(f"https://localhost:{port}", "token").me()["name"] == "ann"
-        finally:
-            server.should_exit = True
-            thread.join(60)
+        with pytest.raises(SettingsError, match="set SSL_CERT_FILE"):
+            Client(f"https://localhost:{port}", "token").me()
+        with server_record.publish_record(tmp_path, f"https://127.0.0.1:{port}", "token", certificate=str(tmp_path / "server.pem")):
+            assert Client(state_dir=tmp_path).me()["name"] == "ann"
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+        assert Client(f"https://localhost:{port}", "token").me()["name"] == "ann"
 
 
 @pytest.mark.slow
 def test_abandoned_sign_ins_cannot_take_all_file_descriptors(tmp_path: Path, upgraded: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
-    monkeypatch.setattr(connections, "connection_limit", lambda: 8)
+    monkeypatch.setattr("api.security.single_sign_on.MAX_SIGN_INS", 4)
     with ExitStack() as stack:
         silent = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         silent.settimeout(30)

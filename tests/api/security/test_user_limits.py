@@ -1,11 +1,9 @@
-"""One user cannot fill the server's connections, threads, queue, storage or audit log."""
+"""One user cannot fill the server's connections, queue or storage."""
 
 from __future__ import annotations
 
 import io
-import select
 import socket
-import threading
 import time
 import zipfile
 from collections.abc import Iterator
@@ -18,7 +16,6 @@ import httpx
 import pytest
 from sqlalchemy import update
 
-from api.http import connections, threads
 from keepstep.client.transfer.upload_manifest import UploadManifest, make_upload_id, part_checksum
 from orchestrator.adapters.db.engine import write_transaction
 from orchestrator.adapters.db.tables import JOBS
@@ -71,39 +68,6 @@ def held(server: Running) -> Iterator[HeldConnections]:
         yield HeldConnections(server, stack)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("viewers", [1, 25])
-def test_health_checks_and_admins_get_into_a_full_server(
-    team: Team, held: HeldConnections, monkeypatch: pytest.MonkeyPatch, viewers: int
-) -> None:
-    monkeypatch.setattr(connections, "connection_limit", lambda: 20)
-    team.add("boss", "admin")
-    for number in range(viewers):
-        team.add(f"viewer{number}", "viewer", "default")
-    statuses = [held.follow(team.tokens[f"viewer{number % viewers}"]) for number in range(25)]
-    for _ in range(25):
-        held.send("GET / HTTP/1.1\r\nHost: ")
-    assert held.get("", "/healthz") == 200
-    assert held.follow(TOKEN) == 200
-    assert held.follow(team.tokens["boss"]) == 200
-    assert set(statuses) == {200, 503}
-
-
-def test_one_user_leaves_connections_for_the_others(team: Team, held: HeldConnections, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "connection_limit", lambda: 12)
-    team.add("ann", "viewer", "default")
-    team.add("bob", "viewer", "default")
-    for _ in range(12):
-        held.follow(team.tokens["ann"])
-    assert held.follow(team.tokens["bob"]) == 200
-
-
-def test_idle_connections_of_a_user_give_way(team: Team, held: HeldConnections, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "connection_limit", lambda: 10)
-    team.add("ann", "viewer", "default")
-    assert [held.get(team.tokens["ann"], "/version") for _ in range(15)] == [200] * 15
-
-
 def test_connections_count_across_tokens_until_they_close(server: Running, team: Team, held: HeldConnections) -> None:
     set_limits(server, connections=2)
     ann = team.add("ann", "viewer", "default")
@@ -115,50 +79,6 @@ def test_connections_count_across_tokens_until_they_close(server: Running, team:
     held.sockets[0].close()
     while ann.get("/jobs").status_code != 200:
         time.sleep(0.01)
-
-
-def test_the_open_requests_of_a_user_share_a_memory_limit(team: Team, held: HeldConnections, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("api.http.request_limits.USER_MEMORY", 1000)
-    ann = team.add("ann", "submitter", "default")
-    bob = team.add("bob", "submitter", "default")
-    path = f"/uploads/a-{'0' * 16}"
-    head = f"PUT /api/v1{path} HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Bearer {team.tokens['ann']}\r\nContent-Length: 900\r\n\r\n"
-    for _ in range(2):
-        held.send(head + "x" * 600)
-    (refused,), _, _ = select.select(held.sockets, [], [], 25)
-    assert refused.recv(12) == b"HTTP/1.1 503"
-    assert "run fewer at once" in ann.post("/jobs/plan", content=bytes(600)).json()["detail"]
-    assert bob.put(path, content=bytes(600)).status_code == 422
-    for client in held.sockets:
-        client.close()
-    while ann.put(path, content=bytes(1000)).status_code != 422:
-        time.sleep(0.01)
-
-
-def test_admins_do_not_wait_for_the_threads_of_users(server: Running, team: Team) -> None:
-    ann = team.add("ann", "submitter", "default")
-    path = f"/bundles/{'0' * 64}"
-    release = threading.Event()
-    try:
-        for _ in range(threads.THREADS):
-            threads.BUNDLES._pool.submit(release.wait)
-        assert server.http.head(f"/api/v1{path}").status_code == 404
-        with pytest.raises(httpx.ReadTimeout):
-            ann.head(path, timeout=0.2)
-    finally:
-        release.set()
-
-
-@pytest.mark.slow
-def test_refused_changes_cannot_fill_the_audit_log(server: Running, team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("api.http.request_limits.WINDOW_S", 3600.0)
-    ann = team.add("ann", "submitter", "default")
-    bob = team.add("bob", "submitter", "default")
-    job_id = ann.post("/jobs", json=server.spec()).json()["id"]
-    assert [ann.post("/jobs", json={}).status_code for _ in range(105)] == [422] * 100 + [429] * 5
-    assert [entry["status"] for entry in team.audit(user="ann")] == [201] + [422] * 100 + [429]
-    assert ann.post(f"/jobs/{job_id}/cancel").is_success
-    assert bob.post("/jobs", json=server.spec()).is_success
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ import os
 import secrets
 import socket
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import product
 from pathlib import Path
 
@@ -15,12 +15,12 @@ import pytest
 from fastapi import FastAPI
 
 from api.cli import doctor
-from api.http import connections
 from api.server.port_guard import _bind_guard, guard_port
-from api.server.serve import HttpServer, _reserve_port
+from api.server.serve import _listen, _reserve_port
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.cluster import cluster_processes, cluster_record, embedded_cluster
 from orchestrator.settings import ServerSettings, load_server_settings
+from tests.api.conftest import serving_at
 from tests.cluster.conftest import wait_for
 from tests.users import NOBODY, needs_root
 
@@ -36,54 +36,26 @@ def test_the_port_stays_reserved_while_the_server_starts(settings: ServerSetting
         socket.create_server(listener.getsockname()).close()  # some kernels refuse its bind, others only its listen
 
 
-async def answer_once(listener: socket.socket) -> bytes:
+def answer_once(listener: socket.socket) -> bytes:
     """Serve one client, whose connection the server ends: the kernel remembers it at this port for a minute."""
-    ready = asyncio.Event()
-    server = HttpServer(connections.build_uvicorn_config(FastAPI()), ready.set)
-    serving = asyncio.create_task(server.serve(sockets=[listener]))
-    await ready.wait()
-    reader, writer = await asyncio.open_connection(*listener.getsockname())
-    writer.write(b"GET / HTTP/1.0\r\n\r\n")
-    answer = await reader.read()
-    writer.close()
-    server.should_exit = True
-    await serving
-    return answer
+    _listen(listener)
+    with serving_at(listener, FastAPI()), socket.create_connection(listener.getsockname()) as client:
+        client.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        return b"".join(iter(lambda: client.recv(1000), b""))
 
 
 def test_a_server_can_start_right_after_the_one_before(settings: ServerSettings) -> None:
     for _ in range(2):
         with _reserve_port(settings) as listener:
-            assert asyncio.run(answer_once(listener)).startswith(b"HTTP/1.1 404")
-
-
-def test_a_client_is_answered_though_many_have_come_right_behind_it(settings: ServerSettings, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All of them wait when the server looks, as after a moment in which it was busy."""
-    monkeypatch.setattr(connections, "connection_limit", lambda: 4 * connections.ACCEPTS_PER_PASS)
-    with ExitStack() as stack:
-        listener = stack.enter_context(_reserve_port(settings))
-        listener.listen(1000)
-        first, *_ = [stack.enter_context(socket.create_connection(listener.getsockname())) for _ in range(8 * connections.ACCEPTS_PER_PASS)]
-        first.sendall(b"GET / HTTP/1.0\r\n\r\n")
-        asyncio.run(answer_once(listener))
-        assert first.recv(12) == b"HTTP/1.1 404"
+            assert answer_once(listener).startswith(b"HTTP/1.1 404")
 
 
 def test_small_answers_are_sent_without_delay(settings: ServerSettings) -> None:
     async def option_of_a_connection(listener: socket.socket) -> int:
-        ready = asyncio.Event()
-        server = HttpServer(connections.build_uvicorn_config(FastAPI()), ready.set)
-        serving = asyncio.create_task(server.serve(sockets=[listener]))
-        await ready.wait()
-        reader, writer = await asyncio.open_connection(*listener.getsockname())
-        writer.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
-        await reader.readline()
-        (connection,) = server.server_state.connections
-        option = connection.transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
-        writer.close()
-        server.should_exit = True
-        await serving
-        return int(option)
+        accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
+        async with await asyncio.start_server(lambda _, writer: accepted.put_nowait(writer), sock=listener):
+            with socket.create_connection(listener.getsockname()), closing(await accepted.get()) as connection:
+                return int(connection.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY))
 
     with _reserve_port(settings) as listener:
         assert asyncio.run(option_of_a_connection(listener))
@@ -116,12 +88,12 @@ def test_the_port_is_closed_to_jobs_until_their_cluster_ends(settings: ServerSet
     cluster_record.save_cluster(settings.state_dir, cluster)
     monkeypatch.setattr(embedded_cluster, "find_cluster", lambda _: cluster)
     with socket.create_server((settings.host, settings.port)) as older_release:
-        asyncio.run(answer_once(older_release))
+        answer_once(older_release)
     try:
         for _ in range(2):
             with starting(settings) as listener:
                 assert open_to_jobs(settings.port) == set()
-                assert asyncio.run(answer_once(listener)).startswith(b"HTTP/1.1 404")
+                assert answer_once(listener).startswith(b"HTTP/1.1 404")
             assert open_to_jobs(settings.port) == set()
         wait_for("one holder", lambda: len(cluster_processes.list_guard_holders(cluster)) == 1, 5)
         with pytest.raises(ConnectionRefusedError):
@@ -149,4 +121,4 @@ def test_two_servers_never_share_a_port(settings: ServerSettings, host: str) -> 
         with pytest.raises(SettingsError, match="already in use"), _reserve_port(other):
             pass
         with pytest.raises(SettingsError, match="already in use"):
-            asyncio.run(HttpServer(connections.build_uvicorn_config(FastAPI()), pytest.fail).serve(sockets=[simultaneous]))
+            _listen(simultaneous)

@@ -50,7 +50,8 @@ def proxy(server: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
         running.terminate()
 
 
-@pytest.mark.skipif(NGINX is None, reason="nginx is not installed")
+@pytest.mark.slow
+@pytest.mark.skipif(NGINX is None, reason="nginx is not installed; run .ci/install-programs")
 def test_the_guide_s_proxy(trusted_proxy: None, server: Running, proxy: str, caplog: pytest.LogCaptureFixture) -> None:
     context = ssl.create_default_context()
     client = Client(proxy, TOKEN)

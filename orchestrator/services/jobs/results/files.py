@@ -25,7 +25,7 @@ from workers.files import index, outputs
 from workers.files.script_files import SCRIPT_TOPS
 from workers.files.tree import MAX_DEPTH, is_below, locate_file, walk_files
 from workers.storage.folders import LocalFolder, Untrusted, open_folder
-from workers.system.memory_budget import ListTooLarge, MemoryBudget, estimate_size
+from workers.system.memory_budget import ListTooLarge, MemoryBudget
 
 CHUNK_BYTES = 1 << 20
 MAX_LISTED = 200_000
@@ -193,9 +193,7 @@ class JobFileReader:
             yield END_OF_TAR
 
         size = sum(len(header(file)) + file.bytes + len(padding(file)) for file in files)
-        # The list of files stays in memory until the download ends, so report its size too.
-        memory_bytes = sum(estimate_size(file.path, file.xxh3 or "") for file in files)
-        return ArchiveStream(size + len(END_OF_TAR), chunks(), memory_bytes)
+        return ArchiveStream(size + len(END_OF_TAR), chunks())
 
     def check(self, file: JobFileEntry) -> None:
         """Raise RefusedError ``files_damaged`` if a file cannot be downloaded.

@@ -11,7 +11,6 @@ import stat
 import struct
 import tempfile
 import threading
-import time
 import zipfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -21,8 +20,8 @@ import httpx
 import pytest
 from fsspec.implementations.local import LocalFileSystem
 
-from api.http import body, threads
-from orchestrator.adapters.storage.bundles import MAX_PACKED
+from api.http import threads
+from api.http.body import CODE_LIMIT
 from orchestrator.adapters.storage.zip_check import check_zip
 from tests.api.archives import zip_of
 from tests.api.conftest import TOKEN, Running
@@ -245,7 +244,7 @@ def test_limit_holds_without_a_content_length(server: Running) -> None:
 
     def chunks() -> Iterator[bytes]:
         nonlocal sent
-        while sent <= MAX_PACKED:
+        while sent <= CODE_LIMIT.size:
             sent += 1024**2
             yield bytes(1024**2)
 
@@ -272,32 +271,6 @@ def test_stalled_uploads_do_not_block_other_requests(server: Running) -> None:
             for path, status in (("/readyz", 503), ("/metrics", 200), ("/api/v1/jobs", 200)):  # 503: no pass was made yet
                 assert server.http.get(path, timeout=10).status_code == status
         assert put(server, GOOD).status_code == 200
-
-
-@pytest.mark.exhaustive
-def test_a_stalled_upload_times_out(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(body, "STALLED_S", 0.1)
-    with stalled(server, 1) as (upload,), upload.makefile("rb") as answer:
-        said = answer.read().decode()  # to the end: the connection is closed
-    assert said.startswith("HTTP/1.1 408 ")
-    assert '"code":"upload_stalled"' in said
-    assert left_over(server) == []
-
-
-@pytest.mark.exhaustive
-def test_an_upload_may_be_slow_but_not_drip(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(body, "STALLED_S", 1.0)
-    monkeypatch.setattr(body, "STALLED_BYTES", len(GOOD) // 10)
-
-    def in_pieces(size: int) -> Iterator[bytes]:
-        for at in range(0, len(GOOD), size):
-            yield GOOD[at : at + size]
-            time.sleep(0.2)
-
-    path = f"/api/v1/bundles/{hashlib.sha256(GOOD).hexdigest()}"
-    assert len(GOOD) > 100
-    assert server.http.put(path, content=in_pieces(len(GOOD) // 10)).status_code == 200  # two seconds in all
-    assert server.http.put(path, content=in_pieces(1)).json()["code"] == "upload_stalled"
 
 
 @pytest.mark.slow

@@ -301,7 +301,7 @@ def test_hanging_storage_blocks_only_its_own_logs(server: Running, monkeypatch: 
             answers = [each.result() for each in asked]
             assert elsewhere.read(rank=0) == "1\n"
             assert server.http.get(f"{path}/logs").status_code == 503
-            assert len(Hanging.held) <= threads.THREADS
+            assert len(Hanging.held) <= threads.LANE_THREADS
     finally:
         Hanging.free.set()
     assert {(answer.status_code, answer.json()["detail"]) for answer in answers} == {(503, "storage: no answer within 1 s; try again")}
