@@ -9,10 +9,11 @@ from typing import Any
 from tests.workers.local_ranks import ranked
 
 TRAINS = """
-import torch
+import time, torch
 weight = torch.ones(2, device=torch.accelerator.current_accelerator(), requires_grad=True)
 weight.sum().backward()
 print("device=", weight.grad.device, "of", torch.accelerator.device_count())
+time.sleep(0.5)  # an autograd thread that takes the GIL while Python exits aborts the process
 """
 
 
