@@ -12,7 +12,7 @@ from orchestrator.core.model.periods import LedgerPeriod
 from orchestrator.core.model.states import JobState
 from workers.contract.assignment import Assignment
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident, RunEnded
+from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
 
 
 @dataclass(frozen=True)
@@ -64,9 +64,7 @@ class JobUpdate:
     checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
     actions: tuple[ReconcilerAction, ...] = ()
     changed: bool = True
-    # Of the attempt; upserted by number, or deleted if they have no length.
-    periods: tuple[LedgerPeriod, ...] = ()
-    run_ended: RunEnded | None = None  # corrects the periods of an earlier attempt
+    periods: tuple[LedgerPeriod, ...] = ()  # of the attempt; upserted by number
     # The job has failed without saving its last steps, so the ledger books their time as lost.
     lost_steps: int = 0
     same_ranks: bool = False  # the attempt's row has these ranks already, which can take megabytes

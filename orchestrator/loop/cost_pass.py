@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.adapters.db.repositories.cost_limits import OwnerT, SqlCostLimits
-from orchestrator.core.ledger.booking import BILLED_STATES, unposted_s
+from orchestrator.core.ledger.booking import BILLED_STATES, unbooked_s
 from orchestrator.core.ledger.cost_alerts import list_cost_alerts
 from orchestrator.core.ledger.totals import LedgerQuery
 from orchestrator.core.model.cost_limits import CostLimit, CurrentSpending, evaluate_limit
@@ -139,7 +139,7 @@ class CostPass:
             began = time.perf_counter()
             booked = self._costs.sum(query).cost() or 0.0
             spent = booked + sum(
-                (rate.hourly or 0.0) * unposted_s(attempt, now) / HOUR for attempt, rate in rates
+                (rate.hourly or 0.0) * unbooked_s(attempt, now) / HOUR for attempt, rate in rates
             )
             took_s = time.perf_counter() - began
             # While the limit is far, later passes reuse this sum for FAR_REUSE_S. It counts as far

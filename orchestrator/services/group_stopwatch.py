@@ -17,7 +17,6 @@ from orchestrator.core.model.states import AttemptState
 AttemptKey = tuple[str, int]
 # The most that counts between two observations; if more time passed, this server was suspended.
 MAX_COUNTED_GAP_S = 10.0
-BREAK_S = 30.0  # a longer time between two observations is a break in watching
 
 
 @dataclass(frozen=True)
@@ -28,8 +27,6 @@ class _GroupTimes:
     state: AttemptState
     in_state_s: float = 0.0
     absent_s: float | None = None  # None: not absent
-    watched_s: float = 0.0  # since the last break in watching
-    was_presence_unknown: bool = False
 
 
 class GroupStopwatch:
@@ -67,7 +64,7 @@ def _with_times(view: GroupView, times: _GroupTimes) -> GroupView:
     absence = view.absence
     if absence is not None and times.absent_s is not None:
         absence = replace(absence, for_s=times.absent_s)
-    return replace(view, in_state_s=times.in_state_s, absence=absence, watched_s=times.watched_s)
+    return replace(view, in_state_s=times.in_state_s, absence=absence)
 
 
 def _advance_times(
@@ -78,14 +75,11 @@ def _advance_times(
     - ``in_state_s``: how long its attempt has been in ``state``. For one that ends, only the time
       since its final save last made progress counts.
     - ``absent_s``: how long Ray has confirmed that the group is gone.
-    - ``watched_s``: how long we have observed it without a break.
     """
     is_absent = view.presence is GroupPresence.ABSENT
     is_unknown = view.presence is GroupPresence.UNKNOWN
     if last is None:
-        return _GroupTimes(
-            now, state, absent_s=0.0 if is_absent else None, was_presence_unknown=is_unknown
-        )
+        return _GroupTimes(now, state, absent_s=0.0 if is_absent else None)
     # A long gap means that this server was suspended, so only a part of it counts.
     passed_s = min(now - last.at, MAX_COUNTED_GAP_S)
     if state is not last.state:
@@ -99,8 +93,4 @@ def _advance_times(
     absent_s = None
     if is_absent:
         absent_s = 0.0 if last.absent_s is None else last.absent_s + passed_s
-    # ``watched_s`` is for billing, not for deadlines. It counts the whole gap, but starts again
-    # after a break.
-    had_break = last.was_presence_unknown or now - last.at > BREAK_S
-    watched_s = 0.0 if had_break else last.watched_s + now - last.at
-    return _GroupTimes(now, state, in_state_s, absent_s, watched_s, is_unknown)
+    return _GroupTimes(now, state, in_state_s, absent_s)

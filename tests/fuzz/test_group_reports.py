@@ -61,7 +61,7 @@ def honest_reports() -> list[dict[str, Any]]:
 def decide(job: Job, attempt: Attempt, report: Any) -> JobUpdate:
     """A second job waits, so that the scheduler looks at the report too."""
     jobs, attempts = (job, make.job(id="job-b", spec=job.spec)), {JOB: attempt}
-    views = validate_views({(JOB, 1): GroupView(GroupPresence.PRESENT, report, watched_s=100)}, jobs, attempts, make.ROOTS.folder_of, NOW)
+    views = validate_views({(JOB, 1): GroupView(GroupPresence.PRESENT, report)}, jobs, attempts, make.ROOTS.folder_of, NOW)
     decided = plan_jobs(ClusterView(jobs, attempts, views, NODES), NOW, make.ROOTS)
     assert not decided.broken
     return decided.updates[0]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 
 from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Node, NodeState, Wish
 from orchestrator.errors import LeaseLost, Unavailable
@@ -21,7 +20,6 @@ from workers.contract.secrets import Secrets
 Key = tuple[str, int]
 NODE_CPUS = 4.0
 NOTICED_S = 30.0  # after which Ray loses a node that is unplugged
-OLDEST_SHEET_S = 45.0  # billing relies on fresh reports: ``RayGroups.observe`` drops an answer after 5 s
 
 
 class SimCluster:
@@ -137,8 +135,6 @@ class SimCluster:
             _stale(group, fence, late=False)
         if group.history and self.dice.fault(0.05):
             late = self.dice.random.choice(group.history)  # a report that was under way for long
-            if (sheet := late.timesheet) and now - sheet.opened_at - sheet.age_s > OLDEST_SHEET_S:
-                late = replace(late, timesheet=None)
             return GroupView(GroupPresence.PRESENT, late)
         return GroupView(GroupPresence.PRESENT, group.report)
 

@@ -92,8 +92,8 @@ def a_spare_has_any_type(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_fifth_of_a_second_is_billed_twice(patch: pytest.MonkeyPatch) -> None:
-    adopt = booking._adopt
-    patch.setattr(booking, "_adopt", lambda *given: replace(adopt(*given), unreported_s=0.2))
+    extend = booking.extend_periods
+    patch.setattr(booking, "extend_periods", lambda periods, end, steps: extend(periods, max(end, periods[-1].end) + 0.2, steps))
 
 
 def random_faults(seed: int) -> None:

@@ -460,7 +460,6 @@ class RunEnded:
     reason: Reason
     message: str
     at: float | None
-    timesheet: Timesheet | None = None
 
 
 @dataclass(frozen=True)
@@ -510,7 +509,6 @@ class GroupReport:
     ended_at: float | None = None
     nodes: NodeReport | None = None  # None until the coordinator has found its agents
     timesheet: Timesheet | None = None  # likewise; it grows without a new ``version``
-    run_ended: RunEnded | None = None  # the outcome that an earlier attempt left in storage
     protection: ProtectionState | None = None  # None while the coordinator does not know it
     revision: int = 0  # of its budgets and secrets
     # Of this attempt, oldest first.

@@ -45,8 +45,7 @@ class Timesheet:
     ``pending_s`` follow the ``settled`` seconds and end at the time of the report. Their bucket is
     a guess: the silence since the last step may still turn out to be an evaluation or a hang. Once
     the group has ended, nothing is pending and nothing grows.
-    ``age_s``: from the same start to the time of the report, also after the end. ``steps``: new
-    steps, without repeated ones.
+    ``steps``: new steps, without repeated ones.
 
     A coordinator that takes over recomputes the time since its state was saved. So settled values
     can briefly fall, or shift a little.
@@ -55,8 +54,9 @@ class Timesheet:
     settled: dict[Bucket, Seconds] = field(default_factory=dict)
     pending: Bucket = Bucket.STARTUP
     pending_s: Seconds = 0.0
-    age_s: Seconds = 0.0
     steps: int = 0
-    # That start, on the node's clock.
-    opened_at: float = field(default=0.0, compare=False)
     drill_s: float = 0.0  # the part of the settled recovery and repeated steps that drills caused
+
+    @property
+    def total_s(self) -> float:
+        return sum(self.settled.values()) + self.pending_s

@@ -28,7 +28,6 @@ from workers.contract.agent_messages import CatalogEntry, CheckpointProblem, Res
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Origin, RunEnded
 from workers.contract.protection import ProtectionState, Rollback
-from workers.policy.accounting import build_timesheet
 from workers.policy.model.group import Group
 from workers.policy.model.states import Restoring
 from workers.storage.folders import local_path
@@ -141,7 +140,6 @@ class CatalogReader:
         if ending is None or ending.outcome not in FINAL_OUTCOMES:
             return
         spec = self.spec
-        timesheet = build_timesheet(group, group.time_account.until)
         ended = RunEnded(
             spec.job_id,
             spec.attempt,
@@ -150,7 +148,6 @@ class CatalogReader:
             ending.reason,
             ending.message,
             ending.ended_at,
-            timesheet,
         )
         try:
             await run_in_thread(

@@ -262,7 +262,6 @@ class CoordinatorCore:
             # and protection are unknown.
             nodes=build_node_report(group) if self.term else None,
             timesheet=build_timesheet(group, now) if self.term else None,
-            run_ended=observation.run_ended,
             first_restore=group.first_restore,
             revision=self.revision,
             all_ranks_ended=have_all_ranks_ended(group, observation),

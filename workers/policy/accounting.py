@@ -110,14 +110,11 @@ def build_timesheet(group: Group, now: float) -> Timesheet:
     """Return where the group's time went until ``now``."""
     account = group.time_account
     pending_s = 0.0 if account.closed else max(0.0, now - account.until)
-    age_s = max(now, account.until) - account.opened_at
     return Timesheet(
         account.seconds,
         _guess_pending_bucket(group, account),
         pending_s,
-        age_s,
         account.new_steps,
-        account.opened_at,
         account.drill_s,
     )
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from typing import Annotated, Any
@@ -213,7 +212,7 @@ def incident_page(
     incident = use_cases.jobs.incident(job.id, attempt, generation, number)
     view = IncidentView(
         incident,
-        use_cases.costs.of_incident(incident).cost(),
+        use_cases.costs.price_incidents(job.id).get(incident.key),
         job_warnings.select_incident_warnings(incident, _read_warnings(use_cases, job)),
     )
     return _render_job_page(
@@ -335,23 +334,17 @@ def _list_incident_views(
 
     Each has its warnings, and its cost if there are prices.
     """
-    indexes, next_cursor = paginate(range(len(incidents))[::-1], limit, cursor)
-    views = {
-        index: IncidentView(
-            incidents[index],
-            warnings=job_warnings.select_incident_warnings(incidents[index], warnings),
+    page, next_cursor = paginate(incidents[::-1], limit, cursor)
+    costs = use_cases.costs.price_incidents(job.id) if page else {}
+    views = [
+        IncidentView(
+            incident,
+            costs.get(incident.key),
+            job_warnings.select_incident_warnings(incident, warnings),
         )
-        for index in indexes
-    }
-    if not indexes or use_cases.costs.currency is None:
-        return [*views.values()], next_cursor
-    # Price only the incidents from this page's oldest on. ``costs[0]`` belongs to that one.
-    oldest_index = indexes[-1]
-    costs = use_cases.costs.sum_by_incident(job.id, incidents, oldest_index)
-    priced_views = [
-        replace(view, cost=costs[index - oldest_index].cost()) for index, view in views.items()
+        for incident in page
     ]
-    return priced_views, next_cursor
+    return views, next_cursor
 
 
 def _render_list(

@@ -98,7 +98,7 @@ def incident(
     fields = serialize_incident(record, use_cases.queries.warnings([record.job_id])[record.job_id])
     return {
         **fields,
-        "cost": use_cases.costs.of_incident(record).cost(),
+        "cost": use_cases.costs.price_incidents(record.job_id).get(record.key),
         "currency": use_cases.costs.currency,
     }
 

@@ -91,7 +91,7 @@ WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
 class LedgerQuery:
     """Which periods to sum.
 
-    ``group_by``: job (a set counts as one), member, attempt, period, day, project, user,
+    ``group_by``: job (a set counts as one), member, attempt, day, project, user,
     label:NAME, or None for one sum. Times are Unix seconds.
     """
 

@@ -2,8 +2,7 @@
 
 Agents and coordinators run as the job's user, and pass on what its ranks write. So a report counts
 only as far as it fits its declared types and limits, gives the reasons of a group, and names its
-own job, nodes and folder. The rest is left out, and the job gets an event. ``ledger.booking``
-compares the timesheet with the server's clock.
+own job, nodes and folder. The rest is left out, and the job gets an event.
 """
 
 from __future__ import annotations

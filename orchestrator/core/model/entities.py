@@ -410,7 +410,6 @@ class GroupView:
     problem: str | None = None
     absence: GroupAbsence | None = None
     in_state_s: float = 0.0
-    watched_s: float = 0.0  # how long this server has observed the group without a break
     invalid: str | None = None  # why its report, or a part of it, was left out
 
 

@@ -12,7 +12,7 @@ from orchestrator.core.actions import JobUpdate
 from orchestrator.core.ledger.idle_gpus import GpuCapacity
 from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.pace import JobPace, ProgressTotals
-from orchestrator.core.model.periods import HOUR, HardwareShare, LedgerPeriod, scale_buckets, stretch_periods
+from orchestrator.core.model.periods import HOUR, HardwareShare, LedgerPeriod, extend_periods, scale_buckets
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.services.jobs.submission import new_job_id
 from tests.api.conftest import Running
@@ -71,7 +71,7 @@ def _attempt(job: Job, number: int, ranks: tuple[RankReport, ...], text: str) ->
     failed_at = start + (LENGTH_S - 36) / 2  # centered, so it gets its attempt's recovery wherever a full hour cuts the periods
     failure = incident(failed_at, job_id=job.id, attempt=number, generation=number, last_step=step - 500, stacks=stacks, **texts)
     saved = CheckpointRecord(job.id, number, number, step - 100, f"/{job.id}/{step}", 97 * 10**9, 1, len(ranks), start + 0.9 * LENGTH_S, 12)
-    periods = stretch_periods([LedgerPeriod(0, start, (HardwareShare(GPUS, 0),))], start + LENGTH_S, STEPS)
+    periods = extend_periods([LedgerPeriod(0, start, (HardwareShare(GPUS, 0),))], start + LENGTH_S, STEPS)
     booked = tuple(replace(period, buckets=scale_buckets(SHARES, period.seconds)) for period in periods)
     return JobUpdate(
         job, attempt, (JobEvent(job.id, start, "Placed", f"attempt {number} on {text}"),), (failure,), (saved,), periods=booked

@@ -45,7 +45,7 @@ def moved_job(server: Running) -> None:
     pace = JobPace(ProgressTotals(300, 300), ProgressTotals(300, 300))
     spec = make.spec(success={"steps": 1000})
     job = make.job(JobState.RUNNING, JOB, spec=spec, attempt=1, step=300, pace=pace, started_at=start, cost_limit=CostLimit(120.1))
-    meter = AttemptMeter(server.control.clock.now() + HOUR, periods[-1:])  # so no time is unbooked, however slow the test is
+    meter = AttemptMeter(periods[-1:])
     attempt = make.attempt(job_id=JOB, created_at=start, meter=meter)
     fault = replace(incident(start + 416, job_id=JOB, action=FollowUp.REPLACE), recovered_at=start + 425)
     server.control.store.add_job(job, JobEvent(JOB, start, "Submitted", ""), None, "")

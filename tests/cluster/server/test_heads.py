@@ -243,6 +243,5 @@ def test_a_run_that_ended_unseen_before_the_head_was_lost_is_not_restarted(own_s
     assert datetime.fromisoformat(ended["ended_at"]).timestamp() < lost_at
     assert job.log(0) == said, "no rank was started again"
     first = own_server.get(f"/jobs/{job.id}/ledger")["attempts"][0]
-    assert first["buckets"]["ending"] > 0 == first["buckets"]["recovery"], "its timesheet came from storage"
     assert datetime.fromisoformat(first["created_at"]).timestamp() + first["held_seconds"] < lost_at
     job.assert_nothing_left()

@@ -24,7 +24,7 @@ def test_one_bad_job_does_not_block_others() -> None:
 
 def test_a_job_with_a_broken_ledger_is_still_managed() -> None:
     cancelled = job(JobState.RUNNING, A, attempt=1, desired=DesiredJobState.CANCEL)
-    decided = plan_jobs(ClusterView((cancelled,), {A: attempt(meter=AttemptMeter(0.0, ()))}, {(A, 1): seen()}, (node("n1"),)), NOW, ROOTS)
+    decided = plan_jobs(ClusterView((cancelled,), {A: attempt(meter=AttemptMeter(()))}, {(A, 1): seen()}, (node("n1"),)), NOW, ROOTS)
     assert list(decided.broken) == [A]
     assert [step.job.state for step in decided.updates] == [JobState.CANCELLING]
 

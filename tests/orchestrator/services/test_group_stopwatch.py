@@ -41,4 +41,4 @@ def test_what_counts(looks: list[tuple[float, A, GroupView]], in_state_s: float,
 def test_time_in_which_another_server_led_does_not_count(fences: tuple[int, ...], seconds: float) -> None:
     watch = GroupStopwatch(iter((0.0, 5.0, 10.0)).__next__)
     *_, timed = (watch.time({KEY: ABSENT}, {KEY[0]: attempt()}, fence)[KEY] for fence in fences)
-    assert (timed.watched_s, timed.in_state_s, timed.absence and timed.absence.for_s) == (seconds,) * 3
+    assert (timed.in_state_s, timed.absence and timed.absence.for_s) == (seconds, seconds)

@@ -16,7 +16,6 @@ from workers.contract.messages import CheckpointRecord, Origin, Outcome, RunEnde
 from workers.contract.protection import ProtectionState, Rollback
 from workers.coordinator import checkpoint_listing as listings
 from workers.coordinator.checkpoint_listing import CatalogReader, read_catalog
-from workers.policy.accounting import build_timesheet
 from workers.policy.model.group import Group
 from workers.policy.model.states import Ended, Ending, Launching, Restoring, Training
 from workers.storage.owner import Fenced
@@ -124,9 +123,7 @@ def test_the_next_attempt_learns_of_a_final_outcome(tmp_path: Path, outcome: Out
     asyncio.run(CatalogReader(first, lambda: over).store_outcome())
     listing = CatalogReader(second, lambda: ASKED)
     asyncio.run(listing.read(ASKED.state.since))
-    left = RunEnded(
-        first.job_id, 1, GENERATION, outcome, Reason.INCOMPLETE, "so it was", NOW, build_timesheet(over, over.time_account.until)
-    )
+    left = RunEnded(first.job_id, 1, GENERATION, outcome, Reason.INCOMPLETE, "so it was", NOW)
     assert listing.run_ended == (left if outcome in (Outcome.SUCCEEDED, Outcome.FAILED) else None)
     other = CatalogReader(spec(storage_url=str(tmp_path), job_id="job-y"), lambda: ASKED)
     asyncio.run(other.read(ASKED.state.since))

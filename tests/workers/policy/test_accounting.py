@@ -47,7 +47,7 @@ class Story:
         self.at(now, state=Ended(now, ON_REQUEST))
         self.at(now + 1000)
         sheet = build_timesheet(self.group, now + 1000)
-        assert (sum(sheet.settled.values()), sheet.pending_s, sheet.age_s) == (pytest.approx(now), 0, now + 1000)
+        assert (sum(sheet.settled.values()), sheet.pending_s) == (pytest.approx(now), 0)
         return {bucket: round(seconds, 6) for bucket, seconds in sheet.settled.items() if seconds > 1e-6}
 
 

@@ -351,7 +351,6 @@ def new_group(spec: GroupSpec, now: float) -> Group:
         Generation(spec.first_generation - 1),
         GroupMembership(next_index=len(spec.nodes)),
         TimeAccount(
-            opened_at=now,
             until=now,
             generation=spec.first_generation - 1,
             best_step=spec.prior_best_step or spec.prior_counted_step or 0,

@@ -53,9 +53,8 @@ class RecoveryProgress:
 
 @dataclass(frozen=True)
 class TimeAccount:
-    """Where the time from ``opened_at`` to ``until`` went. See ``workers.policy.accounting``."""
+    """Where the time up to ``until`` went. See ``workers.policy.accounting``."""
 
-    opened_at: float
     until: float
     generation: int  # the newest one with settled work
     best_step: int  # steps up to this one are repeated ones

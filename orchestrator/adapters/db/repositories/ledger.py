@@ -21,7 +21,6 @@ from sqlalchemy import (
     Engine,
     FromClause,
     case,
-    delete,
     func,
     insert,
     literal,
@@ -32,14 +31,12 @@ from sqlalchemy import (
 )
 
 from orchestrator.adapters.db.engine import read_transaction
-from orchestrator.adapters.db.results import decode_readable_rows
 from orchestrator.adapters.db.rows import encode_row, escape_for_text_column
 from orchestrator.adapters.db.statements import upsert
 from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS, LABELS, PAST_LABELS, PERIODS
 from orchestrator.core.actions import JobUpdate
-from orchestrator.core.ledger.booking import book_late_timesheet
 from orchestrator.core.ledger.totals import LedgerEntry, LedgerQuery
-from orchestrator.core.model.entities import Attempt, Job
+from orchestrator.core.model.entities import Job
 from orchestrator.core.model.periods import (
     HOUR,
     BucketAmounts,
@@ -64,7 +61,6 @@ _GROUP_KEYS = {
     ),
     "member": PERIODS.c.job_id,
     "attempt": PERIODS.c.attempt,
-    "period": PERIODS.c.start,
     "day": PERIODS.c.day,
     "project": PERIODS.c.project,
 }
@@ -174,30 +170,13 @@ def _choose_grouping(group_by: str | None) -> tuple[FromClause, ColumnElement[An
 
 
 def save_bookings(connection: Connection, update: JobUpdate) -> None:
-    """Save what a decision about a job adds to the ledger, or corrects in it."""
+    """Save what a decision about a job adds to the ledger."""
     if update.attempt is None:
         return
     _save_periods(connection, update.job, update.attempt.number, update.periods)
     # The job has failed without saving its last steps, so their time was wasted.
     if update.lost_steps:
         _write_off(connection, update.job, update.lost_steps)
-    # ``run_ended`` is the job's final outcome, as read from storage. It may come from an earlier
-    # attempt, which seemed lost although it had finished.
-    ended = update.run_ended
-    if ended is None or ended.timesheet is None or not 0 < ended.attempt < update.attempt.number:
-        return
-    # Correct the periods of that earlier attempt with its own record of its time, the timesheet.
-    rows = connection.execute(
-        select(ATTEMPTS).where(
-            ATTEMPTS.c.job_id == update.job.id, ATTEMPTS.c.number == ended.attempt
-        )
-    ).all()
-    for earlier in decode_readable_rows(Attempt, ATTEMPTS, rows):
-        corrected, periods = book_late_timesheet(
-            earlier, ended.timesheet, update.attempt.created_at
-        )
-        upsert(connection, ATTEMPTS, [encode_row(ATTEMPTS, corrected)], ("job_id", "number"))
-        _save_periods(connection, update.job, ended.attempt, periods)
 
 
 def _write_off(connection: Connection, job: Job, steps: float) -> None:
@@ -245,7 +224,7 @@ def keep_labels(connection: Connection, job_id: str) -> None:
 def _save_periods(
     connection: Connection, job: Job, attempt: int, periods: Sequence[LedgerPeriod]
 ) -> None:
-    """Insert or update the periods of an attempt, and delete those that have no length."""
+    """Insert or update the periods of an attempt, except for empty ones."""
     # Usage shows a set as one row, so a member's name loses its suffix.
     name = job.name.rpartition("-")[0] if job.member_of else job.name
     owner = {
@@ -261,18 +240,9 @@ def _save_periods(
         | {"day": period.start // DAY * DAY}
         | {str(bucket): period.buckets.get(bucket, 0.0) for bucket in TIMED_BUCKETS}
         for period in periods
-        if period.seconds
+        if period.seconds or period.steps
     ]
     upsert(connection, PERIODS, rows, ("job_id", "attempt", "number"))
-    empty_numbers = [period.number for period in periods if not period.seconds]
-    if empty_numbers:
-        connection.execute(
-            delete(PERIODS).where(
-                PERIODS.c.job_id == job.id,
-                PERIODS.c.attempt == attempt,
-                PERIODS.c.number.in_(empty_numbers),
-            )
-        )
 
 
 @lru_cache(maxsize=1000)

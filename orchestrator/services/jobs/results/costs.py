@@ -22,9 +22,10 @@ from orchestrator.core.insights.bottleneck import BottleneckKind, BottleneckVerd
 from orchestrator.core.ledger.advice import advise_on_speed, advise_on_waste
 from orchestrator.core.ledger.booking import waits_until
 from orchestrator.core.ledger.idle_gpus import GpuCapacity, IdleGpuReport, sum_idle_time
-from orchestrator.core.ledger.incident_costs import divide_failures, earliest_cost_at
+from orchestrator.core.ledger.incident_costs import share_failures
 from orchestrator.core.ledger.prices import HourlyRate, Price, compute_rate
 from orchestrator.core.ledger.totals import (
+    FAILURES,
     LedgerEntry,
     LedgerQuery,
     LedgerTotals,
@@ -40,7 +41,6 @@ from orchestrator.core.model.projects import Project
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.ports import WallClock
 from orchestrator.principal import Principal, ScopedService
-from workers.contract.messages import Incident
 
 SLOW_SUM_S = 0.1  # a sum over all jobs that takes longer is reused
 REUSE_S = 300.0
@@ -188,25 +188,18 @@ class CostService(ScopedService):
         valid_since = [float("-inf"), *self._price_change_times][changes_before]
         return self._rate(shares, valid_since)
 
-    def sum_by_incident(
-        self, job_id: str, incidents: Sequence[Incident], first: int = 0
-    ) -> list[LedgerTotals]:
-        """Return the part that each of ``incidents[first:]`` has in the job's failures.
-
-        ``incidents``: all of the job, oldest first.
-        """
-        periods = self._read_priced_entries(
-            LedgerQuery("period", earliest_cost_at(incidents, first), job_ids=[job_id])
-        )
-        return divide_failures(periods, incidents)[first:]
-
-    def of_incident(self, incident: Incident) -> LedgerTotals:
-        """Return the time and money that one incident has cost its job."""
-        incidents = self._store.brief_incidents(incident.job_id)
-        keys = [other.key for other in incidents]
-        if incident.key not in keys:  # its job has just been deleted
-            return LedgerTotals()
-        return self.sum_by_incident(incident.job_id, incidents, keys.index(incident.key))[0]
+    def price_incidents(self, job_id: str) -> dict[tuple[int, int, int], float]:
+        """Return what each incident of a job has cost, by its key. Empty without prices."""
+        totals = self.sum(LedgerQuery(job_ids=[job_id]))
+        cost = totals.cost(FAILURES)
+        if cost is None:
+            return {}
+        incidents = self._store.brief_incidents(job_id)
+        lost_s = sum(totals.seconds.get(bucket, 0.0) for bucket in FAILURES)
+        shares = share_failures(incidents, self._store.attempts(job_id, brief=True), lost_s)
+        return {
+            incident.key: cost * share for incident, share in zip(incidents, shares, strict=True)
+        }
 
     def usage(
         self, group_by: str, since: float | None = None, until: float | None = None

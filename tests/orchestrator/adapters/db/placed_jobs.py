@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 from orchestrator.adapters.db.store import SqlStore
@@ -25,9 +24,9 @@ NODES = tuple(make.node(f"n{n}", cpus=8, gpus=8, labels={RAY_GPU_TYPE: "H100"}) 
 DONE = {"outcome": Outcome.SUCCEEDED, "reason": "Completed"}
 
 
-def sheet(pending: Bucket = Bucket.PRODUCTIVE, pending_s: float = 0.0, steps: int = 0, opened: float = 0.0, **settled: float) -> Timesheet:
+def sheet(pending: Bucket = Bucket.PRODUCTIVE, pending_s: float = 0.0, steps: int = 0, **settled: float) -> Timesheet:
     buckets = {Bucket(name): seconds for name, seconds in settled.items()}
-    return Timesheet(buckets, pending, pending_s, sum(settled.values()) + pending_s, steps, START + opened)
+    return Timesheet(buckets, pending, pending_s, steps)
 
 
 class Placed:
@@ -48,11 +47,10 @@ class Placed:
         self.store.save_update(decided.updates[0], self.fence)
         return decided.updates[0]
 
-    def report(self, timesheet: Timesheet, news: bool = True, **more: Any) -> JobUpdate:
+    def report(self, timesheet: Timesheet, news: bool = True, late_s: float = 0.0, **more: Any) -> JobUpdate:
         self.version += news
         view = make.seen(version=self.version, timesheet=timesheet, **more)
-        after_s = timesheet.opened_at - START + timesheet.age_s
-        return self.look(after_s, replace(view, watched_s=after_s))
+        return self.look(timesheet.total_s + late_s, view)
 
     def costs(self, *prices: Price) -> CostService:
         return CostService(self.store, SimClock(), prices)

@@ -196,7 +196,7 @@ def full_step(job: Job) -> JobUpdate:
         nodes_added=2,
         reserves=(NodePlace(8, "n8"),),
         intake=ReportIntake((NodePlace(7, "n7"),), 300, ("a metric is not a number",)),
-        meter=AttemptMeter(T0 + 3, (PERIOD,), {Bucket.STARTUP: 1.0}, {Bucket.STARTUP: 0.5}, Timesheet({Bucket.PRODUCTIVE: 2.0}), 0.25, 7),
+        meter=AttemptMeter((PERIOD,), {Bucket.STARTUP: 1.0}, Timesheet({Bucket.PRODUCTIVE: 2.0}), 0.25, 7),
         events_seen=12,
         checkpoints_seen=1_800_000_000.5,
         checks_seen=1_800_000_000.75,

@@ -28,7 +28,7 @@ MIDNIGHT = 1_800_057_600.0  # 2027-01-16
         (NODE, [], (8, 8, 0)),
         (NODE, [HOLDER, HOLDER], (8, 2, 0)),
         (NODE, [replace(HOLDER, state=AttemptState.ENDED)], (8, 8, 0)),
-        (NODE, [replace(HOLDER, meter=AttemptMeter(0, (), gone=(0,)))], (8, 8, 0)),
+        (NODE, [replace(HOLDER, meter=AttemptMeter((), gone=(0,)))], (8, 8, 0)),
         (replace(NODE, wish=Wish.DRAINING), [HOLDER], (8, 5, 5)),
         (replace(NODE, state=NodeState.UNREACHABLE), [HOLDER], (0, 0, 0)),
     ],

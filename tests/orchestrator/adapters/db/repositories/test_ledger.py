@@ -7,19 +7,20 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import StepTimes
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.ledger.booking import classify_extra_nodes
+from orchestrator.core.ledger.incident_costs import share_failures
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.ledger.totals import FAILURES
+from orchestrator.core.model.entities import GroupView
 from orchestrator.core.model.periods import HOUR
 from orchestrator.core.model.states import JobState
 from tests.orchestrator import make
 from tests.orchestrator.adapters.db.placed_jobs import DONE, START, Placed, sheet
 from tests.orchestrator.adapters.db.values import FENCE
-from workers.contract.messages import FailureClass, FollowUp, Incident, NodeReport, Outcome, RankReport, RankState, RunEnded
+from workers.contract.messages import FailureClass, FollowUp, Incident, NodeReport, Outcome, RankReport, RankState
 from workers.contract.timesheet import Bucket
 
 
@@ -81,7 +82,6 @@ def test_no_advice_where_the_owner_cannot_act(job: Placed, spent: dict[str, Any]
     [
         pytest.param([(100, 110), (200, 230)], [20, 60], id="by their length"),
         pytest.param([(100, 140), (110, 140)], [20, 60], id="the next failure ends one"),
-        pytest.param([(1010, 1020), (5000, 5010)], [80, 0], id="the node's clock is ahead"),
         pytest.param([(100, 130), (5000, None)], [30, 50], id="unsaved steps belong to the last"),
     ],
 )
@@ -91,7 +91,7 @@ def test_incidents_divide_what_was_lost_to_failures(job: Placed, outages: list[t
     incidents = tuple(replace(hang, generation=n, at=START + at, recovered_at=end and START + end) for n, (at, end) in enumerate(outages))
     job.store.save_update(JobUpdate(job.store.job(job.id), None, incidents=incidents), FENCE)
     assert (job.store.incident(job.id, 1, 0), job.store.brief_incidents(job.id)[0]) == (incidents[0], replace(incidents[0], stacks={}))
-    assert [job.costs().of_incident(incident).held_s for incident in incidents] == pytest.approx(expected)
+    assert [*job.costs(Price(gpu_hour=HOUR / 2)).price_incidents(job.id).values()] == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(
@@ -111,63 +111,23 @@ def test_nodes_that_do_not_train(changes: dict[str, Any], expected: dict[int, st
     assert classify_extra_nodes({0, 1, 2}, replace(report, **changes)) == expected
 
 
-def test_a_job_of_less_than_a_second(job: Placed) -> None:
-    job.report(sheet(opened=0.1, startup=0.1, unmeasured=0.2), **DONE)
-    totals = job.totals(Price(gpu_hour=HOUR))
-    assert totals.seconds == pytest.approx({"startup": 0.2, "unmeasured": 0.2}, abs=1e-5)
-    assert (totals.cost(), totals.goodput(), totals.cost_per_1000_steps) == (pytest.approx(0.8), None, None)
-
-
 def test_a_price_changes_in_the_middle(job: Placed) -> None:
-    job.report(sheet(productive=1800, steps=100))
+    job.report(sheet(productive=1810, steps=181))
     job.report(sheet(productive=5400, recovery=1800, steps=400), **DONE)
     old, new = Price(gpu_hour=2), Price(gpu_hour=10, valid_from="2027-01-16")
     totals = job.totals(old, new)
     assert (totals.cost(), totals.cost(FAILURES), totals.cost_per_1000_steps, totals.goodput()) == pytest.approx((32, 10, 80, 22 / 32))
     assert (job.totals(new).cost(), job.totals(new).missing_prices) == (pytest.approx(30), {"gpu_hour for H100"})
     days, _ = job.costs(old, new).usage("day")
-    assert [(day.key, day.totals.held_s, day.totals.steps) for day in days] == [("2027-01-15", 1800, 100), ("2027-01-16", 5400, 300)]
+    assert [(day.key, day.totals.held_s, day.totals.steps) for day in days] == [("2027-01-15", 1800, 180), ("2027-01-16", 5400, 220)]
     assert job.costs().usage("job", START + 1800, START + 5400)[1].held_s == HOUR
-
-
-def test_a_silence_turns_out_to_be_a_hang_after_the_hour_and_the_nodes_have_changed(job: Placed) -> None:
-    job.report(sheet(productive=1700, pending_s=200), nodes=NodeReport(frozenset([0]), 2, lineup=frozenset([0])))
-    job.report(sheet(productive=1700, recovery=300))
-    assert job.totals(Price(gpu_hour=HOUR)).costs == pytest.approx({"productive": 2 * 1700, "recovery": 2 * 200 + 100})
-
-
-def test_time_after_an_unseen_end_is_refunded(job: Placed) -> None:
-    job.report(sheet(productive=1780))
-    job.look(1820, replace(make.SILENT, watched_s=1820))
-    assert job.totals().seconds == {"productive": 1780, "unmeasured": 40}
-    job.report(replace(sheet(productive=1790), age_s=1830), **DONE)
-    assert job.totals().seconds == {"productive": 1790}
-
-
-def test_an_outcome_from_storage_corrects_the_attempt_that_seemed_lost(job: Placed) -> None:
-    job.report(sheet(productive=100, pending_s=5, steps=10))
-    for _ in ("lost", "removed", "placed"):
-        job.look(9 * HOUR, make.absent(for_s=3))
-    assert job.totals().seconds == {"productive": 100, "recovery": 5}
-    ended = RunEnded(job.id, 1, 0, Outcome.SUCCEEDED, Reason.COMPLETED, "", None, sheet(productive=2 * HOUR, steps=720))
-    for more in ({}, DONE):
-        job.report(sheet(opened=9 * HOUR, recovery=3), attempt=2, run_ended=ended, **more)
-        assert (job.totals().seconds, job.totals().steps) == (pytest.approx({"productive": 2 * HOUR, "recovery": 3}), pytest.approx(720))
-
-
-@pytest.mark.parametrize(("watched_s", "billed_s"), [(50, 50), (12, 25)])
-def test_a_wrong_clock_does_not_inflate_the_start(job: Placed, watched_s: float, billed_s: float) -> None:
-    """The job pays the timesheet's 10 s, plus the time that the server watched before it or ``UNWATCHED_START_S``, whichever is more."""
-    job.look(1010, replace(make.seen(version=1, timesheet=sheet(opened=1000, startup=10)), watched_s=watched_s))
-    assert job.totals().seconds == {"startup": billed_s}
 
 
 def test_a_job_without_news_is_saved_rarely_and_keeps_few_periods_open(job: Placed) -> None:
     job.report(sheet(Bucket.UNMEASURED, 1))
     assert not job.report(sheet(Bucket.UNMEASURED, 29), news=False).changed
     job.report(sheet(Bucket.UNMEASURED, 100 * HOUR), news=False)
-    step = job.report(sheet(Bucket.UNMEASURED, 100 * HOUR + 30), news=False)
-    assert (len(step.periods), len(step.attempt.meter.open)) == (1, 7)
+    assert len(job.report(sheet(Bucket.UNMEASURED, 100 * HOUR + 30), news=False).periods) == 1
     job.report(sheet(unmeasured=101 * HOUR, ending=2), **DONE)
     assert job.totals().seconds == pytest.approx({"unmeasured": 101 * HOUR, "ending": 2})
 
@@ -188,22 +148,40 @@ def test_a_large_job_weighs_more_in_goodput(job: Placed, store: SqlStore) -> Non
     assert job.costs().usage("job")[1].goodput() == pytest.approx((2 * 100 + 8 * 10) / 1000)
 
 
-FORGED = {
-    "too long": (1, sheet(productive=1000 * HOUR)),
-    "too short": (1, sheet()),
-    "not a number": (1, sheet(productive=float("nan"))),
-    "negative": (1, sheet(productive=1e6, recovery=1200 - 1e6)),
-    "steps": (1, sheet(productive=1000, steps=10**400)),
-    "attempt": (-(10**30), sheet(productive=1000)),
-}
+def test_a_wait_for_nodes_adds_nothing_to_an_incidents_share() -> None:
+    attempts = [make.attempt(created_at=0, ended_at=110), make.attempt(created_at=5000)]
+    hang = Incident("job-a", 1, 0, 50, "hang", FailureClass.USER, "", FollowUp.RESTART, recovered_at=60)
+    assert share_failures([hang, replace(hang, at=100, recovered_at=5020)], attempts, lost_s=40) == [0.25, 0.75]
 
 
-@pytest.mark.parametrize("forgery", FORGED)
-def test_a_forged_timesheet_from_storage_is_ignored(job: Placed, forgery: str) -> None:
-    job.report(sheet(productive=1000))
-    for _ in ("lost", "removed", "placed"):
-        job.look(HOUR, make.absent(for_s=3))
-    attempt, forged = FORGED[forgery]
-    ended = RunEnded(job.id, attempt, 0, Outcome.SUCCEEDED, Reason.COMPLETED, "", None, forged)
-    job.report(sheet(opened=HOUR, recovery=3), attempt=2, run_ended=ended, **DONE)
-    assert job.totals().seconds == pytest.approx({"productive": 1000, "recovery": 3})
+def test_a_silence_turns_out_to_be_a_hang_after_the_full_hour(job: Placed) -> None:
+    job.report(sheet(productive=1700, pending_s=200))
+    job.report(sheet(productive=1700, recovery=300))
+    job.report(sheet(productive=2700, recovery=300))
+    assert job.totals().seconds == pytest.approx({"productive": 2700, "recovery": 300})
+
+
+def test_the_time_before_the_timesheet_is_the_start(job: Placed) -> None:
+    job.report(sheet(startup=10, productive=100), late_s=5)
+    assert job.totals().seconds == pytest.approx({"startup": 15, "productive": 100})
+
+
+def test_a_timesheet_cannot_change_how_long_a_job_pays(job: Placed) -> None:
+    job.report(sheet(productive=3000, recovery=1000), late_s=-3600)
+    assert job.totals().seconds == pytest.approx({"productive": 300, "recovery": 100})
+
+
+@pytest.mark.parametrize(
+    ("view", "held_s"),
+    [
+        pytest.param(make.seen(version=2, timesheet=sheet(productive=9 * HOUR)), 9 * HOUR, id="it still runs"),
+        pytest.param(make.seen(version=2, timesheet=sheet(productive=HOUR), **DONE), HOUR + 5, id="it has ended"),
+        pytest.param(make.absent(for_s=3), 105, id="it has vanished"),
+        pytest.param(make.SILENT, 105, id="it has not answered yet"),
+        pytest.param(replace(make.SILENT, in_state_s=30), 9 * HOUR, id="it stays silent"),
+    ],
+)
+def test_what_a_job_pays_after_an_outage_of_the_server(job: Placed, view: GroupView, held_s: float) -> None:
+    job.report(sheet(productive=100), late_s=5)
+    job.look(9 * HOUR, view)
+    assert job.totals().held_s == pytest.approx(held_s)
