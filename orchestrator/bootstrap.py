@@ -65,7 +65,6 @@ from orchestrator.services.jobs.experiments import ReportService
 from orchestrator.services.jobs.inputs import InputChecks
 from orchestrator.services.jobs.live_inspection import LiveJobService
 from orchestrator.services.jobs.planning import JobPlanner
-from orchestrator.services.jobs.profiles import ProfileService
 from orchestrator.services.jobs.references import DataReferences
 from orchestrator.services.jobs.results.costs import CostService
 from orchestrator.services.jobs.results.measurements import MeasurementReader
@@ -110,7 +109,6 @@ class ControlPlane:
     layout: StorageLayout
     clock: WallClock
     costs: CostService
-    profiles: ProfileService
     groups: GroupBackend
     users: UserService
     projects: ProjectService
@@ -140,7 +138,6 @@ class ControlPlane:
             queries=self.store.queries(principal),
             nodes=self.nodes.acting_for(principal),
             costs=self.costs.acting_for(principal),
-            profiles=self.profiles.acting_for(principal),
             bundles=self.bundles,
             layout=self.layout,
             clock=self.clock,
@@ -287,7 +284,6 @@ def assemble_control_plane(
         layout=layout,
         clock=clock,
         costs=costs,
-        profiles=ProfileService(groups, clock, folder_of),
         groups=groups,
         users=UserService(store.accounts, clock),
         projects=projects,

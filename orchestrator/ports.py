@@ -22,7 +22,6 @@ from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.health import CheckLevel, CheckResult, HealthReport, MonitorOrders, Usage
 from workers.contract.messages import CheckpointRecord, Incident
-from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 
 
@@ -75,13 +74,6 @@ class GroupBackend(Protocol):
         """Remove the group's actors, placement group and shared memory.
 
         Return False if something is left; then call it again.
-        """
-        ...
-
-    def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
-        """Start a profile.
-
-        Its outcome appears in storage. Raises ValueError if it is not possible now.
         """
         ...
 

@@ -29,7 +29,6 @@ from orchestrator.services.jobs.drills import DrillService
 from orchestrator.services.jobs.experiments import ReportService
 from orchestrator.services.jobs.live_inspection import LiveJobService
 from orchestrator.services.jobs.planning import JobPlanner
-from orchestrator.services.jobs.profiles import ProfileService
 from orchestrator.services.jobs.references import DataReferences
 from orchestrator.services.jobs.results.costs import CostService
 from orchestrator.services.jobs.results.files import JobFileReader
@@ -77,7 +76,6 @@ class UseCases:
     queries: JobQueries
     nodes: NodeService
     costs: CostService
-    profiles: ProfileService
     bundles: BundleStore
     layout: StorageLayout
     clock: WallClock

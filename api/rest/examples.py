@@ -27,7 +27,6 @@ BODIES: dict[str, dict[str, Any]] = {
     "RetryRequest": {"step": "latest", "set": {"env.LR": "1e-4"}},
     "InvitationRequest": {"expires_in_s": 3600},
     "DrillRequest": {"fault": "kill", "rank": 0},
-    "ProfileRequest": {"rank": 0},
     "ExecRequest": {"rank": 0, "command": ["cat"]},
     "InputRequest": {"data": "aGVsbG8K", "close": True},
     "NodeRequest": {"reason": "maintenance"},

@@ -23,7 +23,6 @@ from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.nodes.advice import NodeStatus
 from workers.contract.health import CheckLevel, CheckStatus, ConditionStatus, HealthAction, Severity
 from workers.contract.messages import FailureClass, Outcome, RankState
-from workers.contract.profiles import ProfileState
 
 ENUMS = (
     AttemptState,
@@ -36,7 +35,6 @@ ENUMS = (
     NodeState,
     NodeStatus,
     Outcome,
-    ProfileState,
     ProtectionLevel,
     RankPhase,
     RankState,

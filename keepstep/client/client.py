@@ -43,7 +43,6 @@ if TYPE_CHECKING:
         LogSearch,
         Metric,
         Plan,
-        Profile,
         Rank,
         Report,
         Stack,
@@ -734,37 +733,6 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
             Path(folder, path): downloader.fetch(file, Path(folder, path))
             for path, file in chosen.items()
         }
-
-    # Profiles
-
-    def profile(self, job: str, rank: int = 0) -> Profile:
-        """Start a trace of the next five steps of one rank."""
-        return cast("Profile", self._server.post(_job_path(job, "profiles"), {"rank": rank}))
-
-    def profiles(self, job: str) -> Sequence[Profile]:
-        """Return the profiles of a job, newest first."""
-        return self._list_all(job, "profiles")
-
-    def wait_for_profile(self, job: str, profile_id: str) -> Profile:
-        """Return a profile once it is READY or FAILED."""
-        while True:
-            profile = self._server.get(_job_path(job, "profiles", quote(profile_id, safe="")))
-            if profile["state"] != "RUNNING":
-                return cast("Profile", profile)
-            time.sleep(POLL_S)
-
-    def download_profile(self, job: str, profile_id: str, target: Path | str | None = None) -> Path:
-        """Wait for a trace, download it, and return the file.
-
-        ``target``: a file or a folder; None: the current folder.
-        """
-        profile = self.wait_for_profile(job, profile_id)
-        return self._download(
-            _job_path(job, "profiles", profile["id"], "download"),
-            # Use only the last part of the server's path, so that the file stays in the folder.
-            Path(profile["file"] or "trace").name,
-            target,
-        )
 
 
 def _read_job(job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> LoadedJobSpec:

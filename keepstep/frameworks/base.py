@@ -6,8 +6,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
-from contextlib import AbstractContextManager, ExitStack
-from pathlib import Path
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from keepstep.state.hyperparameters import PartHyperparameters
@@ -184,16 +183,6 @@ class FrameworkAdapter(ABC):
         return 1
 
     # -- measuring
-
-    def trace(
-        self, folder: Path, stop: Callable[[], None]
-    ) -> AbstractContextManager[object] | None:
-        """Return a context that runs the profiler for ``keepstep profile``, if there is a profiler.
-
-        At its end, the context writes one trace below ``folder``. ``stop`` ends it. Call that
-        before the script starts a profiler, if two at once would crash the process.
-        """
-        return None
 
     def gradient_bytes(self, parts: dict[str, Any]) -> int | None:
         """Return the size of all trainable parameters after a trial's first step, if certain."""

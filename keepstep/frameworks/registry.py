@@ -101,7 +101,7 @@ FIT_CAVEAT = (
     "Ignore this if your script has that line, or its own loop"
 )
 ABORTED_BY_JAX = "JAX distributed service detected fatal errors"
-_USE_PROFILE = "Run `keepstep profile`, and look at the collectives."
+_USE_PROFILER = "Run your framework's profiler, and look at the collectives."
 
 
 def tf_config_variables(
@@ -203,7 +203,7 @@ BASES = {
             ),
             measure_communication=(
                 "Pass the DDP or FSDP module to run.restore. "
-                "If you use neither, run `keepstep profile`."
+                "If you use neither, run torch.profiler."
             ),
         ),
     ),
@@ -256,10 +256,10 @@ BASES = {
                 "or move the files to local disk."
             ),
             measure_data=(
-                "Run `keepstep profile`, and look at IteratorGetNext. "
+                "Run TensorFlow's profiler, and look at IteratorGetNext. "
                 "In your own loop, wrap the dataset in keepstep.data.timed."
             ),
-            measure_communication=_USE_PROFILE,
+            measure_communication=_USE_PROFILER,
         ),
     ),
     "jax": FrameworkSpec(
@@ -291,7 +291,7 @@ BASES = {
             lost_peer=("Gloo context initialization failed",),
             lost_peer_aborts=(ABORTED_BY_JAX,),
         ),
-        advice=BottleneckAdvice(measure_communication=_USE_PROFILE),
+        advice=BottleneckAdvice(measure_communication=_USE_PROFILER),
     ),
     "plain": FrameworkSpec(
         strategies=(StrategySpec(None),), adapter="keepstep.frameworks.plain:PlainAdapter"

@@ -179,11 +179,6 @@ BATCH_SIZES = LibraryPatch(
     {"dataloader": "_BaseDataLoaderIter.__next__ DataLoader._index_sampler"},
     optional=True,
 )
-PROFILER = LibraryPatch(
-    "torch.profiler",
-    "keep its trace apart from the script's profiler",
-    {"torch": "profiler.profile.prepare_trace autograd.profiler._is_profiler_enabled"},
-)
 FP32_STUDY = LibraryPatch(
     "torch.fp32_study", "turn off autocast in a precision study", {"torch": "autocast.__enter__"}
 )

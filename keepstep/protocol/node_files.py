@@ -66,13 +66,6 @@ class NodeFiles:
         """The two places for a checkpoint from storage."""
         return self.shm, self.disk()
 
-    def trace(self, rank: int) -> Path:
-        """A link to the folder for a profile.
-
-        The folder is on disk, because snapshots need the shared memory.
-        """
-        return self.shm / f"trace-{rank}"
-
     def collective_question(self, rank: int) -> Path:
         return self.shm / f"collective-{rank}.ask"
 

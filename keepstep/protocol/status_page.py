@@ -59,7 +59,6 @@ _AT_NONFINITE_SINCE = 112
 _AT_LONGEST_PAUSE = 120
 _AT_PAUSE_REQUEST = 128
 _AT_ELASTIC = 136
-_AT_TRACE_REQUEST = 144
 _AT_PROGRESS = 152
 _AT_RING = 160
 # Also a ring, so that a kill while writing leaves the last step's entry intact.
@@ -342,15 +341,6 @@ class StatusPage:
     @pause_request.setter
     def pause_request(self, step: int) -> None:
         self._put_word(_AT_PAUSE_REQUEST, step)
-
-    @property
-    def trace_request(self) -> bool:
-        """Whether the agent waits for a trace. The rank clears it."""
-        return bool(self._memory[_AT_TRACE_REQUEST])
-
-    @trace_request.setter
-    def trace_request(self, wanted: bool) -> None:
-        self._memory[_AT_TRACE_REQUEST] = wanted
 
     def read(self) -> StatusView:
         """Return the current contents. Raises ValueError if a value is impossible."""

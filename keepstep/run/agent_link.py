@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.common.progress import PROGRESS
 from keepstep.common.stopwatch import COMMUNICATION, STOPWATCH
@@ -23,14 +23,17 @@ from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage, unix_time
 from keepstep.run.reporting.metric_buffer import MetricBuffer
 from keepstep.run.reporting.metrics import MetricPublisher
-from keepstep.run.reporting.tracing import StepTracer
 from keepstep.run.step_plan import StepRequests
+
+if TYPE_CHECKING:
+    from keepstep.run.reporting.trial_facts import TrialFactsLogger
 
 
 class AgentLink:
     """A rank's side of the status page.
 
-    ``status_page``, ``metrics`` and ``tracer`` are None outside a job.
+    ``status_page`` and ``metrics`` are None outside a job. Only a trial's rank 0 has
+    ``trial_facts``.
     """
 
     def __init__(self, config: RankConfig) -> None:
@@ -44,7 +47,7 @@ class AgentLink:
         # The page as we found it. An earlier process of this rank may have run a stage.
         self.earlier_status = self.status_page.read() if self.status_page else None
         self.metrics: MetricPublisher | None = None
-        self.tracer: StepTracer | None = None
+        self.trial_facts: TrialFactsLogger | None = None
         self.device_queue: DeviceQueue | None = None
         self.current_phase = RankPhase.START
         self._phases_s = 0.0  # time in announced phases since the last step
@@ -75,15 +78,11 @@ class AgentLink:
                 )
             self.device_queue = framework.queue
             self.metrics = MetricPublisher(self.status_page, history, self.device_queue)
-            trace_folder = NodeFiles(shm).trace(position.rank)
             if self._config.trial and position.rank == 0:
                 # Import these here, so that other jobs never load them.
-                from keepstep.run.reporting.trial_facts import TrialFactsLogger, TrialTracer
+                from keepstep.run.reporting.trial_facts import TrialFactsLogger
 
-                facts = TrialFactsLogger(framework, position.world_size, parts)
-                self.tracer = TrialTracer(framework, self.status_page, trace_folder, facts)
-            else:
-                self.tracer = StepTracer(framework, self.status_page, trace_folder)
+                self.trial_facts = TrialFactsLogger(framework, position.world_size, parts)
         # Continue the step times of this rank's earlier process, if there was one.
         STOPWATCH.reset(self.earlier_status.times if self.earlier_status else None)
         PROGRESS.attach(self.status_page)
@@ -130,8 +129,8 @@ class AgentLink:
         self.status_page.times(job_steps, STOPWATCH.finish_step())
         self.status_page.finish_step(job_steps, unix_time(), self._phases_s)
         self._phases_s = 0.0
-        if self.tracer:
-            self.tracer.step_finished()
+        if self.trial_facts:
+            self.trial_facts.step_finished()
 
     def settle_metrics(self) -> None:
         """Wait for the metrics that are still on the device, and publish them."""
@@ -152,8 +151,6 @@ class AgentLink:
             self.set_phase(previous_phase)
 
     def set_phase(self, phase: RankPhase) -> None:
-        if self.tracer:
-            self.tracer.stop()  # the trace of a long evaluation could fill the memory
         self.current_phase = phase
         STOPWATCH.phase(phase)
         if self.status_page:

@@ -515,8 +515,6 @@ class Run:
 
     def close(self) -> None:
         """Save the last step for the final checkpoint, and leave the group. It runs at exit."""
-        if self._agent.tracer:
-            self._agent.tracer.stop()
         if self._has_failed:
             self._close_after_failure()
             return
@@ -558,7 +556,7 @@ class Run:
         """Keep a forked child, such as a data loader worker, from acting as the rank."""
         atexit.unregister(self.close)
         self._agent.status_page = None
-        self._agent.tracer = None
+        self._agent.trial_facts = None
         # Freeing their tensors would call the GPU's driver, which aborts a forked process.
         leak((self._snapshots, self._observers))
         self._snapshots = None

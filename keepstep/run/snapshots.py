@@ -490,8 +490,8 @@ class Snapshotter:
             self._shape_changes = writer.shape_changes
             training.warn_if_structure_changed()
             self.verifier.forget_selections()
-            if self._agent.tracer:
-                self._agent.tracer.state_changed(
+            if self._agent.trial_facts:
+                self._agent.trial_facts.state_changed(
                     *self._training.stage.pack(shared, rank_local, training.steps)
                 )
         if writer.slot_limit < min(writer.wanted_slots, self._reported_slot_limit):

@@ -34,7 +34,6 @@ from keepstep.schemas.history import (
     LogSearch,
     Metric,
     MetricPoint,
-    Profile,
     Source,
 )
 from keepstep.schemas.jobs import (
@@ -139,7 +138,6 @@ __all__ = [
     "Outcome",
     "Plan",
     "Problem",
-    "Profile",
     "Project",
     "Rank",
     "RankPhase",

@@ -1,4 +1,4 @@
-"""Answers about a job's history: incidents, metrics, checkpoints, files, profiles and logs."""
+"""Answers about a job's history: incidents, metrics, checkpoints, files and logs."""
 
 from __future__ import annotations
 
@@ -152,23 +152,6 @@ class File(TypedDict):
     """Its XXH3 checksum of 64 bits, in hex. null in a list if the file lies where the script wrote
     it.
     """
-
-
-class Profile(TypedDict):
-    """A trace of a few steps of one rank."""
-
-    id: str
-    rank: int
-    generation: int
-    requested_at: Time
-    state: Literal["RUNNING", "READY", "FAILED"]
-    steps: int | None
-    """Steps finished during the trace: 5, or fewer if a phase began or the script ended."""
-    file: str | None
-    """File name of the trace. null unless the profile is READY."""
-    bytes: int | None
-    problem: str | None
-    """Why the profile FAILED."""
 
 
 class LogLine(TypedDict):

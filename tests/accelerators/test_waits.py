@@ -11,7 +11,7 @@ from keepstep.protocol.status_page import StatusPage
 from keepstep.run.reporting.metric_buffer import HEADER, NAME, VALUE, VALUES_AT
 from keepstep.snapshot.formats.slots import list_snapshots
 from tests.accelerators.devices import PROGRAMS
-from tests.accelerators.waits import check_download, check_steps_do_not_wait, check_trace, train_in_background
+from tests.accelerators.waits import check_download, check_steps_do_not_wait, train_in_background
 from tests.keepstep.restored import read_snapshot
 from tests.keepstep.warm import Warm
 
@@ -85,10 +85,6 @@ def test_a_copy_is_dropped_if_late_metrics_show_that_training_has_diverged(simul
 def test_a_failed_script_gives_up_a_copy_on_a_stuck_device(simulated: Warm, shm: Path) -> None:
     train_in_background(simulated, shm, "fails", code=1)
     assert max(one.step for one in list_snapshots(shm, [0], verify=False)) == 3
-
-
-def test_a_trace_works_on_the_device(simulated: Warm, shm: Path) -> None:
-    check_trace(simulated, shm)
 
 
 def test_all_kinds_of_metrics_keep_their_step_and_time(simulated: Warm, shm: Path) -> None:

@@ -1,11 +1,9 @@
-"""Checks that both devices must pass: how often the host waits, snapshots into page-locked memory, and traces."""
+"""Checks that both devices must pass: how often the host waits, and snapshots into page-locked memory."""
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles
 from tests.accelerators.devices import PROGRAMS
 from tests.keepstep.warm import Warm
 
@@ -25,10 +23,3 @@ def check_download(launcher: Warm, shm: Path) -> None:
 
 def train_in_background(launcher: Warm, shm: Path, case: str, code: int = 0) -> dict[str, str]:
     return launcher.run(shm, 1, f"{PROGRAMS}/download_in_background.py {case}", [code], KEEPSTEP_BACKGROUND_MB="0")[0]
-
-
-def check_trace(launcher: Warm, shm: Path) -> None:
-    launcher.run(shm, 1, f"{PROGRAMS}/trace_device.py", [0])
-    folder = NodeFiles(shm).trace(0)
-    assert json.loads((folder / "result").read_text()) == [5, None]
-    assert "aten::sum" in (folder / "rank.pt.trace.json").read_text()

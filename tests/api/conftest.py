@@ -68,9 +68,6 @@ class NoCluster:
     def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> object:
         raise ValueError("there is no cluster")
 
-    def profile(self, job_id: str, attempt: int, profile: object) -> None:
-        raise ValueError("there is no cluster")
-
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         raise Unavailable("ray: no response")
 

@@ -14,7 +14,6 @@ from workers.contract.assignment import Assignment
 from workers.contract.group_spec import GroupSpec
 from workers.contract.health import NodeFault
 from workers.contract.messages import GroupPhase, NodePlace, StaleServer
-from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 
 Key = tuple[str, int]
@@ -212,9 +211,6 @@ class SimCluster:
 
     def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> object:
         raise ValueError("simulated ranks have no processes")
-
-    def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
-        raise ValueError("simulated ranks have no profiler")
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         self._answer()

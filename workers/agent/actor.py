@@ -51,7 +51,6 @@ from workers.contract.orders import (
     ResponseT,
     ShareFiles,
     ShowStacks,
-    TakeProfile,
     VerifyShare,
     WriteShare,
 )
@@ -327,11 +326,6 @@ class Agent:
             agent = f"the agent of node {self.context.index} (process {os.getpid()})"
             return f"{agent} kills itself with SIGKILL", self.status()
         return self.ranks.drill(order.fault, order.rank), self.status()
-
-    @_handles(TakeProfile)
-    async def profile(self, order: TakeProfile) -> None:
-        await self.parts.profiling.accept(order.profile)
-        self._tasks.start_quietly(self.parts.profiling.take(order.profile))
 
     @_handles(ShowStacks)
     async def show_stacks(self, order: ShowStacks) -> dict[int, str]:

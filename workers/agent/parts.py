@@ -21,7 +21,6 @@ from workers.agent.ranks.gpu_memory import GpuMemoryGate
 from workers.agent.ranks.job_environment import JobEnvironment
 from workers.agent.ranks.launcher_client import LauncherClient
 from workers.agent.ranks.processes import LOG_FLUSH_S, RankProcesses, open_ranks
-from workers.agent.ranks.profiling import ProfileCollector
 from workers.agent.state.node_snapshots import NodeSnapshots
 from workers.agent.state.redundancy import RedundancyManager
 from workers.checkpoint.catalog import clear_staged
@@ -64,7 +63,6 @@ class AgentParts:
     ranks: RankProcesses
     gpu_memory: GpuMemoryGate
     execs: ExecManager
-    profiling: ProfileCollector
     # Training state
     snapshots: NodeSnapshots
     # Files
@@ -187,7 +185,6 @@ def open_parts(
         ranks=ranks,
         gpu_memory=GpuMemoryGate(context, launcher, ranks),
         execs=ExecManager(context.mask, environment, launcher),
-        profiling=ProfileCollector(context, ranks),
         snapshots=snapshots,
         folders=folders,
         files=files,

@@ -20,7 +20,6 @@ from workers.contract.agent_messages import (
 )
 from workers.contract.execs import ExecOrder
 from workers.contract.messages import NodePlace
-from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 
 ResponseT = TypeVar("ResponseT")
@@ -164,11 +163,6 @@ class InjectFault(AgentOrder[tuple[str, AgentStatus]]):
 
     fault: str
     rank: int
-
-
-@dataclass(frozen=True)
-class TakeProfile(AgentOrder[None]):
-    profile: Profile
 
 
 @dataclass(frozen=True)

@@ -46,9 +46,7 @@ from workers.contract.orders import (
     ResponseT,
     ShareFiles,
     ShowStacks,
-    TakeProfile,
 )
-from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.coordinator.agents import AgentPool
 from workers.coordinator.arguments import join_arguments
@@ -499,10 +497,6 @@ class Coordinator:
             return f"the agent of rank {rank} has died"
         self.agents.record_status(index, status)
         return message
-
-    async def profile(self, profile: Profile) -> None:
-        """Start a profile. Raises ValueError if that is not possible now."""
-        await self._ask_agent_of(profile.rank, TakeProfile(profile))
 
     async def stacks(self) -> dict[int, str]:
         """Return what each rank does now, or why that is unknown."""

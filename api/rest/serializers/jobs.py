@@ -28,7 +28,6 @@ from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from orchestrator.core.spec.job_spec import dump_redacted_spec
 from orchestrator.core.submission.spec_defaults import chosen_values
 from workers.contract.messages import Incident, NodePlace, Origin, RankReport
-from workers.contract.profiles import Profile
 from workers.policy.diagnosis.incidents import describe_doubt
 
 
@@ -258,20 +257,6 @@ def serialize_checkpoint(record: TrackedCheckpoint) -> schemas.Checkpoint:
         pinned=record.pinned_at is not None,
         finite=record.finite,
         ruined=record.ruined,
-    )
-
-
-def serialize_profile(profile: Profile) -> schemas.Profile:
-    return schemas.Profile(
-        id=profile.id,
-        rank=profile.rank,
-        generation=profile.generation,
-        requested_at=format_utc(profile.requested_at),
-        state=profile.state.value,
-        steps=profile.steps,
-        file=profile.file,
-        bytes=profile.bytes,
-        problem=profile.problem,
     )
 
 

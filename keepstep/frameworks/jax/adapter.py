@@ -16,9 +16,7 @@ import json
 import sys
 import weakref
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
-from pathlib import Path
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import jax
@@ -318,11 +316,6 @@ class JaxAdapter(PlainAdapter):
             return [(paths[index], kind, leaves[index]) for index, kind in kind_by_index.items()]
 
         return select
-
-    @contextmanager
-    def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
-        with jax.profiler.trace(folder):
-            yield
 
     def open_all_reduce(self) -> AllReduce:
         jax_group.connect_devices()

@@ -15,10 +15,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from itertools import filterfalse
-from pathlib import Path
 from typing import Any, cast
 
 import torch
@@ -43,7 +42,6 @@ from keepstep.frameworks.pytorch.distributed.process_groups import watch_collect
 from keepstep.frameworks.pytorch.distributed.timeouts import lift_timeouts
 from keepstep.frameworks.pytorch.monitoring import measurements, sizes
 from keepstep.frameworks.pytorch.monitoring.device_queue import TorchQueue
-from keepstep.frameworks.pytorch.monitoring.profiler import record_trace
 from keepstep.frameworks.pytorch.monitoring.timing import TimingHooks
 from keepstep.frameworks.pytorch.state.accumulation import (
     AccumulationTracker,
@@ -591,11 +589,6 @@ class TorchAdapter(FrameworkAdapter):
     def ranks_may_drift(self, parts: dict[str, Any]) -> bool:
         """Return whether ranks may be several steps apart."""
         return not self._is_only_rank and bool(list_unsynced(parts))
-
-    def trace(
-        self, folder: Path, stop: Callable[[], None]
-    ) -> contextlib.AbstractContextManager[None]:
-        return record_trace(folder, stop)
 
     def open_all_reduce(self) -> AllReduce:
         return partial(measurements.prepare_all_reduce, self.device)

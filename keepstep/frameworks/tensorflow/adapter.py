@@ -16,10 +16,8 @@ applied again, through ``reapply``, until the first step.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection
 from functools import cache, partial
-from pathlib import Path
 from typing import Any
 
 import keras
@@ -267,11 +265,6 @@ class TensorFlowAdapter(FrameworkAdapter):
             return leaves if current_ids == owner_ids else ()
 
         return select
-
-    @contextmanager
-    def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
-        with tf.profiler.experimental.Profile(str(folder)):
-            yield
 
     def open_all_reduce(self) -> AllReduce:
         return partial(measurements.prepare_all_reduce, self.strategy)

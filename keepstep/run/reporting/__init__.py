@@ -1,1 +1,1 @@
-"""What a rank tells its agent: steps, metrics, errors and profiles. Start at ``reporter``."""
+"""What a rank tells its agent: steps, metrics and errors. Start at ``reporter``."""

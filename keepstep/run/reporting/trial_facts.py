@@ -15,41 +15,17 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial, wraps
-from pathlib import Path
 from typing import Any
 
 from keepstep.data import Batches
 from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.patches.pytorch import BATCH_SIZES
-from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.trial_facts import TrialFacts, format_log_line
-from keepstep.run.reporting.tracing import StepTracer
 from keepstep.snapshot.transfer.frozen_arrays import FrozenArrayDetector
 from keepstep.snapshot.writing.plan import plan_section
 from keepstep.state.arrays import isinstance_by_name
 
 COUNTED_STEPS = 16  # in which we count samples, after the first
-
-
-class TrialTracer(StepTracer):
-    """The tracer of a trial's rank 0, which also keeps the trial's facts up to date."""
-
-    def __init__(
-        self,
-        framework: FrameworkAdapter,
-        status_page: StatusPage,
-        folder: Path,
-        facts: TrialFactsLogger,
-    ) -> None:
-        super().__init__(framework, status_page, folder)
-        self._facts = facts
-
-    def step_finished(self) -> None:
-        self._facts.step_finished()
-        super().step_finished()
-
-    def state_changed(self, shared: Any, own: Any) -> None:
-        self._facts.state_changed(shared, own)
 
 
 class TrialFactsLogger:

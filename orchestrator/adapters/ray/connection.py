@@ -38,14 +38,12 @@ from orchestrator.adapters.ray.driver.requests import (
     ReadStacksRequest,
     RemoveGroupRequest,
     Response,
-    StartProfileRequest,
 )
 from orchestrator.core.model.entities import GroupView, Node
 from orchestrator.errors import ClusterGone, Unavailable
 from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
-from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.system.background import background_loop
 
@@ -155,9 +153,6 @@ class RayCluster:
 
     def remove(self, job_id: str, attempt: int, fence: int) -> bool:
         return self.call(RemoveGroupRequest(job_id, attempt, fence))
-
-    def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
-        self.call(StartProfileRequest(job_id, attempt, profile))
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         return self.call(InjectFaultRequest(job_id, attempt, fault, rank))

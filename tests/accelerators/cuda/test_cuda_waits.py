@@ -8,7 +8,7 @@ import pytest
 
 from keepstep.protocol.reasons import COPIES_BLOCK
 from tests.accelerators.devices import PROGRAMS
-from tests.accelerators.waits import check_download, check_steps_do_not_wait, check_trace, train_in_background
+from tests.accelerators.waits import check_download, check_steps_do_not_wait, train_in_background
 from tests.keepstep.warm import Warm
 
 
@@ -41,7 +41,3 @@ def test_snapshots_and_kernels_work_after_page_locking_failed(cuda: Warm, shm: P
 def test_no_events_go_into_a_cuda_graph(cuda: Warm, shm: Path) -> None:
     (rank,) = cuda.run(shm, 1, f"{PROGRAMS}/time_captured.py", [0])
     assert (rank["capturing=1"], rank["capturing=0"]) == ("False", "True")
-
-
-def test_a_trace_works_on_the_device(cuda: Warm, shm: Path) -> None:
-    check_trace(cuda, shm)

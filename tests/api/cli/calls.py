@@ -78,7 +78,7 @@ def server_commands(folder: Path, runs: str, ended: str) -> dict[str, list[str]]
         "submit": ["-d", "-f", file], "plan": ["-f", file], "ls": [], "get": [runs], "logs": [ended], "events": [runs],
         "incidents": [runs, "--stacks"], "checkpoints": [runs], "suspend": [runs], "resume": [runs],
         "retry": [ended, "-d"], "wait": [ended], "drill": [runs, "kill"], "cancel": [runs], "delete": [ended],
-        "top": ["--once"], "metrics": [runs], "usage": [], "profile": [runs], "open": [runs, "--no-browser"],
+        "top": ["--once"], "metrics": [runs], "usage": [], "open": [runs, "--no-browser"],
         "stacks": [runs], "exec": [runs, "true"], "run": ["-d", "--set", "working_dir=null", "true"],
         "files": [runs], "download": [runs, "work", "-o", str(folder)], "upload": ["--list"],
         "report": [runs], "set": [runs, "--max-cost", "none"],

@@ -167,7 +167,7 @@ def test_every_example_is_accepted(ready: Running, cluster: SimCluster) -> None:
         url = path.format(ref=refs.get(parts[-1], "trains"), name=names.get(parts[3]), exec_id="any")
         model = content["application/json"]["schema"]["$ref"].rpartition("/")[2]
         (example,) = document["components"]["schemas"][model]["examples"]
-        if model in ("ExecRequest", "InputRequest", "ProfileRequest"):  # they need real ranks: see tests/cluster/interfaces/test_curl.py
+        if model in ("ExecRequest", "InputRequest"):  # they need real ranks: see tests/cluster/interfaces/test_curl.py
             continue
         if model == "InvitationRequest":  # it needs a server with TLS: see tests/api/joining/
             continue

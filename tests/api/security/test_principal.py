@@ -19,7 +19,7 @@ from tests.simulation.clock import SimClock
 
 def test_every_use_case_acts_for_the_principal_of_its_own_request(server: Running) -> None:
     both = [server.control.use_cases(Principal(user, user)) for user in ("ann", "bob")]
-    users = [{part.principal.user for part in (here.jobs, here.queries, here.nodes, here.costs, here.profiles)} for here in both]
+    users = [{part.principal.user for part in (here.jobs, here.queries, here.nodes, here.costs)} for here in both]
     assert (users, server.control.service.principal) == ([{"ann"}, {"bob"}], SERVER)
     assert not hasattr(both[0].queries, "save_update")
 

@@ -1,4 +1,4 @@
-"""JAX jobs on real nodes: kills, blame, stops, profiles, and scripts that know nothing of KeepStep."""
+"""JAX jobs on real nodes: kills, blame, stops, and scripts that know nothing of KeepStep."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_shards_survive_a_kill_and_cancel_ends_ranks_that_wait_in_a_collective(s
     job.assert_cancel_ends_a_sleeper()
 
 
-def test_blame_profile_suspend_and_nan(server: Server) -> None:
+def test_blame_suspend_and_nan(server: Server) -> None:
     job = sharded(server, timeouts={"hang_s": 6}, restart={"max_user_errors": 3, "stop_on_nan": True})
     ranks = {job.pid(0), job.pid(1)}
     addresses = {address for address, _, process in listening(server) if process.pid in ranks}
@@ -52,8 +52,6 @@ def test_blame_profile_suspend_and_nan(server: Server) -> None:
     assert len(incident["stacks"]) == 2
 
     with Client(state_dir=server.state_dir) as client:
-        profile = client.wait_for_profile(job.id, client.profile(job.id)["id"])
-        assert (profile["state"], profile["steps"]) == ("READY", 5)
         client.suspend(job.id)
         step = job.wait_state("SUSPENDED")["step"]
         assert re.findall(r"stopped=(\d+)", job.log(0) + job.log(1)) == [str(step)] * 2

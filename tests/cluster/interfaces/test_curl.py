@@ -99,5 +99,4 @@ def test_the_examples_that_need_ranks(server: Server) -> None:
     opened = server.post(f"/jobs/{job.id}/execs", BODIES["ExecRequest"]).raise_for_status().json()
     send_input = f"/jobs/{job.id}/execs/{opened['id']}/input"
     wait_for("the input is accepted", lambda: server.post(send_input, BODIES["InputRequest"]).json()["accepted"])
-    server.post(f"/jobs/{job.id}/profiles", BODIES["ProfileRequest"]).raise_for_status()
     assert (hello.wait()["state"], hello.log(0)) == ("SUCCEEDED", "hello\n")

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.status_page import StatusPage
 from orchestrator.core.insights.bottleneck import BottleneckVerdict
@@ -55,7 +54,6 @@ def test_keras(warm_tensorflow: Warm, shm: Path, devices: str, otherwise: str) -
     kinds = {bound: bottleneck_for(found, framework="tensorflow").kind for bound, found in times.items()}
     assert kinds == {"data": "data", "checkpoint": "checkpoint", "compute": otherwise}, times
     assert times["compute"].between_steps > 5 * (times["compute"].data_wait or 0), "slow validation data counts as validation"
-    assert any(b"IteratorGetNext" in path.read_bytes() for path in NodeFiles(shm).trace(0).rglob("*.xplane.pb"))
 
 
 def test_times_of_a_killed_rank_match_its_steps(warm: Warm, shm: Path) -> None:
@@ -66,19 +64,5 @@ def test_times_of_a_killed_rank_match_its_steps(warm: Warm, shm: Path) -> None:
     assert status_page.times.seconds == pytest.approx(status_page.steps[-1][1] - status_page.steps[0][1], rel=0.03)
 
 
-@pytest.mark.parametrize(
-    "tool",
-    [
-        "patch",
-        "profiler",
-        "longer-profiler",
-        "scheduled-subclass",
-        "thread-first",
-        "thread-later",
-        "thread-joined",
-        "thread-phase",
-        "thread-trains",
-    ],
-)
-def test_measuring_leaves_the_tools_of_a_script_alone(warm: Warm, shm: Path, tool: str) -> None:
-    warm.run(shm, 1, f"own_tools.py {tool}", [0])
+def test_measuring_leaves_a_patch_of_the_script_alone(warm: Warm, shm: Path) -> None:
+    warm.run(shm, 1, "own_patch.py", [0])

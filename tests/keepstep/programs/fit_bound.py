@@ -1,4 +1,4 @@
-"""A Keras training whose epochs are bound by different things. Prints the times of each epoch, and traces the first one."""
+"""A Keras training whose epochs are bound by different things. Prints the times of each epoch."""
 
 import json
 import os
@@ -10,15 +10,12 @@ import tensorflow as tf
 
 import keepstep
 from keepstep.keras import KeepStep
-from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
 from workers.agent.ranks.rank_reports import StepTimeWindow
 
 run = keepstep.start()
 shm = Path(os.environ["KEEPSTEP_SHM"])
 status_page = StatusPage.open(shm / "board-0")
-NodeFiles(shm).trace(0).mkdir()
-status_page.trace_request = True
 bound = None
 
 

@@ -23,7 +23,6 @@ from keepstep.protocol.notes import read_notes
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.sanitizing import cut_text
-from keepstep.protocol.status_page import StatusPage
 from keepstep.system.accelerators.vendors import NUMBERING, NVIDIA, detect_vendor, identify_gpus
 from keepstep.system.process_tree import send_signal
 from workers.agent.node_context import NodeContext
@@ -460,15 +459,6 @@ class RankProcesses:
             for number in self.pids()
             if self._ranks[number].status_page
         ]
-
-    def training_status_page(self, number: int) -> StatusPage | None:
-        """Return the status page of a rank that is running and has reported a step."""
-        rank = self._ranks.get(number)
-        if rank is None or rank.report.ended_at is not None:
-            return None
-        # ``counted`` means that KeepStep has counted the steps, because the script reports none.
-        has_reported_step = rank.report.step and not rank.report.counted
-        return rank.status_page if has_reported_step else None
 
     # requests to running ranks
 

@@ -22,7 +22,6 @@ from keepstep.common.network.untrusted_peers import cut_untrusted_peers
 from keepstep.frameworks.pytorch.distributed.flight_recorder import answer_questions
 from keepstep.frameworks.pytorch.distributed.timeouts import note_timeout
 from keepstep.frameworks.pytorch.gpus import check_at_first_use
-from keepstep.frameworks.pytorch.monitoring.profiler import watch_profilers
 from keepstep.frameworks.pytorch.monitoring.step_counter import count_steps
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.pytorch import FLIGHT_RECORDER, GROUP_GUARD, MISSING_GPUS, TIMEOUTS
@@ -100,8 +99,7 @@ def _guard_groups() -> None:
 def _install_hooks() -> None:
     """Install all our hooks in PyTorch. One that does not fit this version only gives a warning.
 
-    They check that the rank has its GPUs, guard new process groups, count optimizer updates, and
-    note the script's own profilers, which would conflict with ours.
+    They check that the rank has its GPUs, guard new process groups, and count optimizer updates.
     """
     MISSING_GPUS.attempt(check_at_first_use)
     try:
@@ -109,7 +107,6 @@ def _install_hooks() -> None:
     except PatchMismatch as error:
         GROUP_GUARD.report_failure(error)
     count_steps()
-    watch_profilers()
 
 
 _install_hooks()

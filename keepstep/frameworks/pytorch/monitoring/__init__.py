@@ -1,1 +1,1 @@
-"""Measures a PyTorch rank: its steps, waits, metrics and profiles."""
+"""Measures a PyTorch rank: its steps, waits and metrics."""

@@ -41,7 +41,6 @@ from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace, StaleServer
 from workers.contract.names import JOB, agent_name, coordinator_name, group_key
-from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.coordinator.actor import Coordinator
 from workers.coordinator.agent_actors import (
@@ -263,9 +262,6 @@ class RayGroups:
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
         return str(self._ask_coordinator(job_id, attempt, "drill", fault=fault, rank=rank))
-
-    def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
-        self._ask_coordinator(job_id, attempt, "profile", profile=profile)
 
     def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
         return dict(self._ask_coordinator(job_id, attempt, "stacks"))

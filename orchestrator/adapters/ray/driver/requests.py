@@ -12,7 +12,6 @@ from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.health import CheckLevel, CheckResult, HealthReport, MonitorOrders
-from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.health.checks.pairing import NodePair
 from workers.health.recording import Recording
@@ -117,20 +116,6 @@ class RemoveGroupRequest(DriverRequest[bool]):
 
     def run(self, adapters: RayAdapters) -> bool:
         return adapters.groups.remove(self.job_id, self.attempt, self.fence)
-
-
-@dataclass(frozen=True)
-class StartProfileRequest(DriverRequest[None]):
-    """Starts a profile of a rank."""
-
-    job_id: str
-    attempt: int
-    profile: Profile
-
-    limit_s = 25.0
-
-    def run(self, adapters: RayAdapters) -> None:
-        adapters.groups.profile(self.job_id, self.attempt, self.profile)
 
 
 @dataclass(frozen=True)
