@@ -50,7 +50,7 @@ from orchestrator.ports import (
     WallClock,
 )
 from orchestrator.principal import Principal
-from orchestrator.saved_options import load_storage
+from orchestrator.saved_options import load_storage, save_storage
 from orchestrator.services.accounts.job_users import JobUsers
 from orchestrator.services.accounts.ownership import OwnershipService
 from orchestrator.services.accounts.project_users import ProjectUsers
@@ -78,7 +78,6 @@ from orchestrator.services.notifications.receivers import ReceiverService
 from orchestrator.services.observer import ClusterObserver
 from orchestrator.services.secrets import JobSecrets
 from orchestrator.settings import ServerSettings, cluster_name, secrets_keys
-from orchestrator.storage_move import adopt_storage
 from orchestrator.use_cases import UseCases
 from workers.storage.confinement import acting_as_job_users
 from workers.system.clock import SteadyClock
@@ -311,8 +310,8 @@ def run_control_plane(
 
     ``nodes``, ``gpus_per_node``: the size of the embedded cluster. ``port_guards``: sockets that it
     keeps open, so that no job can take the server's port. ``adopts_storage``: remember the storage
-    for later commands, and bring the files along from the default one. ``say`` gets a sentence
-    before each long wait. Raises SettingsError, Unavailable.
+    for later commands. ``say`` gets sentences for the user.
+    Raises SettingsError, Unavailable.
     """
     problem = StoredCheckpoints().explain_unusable(settings.storage)
     if problem is not None:
@@ -330,13 +329,10 @@ def run_control_plane(
         require_same_cluster(engine, name_of_cluster)
 
         store = SqlStore(engine)
-        # Both branches record the storage, and refuse one that lacks the files of active jobs.
-        # ``adopt_storage`` also saves it for later commands, and may first copy the files from the
-        # default storage. ``load_storage`` returns the storage that an earlier command has saved.
+        require_home(store, settings.storage, say)
         if adopts_storage or settings.cluster_host or load_storage(settings.state_dir):
-            adopt_storage(settings, store, say)
-        else:
-            require_home(store, settings.storage)
+            is_default = settings.storage == settings.default_storage
+            save_storage(settings.state_dir, "" if is_default else settings.storage)
         # From here on, the server opens each job's folder with the rights of that job's Unix user.
         stack.enter_context(acting_as_job_users(JobUsers(store.projects).find))
 

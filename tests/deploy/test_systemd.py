@@ -141,24 +141,21 @@ def test_the_command_says_why_there_is_no_service(hosts: Hosts) -> None:
     hosts.run(1, f"chown -R root: {folder}")
     assert "stop it with Ctrl-C" in refusal(f"flock {folder}/server.lock", f"--state-dir {folder}")
     assert "tls_certificate: cannot be used" in refusal("KEEPSTEP_TLS_CERTIFICATE=/etc/hosts")
-    hosts.run(1, "! systemctl is-enabled keepstep-server && ! systemctl is-active keepstep-server")
 
 
 @NEEDS_HOSTS
 @pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_failed_update_leaves_the_service_as_it_was(hosts: Hosts) -> None:
-    def install(program: str, value: str, may_go_back: bool = True) -> str:
+    def install(program: str, value: str) -> str:
         text = units.render_server([sys.executable, "-c", program], ["option"], [])
-        call = f"install_unit('keepstep-server', {text!r}, dict(ODD={value!r}), lambda: {may_go_back})"
+        call = f"install_unit('keepstep-server', {text!r}, dict(ODD={value!r}))"
         command = shlex.join([sys.executable, "-c", f"from api.cli.service.systemd import install_unit; {call}"])
         return hosts.run(1, f"systemctl stop keepstep-server || :; {command} 2>&1 || :; cat /etc/keepstep/keepstep-server.env", 180)
 
     install(PROGRAM_WITH_CHILD, "old")
     assert re.search(r'Unavailable: [^\n]* runs as before.*ZeroDivisionError.*ODD="old"', install("1 / 0", "new"), re.S)
     hosts.run(1, "systemctl is-enabled keepstep-server && systemctl is-active keepstep-server")
-    assert install("1 / 0", "moved", may_go_back=False).endswith('ODD="moved"\n')
-    hosts.run(1, "! systemctl is-enabled keepstep-server && ! systemctl is-active keepstep-server")
 
 
 @NEEDS_HOSTS

@@ -23,7 +23,7 @@ import os
 import stat
 import uuid
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from pydantic import TypeAdapter
@@ -143,34 +143,6 @@ class FileMirror:
         """
         with self._lock_state() as state:
             self._pull(state, tick, tops)
-
-    def export(self, since_ns: int) -> None:
-        """Copy what a job has written on a disk since ``since_ns`` to the object store.
-
-        The job can then continue there. Nothing changes on the disk.
-        """
-        files, _ = self._scan()
-        written = {path: info for path, info in files.items() if info.st_ctime_ns >= since_ns}
-        versions = {path: self._export_file(path, info) for path, info in written.items()}
-        # The generation NEVER sorts before all real ones, so whatever the job writes later wins.
-        new_index_name = _MirrorState().name
-        files_folder(self._url).write(new_index_name, [MirrorIndex(NEVER, versions).dumps()])
-
-    def _export_file(self, path: str, info: os.stat_result) -> FileVersion:
-        """Upload a file for a job that moves from a disk to an object store. Return its version.
-
-        The version gets the generation NEVER, which sorts before all real ones.
-        """
-        version = self._upload(path, info, NEVER, whole=True, tick=lambda: None)
-        for home in (self._root.url, os.path.realpath(self._root.url)):
-            # Make links into the job's folder relative, because it has another path on a node.
-            if version.link and is_below(version.link, home):
-                version = replace(
-                    version, link=os.path.relpath(version.link, Path(home, path).parent)
-                )
-        # ``written_ns`` becomes the file's mtime on a node, by which scripts find their newest
-        # checkpoint. ``_upload`` has used the ctime, but a `chown -R` may have changed all ctimes.
-        return replace(version, written_ns=info.st_mtime_ns)
 
     def _push(
         self,

@@ -96,7 +96,7 @@ def up(
     `keepstep down` also stops the built-in cluster.
 
     With --host, the server uses HTTPS, and other machines can join until `keepstep down`. They all
-    need the same --storage. Your jobs and their files come along.
+    need the same --storage.
     """
     if service:
         systemd.require_root_and_systemd()
@@ -268,7 +268,7 @@ def explain_join_obstacle(settings: ServerSettings) -> str | None:
     if settings.cluster_host and settings.storage == settings.default_storage:
         return (
             "The storage is in the state folder, but machines that join need a shared one. "
-            "Restart with `--storage FOLDER_OR_BUCKET`; the files of your jobs come along."
+            "Restart with `--storage FOLDER_OR_BUCKET`."
         )
     return None
 

@@ -23,7 +23,6 @@ from orchestrator.adapters.db.engine import sqlite_path
 from orchestrator.adapters.ray.cluster import embedded_cluster
 from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
 from orchestrator.errors import Unavailable
-from orchestrator.saved_options import load_storage
 from orchestrator.settings import ServerSettings
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import describe_owner, is_own
@@ -102,14 +101,10 @@ def install_server_service(
     options = [f"{name}={value}" for name, value in option_values.items() if value is not None]
     say(f"starting {units.SERVER} ...")
     unit = units.render_server(systemd.PROGRAM, options, systemd.list_mounts())
-    # If the new unit fails to start, ``install_unit`` restores the old one. Forbid that if the
-    # failed start has moved the jobs' files to a new storage: the old unit names outdated files.
-    storage_before = load_storage(settings.state_dir)
     systemd.install_unit(
         units.SERVER,
         unit,
         systemd.choose_variables(units.SERVER, _collect_variables(settings), say),
-        may_go_back=lambda: load_storage(settings.state_dir) == storage_before,
     )
     _link_as_default(settings.state_dir, say)
     running = read_server_record(settings.state_dir)

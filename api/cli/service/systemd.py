@@ -107,12 +107,11 @@ def install_unit(
     name: str,
     unit: str,
     variables: Mapping[str, str],
-    may_go_back: Callable[[], bool] = lambda: True,
 ) -> str:
     """Write, enable and start a service that does not run.
 
-    Return what it reports once it is ready. Raises Unavailable. If an update fails and
-    ``may_go_back`` agrees, the service runs as before.
+    Return what it reports once it is ready. Raises Unavailable. If an update fails, the
+    service runs as before.
     """
     environment_file = Path(units.environment_path(name))
     previous_variables = read_environment(name)
@@ -134,7 +133,7 @@ def install_unit(
     _systemctl("stop", name)
     if not previous_variables:  # later commands must not adopt what has failed
         environment_file.unlink()
-    elif may_go_back():
+    else:
         _write_atomically(environment_file, units.render_environment(previous_variables), 0o600)
         if previous_unit and _try_unit(name, previous_unit, previous_variables) is not None:
             raise Unavailable(

@@ -10,6 +10,7 @@ without it is another storage, or a mount point with nothing mounted.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.db.store import SqlStore
@@ -19,7 +20,7 @@ _log = logging.getLogger(__name__)
 MARKERS_FOLDER = "installations"
 
 
-def require_home(store: SqlStore, url: str) -> None:
+def require_home(store: SqlStore, url: str, warn: Callable[[str], None] = _log.warning) -> None:
     """Record ``url`` as the jobs' storage, if that is safe.
 
     Raises SettingsError if active jobs have their files in other storage than ``url``.
@@ -28,7 +29,7 @@ def require_home(store: SqlStore, url: str) -> None:
     if recorded_url is None:
         _adopt_storage(store, url)
     elif recorded_url != url:
-        _switch_storage(store, recorded_url, url)
+        _switch_storage(store, recorded_url, url, warn)
 
 
 def require_files(store: SqlStore, url: str) -> None:
@@ -71,7 +72,7 @@ def _adopt_storage(store: SqlStore, url: str) -> None:
         store.set_storage(url, before=None)
 
 
-def _switch_storage(store: SqlStore, old_url: str, url: str) -> None:
+def _switch_storage(store: SqlStore, old_url: str, url: str, warn: Callable[[str], None]) -> None:
     """Record ``url`` as the storage in place of ``old_url``.
 
     Raises SettingsError if the files did not move there, and active jobs need them.
@@ -94,10 +95,14 @@ def _switch_storage(store: SqlStore, old_url: str, url: str) -> None:
     if open_jobs or store.sets.open():
         raise SettingsError(
             f"storage: active jobs have their files in {old_url}, not in {url}; "
-            f"set KEEPSTEP_STORAGE={old_url}, or move all its files to {url}, "
+            f"set KEEPSTEP_STORAGE={old_url}, or run `keepstep down` and move all its files "
+            f"to {url}, "
             f"or create an empty file {url}/{MARKERS_FOLDER}/{mark} to continue without them"
         )
-    _log.warning("storage: files of ended jobs are in %s, which this server does not use", old_url)
+    warn(
+        f"storage: the files of earlier jobs stay in {old_url}, where this server does not look. "
+        "To take them along, see docs/how-to/back-up-and-upgrade.md"
+    )
     _adopt_storage(store, url)
 
 

@@ -1,4 +1,4 @@
-"""A built-in cluster with a running job opens to a second machine. Then its first machine loses power, and then it is taken down."""
+"""A cluster with a job moves its storage and opens to a second machine. Then its first machine loses power, and it is taken down."""
 
 from __future__ import annotations
 
@@ -90,7 +90,8 @@ def test_jobs_continue_when_the_cluster_opens_loses_its_head_and_is_taken_down(h
     up(hosts)
     first = submit(hosts, 1)
     wait_for("it trains", lambda: json.loads(hosts.run(1, f"sleep 2; {KEEPSTEP} get {first} --json"))["step"], 120)
-    hosts.run(1, "systemctl stop 'test-*'")
+    hosts.run(1, f"{KEEPSTEP} down", 180)
+    hosts.run(1, f"mv {STATE}/storage /srv/storage")
 
     server = up(hosts, f"--host {hosts.address(1)} --storage /srv/storage")
     hosts.run(1, f"cp {STATE}/server.crt /srv")
