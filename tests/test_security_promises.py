@@ -25,9 +25,6 @@ PROMISES = {
         "api/security/test_projects_apart.py::test_nor_the_id_of_an_upload",
         "api/security/test_users.py::test_a_token_is_stored_hashed_with_its_last_use",
     ],
-    "The cluster, from a stolen join token": [
-        "api/joining/test_join.py::test_a_stolen_token_admits_nobody_who_can_only_read_the_storage",
-    ],
     "A join token, from the network and from a false server": [
         "api/joining/test_join.py::test_the_token_goes_only_to_the_pinned_server",
         "api/joining/test_join.py::test_a_join_token_only_joins_and_ends_with_its_admin",

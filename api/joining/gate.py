@@ -7,8 +7,6 @@ of the server's public key, by which the machine recognizes the server.
 - A join token stands for no user, so no other route accepts it. It ends with the admin's token that
   has created it.
 - Ray's token leaves only over TLS, and only after the audit log has an entry.
-- Ray's token goes only to someone who can write in the storage, because jobs may see a join token
-  in a command line. The machine proves that with a pledge: a file that it leaves in the storage.
 - The server connects only to the address from which the request came, and sends nothing there.
 """
 
@@ -186,13 +184,6 @@ class JoinGate:
             run_check("ports", _check_server_reaches_machine, request, caller),
             run_check("name", _check_is_new, request, nodes),
         ]
-        # The machine has run checks of its own, and has left a pledge only if they all passed.
-        if not request.failed_checks:
-            findings.append(
-                run_check(
-                    "storage", storage_proof.check_pledge, self._settings.storage, request.pledge
-                )
-            )
         problems = [finding for finding in findings if not finding.ok]
         failed_checks = sorted({*request.failed_checks, *(finding.name for finding in problems)})
         entry = AuditRecord(

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import socket
 import time
-from contextlib import nullcontext
 from dataclasses import replace
 
 from api.joining import messages
@@ -45,14 +44,12 @@ def request_membership(url: str, token: str, machine: MachineOptions) -> StoredM
     name = machine.name or machine_name()
     try:
         address = _find_own_address(facts.head, machine.address)
-        # The pledge proves to the server that this machine can write in the storage.
-        pledging = nullcontext("") if failed else storage_proof.leave_pledge(facts.storage)
         # Send the request even if a check has failed, so that the user also learns the server's
         # problems. The server connects to ``ports`` to test the firewall.
-        with admission.listen_on_test_ports(address) as ports, pledging as pledge:
+        with admission.listen_on_test_ports(address) as ports:
             failed_names = [finding.name for finding in failed]
             request = messages.JoinRequest(
-                name=name, address=address, ports=ports, failed_checks=failed_names, pledge=pledge
+                name=name, address=address, ports=ports, failed_checks=failed_names
             )
             verdict = server.post(messages.JOIN, request, messages.JoinVerdict, source=address)
     except AdmissionError as problem:
@@ -60,10 +57,6 @@ def request_membership(url: str, token: str, machine: MachineOptions) -> StoredM
         verdict = messages.JoinVerdict(
             problems=[f"address: {problem}; {problem.remedy}"], ray_token=None
         )
-    except storage_proof.StorageUnusable as error:
-        raise SettingsError(
-            f"storage: {facts.storage} has stopped working here ({error}); fix that, and try again"
-        ) from None
     if verdict.ray_token is None:
         raise SettingsError(
             *(f"{finding.name}: {finding.sentence}" for finding in failed), *verdict.problems

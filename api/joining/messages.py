@@ -43,15 +43,12 @@ class JoinRequest(BaseModel):
 
     ``ports``: where the machine listens at ``address``. ``failed_checks``: the names of those that
     it has run itself.
-
-    ``pledge``: from ``storage_proof.leave_pledge``; empty if a check has failed.
     """
 
     name: ShortText
     address: ShortText
     ports: list[Annotated[int, Field(ge=1024, le=65535)]] = Field(min_length=1, max_length=2)
     failed_checks: list[ShortText] = Field(max_length=20)
-    pledge: ShortText = ""
 
 
 class JoinVerdict(BaseModel):

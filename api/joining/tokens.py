@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from workers.system.ray_token import derive_key
 
-LIFETIME_S = 24 * 3600
+LIFETIME_S = 3600
 GET_A_NEW_LINE = "run `keepstep node add` on the server, and copy the whole line"
 _TOKEN_PATTERN = re.compile(
     r"ksjoin_([0-9a-f]{64})_([0-9]{1,12})_([\w-]{0,64})_([0-9a-f]{32})", re.ASCII

@@ -141,6 +141,7 @@ def test_the_command_says_why_there_is_no_service(hosts: Hosts) -> None:
     hosts.run(1, f"chown -R root: {folder}")
     assert "stop it with Ctrl-C" in refusal(f"flock {folder}/server.lock", f"--state-dir {folder}")
     assert "tls_certificate: cannot be used" in refusal("KEEPSTEP_TLS_CERTIFICATE=/etc/hosts")
+    hosts.run(1, "! systemctl is-enabled keepstep-server && ! systemctl is-active keepstep-server")
 
 
 @NEEDS_HOSTS

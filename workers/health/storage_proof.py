@@ -10,11 +10,10 @@ One side writes a file with a new name, and the other answers with a second one.
 
 from __future__ import annotations
 
-import hashlib
 import re
 import secrets
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
 from typing import TypeVar
 
 from workers.health.admission import AdmissionError
@@ -107,36 +106,6 @@ def check_storage(url: str, ask_server: Callable[[str], str | None]) -> str:
     return f"{url} is shared with the server"
 
 
-@contextmanager
-def leave_pledge(url: str) -> Iterator[str]:
-    """Yield a secret that shows ``check_pledge`` that we can write in the storage.
-
-    Raises StorageUnusable. The file is named after its hash, so whoever can only list the storage
-    learns nothing.
-    """
-    secret = secrets.token_hex(16)
-    _call_storage(_write, url, _name_pledge(secret))
-    try:
-        yield secret
-    finally:
-        with suppress(StorageUnusable):
-            _call_storage(_remove, url, _name_pledge(secret))
-
-
-def check_pledge(url: str, secret: str) -> str:
-    """Check on the server that the sender of ``secret`` has written in the storage.
-
-    Raises AdmissionError, StorageUnusable.
-    """
-    if not _call_storage(_is_file, url, _name_pledge(secret)):
-        raise build_not_shared_error(url, OTHER_FILES)
-    return f"the machine can write in {url}"
-
-
-def _name_pledge(secret: str) -> str:
-    return f".check-{hashlib.sha256(secret.encode()).hexdigest()}"
-
-
 def build_not_shared_error(url: str, why: str) -> AdmissionError:
     if local_path(url) is None:
         remedy = (
@@ -176,14 +145,6 @@ def _write(url: str, name: str) -> None:
 
 def _exists(url: str, name: str) -> bool:
     return open_folder(url).size(name) is not None
-
-
-def _is_file(url: str, name: str) -> bool:
-    """Return whether ``name`` exists, and is no folder.
-
-    A folder proves less, because a job can name one as its ``checkpoint.storage``.
-    """
-    return _exists(url, name) and name not in open_folder(url).folders()
 
 
 def _remove(url: str, name: str) -> None:

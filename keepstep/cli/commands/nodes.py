@@ -98,7 +98,7 @@ def _print_node_table(workers: Sequence[Node]) -> None:
 def add(
     expires_in: Annotated[
         str, typer.Option(metavar="TIME", help="How long the line works, such as 30m or 72h.")
-    ] = "24h",
+    ] = "1h",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:

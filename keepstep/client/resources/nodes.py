@@ -74,7 +74,7 @@ class NodeClient(BaseClient):
         """Return the alarms of the cluster."""
         return cast("Cluster", self._server.get("/cluster"))
 
-    def invite_nodes(self, expires_in_s: float = 86400) -> Invitation:
+    def invite_nodes(self, expires_in_s: float = 3600) -> Invitation:
         """Return the line with which machines join the cluster. Only admins may."""
         return cast("Invitation", self._server.post("/join-tokens", {"expires_in_s": expires_in_s}))
 

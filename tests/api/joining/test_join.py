@@ -32,7 +32,6 @@ from orchestrator.errors import RefusedError
 from orchestrator.settings import load_server_settings
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, Running, serving_at
-from workers.health import storage_proof
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_refusals")]
 HOST, RAY_TOKEN = "127.0.0.2", "5ec2e7" * 10
@@ -162,16 +161,6 @@ def test_the_server_connects_only_to_its_caller(site: Site) -> None:
             other.accept()
     with pytest.raises(ApiError, match="nonce"):
         server.post(messages.STORAGE, messages.StorageChallenge.model_construct(nonce="../token"), messages.StorageResponse)
-
-
-def test_a_stolen_token_admits_nobody_who_can_only_read_the_storage(site: Site, tmp_path: Path) -> None:
-    with storage_proof.leave_pledge(str(tmp_path / "storage")), socket.create_server(("127.0.0.1", 0)) as listener:
-        (of_honest_machine,) = os.listdir(tmp_path / "storage")
-        for guess in ("", of_honest_machine, of_honest_machine.removeprefix(".check-")):
-            ports = [listener.getsockname()[1]]
-            request = messages.JoinRequest(name="thief", address="127.0.0.1", ports=ports, failed_checks=[], pledge=guess)
-            assert PinnedServer(site.url, site.token).post(messages.JOIN, request, messages.JoinVerdict).ray_token is None
-    assert set(site.audit("NodeJoin")) == {("thief", 409, "failed checks: storage")}
 
 
 def test_only_an_open_cluster_with_tls_admits_machines(server: Running, tmp_path: Path) -> None:
