@@ -391,7 +391,7 @@ def _assemble_for_ray(
     is_embedded = settings.ray_address is None
     control = assemble_control_plane(
         store=store,
-        groups=cluster,
+        groups=cluster.groups,
         nodes=cluster,
         clock=clock,
         storage=settings.storage,
@@ -400,7 +400,7 @@ def _assemble_for_ray(
         keys=partial(secrets_keys, settings),
         ranks_may_outlive_ray=bool(settings.ray_address or settings.cluster_host),
         monitors=make_monitor_client(cluster, settings),
-        proofs=NodeProofs(settings.storage, cluster.prove_storage, is_embedded, wake.set),
+        proofs=NodeProofs(settings.storage, cluster.monitors.prove_storage, is_embedded, wake.set),
         costs=CostService(store, clock, settings.prices, settings.currency),
         config=settings.scheduler_config,
         uids=settings.uids,

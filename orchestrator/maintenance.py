@@ -431,7 +431,7 @@ def _stop_jobs(
     try:
         is_complete = cluster_shutdown.stop_jobs(
             store,
-            cluster,
+            cluster.groups,
             fence,
             SteadyClock(),
             # The database records which storage the jobs use, once a server has started.

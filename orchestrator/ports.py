@@ -126,7 +126,7 @@ class NodeBackend(Protocol):
 class MonitorBackend(Protocol):
     """One monitor per node, by node name.
 
-    Only the leading server uses them. Every call raises Unavailable if Ray does not respond.
+    Every call raises Unavailable if Ray does not respond.
     """
 
     def reports(
@@ -134,7 +134,7 @@ class MonitorBackend(Protocol):
     ) -> dict[str, HealthReport]:
         """Return the newest report of each living node that has one. Waits for no node.
 
-        Call it every few seconds: monitors run only while the calls go on. ``memories``: the
+        The first call starts the monitors. ``memories``: the
         stored ``HealthReport.memory`` by node. ``orders``: only for the nodes that have any.
         """
         ...

@@ -16,36 +16,22 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from orchestrator.adapters.ray.cluster.session_folder import empty_if_large
 from orchestrator.adapters.ray.driver.client import ClusterAddress, DriverClient
-from orchestrator.adapters.ray.driver.requests import (
-    AssignGroupRequest,
-    CallExecRequest,
-    CreateGroupRequest,
-    DriverRequest,
-    InjectFaultRequest,
-    ListGroupsRequest,
-    ListNodesRequest,
-    ObserveGroupsRequest,
-    OpenExecRequest,
-    ProveStorageRequest,
-    ReadStacksRequest,
-    RemoveGroupRequest,
-    Response,
-)
-from orchestrator.core.model.entities import GroupView, Node
+from orchestrator.core.model.entities import Node
 from orchestrator.errors import ClusterGone, Unavailable
-from workers.contract.assignment import Assignment
-from workers.contract.execs import ExecOrder
-from workers.contract.group_spec import GroupSpec
-from workers.contract.secrets import Secrets
 from workers.system.background import background_loop
+
+if TYPE_CHECKING:  # the server must not load Ray
+    from orchestrator.adapters.ray.driver.groups import RayGroups
+    from orchestrator.adapters.ray.driver.monitors import RayMonitors
 
 _log = logging.getLogger(__name__)
 CHECK_INTERVAL_S = 1.0
@@ -107,10 +93,21 @@ class ClusterOutage:
         return text
 
 
+class _DriverProxy:
+    """Stands for an object in the driver, and passes each call of a method on to it."""
+
+    def __init__(self, cluster: RayCluster, name: str) -> None:
+        self._cluster = cluster
+        self._name = name
+
+    def __getattr__(self, method: str) -> Callable[..., Any]:
+        return partial(self._cluster.call, f"{self._name}.{method}")
+
+
 class RayCluster:
     """The server's connection to its Ray cluster.
 
-    Implements GroupBackend and NodeBackend with the driver that is connected now.
+    ``groups``, ``monitors`` and ``nodes`` run in the driver that is connected now.
     """
 
     def __init__(
@@ -134,49 +131,17 @@ class RayCluster:
         self._failures = 0  # tries to connect since the last stable connection
         self._check_now = threading.Event()
         self._stopping = threading.Event()
-
-    # ports
-
-    def observe(
-        self, keys: Sequence[tuple[str, int]], fence: int | None
-    ) -> dict[tuple[str, int], GroupView]:
-        return self.call(ObserveGroupsRequest(keys, fence))
-
-    def existing(self) -> set[tuple[str, int]]:
-        return self.call(ListGroupsRequest())
-
-    def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        self.call(CreateGroupRequest(spec, secrets, fence))
-
-    def assign(self, spec: GroupSpec, assignment: Assignment, secrets: Secrets, fence: int) -> None:
-        self.call(AssignGroupRequest(spec, assignment, secrets, fence))
-
-    def remove(self, job_id: str, attempt: int, fence: int) -> bool:
-        return self.call(RemoveGroupRequest(job_id, attempt, fence))
-
-    def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
-        return self.call(InjectFaultRequest(job_id, attempt, fault, rank))
-
-    def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
-        return self.call(ReadStacksRequest(job_id, attempt))
-
-    def open_exec(self, job_id: str, attempt: int, order: ExecOrder) -> tuple[int, str]:
-        return self.call(OpenExecRequest(job_id, attempt, order))
-
-    def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> Any:
-        return self.call(CallExecRequest(job_id, attempt, node, method, args))
+        self.groups = cast("RayGroups", _DriverProxy(self, "groups"))
+        self.monitors = cast("RayMonitors", _DriverProxy(self, "monitors"))
 
     def nodes(self) -> tuple[Node, ...]:
-        return self.call(ListNodesRequest())
+        return cast(tuple[Node, ...], self.call("nodes"))
 
-    def prove_storage(self, node_id: str, url: str, nonce: str) -> str | None:
-        return self.call(ProveStorageRequest(node_id, url, nonce))
-
-    def call(self, request: DriverRequest[Response]) -> Response:
-        """Run a request in the driver. Raises Unavailable, or what the request raises."""
+    def call(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        """Call a function in the driver. Raises Unavailable, or what the function raises."""
         driver = self._driver
         if driver is not None:
-            return driver.call(request)
+            return driver.call(name, *args, **kwargs)
         # No driver is connected. Only with proof that the cluster has ended may callers treat its
         # jobs as lost, so that case has its own error.
         proved_at = self._outage.proved_at

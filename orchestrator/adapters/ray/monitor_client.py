@@ -17,12 +17,6 @@ from random import Random
 
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.connection import RayCluster
-from orchestrator.adapters.ray.driver.requests import (
-    CheckNodeRequest,
-    CheckPairRequest,
-    ClearConditionsRequest,
-    ReadHealthRequest,
-)
 from orchestrator.settings import ServerSettings
 from workers.contract.health import CheckLevel, CheckResult, Condition, HealthReport, MonitorOrders
 from workers.health.checks.pairing import NodePair, check_in_pairs
@@ -57,7 +51,7 @@ class MonitorClient:
     def __init__(
         self, cluster: RayCluster, config: HealthConfig, storage: str, devices: Path
     ) -> None:
-        self._cluster = cluster
+        self._monitors = cluster.monitors
         self._config = config
         self._storage = storage
         self._devices = devices
@@ -76,8 +70,8 @@ class MonitorClient:
         recordings = {
             node: content for node, content in devices.items() if isinstance(content, Recording)
         }
-        reports = self._cluster.call(
-            ReadHealthRequest(self._config, self._storage, dict(memories), recordings, dict(orders))
+        reports = self._monitors.reports(
+            self._config, self._storage, dict(memories), recordings, dict(orders)
         )
         for node, problem in devices.items():
             if isinstance(problem, Condition) and node in reports:
@@ -101,10 +95,10 @@ class MonitorClient:
         return {node: content for (node, _, _), content in files.items()}
 
     def clear(self, node: str, condition_type: str | None) -> HealthReport:
-        return self._cluster.call(ClearConditionsRequest(node, condition_type))
+        return self._monitors.clear(node, condition_type)
 
     def check(self, node: str, level: CheckLevel) -> tuple[CheckResult, ...]:
-        return self._cluster.call(CheckNodeRequest(node, level))
+        return self._monitors.check(node, level)
 
     def check_network(
         self, nodes: Sequence[str], partners: Sequence[str]
@@ -116,7 +110,7 @@ class MonitorClient:
 
         def check_pair(pair: NodePair) -> CheckResult:
             # A partner may get a job at any time, so its GPUs are off limits.
-            return self._cluster.call(CheckPairRequest(pair, use_gpus=set(pair) <= set(nodes)))
+            return self._monitors.check_pair(pair, use_gpus=set(pair) <= set(nodes))
 
         def run(pairs: list[NodePair]) -> list[CheckResult]:
             return list(self._pair_pool.map(check_pair, pairs))

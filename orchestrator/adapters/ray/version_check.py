@@ -36,11 +36,9 @@ def _claim_namespace(namespace: str) -> bool:
     from ray.experimental import internal_kv
 
     ours = own_version()
-    # List first: another server of our version records it before it makes an actor.
-    actors = ray.util.list_named_actors()
     if internal_kv._internal_kv_get(_VERSION_KEY, namespace=namespace) == ours.encode():
         return True
-    if actors or _read_head_version() != ours:
+    if ray.util.list_named_actors() or _read_head_version() != ours:
         return False
     internal_kv._internal_kv_put(_VERSION_KEY, ours, namespace=namespace)
     return True

@@ -121,7 +121,7 @@ def test_checks_find_the_node_that_gets_results_wrong(installation: Installation
         assert "wrong sum" in results["local-3"].message
 
 
-def test_a_frozen_monitor_is_replaced_and_unwanted_ones_end(installation: Installation, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_frozen_monitor_is_replaced(installation: Installation, monkeypatch: pytest.MonkeyPatch) -> None:
     def silent() -> list[str]:
         return [one.action for one in installation.reports()["local-1"].conditions if one.type == "MonitorSilent"]
 
@@ -138,6 +138,3 @@ def test_a_frozen_monitor_is_replaced_and_unwanted_ones_end(installation: Instal
         with suppress(psutil.NoSuchProcess):
             frozen.resume()
         wait_until_gone([frozen])
-        successor = installation.monitor("local-1")
-        impatient.touch()
-        wait_until_gone([successor])

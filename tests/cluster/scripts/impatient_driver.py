@@ -9,9 +9,9 @@ from orchestrator.adapters.ray.driver import monitors, program
 
 
 def follow(file: Path) -> None:
-    usual = monitors.SILENT_S, monitors.UNWANTED_S
+    usual = monitors.SILENT_S
     while True:
-        monitors.SILENT_S, monitors.UNWANTED_S = (3.0, 3.0) if file.exists() else usual
+        monitors.SILENT_S = 3.0 if file.exists() else usual
         time.sleep(0.05)
 
 

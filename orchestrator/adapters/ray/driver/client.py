@@ -23,18 +23,35 @@ from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any, cast
+from typing import Any
 
 import psutil
 
-from orchestrator.adapters.ray.driver.requests import DriverRequest, Response
 from orchestrator.errors import Unavailable
 from workers.system.private_files import private_opener
 
 _EXITED = "ray: the driver process exited; KeepStep is starting a new one"
 PROGRAM = ["-P", "-m", "orchestrator.adapters.ray.driver.program"]
 START_S = 360.0  # to import Ray and connect; a driver that cannot connect reports that sooner
-SILENT_LIMIT_S = 1.0  # for frequent calls while the driver is silent
+# How long we wait for a call. That is a little longer than the driver waits for Ray, so that it
+# can say what did not respond.
+DEFAULT_LIMIT_S = 25.0
+LIMITS_S = {
+    "groups.create": 13.0,
+    "groups.assign": 13.0,
+    "groups.call_exec": 10.0,
+    "groups.remove": 45.0,
+    "monitors.clear": 65.0,
+    "monitors.prove_storage": 100.0,
+    # These two are beyond what health.toml allows.
+    "monitors.check": 4 * 3600.0,
+    "monitors.check_pair": 900.0,
+}
+# Each reconciler pass makes these calls, so they must not wait long, least of all for a silent
+# driver.
+PASS_CALLS = {"nodes", "groups.observe", "groups.existing", "monitors.reports"}
+PASS_LIMIT_S = 8.0
+SILENT_LIMIT_S = 1.0
 # Silence after which the driver is replaced; a slow driver at least reports that Ray does not
 # respond.
 STUCK_S = 60.0
@@ -147,21 +164,21 @@ class DriverClient:
         except psutil.NoSuchProcess:
             return False
 
-    def call(self, request: DriverRequest[Response]) -> Response:
-        """Run a request in the driver, and return its response or raise its error.
+    def call(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        """Call a function in the driver, such as "groups.observe", and return its result.
 
-        Raises Unavailable if no response comes in time.
+        Arguments and results must be picklable. Raises the function's error, or Unavailable if no
+        response comes in time.
         """
         number = next(self._call_numbers)
         response = SimpleQueue[tuple[bool, Any]]()
         count_before = self._received_count
-        is_silent = self._silent_since is not None
-        # Each reconciler pass sends the frequent requests, and must not wait long for a silent
-        # driver.
-        limit_s = SILENT_LIMIT_S if is_silent and request.is_frequent else request.limit_s
+        limit_s = LIMITS_S.get(name, DEFAULT_LIMIT_S)
+        if name in PASS_CALLS:
+            limit_s = PASS_LIMIT_S if self._silent_since is None else SILENT_LIMIT_S
         self._pending_responses[number] = response
         try:
-            self._send(number, (number, request))
+            self._send(number, (number, name, args, kwargs))
             succeeded, value = response.get(timeout=limit_s)
         except Empty:
             if self._received_count != count_before:  # the driver lives, only this call is slow
@@ -176,7 +193,7 @@ class DriverClient:
             self._pending_responses.pop(number, None)
         if not succeeded:
             raise value
-        return cast(Response, value)
+        return value
 
     def end(self) -> None:
         """Kill the process. Pending calls raise Unavailable."""

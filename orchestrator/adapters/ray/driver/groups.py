@@ -79,8 +79,7 @@ class RayGroups:
 
     Implements orchestrator.ports.GroupBackend; needs ``session.connect``.
 
-    Calls ``wake`` when an observed group has news. Calls to coordinators name their arguments. Ray
-    cannot load the class of an older one, and then refuses positional ones.
+    Calls ``wake`` when an observed group has news.
     """
 
     def __init__(self, wake: Callable[[], None], namespace: str, here: bool) -> None:
@@ -454,7 +453,7 @@ def _poll_cleanup(task: Any) -> dict[str, list[int]] | None:
 
 @contextlib.contextmanager
 def _translate_stale_server() -> Iterator[None]:
-    """Raise LeaseLost if a coordinator refuses this server because another one leads."""
+    """Raise LeaseLost if a coordinator refuses this server because another has taken over."""
     try:
         yield
     except ray.exceptions.RayTaskError as error:

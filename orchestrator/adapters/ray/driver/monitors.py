@@ -1,7 +1,6 @@
 """Keeps one monitor actor on every worker and on the head, and polls it. Runs in the driver.
 
-- The actors belong to the driver, so Ray ends them with it. They also end when the server no longer
-  leads, and so stops asking.
+- The actors belong to the driver, so Ray ends them with it.
 - One thread talks to all of them and waits for none. ``reports`` only reads what has arrived.
 - The actors have names, so that a failed job can ask them for faults. A fault that is found this
   way comes back at once as an alert, through a call that we keep open.
@@ -55,7 +54,6 @@ _log = logging.getLogger(__name__)
 TICK_S = 0.5
 RETRY_S = 2.0
 STARTS_PER_TICK = 25  # so that Ray still starts jobs while a large cluster gets its monitors
-UNWANTED_S = 60.0  # without a call to ``reports``
 SILENT_S = 120.0  # then a monitor is replaced
 RESTART_DELAYS_S = (0.0, 2.0, 10.0, 60.0)  # by failures in a row
 RESPONSE_S = 30.0
@@ -67,14 +65,13 @@ RayNodeListing = tuple[float, Sequence[Mapping[str, Any]]]
 
 @dataclass(frozen=True)
 class MonitorSettings:
-    """The arguments of the last call to ``reports``. ``at``: monotonic."""
+    """The arguments of the last call to ``reports``."""
 
     config: HealthConfig
     storage: str
     memories: Mapping[str, str]
     recordings: Mapping[str, Recording]
     orders: Mapping[str, MonitorOrders]
-    at: float
 
 
 @dataclass
@@ -187,20 +184,14 @@ class RayMonitors:
     ) -> dict[str, HealthReport]:
         """Return the newest report of each machine by name, without waiting for any monitor.
 
-        The arguments are kept for the polling thread, which runs only while this is called.
+        The arguments are kept for the polling thread, which begins after the first call.
         """
-        self._settings = MonitorSettings(
-            config, storage, memories, recordings, orders, time.monotonic()
-        )
+        self._settings = MonitorSettings(config, storage, memories, recordings, orders)
         return {
             name: report
             for name, workers in self._machines.items()
             if (report := report_machine(workers)) is not None
         }
-
-    def _are_wanted(self) -> bool:
-        """Return whether the server asks for reports, which only the leading one does."""
-        return self._settings is not None and time.monotonic() - self._settings.at <= UNWANTED_S
 
     def clear(self, name: str, condition_type: str | None) -> HealthReport:
         """End a machine's conditions of one type, or (None) all, and return its new report."""
@@ -333,9 +324,7 @@ class RayMonitors:
     def _tick(self, settings: MonitorSettings, now: float) -> None:
         """Follow Ray's list of nodes, start or replace monitors, and poll those that are due."""
         listed_at, ray_nodes = self._listing()
-        if not self._are_wanted():  # this server no longer leads, so end all monitors
-            self._replace_nodes({})
-        elif listed_at > self._listed_at:
+        if listed_at > self._listed_at:
             start_at = now + settings.config.start_delay_seconds
             self._replace_nodes(self._list_monitored_nodes(ray_nodes, start_at))
             self._listed_at = listed_at

@@ -12,16 +12,18 @@ import logging
 import os
 import sys
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from multiprocessing.connection import Connection
+from operator import attrgetter
+from types import SimpleNamespace
 from typing import Any
 
 from orchestrator import errors
 from orchestrator.adapters.ray import session
 from orchestrator.adapters.ray.driver.client import ClusterAddress
 from orchestrator.adapters.ray.driver.monitors import RayMonitors
-from orchestrator.adapters.ray.driver.requests import DriverRequest, RayAdapters
 from orchestrator.adapters.ray.version_check import require_same_keepstep
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.ports import NodeBackend
@@ -52,8 +54,8 @@ class _ResponseSender:
 def main() -> None:
     """Connect to Ray, and serve the server's requests on the socket with descriptor ``argv[1]``.
 
-    The socket delivers a ClusterAddress, then (number, DriverRequest). The response with the
-    number 0 says whether the connection worked.
+    The socket delivers a ClusterAddress, then (number, function name, args, kwargs). The
+    response with the number 0 says whether the connection worked.
     """
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     server = Connection(int(sys.argv[1]))
@@ -72,13 +74,14 @@ def main() -> None:
         responses.send(0, succeeded=True, value=None)
         with ThreadPoolExecutor(THREADS, "call") as pool:
             while True:
-                number, request = server.recv()
-                pool.submit(_respond, responses, number, request, adapters)
+                number, name, args, kwargs = server.recv()
+                call = partial(attrgetter(name)(adapters), *args, **kwargs)
+                pool.submit(_respond, responses, number, call)
     except (EOFError, OSError):
         os._exit(0)  # a normal exit would wait for the cluster, which may be gone
 
 
-def _start_adapters(cluster: ClusterAddress, responses: _ResponseSender) -> RayAdapters:
+def _start_adapters(cluster: ClusterAddress, responses: _ResponseSender) -> SimpleNamespace:
     """Create the parts that carry out requests, with their threads. Needs ``session.connect``."""
     # These import Ray, which needs the settings that ``connect`` has made.
     from orchestrator.adapters.ray.driver.groups import RayGroups
@@ -89,7 +92,9 @@ def _start_adapters(cluster: ClusterAddress, responses: _ResponseSender) -> RayA
     groups = RayGroups(responses.wake, cluster.namespace, here=is_local)
     nodes = RayNodes(SteadyClock())
     monitors = RayMonitors(lambda: nodes.listing, responses.wake, here=is_local)
-    return RayAdapters(groups, nodes, monitors, partial(_list_nodes_or_exit, nodes))
+    return SimpleNamespace(
+        groups=groups, monitors=monitors, nodes=partial(_list_nodes_or_exit, nodes)
+    )
 
 
 def _list_nodes_or_exit(nodes: NodeBackend) -> tuple[Node, ...]:
@@ -111,12 +116,10 @@ def _list_nodes_or_exit(nodes: NodeBackend) -> tuple[Node, ...]:
     return listed
 
 
-def _respond(
-    responses: _ResponseSender, number: int, request: DriverRequest[Any], adapters: RayAdapters
-) -> None:
+def _respond(responses: _ResponseSender, number: int, call: Callable[[], Any]) -> None:
     """Carry out a request, and send its result or its error to the server."""
     try:
-        value = request.run(adapters)
+        value = call()
         succeeded = True
     except Exception as error:
         succeeded = False

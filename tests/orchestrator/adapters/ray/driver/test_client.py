@@ -13,17 +13,15 @@ import pytest
 
 from orchestrator.adapters.ray.connection import RayCluster, connect_cluster
 from orchestrator.adapters.ray.driver import client
-from orchestrator.adapters.ray.driver.requests import ListNodesRequest, ObserveGroupsRequest
 from orchestrator.errors import Unavailable
 
 PROGRAM = """
 import sys, time
 from multiprocessing.connection import Connection
-from orchestrator.adapters.ray.driver.requests import ListNodesRequest
 server = Connection(int(sys.argv[1]))
 server.recv()
 server.send((0, True, None))
-while (call := server.recv())[1] == ListNodesRequest():
+while (call := server.recv())[1] == "nodes":
     server.send((call[0], True, ()))
 time.sleep(100)
 """
@@ -49,7 +47,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RayClus
     monkeypatch.setattr(client, "PROGRAM", ["-c", PROGRAM])
     monkeypatch.setattr(client, "STUCK_S", 1.0)
     monkeypatch.setattr(client, "SEND_S", 1)
-    monkeypatch.setattr(ObserveGroupsRequest, "limit_s", 0.5)
+    monkeypatch.setattr(client, "PASS_LIMIT_S", 0.5)
     with connect_cluster(Here(), "test", tmp_path / "said", threading.Event()) as cluster:
         yield cluster
 
@@ -68,7 +66,7 @@ def test_a_stuck_driver_is_replaced(cluster: RayCluster, keys: int) -> None:
     assert answers(cluster)
     for _ in range(2):  # the first stops it
         with pytest.raises(Unavailable):
-            cluster.observe([("job-aaaaaaaaaaaa", number) for number in range(keys)], None)
+            cluster.groups.observe([("job-aaaaaaaaaaaa", number) for number in range(keys)], None)
     while not answers(cluster):
         pass
     assert cluster.problem is None
@@ -89,12 +87,11 @@ def test_a_driver_must_go_if_it_is_both_large_and_old(tmp_path: Path, monkeypatc
 DEAF_TO_OTHERS = """
 import sys
 from multiprocessing.connection import Connection
-from orchestrator.adapters.ray.driver.requests import ListNodesRequest
 server = Connection(int(sys.argv[1]))
 server.recv()
 server.send((0, True, None))
 while call := server.recv():
-    if call[1] == ListNodesRequest():
+    if call[1] == "nodes":
         server.send((call[0], True, ()))
 """
 
@@ -103,22 +100,22 @@ while call := server.recv():
 def test_an_answer_that_comes_just_when_silence_is_noted_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "PROGRAM", ["-c", DEAF_TO_OTHERS])
     monkeypatch.setattr(client, "STUCK_S", 0.0)
-    monkeypatch.setattr(ObserveGroupsRequest, "limit_s", 0.1)
+    monkeypatch.setattr(client, "PASS_LIMIT_S", 0.5)
     driver = client.DriverClient(client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
 
     def now() -> float:
         moment = time.monotonic()
-        assert driver.call(ListNodesRequest()) == ()
+        assert driver.call("nodes") == ()
         return moment
 
     try:
         with monkeypatch.context() as noting:
             noting.setattr(client, "time", SimpleNamespace(monotonic=now))
             with pytest.raises(Unavailable, match="does not respond"):
-                driver.call(ObserveGroupsRequest([], None))
+                driver.call("groups.observe", [], None)
         assert driver.problem is None
         with pytest.raises(Unavailable, match="does not respond"):
-            driver.call(ObserveGroupsRequest([], None))
+            driver.call("groups.observe", [], None)
         assert driver.problem == "the driver process was stuck"
     finally:
         driver.end()
