@@ -347,10 +347,9 @@ def run_control_plane(
         # Only now, so that a mistyped address is not recorded as the jobs' cluster.
         lease = take_lease(engine, name_of_cluster, lambda: os.kill(os.getpid(), signal.SIGTERM))
         control = _assemble_for_ray(settings, store, lease, cluster, clock, wake)
+        control.receivers.save_setting()
         stack.enter_context(run_control_loops(control, settings.keep_days))
-        dispatcher = NotificationDispatcher(
-            store.outbox, control.receivers, clock, lambda: control.leadership.fence
-        )
+        dispatcher = NotificationDispatcher(store.outbox, control.receivers, clock)
         stack.enter_context(dispatcher.sending())
         yield control
     if lease.is_lost:

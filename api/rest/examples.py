@@ -39,7 +39,6 @@ BODIES: dict[str, dict[str, Any]] = {
         "project": "default",
         "url": "https://hooks.example/keepstep",
     },
-    "TargetChange": {"events": ["JobFailed"]},
     "UserRequest": {"name": "ann", "role": "submitter"},
     "UserChange": {"role": "operator"},
     "TokenRequest": {"name": "laptop", "user": "ann", "days": 90},

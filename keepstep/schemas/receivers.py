@@ -13,6 +13,8 @@ class Target(TypedDict):
     name: str
     project: str
     """`*` stands for all."""
+    user: str | None
+    """It hears only about this user's jobs. null for the target of a project."""
     service: str
     """The scheme of its URL, such as `https`, `mailtos` or `slack`."""
     events: list[str]
@@ -23,7 +25,7 @@ class Target(TypedDict):
     dropped: int
     """Notifications that it never received, because it refused them or failed for a day."""
     failing: bool
-    """Whether the last try failed. A notification that KeepStep dropped does not count."""
+    """Whether the last try failed."""
     last_sent_at: Time | None
     """null if it has not received a notification yet."""
     last_failed_at: Time | None

@@ -24,6 +24,7 @@ def upgrade() -> None:
     _drop_claims()
     _merge_verification_steps()
     _migrate_targets()
+    _merge_outboxes()
     op.execute("ALTER TABLE jobs DROP COLUMN estimated_start_at")
     op.add_column("nodes", sa.Column("drill_at", sa.Double()))
     op.add_column("nodes", sa.Column("drilled_job", sa.Text))
@@ -35,6 +36,32 @@ def _move_lease_to_meta() -> None:
     op.execute("INSERT INTO meta (key, value) SELECT 'fence', CAST(fence AS TEXT) FROM leases")
     op.execute("INSERT INTO meta (key, value) SELECT 'cluster', coalesce(cluster, '') FROM leases")
     op.drop_table("leases")
+
+
+def _merge_outboxes() -> None:
+    """Move the notifications that wait, in both of 0.3's tables, into one outbox."""
+    op.add_column("targets", sa.Column("user", sa.Text))
+    op.create_table(
+        "outbox",
+        sa.Column("id", sa.BigInteger().with_variant(sa.Integer, "sqlite"), nullable=False),
+        sa.Column("target_id", sa.BigInteger, nullable=False),
+        sa.Column("at", sa.Double, nullable=False),
+        *(sa.Column(name, sa.Text, nullable=False) for name in ("event", "text")),
+        *(sa.Column(name, sa.Text) for name in ("node", "job_id", "project")),
+        sa.PrimaryKeyConstraint("id", name="pk_outbox"),
+        sa.ForeignKeyConstraint(["target_id"], ["targets.id"], name="fk_outbox_target_id", ondelete="CASCADE"),
+        sqlite_autoincrement=True,
+    )
+    op.create_index("ix_outbox_target_id_id", "outbox", ["target_id", "id"])
+    insert = "INSERT INTO outbox (target_id, at, event, text, node, job_id, project)"
+    op.execute(f"{insert} SELECT target_id, at, event, text, node, job_id, project FROM deliveries ORDER BY id")
+    op.execute(
+        f"""{insert} SELECT t.id, n.at, n.event, n.text, n.node, n.job_id, n.project FROM notices n JOIN targets t
+        ON (t.project IN ('*', n.project) OR n.affected LIKE '%"' || t.project || '"%')
+        AND (t.events = '[]' OR t.events LIKE '%"' || n.event || '"%') ORDER BY n.id"""
+    )
+    op.drop_table("deliveries")
+    op.drop_table("notices")
 
 
 def _migrate_targets() -> None:

@@ -1,4 +1,4 @@
-"""Sends one notification to one URL: to a webhook with httpx, to mail and chat with Apprise.
+"""Sends one message to one URL: to a webhook with httpx, to mail and chat with Apprise.
 
 Invariant: a URL is a secret, because most services put their token into it. So we pass on no text
 of a library or a receiver.
@@ -10,13 +10,14 @@ import html
 import json
 import logging
 import re
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
 import httpx
 from standardwebhooks import Webhook
 
-from orchestrator.core.notifications.messages import Notification
+from orchestrator.core.notifications.messages import Notification, merge_texts
 from orchestrator.core.notifications.receivers import MAIL, WEBHOOKS, url_problem, url_scheme
 
 TIMEOUT_S = 10.0
@@ -28,14 +29,14 @@ SUBJECT_CHARACTERS = 120
 HARMLESS = str.maketrans({"<": "‹", ">": "›", "[": "(", "]": ")", "@": "@\u200b"})
 NO_APPRISE = (
     "mail and chat need the package apprise; "
-    "run `pip install 'keepstep[notices]'` on every server, and restart them"
+    "run `pip install 'keepstep[notices]'` on the server, and restart it"
 )
 
 
 class DeliveryError(Exception):
     """The text says why, without secrets.
 
-    ``is_final``: the receiver would never accept this notification.
+    ``is_final``: the receiver would never accept this message.
     """
 
     def __init__(self, text: str, is_final: bool = False) -> None:
@@ -64,8 +65,10 @@ def check_url(url: str) -> None:
         raise DeliveryError("has no valid host and port; write it as https://host/path")
 
 
-def send_notification(notification: Notification, url: str, secret: str | None = None) -> None:
-    """Send a notification.
+def send_message(
+    notifications: Sequence[Notification], url: str, secret: str | None = None
+) -> None:
+    """Send notifications, oldest first, as one message.
 
     ``secret`` signs it for a webhook. Raises DeliveryError. A receiver that answers slowly enough
     can block this forever.
@@ -73,9 +76,9 @@ def send_notification(notification: Notification, url: str, secret: str | None =
     _keep_urls_out_of_logs()
     try:
         if url_scheme(url) in WEBHOOKS:
-            _post_to_webhook(notification, url, secret)
+            _post_to_webhook(notifications, url, secret)
         else:
-            _send_with_apprise(notification, url)
+            _send_with_apprise(merge_texts(notifications), url)
     except DeliveryError:
         raise
     except Exception as error:
@@ -88,32 +91,35 @@ def _keep_urls_out_of_logs() -> None:
     logging.getLogger("apprise").propagate = False
 
 
-def _post_to_webhook(notification: Notification, url: str, secret: str | None) -> None:
-    """POST a notification as JSON, with the headers of Standard Webhooks. Raises DeliveryError."""
-    at = (
-        datetime.fromtimestamp(notification.at, UTC)
-        .isoformat(timespec="milliseconds")
-        .replace("+00:00", "Z")
-    )
-    # The webhooks of chat services read <...> as a mention or a link.
-    text = html.escape(notification.text, quote=False)
-    about = {
+def _describe_notification(notification: Notification) -> dict[str, Any]:
+    at = datetime.fromtimestamp(notification.at, UTC).isoformat(timespec="milliseconds")
+    return {
+        "id": notification.id,
+        "at": at.replace("+00:00", "Z"),
+        "event": notification.event,
         "node": notification.node,
         "job_id": notification.job_id,
         "project": notification.project,
-        "others": notification.others,
     }
-    body = json.dumps(
-        {"id": notification.id, "at": at, "event": notification.event, "text": text, **about}
-    )
+
+
+def _post_to_webhook(notifications: Sequence[Notification], url: str, secret: str | None) -> None:
+    """POST a message as JSON, with the headers of Standard Webhooks. Raises DeliveryError."""
+    items = [_describe_notification(notification) for notification in notifications]
+    # The webhooks of chat services read <...> as a mention or a link.
+    text = html.escape(merge_texts(notifications), quote=False)
+    body = json.dumps(items[0] | {"text": text, "items": items})
+    # With the time, because ids repeat after a backup is restored.
+    newest = notifications[-1]
+    message_id = f"msg_{newest.id or 0}_{round(newest.at * 1000)}"
     now = datetime.now(UTC)
     headers = {
         "content-type": "application/json",
-        "webhook-id": notification.message_id,
+        "webhook-id": message_id,
         "webhook-timestamp": str(int(now.timestamp())),
     }
     if secret is not None:
-        headers["webhook-signature"] = Webhook(secret).sign(notification.message_id, now, body)
+        headers["webhook-signature"] = Webhook(secret).sign(message_id, now, body)
     # Only the status matters, so do not read the body of the answer.
     with httpx.stream("POST", url, content=body, headers=headers, timeout=TIMEOUT_S) as answer:
         if not answer.is_success:
@@ -160,12 +166,10 @@ def _build_apprise(url: str) -> Any:
     return apprise.Apprise(service, asset=asset)
 
 
-def _send_with_apprise(notification: Notification, url: str) -> None:
-    """Send a notification as a mail or a chat message. Raises DeliveryError."""
-    text = " ".join(notification.text.split())
+def _send_with_apprise(text: str, url: str) -> None:
+    """Send a mail or a chat message. Raises DeliveryError."""
     if url_scheme(url) in MAIL:
-        summary, _, _ = text.partition(". See `")  # the subject leaves out the command to run
-        title = f"KeepStep: {summary[:SUBJECT_CHARACTERS]}"
+        title = f"KeepStep: {text.splitlines()[0][:SUBJECT_CHARACTERS]}"
         body = text
     else:
         title = ""

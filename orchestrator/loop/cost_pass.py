@@ -186,6 +186,7 @@ class CostPass:
                 f"{text}.",
                 job_id=job_id,
                 project=project,
+                user=owner.user if isinstance(owner, Job) else None,
             )
             for reason, text in alerts
         ]

@@ -16,6 +16,7 @@ from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.workloads import SchedulerConfig
+from orchestrator.core.notifications.receivers import NotificationReceiver
 from orchestrator.loop.cost_pass import CostPass
 from orchestrator.loop.experiment_loop import ExperimentLoop
 from orchestrator.loop.reconciler import Reconciler
@@ -46,6 +47,7 @@ class Place:
 
     def __init__(self, store: SqlStore, folder: Path, prices: Sequence[Price] = ()) -> None:
         self.store, self.clock, self.wake = store, SimClock(), threading.Event()
+        store.outbox.save_setting_target(NotificationReceiver("webhook_url", "*", (), "https", "sealed", 0.0))
         self.cluster = SimCluster(self.clock, Dice(1, faults=False), nodes=1)
         self.secrets = JobSecrets(store, FernetVault(lambda make: (KEY,)))
         self.inventory = InventoryUpdater(store, self.cluster.storage, lambda job: job.id)

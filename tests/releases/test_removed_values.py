@@ -37,3 +37,15 @@ def test_a_target_of_jumps_gets_differing_resumes(tmp_path: Path, events: list[s
     values = f"'ops', '*', '{json.dumps(events)}', 'json', 0, '{{}}'"
     change = f"INSERT INTO targets (name, project, events, service, created_at, health) VALUES ({values})"
     assert upgrade_with(tmp_path, change, "SELECT events FROM targets") == ['["ResumeDiffers"]']
+
+
+def test_waiting_notifications_reach_the_outbox(tmp_path: Path) -> None:
+    change = """
+        DELETE FROM notices; DELETE FROM deliveries; DELETE FROM targets;
+        INSERT INTO targets (id, name, project, events, service, created_at, health)
+            VALUES (7, 'ops', 'a', '["NodeLost"]', 'json', 0, '{}');
+        INSERT INTO deliveries (target_id, id, at, event, text) VALUES (7, 1, 0, 'NodeLost', 'handed over');
+        INSERT INTO notices (at, event, text, affected) VALUES (0, 'NodeLost', 'new', '["a"]'), (0, 'NodeLost', 'other project', '["b"]'),
+            (0, 'NodeCordoned', 'other event', '["a"]');
+    """
+    assert upgrade_with(tmp_path, change, "SELECT text FROM outbox ORDER BY id") == ["handed over", "new"]

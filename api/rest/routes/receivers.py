@@ -32,8 +32,12 @@ class TargetRequest(RequestBody):
     name: Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9._-]*$", max_length=63)] = (
         Field(description=f"{NAME_RULE}.")
     )
-    project: ProjectOrWildcard = Field(
-        description=f"The project whose notifications it gets: `*` for all, or {NAME_RULE}."
+    project: ProjectOrWildcard | None = Field(
+        None,
+        description=(
+            f"For operators: the project whose notifications it gets, `*` for all or {NAME_RULE}. "
+            "Without it, the target hears about your own jobs."
+        ),
     )
     url: str = Field(
         description=(
@@ -54,23 +58,18 @@ class TargetRequest(RequestBody):
         return value
 
 
-class TargetChange(RequestBody):
-    """What to change about a target."""
-
-    events: list[Annotated[NoticeEvent, Strict(False)]] = Field(max_length=50, description=EVENTS)
-
-
 def _serialize_receiver(receiver: NotificationReceiver, waiting: int) -> schemas.Target:
     health = receiver.health
     return schemas.Target(
         name=receiver.name,
         project=receiver.project,
+        user=receiver.user,
         service=receiver.service,
         events=list(receiver.events),
         created_at=format_utc(receiver.created_at),
         waiting=waiting,
         dropped=health.dropped,
-        failing=health.failures > 0,
+        failing=health.is_failing,
         last_sent_at=format_optional_utc(health.sent_at),
         last_failed_at=format_optional_utc(health.failed_at),
         last_error=health.error,
@@ -81,7 +80,7 @@ def _serialize_receiver(receiver: NotificationReceiver, waiting: int) -> schemas
 def targets(
     use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Target]:
-    """By name, with when each last failed and why.
+    """By name, with when each last failed and why. Only operators see more than their own.
 
     The server's setting `webhook_url` appears as a target of that name.
     """
@@ -109,24 +108,6 @@ def add_target(use_cases: InjectedUseCases, asked: TargetRequest) -> schemas.New
 
 
 @router.post(
-    "/targets/{name}",
-    summary="Change a target",
-    responses=error_responses(404, 409, 413),
-)
-def change_target(
-    use_cases: InjectedUseCases,
-    name: ReceiverNameParam,
-    asked: TargetChange,
-) -> schemas.Target:
-    """Notifications that wait already are still sent.
-
-    To change the URL or the project, remove the target and add it again.
-    """
-    receiver = use_cases.receivers.change(name, asked.events)
-    return _serialize_receiver(receiver, use_cases.receivers.waiting().get(receiver.id, 0))
-
-
-@router.post(
     "/targets/{name}/test",
     summary="Send a test notification",
     responses=error_responses(404, 413),
@@ -137,8 +118,8 @@ def test_target(use_cases: InjectedUseCases, name: ReceiverNameParam) -> schemas
 
     Returns 200 even if that fails.
     """
-    result = use_cases.receivers.test(name)
-    return schemas.TargetTest(sent=not result.error, error=result.error)
+    error = use_cases.receivers.test(name)
+    return schemas.TargetTest(sent=not error, error=error)
 
 
 @router.delete(

@@ -1,4 +1,4 @@
-"""target add, list, set, test and remove."""
+"""target add, list, test and remove."""
 
 from __future__ import annotations
 
@@ -15,21 +15,24 @@ if TYPE_CHECKING:
     from keepstep.schemas import Target
 
 target = typer.Typer(
-    help="Send notifications to webhooks, mail and chat. Only for operators.",
+    help="Send notifications to webhooks, mail and chat.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
 ReceiverArgument = Annotated[str, typer.Argument(help="The target's name.")]
-EVENT = "An event that it gets, such as JobFailed, or all. Repeat it for more."
 
 
 @target.command("add")
 def add_target(
     name: ReceiverArgument,
     project: Annotated[
-        str, typer.Option(help="The project whose notifications it gets, or '*' for all.")
-    ],
-    event: Annotated[list[str] | None, typer.Option(help=f"{EVENT} Default: all.")] = None,
+        str | None,
+        typer.Option(help="For operators: a project, or '*' for all. Default: your own jobs."),
+    ] = None,
+    event: Annotated[
+        list[str] | None,
+        typer.Option(help="An event that it gets, such as JobFailed. Repeatable. Default: all."),
+    ] = None,
     reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -45,7 +48,7 @@ def add_target(
         raise BadInput(
             "url: is missing; write it to standard input, or run this command in a terminal"
         )
-    added = client.add_target(name, project, url, _choose_events(event or ()))
+    added = client.add_target(name, project, url, event or ())
     if as_json:
         show.print_json(added)
         return
@@ -65,24 +68,6 @@ def list_targets(as_json: AsJson = False, state_dir: StateDir = None) -> None:
         show.print_json_items(targets)
     else:
         _print_receivers(targets)
-
-
-@target.command("set")
-def set_target(
-    name: ReceiverArgument,
-    event: Annotated[list[str], typer.Option(help=EVENT)],
-    reason: ReasonOption = "",
-    as_json: AsJson = False,
-    state_dir: StateDir = None,
-) -> None:
-    """Replace the events that a target gets. To change its URL or project, remove it and add it
-    again.
-    """
-    changed = connect(state_dir, reason).change_target(name, _choose_events(event))
-    if as_json:
-        show.print_json(changed)
-    else:
-        _print_receivers([changed])
 
 
 @target.command("test")
@@ -121,16 +106,11 @@ def remove_target(
         show.print_line(f"Target {name} is removed.")
 
 
-def _choose_events(events: Sequence[str]) -> Sequence[str]:
-    """Return the events for the REST API, where an empty list means all."""
-    return () if "all" in events else events
-
-
 def _print_receivers(targets: Sequence[Target]) -> None:
     rows = [
         [
             receiver["name"],
-            receiver["project"],
+            f"user {receiver['user']}" if receiver["user"] else receiver["project"],
             receiver["service"],
             _describe_status(receiver),
             receiver["waiting"],
@@ -141,7 +121,7 @@ def _print_receivers(targets: Sequence[Target]) -> None:
         for receiver in targets
     ]
     show.print_table(
-        ["NAME", "PROJECT", "SERVICE", "STATUS", "WAITING", "DROPPED", "LAST SENT", "EVENTS"],
+        ["NAME", "JOBS OF", "SERVICE", "STATUS", "WAITING", "DROPPED", "LAST SENT", "EVENTS"],
         rows,
         cut=["EVENTS"],
     )

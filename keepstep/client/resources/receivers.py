@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 class ReceiverClient(BaseClient):
     """Manages the targets of notifications.
 
-    Only operators and admins may see and change targets.
+    Operators and admins manage all targets, and other users those for their own jobs.
     """
 
     def targets(self) -> Sequence[Target]:
@@ -22,9 +22,9 @@ class ReceiverClient(BaseClient):
         return [*self._server.iter_items("/targets", limit=PAGE)]
 
     def add_target(
-        self, name: str, project: str, url: str, events: Sequence[str] = ()
+        self, name: str, project: str | None, url: str, events: Sequence[str] = ()
     ) -> NewTarget:
-        """Send the notifications of a project, or of all ("*"), to ``url``.
+        """Send the notifications of a project, of all ("*") or of your jobs (None) to ``url``.
 
         No ``events``: all. The answer has a webhook's signing secret.
         """
@@ -32,15 +32,6 @@ class ReceiverClient(BaseClient):
             "NewTarget",
             self._server.post(
                 "/targets", {"name": name, "project": project, "url": url, "events": [*events]}
-            ),
-        )
-
-    def change_target(self, name: str, events: Sequence[str]) -> Target:
-        """Replace the events that a target gets. No ``events``: all."""
-        return cast(
-            "Target",
-            self._server.post(
-                resource_path("targets", name), {"events": [*events]}, idempotent=True
             ),
         )
 

@@ -398,21 +398,6 @@ NODE_EVENTS = Table(
     sqlite_autoincrement=True,
 )
 
-# New notifications, until the leader hands them to their targets.
-NOTIFICATIONS = Table(
-    "notices",
-    METADATA,
-    _row_id(),
-    _instant("at"),
-    _text("event"),
-    _text("text"),
-    _text("node", null=True),
-    _text("job_id", null=True),
-    _text("project", null=True),
-    Column("affected", Text, nullable=False, server_default="[]", info={"json": True}),
-    _text("episode", null=True),
-    sqlite_autoincrement=True,
-)
 
 TARGETS = Table(
     "targets",
@@ -425,20 +410,23 @@ TARGETS = Table(
     _text("sealed", null=True),
     _instant("created_at"),
     _json("health"),
+    _text("user", null=True),
     _text("created_with", null=True),
     UniqueConstraint("name"),
     sqlite_autoincrement=True,
 )
 
-# The notifications that a target has not received yet. They keep their ids.
-DELIVERIES = Table(
-    "deliveries",
+# The notifications that each target has not received yet.
+OUTBOX = Table(
+    "outbox",
     METADATA,
-    Column("target_id", BigInteger, ForeignKey("targets.id", ondelete="CASCADE"), primary_key=True),
-    Column("id", BigInteger, primary_key=True),
+    _row_id(),
+    Column("target_id", BigInteger, ForeignKey("targets.id", ondelete="CASCADE"), nullable=False),
     _instant("at"),
     *map(_text, ("event", "text")),
-    *(_text(name, null=True) for name in ("node", "job_id", "project", "episode")),
+    *(_text(name, null=True) for name in ("node", "job_id", "project")),
+    Index(None, "target_id", "id"),
+    sqlite_autoincrement=True,
 )
 
 # Shares of deleted jobs in the counters of /metrics, which must not fall. These rows do not

@@ -24,7 +24,7 @@ class Permission(StrEnum):
     STOP = "cancel, suspend and resume jobs"
     RUN = "submit, retry, change and delete jobs, and run commands in them"
     MONITOR = "read figures about all projects"
-    OPERATE = "cordon, drain and check nodes, and manage the targets of notices"
+    OPERATE = "cordon, drain and check nodes, and manage all targets of notifications"
     ADMINISTER = "manage users and projects, and read the audit log"
 
 

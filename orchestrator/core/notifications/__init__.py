@@ -1,1 +1,1 @@
-"""PURE: which changes cause a notification, who receives it, and how several are batched."""
+"""PURE: which changes cause a notification, and who receives it."""

@@ -1,15 +1,13 @@
 """Decides what notifications report, and which of KeepStep's own changes go into the audit log.
 
 PURE. A notification is saved together with the change that it reports, and sent afterwards.
-
-An ``update`` is the decision about one job, with its new events. A receiver is a webhook, mailbox
-or chat. Notifications with the same ``episode`` repeat each other, so a target gets only the first.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
@@ -49,6 +47,7 @@ class NoticeEvent(StrEnum):
 TEST = "Test"  # the event of a test notification, which no target can refuse
 AFFECTED_S = DAY  # news about a node concerns the projects whose jobs ran on it within this time
 MAX_QUOTE_CHARS = 500  # characters of a job's own text in a notification
+MAX_LINES = 10  # notifications whose text a message shows
 TEXTS: dict[str, str] = {
     NodeReason.CORDONED: "Node {node} was cordoned by {actor}: {message}",
     NodeReason.DRAINING: "Node {node} is being drained by {actor}: {message}",
@@ -91,34 +90,30 @@ class Notification:
     node: str | None = None
     job_id: str | None = None
     project: str | None = None
-    affected: tuple[str, ...] = ()  # the projects that have used ``node``; the store fills it in
+    user: str | None = None  # who submitted the job
     id: int | None = None  # assigned by the store, increasing
-    episode: str | None = None  # notifications with the same one repeat each other
-    # The nodes or job ids of the notifications that were merged into this one.
-    others: tuple[str, ...] = ()
 
-    @property
-    def message_id(self) -> str:
-        """An id by which a receiver can spot duplicates. It is the same in every retry.
 
-        It includes the time, because ids repeat after a backup is restored.
-        """
-        return f"msg_{self.id or 0}_{round(self.at * 1000)}"
+def merge_texts(notifications: Sequence[Notification]) -> str:
+    """Return the text of one message. Several notifications get a count, and a line each."""
+    lines = [" ".join(one.text.split()) for one in notifications[:MAX_LINES]]
+    if len(notifications) > MAX_LINES:
+        lines.append(f"And {len(notifications) - MAX_LINES:,} more.")
+    if len(notifications) > 1:
+        counts = Counter(one.event for one in notifications)
+        lines.insert(0, ", ".join(f"{count:,} {event}" for event, count in counts.items()))
+    return "\n".join(lines)
 
 
 def build_node_notifications(events: Iterable[NodeEventRecord]) -> list[Notification]:
     """Return a notification for each node event that has a text in ``TEXTS``."""
-    notifications = []
-    for event in events:
-        if event.reason not in TEXTS:
-            continue
-        text = TEXTS[event.reason].format_map(vars(event))
-        # A node that is lost again and again is one episode.
-        episode = f"{event.node} lost" if event.reason == NodeReason.LOST else None
-        notifications.append(
-            Notification(event.at, event.reason, text, event.node, episode=episode)
+    return [
+        Notification(
+            event.at, event.reason, TEXTS[event.reason].format_map(vars(event)), event.node
         )
-    return notifications
+        for event in events
+        if event.reason in TEXTS
+    ]
 
 
 def build_job_notifications(update: JobUpdate) -> list[Notification]:
@@ -137,9 +132,8 @@ def build_job_notifications(update: JobUpdate) -> list[Notification]:
     ):
         is_outage = event in (NoticeEvent.LONG_PAUSE, NoticeEvent.SAVING_OVERDUE)
         if speaks_for_itself or is_outage:
-            episode = _episode_key(update, event)
             notifications.append(
-                Notification(at, event, text, job_id=job.id, project=job.project, episode=episode)
+                Notification(at, event, text, job_id=job.id, project=job.project, user=job.user)
             )
     return notifications
 
@@ -203,30 +197,6 @@ def _list_end(update: JobUpdate) -> Iterator[_JobNews]:
         command = "report" if job.set_state else "get"
         text = f"{subject} {result}. See `keepstep {command} {job.id}`."
         yield _JobNews(at, NoticeEvent.JOB_SUCCEEDED, text)
-
-
-def _episode_key(update: JobUpdate, event: NoticeEvent) -> str | None:
-    """Return a key that is equal for notifications that repeat each other.
-
-    None means that the notification never counts as a repeat.
-    """
-    job = update.job
-    lacks_checkpoints = job.backlog.lacks_checkpoints
-    # A pause while checkpoints are overdue belongs to the same outage, so it gets the same key.
-    if event is NoticeEvent.SAVING_OVERDUE or (
-        event is NoticeEvent.LONG_PAUSE and lacks_checkpoints
-    ):
-        return f"{job.id} overdue {job.backlog.overdue_since} {lacks_checkpoints}"
-    # Apart from those, only the warnings, which ``ADVICE`` lists, count as repeats.
-    if event not in ADVICE:
-        return None
-    is_restarting = any(each.reason == EventReason.FAILURE for each in update.events)
-    # A warning that leads to a rollback has its own key, so the owner still hears if that fails.
-    if is_restarting and event in (NoticeEvent.DIVERGED, NoticeEvent.REPLICAS_DIFFER):
-        return f"{job.id} {event} rollback"
-    # ``paused_attempt`` changes when KeepStep suspends the job because a resume gave other results.
-    # The job then waits for its user, so the same warning is news again.
-    return f"{job.id} {event} {job.paused_attempt}"
 
 
 def audit_preemptions(update: JobUpdate) -> list[AuditRecord]:

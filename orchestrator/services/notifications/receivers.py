@@ -1,9 +1,7 @@
-"""What operators do with targets: add, list, change, test and remove them.
+"""Adds, lists, tests and removes the targets of notifications.
 
-A target outlives the expiry of the token that added it, because alarms must not stop by themselves.
-
-A target is a webhook, mailbox or chat that gets notifications. The one named SETTING stands for the
-server's setting ``webhook_url``.
+Operators manage all targets, and other users those for their own jobs. The target named SETTING
+stands for the server's setting ``webhook_url``.
 """
 
 from __future__ import annotations
@@ -11,28 +9,26 @@ from __future__ import annotations
 import base64
 import secrets
 from collections.abc import Sequence
-from dataclasses import replace
 
 from orchestrator.adapters import senders
 from orchestrator.adapters.db.repositories.notifications import SqlOutbox
 from orchestrator.adapters.vault import FernetVault
-from orchestrator.core.access.permissions import ALL_PROJECTS
-from orchestrator.core.notifications.digests import NotificationDigest
+from orchestrator.core.access.permissions import ALL_PROJECTS, Permission
 from orchestrator.core.notifications.messages import TEST, Notification
 from orchestrator.core.notifications.receivers import (
     CLUSTER_EVENTS,
     SETTING,
+    SETTING_EVENTS,
     WEBHOOKS,
-    DeliveryResult,
     NotificationReceiver,
     url_scheme,
 )
-from orchestrator.errors import Locked, NotFoundError, RefusedError, Unavailable
+from orchestrator.errors import ForbiddenError, Locked, NotFoundError, RefusedError, Unavailable
 from orchestrator.ports import WallClock
 from orchestrator.principal import ScopedService
 from workers.system.background import BoundedExecutor
 
-SEND_S = 25.0  # for one notification; the client waits 30 s for the result of a test
+SEND_S = 25.0  # for one message; the client waits 30 s for the result of a test
 MAX_CALLS_PER_TARGET = 4  # at a time, including those that hang
 LOCKED_REMEDY = (
     "restart the server with its original key (KEEPSTEP_SECRETS_KEY or secrets.key), "
@@ -53,25 +49,54 @@ class ReceiverService(ScopedService):
         self._outbox = outbox
         self._vault = vault
         self._clock = clock
-        self.webhook_url = webhook_url
+        self._webhook_url = webhook_url
         # By target, so that one that hangs uses up no threads of others.
         self._calls: dict[int | None, BoundedExecutor] = {}
 
+    def save_setting(self) -> None:
+        """Save the target that stands for ``webhook_url``, or remove it if that is unset."""
+        receiver = None
+        if self._webhook_url is not None:
+            service = url_scheme(self._webhook_url)
+            now = self._clock.now()
+            receiver = NotificationReceiver(
+                SETTING, ALL_PROJECTS, SETTING_EVENTS, service, sealed=None, created_at=now
+            )
+        self._outbox.save_setting_target(receiver)
+
     def all(self) -> list[NotificationReceiver]:
-        return self._outbox.receivers()
+        """Return the targets that the principal may manage, by name."""
+        return [
+            receiver
+            for receiver in self._outbox.receivers()
+            if self.principal.may(Permission.OPERATE) or receiver.user == self.principal.user
+        ]
 
     def waiting(self) -> dict[int | None, int]:
         """Return by target id how many notifications wait, if any do."""
         return self._outbox.waiting()
 
     def add(
-        self, name: str, project: str, url: str, events: Sequence[str]
+        self, name: str, project: str | None, url: str, events: Sequence[str]
     ) -> tuple[NotificationReceiver, str | None]:
-        """Add a target.
+        """Add a target for a project, or without one for the principal's own jobs.
 
-        Return it, and its signing secret if it is a webhook. Raises RefusedError.
+        Return it, and its signing secret if it is a webhook. Raises RefusedError, ForbiddenError.
         """
-        self.principal.audit(target=name, project=project)
+        self.principal.audit(target=name, project=project or "")
+        if project is not None and not self.principal.may(Permission.OPERATE):
+            raise ForbiddenError(
+                "only operators may add a target for a project; "
+                "leave out `project` to hear about your own jobs"
+            )
+        cluster_events = [event for event in events if event in CLUSTER_EVENTS]
+        if cluster_events and project != ALL_PROJECTS:
+            raise RefusedError(
+                "bad_target",
+                f"{cluster_events[0]} is about the whole cluster; "
+                "remove it, or use a target for the project *",
+                "events",
+            )
         if name == SETTING:
             raise RefusedError(
                 "bad_target",
@@ -95,78 +120,59 @@ class ReceiverService(ScopedService):
             raise Unavailable(f"the URL cannot be encrypted: {error}") from error
         receiver = NotificationReceiver(
             name,
-            project,
-            events=(),
+            project or ALL_PROJECTS,
+            events=tuple(dict.fromkeys(map(str, events))),
             service=url_scheme(url),
             sealed=sealed,
             created_at=self._clock.now(),
+            user=None if project else self.principal.user,
         )
-        receiver = self._with_events(receiver, events)
+        self.principal.audit(
+            detail=f"service = {receiver.service}, events = {', '.join(receiver.events) or 'all'}"
+        )
         self._outbox.add_target(receiver)
         return receiver, secret
 
-    def change(self, name: str, events: Sequence[str]) -> NotificationReceiver:
-        """Replace the events of a target. Raises RefusedError."""
-        receiver = self._with_events(self._require_changeable(name), events)
-        self._outbox.save_events(receiver)
-        return receiver
-
     def remove(self, name: str) -> None:
         """Remove a target. Raises RefusedError."""
-        self._calls.pop(self._require_changeable(name).id, None)
+        receiver = self._require_target(name)
+        if name == SETTING:
+            raise RefusedError(
+                "target_is_setting",
+                f"{SETTING} is a setting; to end it, remove KEEPSTEP_WEBHOOK_URL and restart the "
+                "server",
+            )
+        self._calls.pop(receiver.id, None)
         self._outbox.remove_target(name)
 
-    def test(self, name: str) -> DeliveryResult:
-        """Send a test notification to a target now, bypassing its queue, and record the result.
-
-        If the target is in a backoff after failed deliveries, a successful test ends that backoff.
-        """
-        receiver = self._require_target(name)
-        project = None if receiver.project == ALL_PROJECTS else receiver.project
-        notification = Notification(
-            self._clock.now(),
-            TEST,
-            f"This is a test of the target {name}, sent by {self.principal.actor}.",
-            project=project,
-        )
-        # A failed test must not count as a dropped notification in the target's health.
-        result = replace(self.send(receiver, notification), is_final=False)
-        # Any server may send a test, so saving it needs no leader's fence.
-        self._outbox.save_result(receiver, NotificationDigest(notification), result, fence=None)
-        self.principal.audit(detail=result.error or "sent")
-        return result
-
-    def send(self, receiver: NotificationReceiver, notification: Notification) -> DeliveryResult:
-        """Try once to send a notification, for at most SEND_S."""
+    def test(self, name: str) -> str:
+        """Send a test notification now. Return why that failed, or an empty text."""
+        text = f"This is a test of the target {name}, sent by {self.principal.actor}."
+        problem = ""
         try:
-            url, secret = self._read_url_and_secret(receiver)
-            # Each target has its own threads, so a target that hangs cannot block the others.
-            self._calls.setdefault(receiver.id, BoundedExecutor(MAX_CALLS_PER_TARGET)).wait(
-                senders.send_notification, notification, url, secret, limit_s=SEND_S
-            )
+            self.send(self._require_target(name), [Notification(self._clock.now(), TEST, text)])
         except senders.DeliveryError as error:
-            return DeliveryResult(self._clock.now(), str(error), error.is_final)
-        except TimeoutError:
-            return DeliveryResult(
-                self._clock.now(), f"the receiver did not finish its answer within {SEND_S:g} s"
-            )
-        return DeliveryResult(self._clock.now())
+            problem = str(error)
+        self.principal.audit(detail=problem or "sent")
+        return problem
 
-    def _read_url_and_secret(self, receiver: NotificationReceiver) -> tuple[str, str | None]:
-        """Return a target's URL, and its signing secret if it has one. Raises DeliveryError."""
-        if receiver.sealed is None:  # it stands for the server's setting
-            if self.webhook_url is None:
-                raise senders.DeliveryError(
-                    "this server lacks KEEPSTEP_WEBHOOK_URL; set it on every server"
-                )
-            return self.webhook_url, None
+    def send(self, receiver: NotificationReceiver, notifications: Sequence[Notification]) -> None:
+        """Try once to send notifications as one message, within SEND_S. Raises DeliveryError."""
+        calls = self._calls.setdefault(receiver.id, BoundedExecutor(MAX_CALLS_PER_TARGET))
         try:
-            values = self._vault.open(receiver.sealed)
+            # Only the setting's target has nothing sealed.
+            values = self._vault.open(receiver.sealed) if receiver.sealed else {}
+            url = values.get("url", self._webhook_url)
+            secret = values.get("secret")
+            calls.wait(senders.send_message, notifications, url, secret, limit_s=SEND_S)
         except Locked as error:
             raise senders.DeliveryError(
                 f"its secrets cannot be decrypted: {error}; {LOCKED_REMEDY}"
             ) from None
-        return values["url"], values.get("secret")
+        except TimeoutError:
+            raise senders.DeliveryError(
+                f"the receiver did not finish its answer within {SEND_S:g} s"
+            ) from None
 
     def _require_target(self, name: str) -> NotificationReceiver:
         receiver = next((receiver for receiver in self.all() if receiver.name == name), None)
@@ -176,31 +182,3 @@ class ReceiverService(ScopedService):
             )
         self.principal.audit(project=receiver.project)
         return receiver
-
-    def _require_changeable(self, name: str) -> NotificationReceiver:
-        receiver = self._require_target(name)
-        if name == SETTING:
-            raise RefusedError(
-                "target_is_setting",
-                f"{SETTING} is a setting; to end it, remove KEEPSTEP_WEBHOOK_URL and restart the "
-                "servers",
-            )
-        return receiver
-
-    def _with_events(
-        self, receiver: NotificationReceiver, events: Sequence[str]
-    ) -> NotificationReceiver:
-        """Return the target with these events. Raises RefusedError for one that it cannot get."""
-        cluster_events = [event for event in events if event in CLUSTER_EVENTS]
-        if cluster_events and receiver.project != ALL_PROJECTS:
-            raise RefusedError(
-                "bad_target",
-                f"{cluster_events[0]} is about the whole cluster; "
-                "remove it, or use a target for the project *",
-                "events",
-            )
-        unique_events = tuple(dict.fromkeys(map(str, events)))
-        self.principal.audit(
-            detail=f"service = {receiver.service}, events = {', '.join(unique_events) or 'all'}"
-        )
-        return replace(receiver, events=unique_events)

@@ -35,9 +35,9 @@ def lowest_role(method: str, template: str) -> str:
     )
     if re.match("/(users|audit|admin|join-tokens)", path) or (path.startswith("/projects") and changes):
         return "admin"
-    if path == "/metrics" or re.match("/nodes/[^/]+/|/cluster/|/targets", path):
+    if path == "/metrics" or re.match("/nodes/[^/]+/|/cluster/", path):
         return "operator"
-    if "/execs" in path or path.startswith("/bundles") or (changes and not re.match("/(tokens|login-links|logout)", path)):
+    if "/execs" in path or path.startswith(("/bundles", "/targets")) or (changes and not re.match("/(tokens|login-links|logout)", path)):
         return "submitter"
     return "viewer"
 

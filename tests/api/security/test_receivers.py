@@ -11,6 +11,7 @@ import socket
 import sys
 from collections.abc import Iterator
 from concurrent import futures
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -44,8 +45,8 @@ class Post:
         self.restart(server.control.receivers._vault)
 
     def restart(self, vault: FernetVault) -> None:
-        outbox, leadership = self.server.control.store.outbox, self.server.control.leadership
-        self.courier = NotificationDispatcher(outbox, ReceiverService(outbox, vault, self.clock, None), self.clock, leadership.require)
+        outbox = self.server.control.store.outbox
+        self.courier = NotificationDispatcher(outbox, ReceiverService(outbox, vault, self.clock, None), self.clock)
 
     def fail(self, **spec: Any) -> str:
         control = self.server.control
@@ -83,7 +84,7 @@ def test_a_webhook_is_signed_and_repeated_with_the_same_id(post: Post) -> None:
     assert (failed["failing"], failed["waiting"], failed["last_error"]) == (True, 1, "the receiver answered with status 503")
     post.receiver.status = 204
     post.restart(post.server.control.receivers._vault)
-    assert post.deliver(3)["hook"] == failed
+    assert post.deliver(59)["hook"] == failed
     healed = post.deliver(1)["hook"]
     assert healed == failed | {"failing": False, "waiting": 0, "last_sent_at": healed["last_sent_at"]}
     first, second = (Webhook(secret).verify(body, headers) | {"message": headers["webhook-id"]} for body, headers in post.receiver.requests)
@@ -94,19 +95,44 @@ def test_a_webhook_is_signed_and_repeated_with_the_same_id(post: Post) -> None:
         Webhook(secret).verify(body.replace(b"failed", b"worked"), headers)
 
 
-def test_a_switch_that_fails_twice_sends_one_message(post: Post) -> None:
+def test_a_storm_sends_one_message_per_minute(post: Post) -> None:
     Client().add_target("hook", "*", f"http://{post.place}")
-    control, names = post.server.control, [f"gpu-{number}" for number in range(14)]
-    for _ in range(2):
-        for part in (names[:5], names[5:]):
-            losses = [NodeEventRecord(name, post.clock.now(), "NodeLost", "it left") for name in part]
-            control.store.nodes.save(NodePlan(events=losses), control.leadership.require())
-            post.deliver(10)
-        assert post.deliver(3600)["hook"]["waiting"] == 0
-        post.restart(control.receivers._vault)
-    (message,) = post.receiver.received
-    assert [message["node"], *message["others"]] == names
-    assert "NodeLost also for 13 more: gpu-1, " in message["text"]
+    control, names = post.server.control, [f"gpu-{number}" for number in range(30)]
+    for name in names:
+        control.store.nodes.save(NodePlan(events=[NodeEventRecord(name, post.clock.now(), "NodeLost", "it left")]), None)
+        post.deliver(1)
+    post.restart(control.receivers._vault)
+    assert post.deliver()["hook"]["waiting"] == 29
+    assert post.deliver(60)["hook"]["waiting"] == 0
+    assert [[item["node"] for item in message["items"]] for message in post.receiver.received] == [names[:1], names[1:]]
+    lines = post.receiver.received[1]["text"].splitlines()
+    assert (lines[0], lines[-1], len(lines)) == ("29 NodeLost", "And 19 more.", 12)
+
+
+def test_a_user_hears_only_about_their_own_jobs(post: Post, team: Team) -> None:
+    ann = team.add("ann", "submitter", "default")
+    ann.post("/targets", json={"name": "mine", "url": f"http://{post.place}"}).raise_for_status()
+    control = post.server.control
+    own = JobDecision(replace(control.store.job(post.server.submit()["id"]), user="ann"), None, post.clock.now())
+    own.set_job_state(JobState.FAILED, "UserError", "")
+    control.store.save_update(own.build_update(), control.leadership.require())
+    post.fail()
+    control.store.nodes.save(NodePlan(events=[NodeEventRecord("gpu-1", post.clock.now(), "NodeLost", "it left")]), None)
+    post.deliver()
+    assert [item["job_id"] for message in post.receiver.received for item in message["items"]] == [own.job.id]
+
+
+def test_a_user_manages_only_their_own_targets(post: Post, team: Team) -> None:
+    Client().add_target("ops", "*", "https://example.com/hush")
+    ann = team.add("ann", "submitter", "default")
+    mine = {"name": "mine", "url": "https://example.com/hush"}
+    assert ann.post("/targets", json=mine | {"project": "default"}).status_code == 403
+    assert ann.post("/targets", json=mine).json()["user"] == "ann"
+    assert [target["name"] for target in ann.get("/targets").json()["items"]] == ["mine"]
+    assert ann.delete("/targets/ops").status_code == 404
+    assert ann.post("/targets/ops/test").status_code == 404
+    post.server.http.delete("/api/v1/users/ann").raise_for_status()
+    assert [target["name"] for target in Client().targets()] == ["ops"]
 
 
 @pytest.mark.slow
@@ -118,12 +144,12 @@ def test_a_silent_target_delays_no_other(post: Post, monkeypatch: pytest.MonkeyP
         stuck, sound = post.courier.once()
         sound.result(5)
         post.fail()
-        post.deliver()
+        post.deliver(60)
         assert (len(post.receiver.received), stuck.done()) == (2, False)
         monkeypatch.setattr(receivers, "SEND_S", 0.05)
         assert Client().test_target("a-silent") == {"sent": False, "error": "the receiver did not finish its answer within 0.05 s"}
     stuck.result(5)
-    assert post.deliver()["a-silent"]["last_error"].startswith("the receiver cannot be reached")
+    assert Client().targets()[0]["last_error"].startswith("the receiver cannot be reached")
 
 
 def test_a_lost_key_and_dropped_notifications_are_shown(post: Post) -> None:
@@ -165,7 +191,8 @@ def test_mail_and_chat(post: Post) -> None:
         smtp.stop()
     assert "cannot be reached" in client.test_target("mail")["error"]
     mail = mailbox.mails[0]
-    assert (mail["To"], mail["Subject"]) == ("hush@example.com", "KeepStep: Job <!here> @all failed with the reason UserError")
+    assert mail["To"] == "hush@example.com"
+    assert mail["Subject"].startswith("KeepStep: Job <!here> @all failed with the reason UserError")
     assert (mail.get_content_type(), job in mail.get_content()) == ("text/plain", True)
     assert post.receiver.received[0]["text"] == f"Job ‹!here› @\u200ball failed with the reason UserError. See `keepstep get {job}`."
 
@@ -205,13 +232,12 @@ def test_an_operator_uses_the_commands(post: Post, team: Team, monkeypatch: pyte
     secret = json.loads(keepstep("target", "add", "hook", "--project", "default", "--json").stdout)["secret"]
     assert keepstep("target", "test", "hook").stdout == "Target hook accepted the test notice.\n"
     assert Webhook(secret).verify(*post.receiver.requests[0])["event"] == "Test"
-    assert json.loads(keepstep("target", "set", "hook", "--event", "JobSucceeded", "--json").stdout)["events"] == ["JobSucceeded"]
-    post.fail()
-    assert post.deliver()["hook"]["waiting"] == len(post.receiver.received) - 1 == 0
     post.receiver.status = 400
     assert keepstep("target", "test", "hook", "--json").returncode == 1
+    post.fail()
+    post.deliver()
     assert all(words in keepstep("target", "list").stdout for words in ("failing", "hook last failed at", "status 400"))
     assert keepstep("target", "remove", "hook").returncode == 0
     assert json.loads(keepstep("target", "list", "--json").stdout)["items"] == []
     entries = [(entry["action"], entry["target"], entry["project"]) for entry in team.audit(user="olga")]
-    assert entries == [(f"Target{verb}", "hook", "default") for verb in ("Add", "Test", "Set", "Test", "Remove")]
+    assert entries == [(f"Target{verb}", "hook", "default") for verb in ("Add", "Test", "Test", "Remove")]

@@ -18,7 +18,7 @@ def test_a_receiver_cannot_redirect_the_server(url: str) -> None:
     with receiving() as receiver:
         receiver.status = 307
         with pytest.raises(senders.DeliveryError):
-            senders.send_notification(Notification(1.0, "JobFailed", "it failed"), url.format(f"127.0.0.1:{receiver.server_port}"))
+            senders.send_message([Notification(1.0, "JobFailed", "it failed")], url.format(f"127.0.0.1:{receiver.server_port}"))
         assert len(receiver.requests) == 1
 
 

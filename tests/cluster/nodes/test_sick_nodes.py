@@ -79,7 +79,11 @@ def test_xid_79_drains_a_node_although_the_server_keeps_dying(site: Server, rece
     assert [result["name"] for result in back["last_check"]["results"] if result["status"] != "passed"] == ["gpu"]
     story = [event["reason"] for event in back["history"] if not event["reason"].startswith("Condition")]
     assert story[-4:] == ["NodeDraining", "Cleared", "CheckEnded", "NodeUncordoned"]
-    wait_for("the webhook", lambda: {"NodeDraining", "NodeUncordoned"} <= {n["event"] for n in receiver.received if n["node"] == name})
+    wait_for(
+        "the webhook",
+        lambda: {"NodeDraining", "NodeUncordoned"} <= {n["event"] for m in receiver.received for n in m["items"] if n["node"] == name},
+        90,  # one message per minute
+    )
 
 
 @pytest.mark.parametrize(

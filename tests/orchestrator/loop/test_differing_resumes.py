@@ -11,7 +11,7 @@ from sqlalchemy import select
 
 from keepstep.protocol.verification import Verification
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import NOTIFICATIONS
+from orchestrator.adapters.db.tables import OUTBOX
 from orchestrator.core.model.entities import GroupView
 from orchestrator.core.model.states import JobState
 from tests.orchestrator.control_plane import Place
@@ -41,7 +41,7 @@ def test_a_job_pauses_once_for_each_resume_that_its_user_did_not_ask_for(sqlite_
     place.look(15)
     assert differ(restarts=1) is JobState.SUSPENDED
     assert "because a repeated step had another result" in place.service.job(job_id).message
-    (notification,) = sqlite_store._rows(select(NOTIFICATIONS).filter_by(event="ResumeDiffers"))
+    (notification,) = sqlite_store._rows(select(OUTBOX).filter_by(event="ResumeDiffers"))
     assert 'is being suspended. It reports: "optimizer differs"' in notification.text
     place.service.resume(job_id)
     place.look(15)

@@ -13,7 +13,7 @@ from sqlalchemy import select, update
 from keepstep.protocol.report import Source
 from orchestrator.adapters.db.engine import write_transaction
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import ATTEMPTS, AUDIT, JOBS, NOTIFICATIONS
+from orchestrator.adapters.db.tables import ATTEMPTS, AUDIT, JOBS, OUTBOX
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.model.entities import GroupView, Job, JobEvent
@@ -184,7 +184,7 @@ def test_a_job_that_has_failed_cannot_claim_a_preemption(hostile: HostileJob) ->
 
 def test_a_notification_quotes_little_of_a_job_and_says_so(hostile: HostileJob) -> None:
     hostile.report_events("ResumeDiffers", '".\n' + FORGED * 6000, count=3)
-    (notification,) = hostile.store._rows(select(NOTIFICATIONS))
+    (notification,) = hostile.store._rows(select(OUTBOX))
     assert notification.text.startswith('Job a reports: "\\".\\nuser admin')
     assert len(notification.text) < 600
 

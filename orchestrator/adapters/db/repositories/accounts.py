@@ -12,7 +12,7 @@ from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.results import name_columns
 from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_for_text_column
 from orchestrator.adapters.db.statements import insert_new
-from orchestrator.adapters.db.tables import OWNERS, PROJECTS, STORED_ITEMS, TOKENS, USERS
+from orchestrator.adapters.db.tables import OWNERS, PROJECTS, STORED_ITEMS, TARGETS, TOKENS, USERS
 from orchestrator.core.access.permissions import (
     ALL_PROJECTS,
     TokenRecord,
@@ -73,7 +73,7 @@ class SqlAccounts:
             )
 
     def remove_user(self, name: str) -> None:
-        """Remove a user with all tokens.
+        """Remove a user with all tokens, and the targets for their own jobs.
 
         Also forget which bundles and uploads the user owns or has begun to send, so that a later
         user of that name does not inherit them.
@@ -83,6 +83,7 @@ class SqlAccounts:
                 delete(OWNERS).where(OWNERS.c.owner.in_([f"user:{name}", f"sender:{name}"]))
             )
             connection.execute(delete(STORED_ITEMS).where(STORED_ITEMS.c.user == name))
+            connection.execute(delete(TARGETS).where(TARGETS.c.user == name))
             connection.execute(delete(TOKENS).where(TOKENS.c.user == name))
             connection.execute(delete(USERS).where(USERS.c.name == name))
 

@@ -1,16 +1,8 @@
-"""Notifications and their targets in SQL. Every public method is one transaction.
-
-A notification is saved in ``notices`` with its cause. The leader then moves it to ``deliveries``,
-once for each target that wants it.
-
-A target, or receiver, is a webhook, mailbox or chat. ``fence`` is the number of the leader's lease:
-a write with an outdated one raises LeaseLost.
-"""
+"""Targets, and the outbox with the notifications that wait for each."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 
 from pydantic import TypeAdapter
@@ -18,55 +10,52 @@ from pydantic_core import from_json
 from sqlalchemy import Connection, Engine, delete, func, insert, or_, select, update
 
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
-from orchestrator.adapters.db.repositories.leases import guard_lease
 from orchestrator.adapters.db.results import name_columns
 from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_for_text_column
 from orchestrator.adapters.db.statements import insert_new
 from orchestrator.adapters.db.tables import (
     ATTEMPTS,
-    DELIVERIES,
     INCIDENTS,
     JOBS,
-    NOTIFICATIONS,
+    OUTBOX,
     PROJECTS,
     TARGETS,
 )
 from orchestrator.core.access.permissions import ALL_PROJECTS
 from orchestrator.core.model.projects import DEFAULT_PROJECT
-from orchestrator.core.notifications.digests import NotificationDigest
 from orchestrator.core.notifications.messages import AFFECTED_S, Notification
 from orchestrator.core.notifications.receivers import (
     MAX_TARGETS,
     SETTING,
-    DeliveryResult,
     NotificationReceiver,
 )
 from orchestrator.errors import RefusedError
 
-BATCH = 200
+MAX_MERGED = 1000  # notifications in one message
 _TARGET = TypeAdapter(NotificationReceiver)
-_NOTIFICATION = TypeAdapter(Notification)
-_TARGETS = select(TARGETS).order_by(TARGETS.c.name)
-_OLDEST_UNDISTRIBUTED = select(NOTIFICATIONS).order_by(NOTIFICATIONS.c.id).limit(BATCH)
-_WAITING = select(DELIVERIES.c.target_id, func.count()).group_by(DELIVERIES.c.target_id)
 
 
 def add_notifications(connection: Connection, notifications: Sequence[Notification]) -> None:
-    """Save notifications in the transaction of their cause.
+    """Queue notifications for the targets that want them, in the transaction of their cause.
 
-    A notification about a node also goes to the projects whose jobs ran there lately. We look those
-    up now, because the jobs may soon move to other nodes.
+    A notification about a node also goes to the projects whose jobs ran there lately.
     """
     if not notifications:
         return
     projects_by_node: dict[str | None, set[str]] = {}
     if any(notification.node for notification in notifications):
         projects_by_node = _find_projects_by_node(connection, notifications[0].at - AFFECTED_S)
-    rows = []
-    for notification in notifications:
-        affected = tuple(sorted(projects_by_node.get(notification.node, ())))
-        rows.append(encode_row(NOTIFICATIONS, replace(notification, affected=affected)))
-    connection.execute(insert(NOTIFICATIONS), rows)
+    # The lock keeps a target from being deleted before its rows are inserted.
+    locked = select(TARGETS).with_for_update(read=True, key_share=True)
+    receivers = _read_receivers(connection, locked)
+    rows = [
+        encode_row(OUTBOX, notification) | {"target_id": receiver.id}
+        for notification in notifications
+        for receiver in receivers
+        if receiver.wants(notification, projects_by_node.get(notification.node, ()))
+    ]
+    if rows:
+        connection.execute(insert(OUTBOX), rows)
 
 
 def _find_projects_by_node(connection: Connection, since: float) -> dict[str | None, set[str]]:
@@ -103,7 +92,7 @@ def _find_projects_by_node(connection: Connection, since: float) -> dict[str | N
 class SqlOutbox:
     """Targets, and the notifications that they have not received yet.
 
-    Thread-safe. Raises Unavailable, and LeaseLost for an old ``fence``.
+    Thread-safe. Raises Unavailable.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -111,12 +100,13 @@ class SqlOutbox:
 
     def receivers(self) -> list[NotificationReceiver]:
         with read_transaction(self._engine) as connection:
-            return _read_receivers(connection, _TARGETS)
+            return _read_receivers(connection, select(TARGETS).order_by(TARGETS.c.name))
 
     def waiting(self) -> dict[int | None, int]:
         """Return by target id how many notifications wait, if any do."""
+        query = select(OUTBOX.c.target_id, func.count()).group_by(OUTBOX.c.target_id)
         with read_transaction(self._engine) as connection:
-            return {target_id: count for target_id, count in connection.execute(_WAITING)}  # noqa: C416
+            return dict(connection.execute(query).tuples().all())
 
     def add_target(self, receiver: NotificationReceiver) -> None:
         """Save a new target. Raises RefusedError."""
@@ -149,14 +139,6 @@ class SqlOutbox:
                     "choose another name, or remove it first",
                 )
 
-    def save_events(self, receiver: NotificationReceiver) -> None:
-        """Save which kinds of events a target subscribes to."""
-        with write_transaction(self._engine) as connection:
-            connection.execute(
-                update(TARGETS).where(TARGETS.c.id == receiver.id),
-                encode_row(TARGETS, receiver, ("events",)),
-            )
-
     def remove_target(self, name: str) -> None:
         """Remove a target with the notifications that wait for it."""
         with write_transaction(self._engine) as connection:
@@ -164,10 +146,9 @@ class SqlOutbox:
                 delete(TARGETS).where(TARGETS.c.name == escape_for_text_column(name))
             )
 
-    def save_setting_target(self, receiver: NotificationReceiver | None, fence: int) -> None:
+    def save_setting_target(self, receiver: NotificationReceiver | None) -> None:
         """Save the target that stands for the server's setting ``webhook_url``; None removes it."""
         with write_transaction(self._engine) as connection:
-            guard_lease(connection, fence)
             if receiver is None:
                 connection.execute(delete(TARGETS).where(TARGETS.c.name == SETTING))
             # If the target exists, update only these two columns, so that it keeps its id and
@@ -178,94 +159,22 @@ class SqlOutbox:
                     encode_row(TARGETS, receiver, ("service", "events")),
                 )
 
-    def distribute(self, fence: int) -> None:
-        """Hand the oldest new notifications to the targets that want them."""
-        with read_transaction(self._engine) as connection:
-            notifications = [
-                _NOTIFICATION.validate_python(
-                    decode_columns(NOTIFICATIONS, name_columns(NOTIFICATIONS, columns))
-                )
-                for columns in connection.execute(_OLDEST_UNDISTRIBUTED)
-            ]
-        if not notifications:
-            return
-        with write_transaction(self._engine) as connection:
-            guard_lease(connection, fence)
-            # This lock keeps the targets from being deleted before their deliveries are inserted.
-            receivers = _read_receivers(
-                connection, _TARGETS.with_for_update(read=True, key_share=True)
-            )
-            rows = [
-                encode_row(DELIVERIES, notification) | {"target_id": receiver.id}
-                for notification in notifications
-                for receiver in receivers
-                if receiver.wants(notification)
-            ]
-            if rows:
-                connection.execute(insert(DELIVERIES), rows)
-            connection.execute(
-                delete(NOTIFICATIONS).where(
-                    NOTIFICATIONS.c.id.in_([notification.id for notification in notifications])
-                )
-            )
-
     def pending(self, receiver: NotificationReceiver) -> list[Notification]:
-        """Return the notifications that wait for a target, oldest first."""
-        query = (
-            select(DELIVERIES)
-            .where(DELIVERIES.c.target_id == receiver.id)
-            .order_by(DELIVERIES.c.id)
-        )
+        """Return the oldest notifications that wait for a target, as many as fit into a message."""
+        columns = (column for column in OUTBOX.columns if column is not OUTBOX.c.target_id)
+        query = select(*columns).where(OUTBOX.c.target_id == receiver.id)
         with read_transaction(self._engine) as connection:
-            return [
-                _NOTIFICATION.validate_python(name_columns(DELIVERIES, columns))
-                for columns in connection.execute(query)
-            ]
+            rows = connection.execute(query.order_by(OUTBOX.c.id).limit(MAX_MERGED)).mappings()
+            return [Notification(**row) for row in rows]
 
-    def discard(
-        self, receiver: NotificationReceiver, notifications: Sequence[Notification], fence: int
-    ) -> None:
-        if notifications:
-            with write_transaction(self._engine) as connection:
-                guard_lease(connection, fence)
-                _remove_deliveries(connection, receiver, notifications)
-
-    def save_result(
-        self,
-        receiver: NotificationReceiver,
-        digest: NotificationDigest,
-        result: DeliveryResult,
-        fence: int | None,
-    ) -> None:
-        """Record one try to send ``digest``, a message made of one or more notifications.
-
-        Update the target's health, and remove the notifications unless they must be sent again.
-        ``fence``: None for a test notification.
-        """
+    def save_try(self, receiver: NotificationReceiver, finished: Sequence[Notification]) -> None:
+        """Save a target's health, and remove the notifications that need no further try."""
         with write_transaction(self._engine) as connection:
-            if fence is not None:
-                guard_lease(connection, fence)
-            lock_target = _TARGETS.where(TARGETS.c.id == receiver.id).with_for_update()
-            for stored in _read_receivers(connection, lock_target):  # none if it was removed
-                changed = replace(stored, health=result.added_to(stored.health, digest.keys))
-                connection.execute(
-                    update(TARGETS).where(TARGETS.c.id == receiver.id),
-                    encode_row(TARGETS, changed, ("health",)),
-                )
-            # The message has arrived, or we have given up on it.
-            if result.is_final or not result.error:
-                _remove_deliveries(connection, receiver, digest.parts)
-
-
-def _remove_deliveries(
-    connection: Connection, receiver: NotificationReceiver, notifications: Sequence[Notification]
-) -> None:
-    for notification in notifications:
-        connection.execute(
-            delete(DELIVERIES).where(
-                DELIVERIES.c.target_id == receiver.id, DELIVERIES.c.id == notification.id
+            connection.execute(
+                update(TARGETS).where(TARGETS.c.id == receiver.id),
+                encode_row(TARGETS, receiver, ("health",)),
             )
-        )
+            connection.execute(delete(OUTBOX).where(OUTBOX.c.id.in_([one.id for one in finished])))
 
 
 def _read_receivers(connection: Connection, query: Any) -> list[NotificationReceiver]:

@@ -18,6 +18,7 @@ from orchestrator.core.model.entities import JobEvent
 from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
 from orchestrator.services.notifications.dispatcher import NotificationDispatcher
+from orchestrator.services.notifications.receivers import ReceiverService
 from tests.api.awkward_texts import EVIL, PROSE, control_characters
 from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
@@ -108,6 +109,9 @@ def test_a_sick_node_is_explained_in_80_columns(server: Running, cluster: SimClu
 def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiver: Receiver, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     control, url = server.control, f"http://127.0.0.1:{receiver.server_port}/top-secret"
+    clock = SimClock(control.clock.now())
+    receivers = ReceiverService(control.store.outbox, control.receivers._vault, clock, url)
+    receivers.save_setting()
     sicken(server, cluster)
     cluster.down.add("node1")
     control.reconciler.once()
@@ -119,16 +123,17 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     control.store.save_update(
         JobUpdate(done, None, (JobEvent(done.id, control.clock.now(), "Completed", ""),)), control.leadership.require()
     )
-    control.receivers.webhook_url, clock = url, SimClock(control.clock.now() + 60)
-    assert NotificationDispatcher(control.store.outbox, control.receivers, clock, lambda: None).once() == []
-    courier = NotificationDispatcher(control.store.outbox, control.receivers, clock, control.leadership.require)
+    courier = NotificationDispatcher(control.store.outbox, receivers, clock)
     for receiver.status in (503, 204, 204):
         wait(courier.once())
-    assert receiver.received[0].keys() >= {"id", "at", "event", "node", "job_id", "text"}
-    sent = [(notification["id"], notification["event"]) for notification in receiver.received]
-    assert sent == [(1, "NodeDraining"), (1, "NodeDraining"), (2, "NodeLost"), (3, "NoNodeLeft"), (4, "ResumeDiffers"), (5, "JobFailed")]
-    assert receiver.received[-2]["text"].startswith('Job &lt;!channel&gt; reports: "`loss` went from 1 to 5". See ')
-    assert receiver.received[-1]["text"] == f"Job &lt;!channel&gt; failed with the reason UserError. See `keepstep get {failing.job.id}`."
+        clock.at += 60
+    refused, accepted = receiver.received
+    assert refused == accepted
+    assert accepted.keys() >= {"id", "at", "event", "node", "job_id", "text"}
+    assert [item["event"] for item in accepted["items"]] == ["NodeDraining", "NodeLost", "NoNodeLeft", "ResumeDiffers", "JobFailed"]
+    *_, warning, end = accepted["text"].splitlines()
+    assert warning.startswith('Job &lt;!channel&gt; reports: "`loss` went from 1 to 5". See ')
+    assert end == f"Job &lt;!channel&gt; failed with the reason UserError. See `keepstep get {failing.job.id}`."
     assert "top-secret" not in caplog.text
     Client().cordon("node0", "new fan")
     receiver.status = 400
@@ -136,6 +141,5 @@ def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiv
     assert [(target["name"], target["waiting"], target["dropped"]) for target in Client().targets()] == [("webhook_url", 0, 1)]
     with pytest.raises(ApiError, match="KEEPSTEP_WEBHOOK_URL"):
         Client().remove_target("webhook_url")
-    control.receivers.webhook_url = None
-    NotificationDispatcher(control.store.outbox, control.receivers, clock, control.leadership.require).once()
+    control.receivers.save_setting()
     assert Client().targets() == []

@@ -70,7 +70,6 @@ def test_every_row_comes_back_and_no_id_is_used_twice(
     store.outbox.add_target(NotificationReceiver("hook", "*", ("JobFailed",), "https", "sealed", 1.0))
     with write_transaction(engine) as connection:
         add_notifications(connection, [Notification(1.0, "JobFailed", "it waits")])
-    store.outbox.distribute(FENCE)
     deleted = add(store, 2)
     last_id = rows(engine)["events"][-1].id
     store.delete_job(deleted.id)

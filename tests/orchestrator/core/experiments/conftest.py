@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import select
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import NOTIFICATIONS
+from orchestrator.adapters.db.tables import OUTBOX
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
@@ -59,10 +59,7 @@ class Lab(Place):
         return self.costs.ledger(self.get(job)).totals.cost() or 0.0
 
     def notifications(self) -> list[tuple[str, str | None]]:
-        return [
-            (notification.event, notification.job_id)
-            for notification in self.store._rows(select(NOTIFICATIONS).order_by(NOTIFICATIONS.c.id))
-        ]
+        return [(notification.event, notification.job_id) for notification in self.store._rows(select(OUTBOX).order_by(OUTBOX.c.id))]
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from orchestrator.core.lifecycle.pauses import watch_pause
 from orchestrator.core.model.entities import ClusterView, JobEvent
 from orchestrator.core.model.states import DesiredJobState, JobState
 from orchestrator.core.notifications.messages import NoticeEvent, Notification, build_job_notifications
-from orchestrator.core.notifications.receivers import DeliveryHealth, DeliveryResult, NotificationReceiver, url_problem
+from orchestrator.core.notifications.receivers import NotificationReceiver, url_problem
 from orchestrator.core.plan import plan_jobs
 from tests.orchestrator.adapters.db.values import incident
 from tests.orchestrator.decisions import running
@@ -91,25 +91,13 @@ def test_the_plan_watches_pauses() -> None:
         ("a", (), {"project": "a"}, True),
         ("a", (), {"project": "b"}, False),
         ("a", (), {}, False),
-        ("a", (), {"affected": ("a", "b")}, True),
         ("a", ("JobSucceeded",), {"project": "a"}, False),
         ("*", ("JobFailed",), {"project": "b"}, True),
         ("*", (), {}, True),
     ],
 )
 def test_who_gets_a_notification(project: str, events: tuple[str, ...], about: dict[str, Any], wanted: bool) -> None:
-    assert NotificationReceiver("t", project, events, "https", None, NOW).wants(Notification(NOW, "JobFailed", "", **about)) is wanted
-
-
-def test_retries_back_off_and_a_success_keeps_the_last_error() -> None:
-    health, waits = DeliveryHealth(), []
-    for _ in range(9):
-        health = DeliveryResult(NOW, "down").added_to(health)
-        waits.append(next(wait for wait in range(999) if health.is_due(NOW + wait)))
-    assert waits == [4, 8, 16, 32, 64, 128, 256, 300, 300]
-    assert replace(health, failures=5000).is_due(NOW + 300)
-    assert health.is_due(NOW - 1000)
-    assert DeliveryResult(NOW + 1).added_to(health) == DeliveryHealth(NOW + 1, NOW, "down")
+    assert NotificationReceiver("t", project, events, "https", None, NOW).wants(Notification(NOW, "JobFailed", "", **about), ()) is wanted
 
 
 @pytest.mark.parametrize(

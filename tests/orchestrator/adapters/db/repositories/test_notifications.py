@@ -16,10 +16,9 @@ from orchestrator.core.model.projects import Project
 from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import DAY, NodeEventRecord
-from orchestrator.core.notifications.digests import NotificationDigest
 from orchestrator.core.notifications.messages import Notification
-from orchestrator.core.notifications.receivers import DeliveryResult, NotificationReceiver
-from orchestrator.errors import LeaseLost, VersionConflictError
+from orchestrator.core.notifications.receivers import NotificationReceiver
+from orchestrator.errors import VersionConflictError
 from tests.orchestrator.adapters.db.values import FENCE, T0, full_step, new_job, submitted
 from workers.contract.messages import NodePlace
 
@@ -31,16 +30,15 @@ def add_targets(store: SqlStore, *projects: str) -> None:
 
 
 def received(store: SqlStore) -> dict[str, list[str]]:
-    store.outbox.distribute(FENCE)
     found: dict[str, list[str]] = {}
     for target in store.outbox.receivers():
         for notification in store.outbox.pending(target):
             found.setdefault(target.name, []).append(notification.node or notification.event)
-            store.outbox.save_result(target, NotificationDigest(notification, (notification,)), DeliveryResult(T0), FENCE)
+            store.outbox.save_try(target, [notification])
     return found
 
 
-def test_a_notification_is_saved_with_its_cause_and_only_the_leader_takes_it(store: SqlStore, open_store: Callable[[], SqlStore]) -> None:
+def test_a_notification_is_saved_with_its_cause(store: SqlStore, open_store: Callable[[], SqlStore]) -> None:
     add_targets(store, "a", "b")
     job = new_job(project="a")
     failing = JobDecision(store.add_job(job, submitted(job), None, "")[0], None, T0)
@@ -48,8 +46,6 @@ def test_a_notification_is_saved_with_its_cause_and_only_the_leader_takes_it(sto
     store.save_update(failing.build_update(), FENCE)
     with pytest.raises(VersionConflictError):
         store.save_update(failing.build_update(), FENCE)
-    with pytest.raises(LeaseLost):
-        store.outbox.distribute(FENCE - 1)
     assert received(open_store()) == {"a": ["JobFailed"]}
 
 
@@ -71,7 +67,6 @@ def test_a_project_takes_its_targets_along(store: SqlStore, engine: Engine) -> N
     add_targets(store, "*", "a")
     with write_transaction(engine) as connection:
         add_notifications(connection, [Notification(T0, "CostWarning", "", project="a")])
-    store.outbox.distribute(FENCE)
     assert sorted(store.outbox.waiting().values()) == [1, 1]
     store.projects.remove("a")
     assert received(store) == {"*": ["CostWarning"]}
