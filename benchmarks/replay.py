@@ -17,8 +17,9 @@ from orchestrator.core.model.claims import CapacityClaim, PlannedEviction
 from orchestrator.core.model.node_labels import GPU_TYPE
 from orchestrator.core.model.resources import GPUS
 from orchestrator.core.model.workloads import LEVELS_S, PlacementRequest, RunningJob, SchedulerConfig
+from orchestrator.core.scheduling.outcomes import Obstacle
 from orchestrator.core.scheduling.pool import NodeCapacity, NodePool
-from orchestrator.core.scheduling.scheduler import SchedulingObstacle, SchedulingResult, schedule_jobs
+from orchestrator.core.scheduling.scheduler import SchedulingResult, schedule_jobs
 
 
 @dataclass(eq=False)
@@ -114,7 +115,7 @@ class Replay:
         self.passes += 1
         requests = [job.asks if job.claim is None else replace(job.asks, claim=job.claim) for job in self.asking.values() if job.asks]
         holders = [job.holder for job in self.running.values() if job.holder]
-        decided = schedule_jobs(requests, holders, self._pool.snapshot(), self._types, self.rules, self.now)
+        decided = schedule_jobs(requests, holders, self._pool.outlook(), self._types, self.rules, self.now)
         self._keep_claims(decided)
         for job_id, nodes in decided.placed.items():
             self._give(self.asking[job_id], nodes)
@@ -123,7 +124,7 @@ class Replay:
                 self._evict(eviction)
         if self.after_pass:
             self.after_pass(self, decided)
-        return SchedulingObstacle.NEXT_PASS in decided.obstacles.values()
+        return any(waiting.obstacle is Obstacle.NEXT_PASS for waiting in decided.waiting)
 
     def _keep_claims(self, decided: SchedulingResult) -> None:
         for job_id, job in self.asking.items():
@@ -149,7 +150,7 @@ class Replay:
             id=request.id, requirements=request.requirements, project=request.project, priority=request.priority,
             created_at=request.created_at,
             **self._standing(job), preemptible=request.preemptible,
-            nodes=tuple(nodes), attempt=job.attempts, switch_s=self.switch_s, ends_at=self.now + request.longest_run_s,
+            nodes=tuple(nodes), attempt=job.attempts, switch_s=self.switch_s,
         )  # fmt: skip
         self.running[request.id] = job
         self._train(job, self.switch_s * 2 / 3 if job.attempts > 1 else 0.0)
@@ -196,7 +197,7 @@ class Replay:
     def _leave(self, job: Job, leaving: Sequence[str]) -> bool:
         holder = job.holder
         assert holder is not None
-        self._pool.give_back((holder.requirements, node) for node in leaving)
+        self._pool.give_back(holder.requirements, leaving)
         if rest := tuple(node for node in holder.nodes if node not in leaving):
             job.holder = replace(holder, nodes=rest)
             self._train(job, self.switch_s * 2 / 3)
@@ -208,7 +209,7 @@ class Replay:
     def _end(self, job: Job) -> bool:
         holder = job.holder
         assert holder is not None
-        self._pool.give_back((holder.requirements, node) for node in holder.nodes)
+        self._pool.give_back(holder.requirements, holder.nodes)
         job.ended_at, job.holder, job.asks = job.ends_at, None, None
         del self.running[holder.id]
         self.asking.pop(holder.id, None)

@@ -5,11 +5,10 @@ PURE. Times are Unix seconds.
 
 from __future__ import annotations
 
-import math
 from bisect import bisect_right
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from functools import cached_property, lru_cache
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, fields
+from functools import cached_property
 from typing import Literal, NamedTuple
 
 from orchestrator.core.model.claims import CapacityClaim
@@ -39,11 +38,6 @@ class QueueKey(NamedTuple):
     def across_projects(self) -> tuple[int, float, str]:
         """The key without the priority, which counts only inside a project."""
         return self[1:]
-
-    @property
-    def submission_order(self) -> tuple[float, str]:
-        """The key without priority and level, so the oldest job comes first."""
-        return self[2:]
 
 
 @dataclass(frozen=True)
@@ -110,6 +104,19 @@ class SchedulerWorkload:
         return QueueKey(-self.priority, self.level, self.created_at, self.id)
 
 
+class RequestShape(NamedTuple):
+    """If a request gets nothing, neither does one of the same shape behind it."""
+
+    project: str
+    requirements: NodeRequirements
+    nodes: int
+    min_nodes: int
+    preemptible: bool
+    barred_nodes: frozenset[str]
+    is_replacement: bool
+    only_spares: bool
+
+
 @dataclass(frozen=True, kw_only=True, eq=False)
 class PlacementRequest(SchedulerWorkload):
     """A job that wants ``nodes`` more nodes, and can use as few as ``min_nodes``."""
@@ -119,19 +126,15 @@ class PlacementRequest(SchedulerWorkload):
     spares: int = 0  # it will ask for these later
     barred_nodes: frozenset[str] = frozenset()  # nodes that it must not get, such as its own
     avoided_nodes: frozenset[str] = frozenset()  # nodes to choose last
+    warm_nodes: tuple[str, ...] = ()  # free nodes that have its agent already
     machines: tuple[str, ...] = ()  # the name of each node that it keeps
-    longest_run_s: float = math.inf  # its time limit: by then it has certainly ended
     claim: CapacityClaim | None = None
     is_replacement: bool = False  # it needs them in place of lost or draining nodes
     only_spares: bool = False  # it only wants spares, and no job makes room for those
 
     @cached_property
-    def shape(self) -> tuple[object, ...]:
-        """A key that is equal for requests with the same needs.
-
-        If a request gets nothing, neither does one of the same shape behind it.
-        """
-        return _intern(
+    def shape(self) -> RequestShape:
+        return RequestShape(
             self.project,
             self.requirements,
             self.nodes,
@@ -140,14 +143,12 @@ class PlacementRequest(SchedulerWorkload):
             self.barred_nodes,
             self.is_replacement,
             self.only_spares,
-            self.overdue,
         )
 
-
-@lru_cache(maxsize=10_000)  # equal shapes are then one object, which is fast to compare
-def _intern(*shape: object) -> tuple[object, ...]:
-    """Return the arguments as a tuple. Through the cache, equal ones give the same object."""
-    return shape
+    def holding(self, nodes: Iterable[str]) -> RunningJob:
+        """Return the job as if it had just got these nodes, so that it cannot yield them yet."""
+        workload = {one.name: getattr(self, one.name) for one in fields(SchedulerWorkload)}
+        return RunningJob(**workload, nodes=tuple(nodes), cannot_yield=True)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -165,7 +166,6 @@ class RunningJob(SchedulerWorkload):
     failed_to_yield: bool = False  # it has tried to make room, and failed
     protected_until: float = 0.0  # the end of its minimum run
     switch_s: float = 0.0  # how long it takes to save and to restore
-    ends_at: float = math.inf
 
     @cached_property
     def gpus(self) -> float:
@@ -177,11 +177,6 @@ class RunningJob(SchedulerWorkload):
         if not self.spare_nodes:
             return self.nodes
         return tuple(node for node in self.nodes if node not in self.spare_nodes)
-
-    @cached_property
-    def lendable(self) -> float:
-        """The GPUs that it borrows unless a quota covers them."""
-        return self.requirements.gpus * len(self.training_nodes) if self.preemptible else 0.0
 
     @cached_property
     def cost(self) -> float:

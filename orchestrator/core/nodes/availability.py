@@ -187,17 +187,11 @@ def name_closed_nodes(
         return _describe_closed_nodes(suitable, cluster.nodes_without_storage)
 
     explained = dict(answers)
-    shared_answers: dict[tuple[int, int], WaitExplanation] = {}  # a long queue has only a few
     for request in requests:
         answer = answers.get(request.id)
         if isinstance(answer, WaitExplanation):
-            # Requests with the same project and needs share one ``shape`` object, and mostly one
-            # answer object. So we build the new answer only once for each pair of objects.
-            key = (id(answer), id(request.shape))
-            if key not in shared_answers:
-                preface = describe_closed(request.requirements)
-                shared_answers[key] = answer._replace(message=preface + answer.message)
-            explained[request.id] = shared_answers[key]
+            preface = describe_closed(request.requirements)
+            explained[request.id] = answer._replace(message=preface + answer.message)
     return explained
 
 

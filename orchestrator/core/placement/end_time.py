@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from orchestrator.core.lifecycle.inactive_jobs import run_deadline
 from orchestrator.core.model.entities import Job, is_training
-from orchestrator.core.model.states import JobState
 
 HORIZON_S = 10 * 365 * 86400.0  # a later end means that success.steps is not meant to be reached
 
@@ -38,10 +37,3 @@ def estimated_end(job: Job, now: float) -> float | None:
         return None
     done_at = now + seconds
     return min(done_at, run_deadline(job) or done_at)
-
-
-def expected_end(job: Job, now: float) -> float | None:
-    """Return a running job's estimated end, or else its time limit; None if it has neither."""
-    if job.state is not JobState.RUNNING:
-        return None
-    return estimated_end(job, now) or run_deadline(job)

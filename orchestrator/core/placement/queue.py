@@ -151,9 +151,8 @@ def _run_scheduler(
         gpu_types,
         cluster.scheduler_config,
         now,
-        {job.id: [place.node_id for place in attempt.reserves] for job, attempt in running},
     )
-    answers = explain_schedule(schedule, jobs, pending, any_grows=bool(growing))
+    answers = explain_schedule(schedule, jobs, pending)
     return QueueDecision(
         answers=name_closed_nodes(answers, requests, cluster),
         schedule=schedule,

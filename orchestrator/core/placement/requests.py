@@ -14,14 +14,13 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.protocol.reasons import Reason
-from orchestrator.core.lifecycle.inactive_jobs import run_deadline, waiting_since
+from orchestrator.core.lifecycle.inactive_jobs import waiting_since
 from orchestrator.core.lifecycle.preemptibility import cannot_save, has_overstayed
 from orchestrator.core.model.entities import Attempt, ClusterView, Job, Node, Wish
 from orchestrator.core.model.node_labels import GPU_TYPE, NodeLabels, get_label
 from orchestrator.core.model.resources import node_requirements
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
-from orchestrator.core.placement.end_time import expected_end
 from workers.contract.messages import GroupPhase, NodePlace, NodeReport, Outcome
 
 UNSAVED_WORK_S = 900.0  # what we assume that a job loses if it cannot save
@@ -41,7 +40,6 @@ def build_waiting_request(
         min_nodes=min_nodes_to_start(job),
         spares=resources.spare_nodes,
         avoided_nodes=find_suspect_nodes(job, attempt) | job.turn.node_history.avoided,
-        longest_run_s=_longest_run_s(job, now),
         claim=job.turn.claim,
     )
 
@@ -160,13 +158,13 @@ def build_running_request(
         # A job never gets a barred node, and gets an avoided one only if no other is free.
         barred_nodes=report.shunned | {place.node_id for place in attempt.nodes},
         avoided_nodes=job.turn.node_history.avoided | of_other_types,
+        warm_nodes=tuple(place.node_id for place in attempt.reserves),
         # The scheduler spreads a job over machines, so it needs those on which the job stays.
         machines=tuple(
             place.name
             for place in attempt.nodes
             if place.index not in report.gone and place.index not in report.draining
         ),
-        longest_run_s=_longest_run_s(job, now),
         claim=job.turn.claim,
         is_replacement=to_replace > 0,
         only_spares=missing <= 0,
@@ -236,7 +234,6 @@ def build_running_job(
         protected_until=(scheduling.trains_since or now)
         + cluster.scheduler_config.min_run_for(switch_s),
         switch_s=switch_s,
-        ends_at=expected_end(job, now) or math.inf,
     )
     if has_overstayed(job, now):
         # It has been unable to save for too long, so nothing protects it anymore. But it may lose
@@ -273,14 +270,6 @@ def _build_workload_fields(
         "overdue": waited_s >= config.max_wait_s,
         "preemptible": job.preemptible,
     }
-
-
-def _longest_run_s(job: Job, now: float) -> float:
-    """Return for how much longer its time limit lets the job run; infinite if it has none."""
-    deadline = run_deadline(job)
-    if deadline is not None:
-        return deadline - now
-    return job.spec.timeouts.run_s or math.inf
 
 
 def list_node_labels(attempt: Attempt, nodes: NodesById) -> tuple[NodeLabels, ...]:

@@ -1,4 +1,4 @@
-"""PURE: the gang scheduler. Start with ``scheduler``. ``victims`` chooses whom to preempt.
+"""PURE: the gang scheduler. Start with ``scheduler``.
 
 It knows nothing about attempts or Ray, so traces and property tests run through the same
 code as a cluster.

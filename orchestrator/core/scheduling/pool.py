@@ -7,10 +7,11 @@ nodes of one rack. A job's nodes are in one domain.
 from __future__ import annotations
 
 import copy
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cache
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -44,12 +45,18 @@ class NodeCapacity:
         return NodePlace(index, self.id, self.name, self.labels.get("rack", ""))
 
 
+class _LabelGroups(NamedTuple):
+    """The groups of nodes that agree in some labels."""
+
+    values: list[tuple[str, ...]]  # of those labels, for each group
+    of_node: IndexArray  # for each node, the index of its group
+
+
 class NodePool:
     """The capacity and labels of all nodes, as arrays.
 
     In a capacity table, columns are nodes, ordered by id. Rows are resources, the scarcest first. A
-    mask has one bool per node. The tables are ``_total``, ``_free`` (now) and ``_coming`` (what
-    jobs are about to free, less what is claimed).
+    mask has one bool per node. Methods that change capacity ignore nodes outside the pool.
     """
 
     def __init__(self, nodes: Sequence[NodeCapacity]) -> None:
@@ -60,57 +67,134 @@ class NodePool:
         self._resource_names = sort_scarcest_first({name for node in nodes for name in node.total})
         self._total = self._build_table([node.total for node in self.nodes])
         self._free = self._build_table([node.free for node in self.nodes])
-        # What jobs are about to free, less what is claimed.
-        self._coming = np.zeros_like(self._free)
+        self._soon_free = np.zeros_like(self._free)  # what jobs are about to leave
+        self._claimed = np.zeros_like(self._free)  # what belongs to waiting jobs
         self.gpus_by_type: Counter[str] = Counter()
         for node in nodes:
             if node.total.get(GPUS):
                 self.gpus_by_type[get_label(node.labels, GPU_TYPE)] += int(node.total[GPUS])
-        # The rest are caches, since many jobs have the same needs.
-        self._label_groups: dict[tuple[str, ...], tuple[list[tuple[str, ...]], IndexArray]] = {}
-        self._vectors: dict[NodeRequirements, tuple[float, ...]] = {}
-        self._thresholds: dict[NodeRequirements, tuple[CapacityTable, NodeMask]] = {}
-        self._matching_masks: dict[NodeSelector, NodeMask] = {}
-        self._large_enough_masks: dict[NodeRequirements, NodeMask] = {}
-        self._largest_free: dict[NodeSelector, Capacity] = {}
-        self._largest_total: dict[NodeSelector, Capacity] = {}
+        # Many jobs have the same needs. These three read nothing that changes.
+        self.vector = cache(self._build_vector)
+        self.matching_nodes = cache(self._find_matching_nodes)
+        self._label_groups = cache(self._group_by_labels)
 
     def __contains__(self, node_id: str) -> bool:
         return node_id in self._columns
 
-    def snapshot(self) -> NodePool:
-        """Return a copy in which capacity can be taken and freed without changing this pool."""
-        other = copy.copy(self)
-        other._free = self._free.copy()
-        other._coming = self._coming.copy()
-        other._largest_free = {}
-        other._largest_total = {}
-        return other
+    def node(self, node_id: str) -> NodeCapacity:
+        return self.nodes[self._columns[node_id]]
+
+    def places(self, ids: Sequence[str], first_index: int) -> tuple[NodePlace, ...]:
+        """Return these nodes as the places of an attempt, numbered from ``first_index``."""
+        nodes = map(self.node, ids)
+        return tuple(node.as_place(index) for index, node in enumerate(nodes, first_index))
+
+    def mask(self, ids: Iterable[str]) -> NodeMask:
+        """Return the mask of the nodes with these ids."""
+        mask = np.zeros(len(self.nodes), bool)
+        mask[[self._columns[node_id] for node_id in ids if node_id in self._columns]] = True
+        return mask
+
+    def ids(self, nodes: NodeMask) -> list[str]:
+        return [self.nodes[column].id for column in np.flatnonzero(nodes).tolist()]
+
+    # copies
 
     def outlook(self) -> NodePool:
         """Return a copy in which leaving jobs have left, and claims have got their capacity."""
-        other = self.snapshot()
-        other._free += other._coming
-        other._coming[:] = 0.0
+        return self._copy_with(self._free + self._soon_free - self._claimed)
+
+    def emptied(self) -> NodePool:
+        """Return a copy in which all nodes are idle."""
+        return self._copy_with(self._total.copy())
+
+    def _copy_with(self, free: CapacityTable) -> NodePool:
+        other = copy.copy(self)
+        other._free = free
+        other._soon_free = np.zeros_like(free)
+        other._claimed = np.zeros_like(free)
         return other
+
+    # changes of capacity
+
+    def occupy(self, requirements: NodeRequirements, ids: Iterable[str]) -> None:
+        self._add(self._free, -self.vector(requirements), ids)
+
+    def give_back(self, requirements: NodeRequirements, ids: Iterable[str]) -> None:
+        self._add(self._free, self.vector(requirements), ids)
+
+    def expect_free(self, requirements: NodeRequirements, ids: Iterable[str]) -> None:
+        self._add(self._soon_free, self.vector(requirements), ids)
+
+    def claim(self, requirements: NodeRequirements, ids: Iterable[str]) -> None:
+        """Keep capacity on these nodes from everyone, including capacity that is not free yet."""
+        self._add(self._claimed, self.vector(requirements), ids)
+
+    def drop_claim(self, requirements: NodeRequirements, ids: Iterable[str]) -> None:
+        self._add(self._claimed, -self.vector(requirements), ids)
+
+    def _add(self, table: CapacityTable, amounts: CapacityTable, ids: Iterable[str]) -> None:
+        for node_id in ids:
+            if node_id in self._columns:
+                table[:, self._columns[node_id]] += amounts
+
+    # which nodes fit
 
     def nodes_with_capacity(
         self,
         requirements: NodeRequirements,
         barred: Collection[str] = (),
-        kept: CapacityTable | None = None,
+        reserved: CapacityTable | float = 0.0,
     ) -> NodeMask:
         """Return the nodes on which ``requirements`` fits now without touching claimed capacity.
 
-        ``barred``: ids of nodes to leave out. ``kept``: capacity that must stay free for
-        reservations.
+        ``barred``: ids of nodes to leave out. ``reserved``: capacity that must stay free.
         """
-        # Only claims count here. Capacity that is about to be freed is not usable yet.
-        usable = self._free + np.minimum(self._coming, 0.0)
-        if kept is not None:
-            usable = np.minimum(usable, self._free - kept)
-        nodes = self._mask_sufficient(usable, requirements)
-        return nodes & ~self.mask(barred) if barred else nodes
+        # A claim counts first on the capacity that is about to be freed.
+        kept = np.maximum(self._claimed - self._soon_free, reserved)
+        return self._find_sufficient(self._free - kept, requirements) & ~self.mask(barred)
+
+    def large_enough_nodes(self, requirements: NodeRequirements) -> NodeMask:
+        """Return the nodes that have the right labels, and are large enough when idle."""
+        return self._find_sufficient(self._total, requirements)
+
+    def free_enough_nodes(self, requirements: NodeRequirements) -> NodeMask:
+        """Return the nodes on which ``requirements`` would fit now if nothing were claimed."""
+        return self._find_sufficient(self._free, requirements)
+
+    def count_in_largest_domain(self, nodes: NodeMask, selector: NodeSelector) -> int:
+        """Return the largest number of these nodes that share a domain."""
+        domains = self._label_groups(selector.same).of_node[nodes]
+        return int(np.bincount(domains, minlength=1).max())
+
+    def can_ever_fit(self, requirements: NodeRequirements, count: int) -> bool:
+        """Return whether a job of ``count`` nodes would fit if all nodes were idle."""
+        large = self.large_enough_nodes(requirements)
+        return self.count_in_largest_domain(large, requirements.selector) >= count
+
+    def free_on(self, node_id: str) -> CapacityTable:
+        """Return how much of each resource a node has free, in the order of the rows."""
+        return self._free[:, self._columns[node_id]]
+
+    def largest_capacity(self, selector: NodeSelector, *, free: bool) -> Capacity:
+        """Return the ``free`` or else the total capacity of the matching node that has the most.
+
+        Nodes are compared by the scarcest resource first. It is empty if no node matches.
+        """
+        table = (self._free if free else self._total)[:, self.matching_nodes(selector)]
+        return dict(zip(self._resource_names, max(table.T.tolist(), default=()), strict=False))
+
+    def count_label_values(self, name: str) -> dict[str, int]:
+        """Return how many nodes have each value of a label."""
+        groups = self._label_groups((name,))
+        counts = zip(groups.values, np.bincount(groups.of_node).tolist(), strict=True)
+        return {value: count for (value,), count in counts if value}
+
+    def splits_nodes(self, label: str) -> bool:
+        """Return whether the nodes differ in this label."""
+        return len(self._label_groups((label,)).values) > 1
+
+    # choosing nodes
 
     def take(
         self,
@@ -121,8 +205,8 @@ class NodePool:
         among: NodeMask | None = None,
         machines: Collection[str] = (),
         warm: Collection[str] = (),
-    ) -> list[str] | None:
-        """Take capacity on ``count`` nodes of one domain. Return their ids, or None if too few fit.
+    ) -> list[str]:
+        """Take capacity on ``count`` nodes of one domain. Return their ids; none if too few fit.
 
         ``among``: the nodes to choose from, from ``nodes_with_capacity``. The criteria, in order:
 
@@ -133,56 +217,30 @@ class NodePool:
         has capacity for ``spares``.
         """
         fitting = self.nodes_with_capacity(requirements) if among is None else among
-        # Each sort key has one value per node, and lower is better.
-        sort_keys: list[NodeMask | IndexArray] = []
-        warm_first_keys = [~self.mask(warm)] if warm else []
-        # Some machine has several nodes. Add a key that spreads the job over machines, in the order
-        # that the other criteria give.
+        ranked = self._rank(fitting, [self.mask(avoided), ~self.mask(warm), *self._free])
         if self._has_siblings:
-            other_criteria = self._stack_above_free([self.mask(avoided), *warm_first_keys])
-            sort_keys.append(self._count_siblings(fitting, other_criteria, machines))
-        sort_keys += warm_first_keys
-        ranking_table = self._stack_above_free(sort_keys) if sort_keys else None
+            ranked = self._spread_over_machines(ranked, machines, avoided)
+        chosen: list[str] = []
         # A job that may mix GPU types first tries to get a single type.
         for selector in requirements.selector.choices():
-            if self.count_in_largest_domain(fitting, selector) >= count:
-                columns = self._choose_columns(
-                    fitting, selector, count, self.mask(avoided), spares, ranking_table
-                )
-                ids = self._get_ids(columns)
-                self._add_capacity(
-                    self._free, ((requirements, node_id) for node_id in ids), sign=-1.0
-                )
-                return ids
-        return None
+            preferred = (node_id for node_id in ranked if node_id not in avoided)
+            with_spares = self.choose_domain(preferred, selector, count + spares)
+            chosen = with_spares[:count] or self.choose_domain(ranked, selector, count)
+            if chosen:
+                break
+        self.occupy(requirements, chosen)
+        return chosen
 
-    def _stack_above_free(self, sort_keys: list[NodeMask | IndexArray]) -> CapacityTable:
-        """Return one row for each sort key, then the rows of the free capacity."""
-        rows = np.vstack([*sort_keys, self._free])
-        return rows.astype(np.float64, copy=False)
-
-    def give_back(self, seats: Iterable[tuple[NodeRequirements, str]]) -> None:
-        """Free capacity for each pair of need and node id. Ignore nodes outside the pool."""
-        self._add_capacity(self._free, seats, sign=1.0)
-
-    def expect_free(self, requirements: NodeRequirements, ids: Iterable[str]) -> None:
-        """Note that capacity on these nodes becomes free soon, or is no longer claimed."""
-        self._add_capacity(self._coming, ((requirements, node_id) for node_id in ids), sign=1.0)
-
-    def claim(self, requirements: NodeRequirements, ids: Iterable[str]) -> None:
-        """Keep capacity on these nodes from everyone, including capacity that is not free yet."""
-        self._add_capacity(self._coming, ((requirements, node_id) for node_id in ids), sign=-1.0)
-
-    def split_by_domain(
-        self, nodes: NodeMask, selector: NodeSelector, count: int
-    ) -> list[list[str]]:
-        """Return the ids of these nodes, for each domain that has at least ``count`` of them."""
-        _, domain_of_node = self._group_by_labels(selector.same)
-        domain_sizes = np.bincount(domain_of_node[nodes])
-        return [
-            self._get_ids(np.flatnonzero(nodes & (domain_of_node == domain)))
-            for domain in np.flatnonzero(domain_sizes >= count)
-        ]
+    def choose_domain(self, ranked: Iterable[str], selector: NodeSelector, count: int) -> list[str]:
+        """Return the first ``count`` of these ids that share a domain; none if there are fewer."""
+        domain_of_node = self._label_groups(selector.same).of_node
+        by_domain: defaultdict[int, list[str]] = defaultdict(list)
+        for node_id in ranked:
+            domain = by_domain[domain_of_node[self._columns[node_id]]]
+            domain.append(node_id)
+            if len(domain) == count:
+                return domain
+        return []
 
     def find_closest_to_fitting(
         self, requirements: NodeRequirements, count: int, barred: Collection[str]
@@ -191,253 +249,75 @@ class NodePool:
 
         The list is empty if too few nodes are large enough, even when idle.
         """
-        eligible = self._mask_large_enough(requirements) & ~self.mask(barred)
-        if self.count_in_largest_domain(eligible, requirements.selector) < count:
-            return []
-        # For each resource (row) and node (column): how much more would have to be free.
-        lacking = np.maximum(np.array(self.vector(requirements))[:, None] - self._free, 0.0)
-        # Only eligible nodes are ranked, so ``avoided=~eligible`` avoids none of them.
-        columns = self._choose_columns(
-            eligible, requirements.selector, count, avoided=~eligible, spares=0, by=lacking
-        )
-        return self._get_ids(columns)
+        eligible = self.large_enough_nodes(requirements) & ~self.mask(barred)
+        lacking = np.maximum(self.vector(requirements)[:, None] - self._free, 0.0)
+        return self.choose_domain(self._rank(eligible, [*lacking]), requirements.selector, count)
 
     def capacity_to_keep(
-        self, now: NodePool, requirements: NodeRequirements, ids: Sequence[str]
+        self, later: NodePool, requirements: NodeRequirements, ids: Sequence[str]
     ) -> CapacityTable:
-        """Return what must stay free in the pool ``now`` for a later start of ``requirements``.
+        """Return what must stay free on these nodes, so that ``requirements`` fits ``later``."""
+        freed_meanwhile = later._free - self._free
+        missing = np.maximum(self.vector(requirements)[:, None] - freed_meanwhile, 0.0)
+        return missing * self.mask(ids)
 
-        This pool is the outlook at that start, and ``ids`` are the nodes that the job will use.
-        """
-        needed = np.array(self.vector(requirements))[:, None]
-        freed_meanwhile = self._free - now._free
-        return np.maximum(needed - freed_meanwhile, 0.0) * self.mask(ids)
+    def _rank(self, nodes: NodeMask, keys: Sequence[NodeMask | CapacityTable]) -> list[str]:
+        """Return the ids of the ``nodes``, sorted by ``keys``, which have one value per node."""
+        # For ``lexsort``, the last key counts most. The columns break ties.
+        order = np.lexsort([np.arange(len(self.nodes)), *reversed(keys)])
+        return [self.nodes[column].id for column in order[nodes[order]].tolist()]
 
-    def vector(self, requirements: NodeRequirements) -> tuple[float, ...]:
-        """Return how much of each resource ``requirements`` takes on one node, row by row."""
-        amounts = self._vectors.get(requirements)
-        if amounts is None:
-            amounts = tuple(
-                float(requirements.capacity.get(name, 0.0)) for name in self._resource_names
-            )
-            self._vectors[requirements] = amounts
-        return amounts
-
-    def free_on(self, node_id: str) -> list[float]:
-        """Return how much of each resource a node has free, in the order of the rows."""
-        return list(self._free[:, self._columns[node_id]].tolist())
-
-    def node(self, node_id: str) -> NodeCapacity:
-        return self.nodes[self._columns[node_id]]
-
-    def gpu_type(self, node_id: str) -> str:
-        return get_label(self.node(node_id).labels, GPU_TYPE)
-
-    def places(self, ids: Sequence[str], first_index: int) -> tuple[NodePlace, ...]:
-        """Return these nodes as the places of an attempt, numbered from ``first_index``."""
-        nodes = map(self.node, ids)
-        return tuple(node.as_place(index) for index, node in enumerate(nodes, first_index))
-
-    def find_usable_nodes(self, requirements: NodeRequirements, count: int) -> set[str]:
-        """Return the ids of all nodes on which a job of ``count`` nodes could run."""
-        return {
-            node_id
-            for domain in self.split_by_domain(
-                self._mask_large_enough(requirements), requirements.selector, count
-            )
-            for node_id in domain
-        }
-
-    def count_matching(self, selector: NodeSelector) -> int:
-        """Return how many nodes have the right labels."""
-        return int(np.count_nonzero(self._mask_matching(selector)))
-
-    def count_large_enough(self, requirements: NodeRequirements) -> int:
-        """Return how many nodes have the right labels, and are large enough when idle."""
-        return int(np.count_nonzero(self._mask_large_enough(requirements)))
-
-    def count_large_enough_in_domain(self, requirements: NodeRequirements) -> int:
-        """Like ``count_large_enough``, but in one domain."""
-        return self.count_in_largest_domain(
-            self._mask_large_enough(requirements), requirements.selector
-        )
-
-    def count_fitting(self, requirements: NodeRequirements) -> int:
-        """Return how many nodes of one domain have enough free now, including reserved ones."""
-        return self.count_in_largest_domain(
-            self._mask_sufficient(self._free, requirements), requirements.selector
-        )
-
-    def largest_capacity(self, selector: NodeSelector, *, free: bool) -> Capacity:
-        """Return the ``free`` or else the total capacity of the matching node that has the most.
-
-        Nodes are compared by the scarcest resource first.
-        """
-        cached = self._largest_free if free else self._largest_total
-        if selector not in cached:
-            table = self._free if free else self._total
-            matching = table[:, self._mask_matching(selector)]
-            best_column = np.lexsort(matching[::-1])[-1]  # for lexsort, the last row counts most
-            amounts = matching[:, best_column].tolist()
-            cached[selector] = dict(zip(self._resource_names, amounts, strict=True))
-        return cached[selector]
-
-    @cached_property
-    def label_names(self) -> set[str]:
-        return {name for node in self.nodes for name in node.labels}
-
-    def count_label_values(self, name: str) -> dict[str, int]:
-        """Return how many nodes have each value of a label."""
-        values, group_of_node = self._group_by_labels((name,))
-        return {
-            value: count
-            for (value,), count in zip(values, np.bincount(group_of_node).tolist(), strict=True)
-            if value
-        }
-
-    def _count_siblings(
-        self, fitting: NodeMask, by: CapacityTable, machines: Collection[str]
-    ) -> IndexArray:
-        """Return for each fitting node how many nodes of its machine the job would have before it.
-
-        Sorting by that count spreads a job over machines. The job takes nodes in the order of the
-        sort keys ``by``, whose first row counts most. ``machines``: the name of each node that it
-        has.
-        """
+    def _spread_over_machines(
+        self, ranked: list[str], machines: Collection[str], avoided: Collection[str]
+    ) -> list[str]:
+        """Move each node back by how many nodes of its machine the job would have before it."""
         taken = Counter(machines)
-        counts = np.zeros(len(self.nodes), np.intp)
-        columns = np.flatnonzero(fitting)
-        for column in columns[np.lexsort(by[::-1, columns])].tolist():
-            name = self.nodes[column].name
-            counts[column] = taken[name]
-            taken[name] += 1
-        return counts
+        siblings = {}
+        for node_id in ranked:
+            machine = self.node(node_id).name
+            siblings[node_id] = taken[machine]
+            taken[machine] += 1
+        return sorted(ranked, key=lambda node_id: (node_id in avoided, siblings[node_id]))
 
-    def _choose_columns(
-        self,
-        fitting: NodeMask,
-        selector: NodeSelector,
-        count: int,
-        avoided: NodeMask,
-        spares: int,
-        by: CapacityTable | None = None,
-    ) -> IndexArray:
-        """Return the columns of the ``count`` best fitting nodes of one domain.
+    # arrays
 
-        Nodes rank by the rows of ``by``, the lowest first, and ``avoided`` ones last. The default
-        is their free capacity. Along that ranking, the domain wins that first has ``count`` nodes.
-        At least one must be that large. Domains with room for ``spares`` go first.
-        """
-        columns = np.flatnonzero(fitting)
-        by = self._free if by is None else by
-        # The last key counts most; ties keep the order of ids.
-        ranked = columns[np.lexsort((*by[::-1, columns], avoided[columns]))]
-        domain_labels, domain_of_node = self._group_by_labels(selector.same)
-        if len(domain_labels) == 1:
-            return ranked[:count]
-        domains = domain_of_node[ranked]
-        sizes = np.bincount(domains)
-        sizes_without_avoided = np.bincount(domains[~avoided[ranked]])
-        with_spares = np.flatnonzero(sizes_without_avoided >= count + spares)
-        candidates = with_spares if len(with_spares) else np.flatnonzero(sizes >= count)
-        # Find the position in the ranking at which each candidate has its last needed node. The
-        # stable sort lists the positions domain by domain, and keeps each domain's in their order.
-        positions_by_domain = np.argsort(domains, kind="stable")
-        domain_starts = np.cumsum(sizes) - sizes
-        complete_at = positions_by_domain[domain_starts[candidates] + count - 1]
-        best_domain = domains[complete_at.min()]
-        return np.asarray(ranked[domains == best_domain][:count])
+    def _find_sufficient(self, table: CapacityTable, requirements: NodeRequirements) -> NodeMask:
+        """Return the nodes that have the right labels, and enough of everything in ``table``."""
+        nodes = self.matching_nodes(requirements.selector)
+        for name, amount in requirements.amounts:
+            # A resource that is not needed rules out no node, even if it is overbooked.
+            if not amount:
+                continue
+            if name not in self._resource_names:
+                return self.mask(())
+            nodes = nodes & (table[self._resource_names.index(name)] >= amount - ROUNDING)
+        return nodes
 
-    def _add_capacity(
-        self, table: CapacityTable, allocations: Iterable[tuple[NodeRequirements, str]], sign: float
-    ) -> None:
-        """For each pair of need and node id, add the need times ``sign`` to that node in ``table``.
-
-        Nodes that are not in the pool are ignored.
-        """
-        changes = [
-            (self._columns[node_id], self.vector(requirements))
-            for requirements, node_id in allocations
-            if node_id in self._columns
-        ]
-        if changes:
-            columns, amounts = zip(*changes, strict=True)
-            # Unlike ``+=``, ``add.at`` adds each amount even if a node occurs several times.
-            np.add.at(table.T, list(columns), sign * np.array(amounts))
-            self._largest_free.clear()
-
-    def _get_ids(self, columns: IndexArray) -> list[str]:
-        return [self.nodes[column].id for column in columns.tolist()]
-
-    def count_in_largest_domain(self, nodes: NodeMask, selector: NodeSelector) -> int:
-        """Return the largest number of these nodes that share a domain."""
-        domain_labels, domain_of_node = self._group_by_labels(selector.same)
-        if len(domain_labels) < 2:
-            return int(np.count_nonzero(nodes))
-        return int(np.bincount(domain_of_node[nodes], minlength=1).max())
-
-    def _mask_large_enough(self, requirements: NodeRequirements) -> NodeMask:
-        """Return the nodes that have the right labels, and are large enough when idle."""
-        if requirements not in self._large_enough_masks:
-            self._large_enough_masks[requirements] = self._mask_sufficient(
-                self._total, requirements
-            )
-        return self._large_enough_masks[requirements]
-
-    def _mask_matching(self, selector: NodeSelector) -> NodeMask:
+    def _find_matching_nodes(self, selector: NodeSelector) -> NodeMask:
         """Return the nodes whose labels the selector accepts."""
-        if selector not in self._matching_masks:
-            mask = np.ones(len(self.nodes), bool)
-            for name in selector.label_names:
-                # Ask the selector once for each value of the label, not for each node.
-                values, group_of_node = self._group_by_labels((name,))
-                is_allowed = np.array([selector.allows(name, value) for (value,) in values], bool)
-                mask &= is_allowed[group_of_node]
-            self._matching_masks[selector] = mask
-        return self._matching_masks[selector]
-
-    def _group_by_labels(self, names: tuple[str, ...]) -> tuple[list[tuple[str, ...]], IndexArray]:
-        """Group the nodes that agree in these labels.
-
-        Return the label values of each group, and for each node the number of its group.
-        """
-        if names not in self._label_groups:
-            group_numbers: dict[tuple[str, ...], int] = {}
-            group_of_node = []
-            for node in self.nodes:
-                values = tuple([get_label(node.labels, name) for name in names])
-                group_of_node.append(group_numbers.setdefault(values, len(group_numbers)))
-            self._label_groups[names] = list(group_numbers), np.array(group_of_node, np.intp)
-        return self._label_groups[names]
-
-    def mask(self, ids: Iterable[str]) -> NodeMask:
-        """Return the mask of the nodes with these ids. Ignore ids that are not in the pool."""
-        mask = np.zeros(len(self.nodes), bool)
-        mask[[self._columns[node_id] for node_id in ids if node_id in self._columns]] = True
+        mask = np.ones(len(self.nodes), bool)
+        for name in selector.label_names:
+            groups = self._label_groups((name,))
+            is_allowed = np.array(
+                [selector.allows(name, value) for (value,) in groups.values], bool
+            )
+            mask &= is_allowed[groups.of_node]
         return mask
+
+    def _group_by_labels(self, names: tuple[str, ...]) -> _LabelGroups:
+        indexes: dict[tuple[str, ...], int] = {}
+        of_node = []
+        for node in self.nodes:
+            values = tuple([get_label(node.labels, name) for name in names])
+            of_node.append(indexes.setdefault(values, len(indexes)))
+        return _LabelGroups(list(indexes), np.array(of_node, np.intp))
+
+    def _build_vector(self, requirements: NodeRequirements) -> CapacityTable:
+        """Return how much of each resource ``requirements`` takes on one node, row by row."""
+        return self._build_table([requirements.capacity])[:, 0]
 
     def _build_table(self, capacities: Sequence[Capacity]) -> CapacityTable:
         """Return a table with one row per resource, and one column per item of ``capacities``."""
         names = self._resource_names
         rows = [[capacity.get(name, 0.0) for capacity in capacities] for name in names]
         return np.array(rows, float).reshape(len(names), len(capacities))  # 2D even if it is empty
-
-    def _mask_sufficient(self, table: CapacityTable, requirements: NodeRequirements) -> NodeMask:
-        """Return the nodes that have the right labels, and enough of everything in ``table``."""
-        cached = self._thresholds.get(requirements)
-        if cached is None:
-            # A resource that is not needed must not rule out a node, even if its amount is
-            # negative.
-            least = [
-                amount - ROUNDING if amount else -np.inf for amount in self.vector(requirements)
-            ]
-            all_exist = all(
-                name in self._resource_names for name, amount in requirements.amounts if amount
-            )
-            cached = (
-                np.array(least).reshape(-1, 1),
-                self._mask_matching(requirements.selector) & all_exist,
-            )
-            self._thresholds[requirements] = cached
-        minimums, matching = cached
-        return np.asarray(np.logical_and.reduce(table >= minimums) & matching)

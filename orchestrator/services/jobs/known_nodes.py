@@ -9,7 +9,7 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.model.entities import Node
 from orchestrator.core.model.resources import node_requirements
 from orchestrator.core.placement.node_capacity import idle_pool
-from orchestrator.core.scheduling.explanations import explain_unschedulable
+from orchestrator.core.scheduling.obstacles import explain_unschedulable
 from orchestrator.core.scheduling.outcomes import WaitExplanation
 from orchestrator.core.scheduling.pool import NodePool
 from orchestrator.core.spec.sections import Resources
@@ -41,7 +41,7 @@ class KnownNodes:
         pool = idle_pool(self.all())
         return {
             tuple(sorted(pool.node(node).labels.items()))
-            for node in pool.find_usable_nodes(node_requirements(resources), 1)
+            for node in pool.ids(pool.large_enough_nodes(node_requirements(resources)))
         }
 
     def explain_never_fits(self, resources: Resources) -> WaitExplanation | None:

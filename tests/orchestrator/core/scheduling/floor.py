@@ -9,6 +9,7 @@ from orchestrator.core.model.node_labels import GPU_TYPE
 from orchestrator.core.model.projects import ANY_TYPE, Project
 from orchestrator.core.model.resources import NodeRequirements, make_capacity, node_requirements
 from orchestrator.core.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
+from orchestrator.core.scheduling.outcomes import Obstacle
 from orchestrator.core.scheduling.pool import NodeCapacity, NodePool
 from orchestrator.core.scheduling.scheduler import SchedulingResult, schedule_jobs
 from orchestrator.core.spec.sections import Resources
@@ -61,4 +62,8 @@ def outcome(decided: SchedulingResult) -> dict[str, str]:
     for name, claim in decided.claims.items():
         victims = ", ".join(sorted(f"{each.remedy} {each.job_id}" for each in claim.evictions)) or "soon"
         found[name] = victims if claim.binds else f"later {victims}"
-    return found | {name: obstacle.name for name, obstacle in decided.obstacles.items()}
+    return found | {
+        request.id: obstacle.name
+        for request, obstacle, _ in decided.waiting
+        if obstacle is not Obstacle.CAPACITY and request.id not in found
+    }

@@ -85,7 +85,7 @@ def test_too_little_memory_never_looks_like_enough() -> None:
 
 def test_the_pool_counts_resources_of_any_name() -> None:
     pool = NodePool([free_node("n1", 2), NodeCapacity("n2", {"tpus": 4}, {"tpus": 4})])
-    assert [pool.take(NodeRequirements(((name, 3),), NodeSelector()), 1) for name in ("fpgas", "tpus", "tpus")] == [None, ["n2"], None]
+    assert [pool.take(NodeRequirements(((name, 3),), NodeSelector()), 1) for name in ("fpgas", "tpus", "tpus")] == [[], ["n2"], []]
 
 
 def test_a_head_without_cores_gets_no_jobs() -> None:

@@ -56,7 +56,7 @@ def check_pass(cluster: Replay, decided: SchedulingResult) -> None:
     for name, project in cluster.rules.projects.items():
         own = [job.holder for job in cluster.running.values() if job.holder and job.request.project == name]
         assert not project.quota or sum(holder.gpus for holder in own if not holder.preemptible) <= sum(project.quota.values())
-        assert project.limit is None or decided.accounts.account_of(name).used_gpus <= project.limit
+        assert project.limit is None or decided.accounts[name].used_gpus <= project.limit
     assert not any(job.preemptions for job in cluster.running.values() if not job.request.preemptible)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from orchestrator.core.model.projects import Project
 from orchestrator.core.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
-from orchestrator.core.scheduling.scheduler import CLAIM_TIMEOUT_S, CONFIRM_S
+from orchestrator.core.scheduling.claims import CLAIM_TIMEOUT_S, CONFIRM_S
 from tests.orchestrator.core.scheduling.floor import NOW, decide, holds, outcome, quotas, wants
 
 FIRM: dict[str, Any] = {"preemptible": False}
@@ -30,14 +30,14 @@ BACKFILL: dict[str, Case] = {
     ),
     "a job that can resume fills the gap": (2, [holds("x", "0", **FIRM), wants("big", nodes=2), wants("y", **YOUNG)], {"y": "1"}),
     "one that cannot must wait": (2, [holds("x", "0", **FIRM), wants("big", nodes=2), wants("y", **FIRM, **YOUNG)], {}),
-    "unless it ends in time": (
-        2, [holds("x", "0", **FIRM, ends_at=NOW + 60), wants("big", nodes=2), wants("y", **FIRM, **YOUNG, longest_run_s=60)], {"y": "1"},
+    "and so must one that the waiting job could not preempt": (
+        2, [holds("x", "0", **FIRM), wants("big", nodes=2, overdue=True), wants("y", **B, **YOUNG)], {},
     ),
-    "not a second later": (
-        2, [holds("x", "0", **FIRM, ends_at=NOW + 60), wants("big", nodes=2), wants("y", **FIRM, **YOUNG, longest_run_s=61)], {},
-    ),
-    "nor if the other's start is unknown": (
-        2, [holds("x", "0", **FIRM), wants("big", nodes=2), wants("y", **FIRM, **YOUNG, longest_run_s=1)], {},
+    "only the first waiting job has a reservation": (
+        ["H100", "H100", "A100", "A100"],
+        [holds("x", "0", **FIRM), holds("z", "2", **FIRM), wants("first", nodes=2, gpu_type="H100"),
+            wants("second", nodes=2, gpu_type="A100", created_at=1.0),
+            wants("y", **FIRM, **YOUNG)], {"y": "3"},
     ),
     "the filler steps aside when the owner's turn comes": (2, [holds("y", "1"), wants("big", nodes=2)], {"big": "suspend y"}),
     "a job starts small": (3, [holds("x", "0", **FIRM), wants("elastic", nodes=3, min_nodes=2)], {"elastic": "12"}),
@@ -121,13 +121,13 @@ QUOTAS: dict[str, tuple[SchedulerConfig, Any, list[Any], dict[str, str]]] = {
             *(wants(f"b{n}", **B, created_at=n) for n in range(4))],
         {"a0": "0", "a1": "1", "b0": "2", "a2": "3"},
     ),
-    "and preempt until the shares are even": (
-        quotas(), 2, [holds("x", "0", **A), holds("y", "1", **A, **YOUNG), wants("w", **B, **YOUNG)], {"w": "suspend y"},
+    "but never preempt each other": (quotas(), 2, [holds("x", "0", **A), holds("y", "1", **A, **YOUNG), wants("w", **B)], {}),
+    "a job that has waited too long goes before a project that borrows less": (
+        quotas(), 2, [holds("x", "0", **A), wants("v", **B), wants("w", **A, **YOUNG, overdue=True)], {"w": "1"},
     ),
-    "not if that only turns the shares around": (
-        quotas(), 3, [holds("x", "0", **A), holds("y", "1", **A), holds("z", "2", **B), wants("w", **B, **YOUNG)], {},
+    "a quota's owner lends its reserved capacity to a borrower": (
+        quotas(a=16), 2, [holds("x", "0", **FIRM), wants("big", nodes=2, **A), wants("w", **B, **YOUNG)], {"w": "1"},
     ),
-    "unless it has waited too long": (quotas(), 1, [holds("x", "0", **A), wants("w", **B, overdue=True)], {"w": "suspend x"}),
     "jobs of another quota cannot starve a large one": (
         quotas(a=16, b=8), 3, [holds("x", "0", **FIRM), holds("y", "1", **FIRM), wants("big", nodes=2, **A), wants("w", **B, **YOUNG)], {},
     ),
@@ -195,14 +195,10 @@ def test_small_jobs_do_not_starve_a_large_one_of_their_project(rules: SchedulerC
     assert outcome(decide(4, jobs[0], wants("never", nodes=3, **A, **FIRM), jobs[2], rules=rules))["small"] == "1"
 
 
-def test_a_job_within_its_quota_loses_only_what_it_borrows() -> None:
+def test_a_job_within_its_quota_loses_only_its_borrowed_spare() -> None:
     others = [holds("z", "2", switch_s=10, project="c"), wants("w", nodes=2, **B)]
     rules = quotas(a=8, b=16)
     assert outcome(decide(3, holds("x", "01", spare_nodes=frozenset("1"), **A), *others, rules=rules)) == {"w": "spare x, suspend z"}
-
-
-def test_a_borrower_gives_its_spares_to_another() -> None:
-    assert outcome(decide(3, holds("x", "012", spare_nodes=frozenset("12"), **A), wants("w", **B))) == {"w": "spare x"}
 
 
 def test_a_claim_on_capacity_that_a_minimum_run_delays_does_not_bind() -> None:

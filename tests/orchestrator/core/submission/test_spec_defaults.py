@@ -8,7 +8,7 @@ import pytest
 
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.core.placement.node_capacity import idle_pool
-from orchestrator.core.scheduling.explanations import explain_unschedulable
+from orchestrator.core.scheduling.obstacles import explain_unschedulable
 from orchestrator.core.spec.errors import InvalidSpecError
 from orchestrator.core.submission.spec_defaults import apply_defaults, derive_name
 from tests.orchestrator.make import node, spec
