@@ -21,6 +21,8 @@ API = "/api/v1"
 TABLE: dict[str, tuple[Permission, str]] = {
     "POST /jobs": (RUN, "JobSubmit"),
     "POST /jobs/plan": (RUN, ""),
+    "POST /jobs/cancel": (STOP, "JobCancel"),
+    "DELETE /jobs": (RUN, "JobDelete"),
     "POST /jobs/{ref}": (RUN, "JobSet"),
     "POST /jobs/{ref}/limit": (RUN, "JobSet"),
     "POST /submit": (RUN, "JobSubmit"),

@@ -1,11 +1,10 @@
-# Tries 27 combinations. All stop at step 40, the best 9 go on to step 120, 3 to step 360, and one to the end.
+# Tries 9 combinations, two at a time, and ranks them. halving.py stops weak jobs early instead.
 name: char-lm-sweep
 framework: pytorch
-command: [python, train.py, --steps, "540", --learning-rate, $LR, --width, $WIDTH, --layers, $LAYERS]
+command: [python, train.py, --steps, "540", --learning-rate, $LR, --width, $WIDTH]
 env: {OMP_NUM_THREADS: "1"}
 success: {steps: 540}
 sweep:
-  parameters: {LR: [0.0002, 0.001, 0.005], WIDTH: [16, 32, 64], LAYERS: [1, 2, 3]}
+  parameters: {LR: [0.0002, 0.001, 0.005], WIDTH: [16, 32, 64]}
   max_parallel: 2
-  metric: {name: loss, goal: minimize}  # all members see the same batches
-  halving: {min_steps: 40, factor: 3}  # after the warm-up of the learning rate
+  metric: {name: loss, goal: minimize}  # all jobs see the same batches

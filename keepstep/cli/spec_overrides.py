@@ -32,6 +32,7 @@ TEXT_FIELDS: dict[str, type] = {
             "start_from.path",
             "checkpoint.storage",
             "runtime.python",
+            "max_parallel.label",
         ),
         str,
     ),

@@ -6,18 +6,20 @@ must start at once.
 
 from __future__ import annotations
 
+import math
 import os
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import islice
+from itertools import count, islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Literal, cast
 from urllib.parse import quote
 
 from keepstep.client.errors import ApiError, BadInput, ServerDown, StillRunning
 from keepstep.client.execs import ExecHandle
+from keepstep.client.ranking import RankedJob, read_score, sort_by_score
 from keepstep.client.resources.accounts import AccountClient
 from keepstep.client.resources.base import PAGE
 from keepstep.client.resources.nodes import NodeClient
@@ -99,12 +101,60 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         """
         return cast("Job", self._post_job("/jobs", _read_job(job), key=uuid.uuid4().hex))
 
+    def submit_sweep(self, job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> Sequence[Job]:
+        """Submit a job for each set of values in the spec's ``sweep``, and return them in order.
+
+        They have the label ``sweep=NAME``. If earlier jobs have that already, the name gets a
+        suffix such as ".2". After an interruption, call it again: it adds only the missing jobs.
+        The argument and the errors are those of ``submit``.
+        """
+        from keepstep.client.submission import sweep_jobs
+
+        loaded = _read_job(job)
+        sweep_jobs.expand_sweep(loaded.spec)  # refuse a bad sweep before the upload
+        code = self._upload_code(loaded.upload) if loaded.upload else {}
+        specs = sweep_jobs.expand_sweep(loaded.spec | code)
+        # Other values can only make a command empty or a spec too large, so check the extremes.
+        by_size = sorted(specs, key=lambda spec: len(str(spec)))
+        for spec in (by_size[0], by_size[-1], specs[0]):
+            chosen = self._server.post("/jobs/plan", spec, idempotent=True)["chosen"]
+        base_name = (loaded.spec.get("name") or chosen["name"])[: sweep_jobs.MAX_NAME]
+        name = self._choose_sweep_name(base_name, specs[-1]["labels"])
+        named = (sweep_jobs.name_job(spec, name) for spec in specs)
+        return [self._server.post("/jobs", spec, sweep_jobs.hash_spec(spec)) for spec in named]
+
+    def _choose_sweep_name(self, base_name: str, last_labels: Mapping[str, str]) -> str:
+        """Return the first name that is free, or that belongs to this sweep's interrupted submit.
+
+        ``last_labels``: those of the sweep's last job.
+        """
+        from keepstep.client.submission.sweep_jobs import DIGEST_LABEL, NAME_LABEL, NUMBER_LABEL
+
+        name = base_name
+        for suffix in count(2):
+            label = f"{NAME_LABEL}={name}"
+            newest = self.list(labels=[label], limit=1)
+            if not newest or (
+                newest[0]["labels"].get(DIGEST_LABEL) == last_labels[DIGEST_LABEL]
+                and newest[0]["state"] not in ("CANCELLING", "CANCELLED")
+                and not self.list(labels=[label, f"{NUMBER_LABEL}={last_labels[NUMBER_LABEL]}"])
+            ):
+                break
+            name = f"{base_name}.{suffix}"
+        return name
+
     def plan(self, job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> Plan:
         """Check a job and its code, and return where it would run now, or why it would wait.
 
-        The server stores nothing. The argument and the errors are those of ``submit``.
+        The server stores nothing. Of a sweep, this plans the first job. The argument and the errors
+        are those of ``submit``.
         """
-        return cast("Plan", self._post_job("/jobs/plan", _read_job(job), key=None))
+        from keepstep.client.submission.sweep_jobs import expand_sweep
+
+        loaded = _read_job(job)
+        if loaded.spec.get("sweep") is not None:
+            loaded = replace(loaded, spec=expand_sweep(loaded.spec)[0])
+        return cast("Plan", self._post_job("/jobs/plan", loaded, key=None))
 
     def _post_job(self, path: str, job: LoadedJobSpec, key: str | None) -> Any:
         """Post a job spec, together with its code unless the server already has that.
@@ -438,12 +488,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         ``grace_s``: seconds between SIGTERM and SIGKILL, 0 to 3600; None: the spec's. ``force``:
         send SIGKILL at once, and do not save the newest state as a checkpoint.
         """
-        body: dict[str, Any] = {}
-        if grace_s is not None:
-            body["grace_s"] = grace_s
-        if force:
-            body["force"] = True
-        return self._post_action(job, "cancel", body)
+        return self._post_action(job, "cancel", {"grace_s": grace_s, "force": force})
 
     def suspend(self, job: str) -> Job:
         """Request that a job saves its state and frees its nodes until you resume it."""
@@ -496,6 +541,70 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         return cast(
             "Drill", self._server.post(_job_path(job, "drills"), {"fault": fault, "rank": rank})
         )
+
+    # All jobs with a label
+
+    def wait_all(
+        self,
+        labels: Sequence[str],
+        timeout: float | None = None,
+        on_change: Callable[[Job], None] | None = None,
+        project: str | None = None,
+    ) -> Sequence[Job]:
+        """Wait for the end of all jobs with these labels ``name=value``. Return them, newest first.
+
+        ``on_change`` is called with the job that it waits for, whenever that or its state changes.
+        Otherwise it works like ``wait``. Raises BadInput if no job has the labels.
+        """
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        query = {"label": [*labels], "project": project, "active_first": True, "limit": 1}
+        first_jobs = self._server.get("/jobs", **query)["items"]
+        reported = None
+        while first_jobs:
+            job = first_jobs[0]
+            try:
+                if job["state"] in FINAL:
+                    return self.list(labels=labels, project=project)
+                if on_change and reported != (job["id"], job["state"]):
+                    on_change(job)
+                reported = job["id"], job["state"]
+                if timeout is not None and time.monotonic() >= deadline:
+                    raise StillRunning(job, timeout)
+                time.sleep(POLL_S)
+                first_jobs = self._server.get("/jobs", **query)["items"]
+            except ServerDown as error:
+                time.sleep(error.after_s)
+        raise BadInput(f"label: no job has {' and '.join(labels)}; `keepstep ls` lists them")
+
+    def cancel_all(
+        self,
+        labels: Sequence[str],
+        grace_s: float | None = None,
+        force: bool = False,
+        project: str | None = None,
+    ) -> Sequence[str]:
+        """Cancel all active jobs with these labels at the same moment, and return their ids.
+
+        ``project`` is needed only if several have such jobs. Other arguments as for ``cancel``.
+        """
+        query = {"label": [*labels], "project": project or ""}
+        body = {"grace_s": grace_s, "force": force}
+        answer = self._server.post("/jobs/cancel", body, idempotent=True, params=query)
+        return [*answer["job_ids"]]
+
+    def delete_all(self, labels: Sequence[str], project: str | None = None) -> Sequence[str]:
+        """Delete all jobs with these labels, and return their ids. All must have ended."""
+        answer = self._server.delete("/jobs", timeout=None, label=[*labels], project=project)
+        return [*answer["job_ids"]]
+
+    def rank(self, jobs: Sequence[Job], metric: str, maximize: bool = False) -> Sequence[RankedJob]:
+        """Return a pair (job, score) for each of ``jobs``, the best first.
+
+        A score is the job's last value of ``metric``. Jobs that have not succeeded come after the
+        others. The last ones have the score None: their value is missing, or it or the loss is NaN.
+        """
+        scored = (RankedJob(job, read_score(job, metric, self.metric_values)) for job in jobs)
+        return sort_by_score(scored, maximize)
 
     # Inside a running job
 

@@ -182,8 +182,11 @@ class HttpTransport:
                 raise ServerDown(str(error), nothing_listens=False) from error
             raise
 
-    def delete(self, path: str, timeout: float = 300.0) -> None:
-        self._send("DELETE", path, tries=1, timeout=timeout)
+    def delete(self, path: str, timeout: float | None = 300.0, **params: Any) -> Any:
+        """Send a DELETE once, and return the parsed response if it has a body."""
+        params = _drop_none_values(params)
+        response = self._send("DELETE", path, tries=1, timeout=timeout, params=params)
+        return _parse_json(response) if response.content else None
 
     def iter_items(self, path: str, /, **params: Any) -> Iterator[Any]:
         """Yield all items of a paginated list, and fetch each page when it is needed."""

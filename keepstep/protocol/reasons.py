@@ -27,6 +27,8 @@ class Reason(StrEnum):
     """the server cannot decrypt the job's secrets. The message says what to do"""
     WAITING_FOR_JOB = "WaitingForJob"
     """a job in its `after` has not ended yet"""
+    WAITING_FOR_TURN = "WaitingForTurn"
+    """as many jobs with its label as `max_parallel` allows run or wait for nodes"""
     RESUMED = "Resumed"
     """you resumed it"""
 

@@ -37,6 +37,7 @@ from keepstep.schemas.history import (
     Source,
 )
 from keepstep.schemas.jobs import (
+    AffectedJobs,
     Attempt,
     AttemptState,
     Budget,
@@ -82,6 +83,7 @@ from keepstep.schemas.reports import Bar, Chart, Findings, Line, Report, Table
 from keepstep.schemas.uploads import Upload, UploadProgress
 
 __all__ = [
+    "AffectedJobs",
     "Alarm",
     "Attempt",
     "AttemptState",

@@ -328,6 +328,12 @@ class Plan(TypedDict):
     """Ids of the jobs that would make room for it."""
 
 
+class AffectedJobs(TypedDict):
+    """The jobs that a request for all jobs with a label has changed."""
+
+    job_ids: list[str]
+
+
 class Drill(TypedDict):
     """What the drill did."""
 

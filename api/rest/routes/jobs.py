@@ -37,6 +37,17 @@ from orchestrator.use_cases import UseCases
 router = APIRouter(prefix="/jobs", tags=["jobs"])
 ADMISSION = threads.Lane("admission")
 LABELS = TypeAdapter(dict[LabelName, LabelValue])
+LabelFilter = Annotated[str, StringConstraints(max_length=264)]
+LABEL_QUERY = Query(
+    max_length=16,
+    description=(
+        "Only jobs with this label: `name=value`, up to 264 characters. Up to 16 labels; "
+        "all must match."
+    ),
+)
+ProjectParam = Annotated[
+    str, Query(max_length=63, description="Only jobs of this project, up to 63 characters.")
+]
 
 
 class CancelRequest(RequestBody):
@@ -335,16 +346,7 @@ def jobs(
     state: Annotated[
         JobState | None, Query(description=f"Only jobs in this state: {', '.join(JobState)}.")
     ] = None,
-    label: Annotated[
-        list[Annotated[str, StringConstraints(max_length=264)]] | None,
-        Query(
-            max_length=16,
-            description=(
-                "Only jobs with this label: `name=value`, up to 264 characters. Up to 16 labels; "
-                "all must match."
-            ),
-        ),
-    ] = None,
+    label: Annotated[list[LabelFilter] | None, LABEL_QUERY] = None,
     q: Annotated[
         str,
         Query(
@@ -352,9 +354,7 @@ def jobs(
             description="Only jobs with this text in their name or id, up to 200 characters.",
         ),
     ] = "",
-    project: Annotated[
-        str, Query(max_length=63, description="Only jobs of this project, up to 63 characters.")
-    ] = "",
+    project: ProjectParam = "",
     active_first: Annotated[
         bool,
         Query(
@@ -394,6 +394,42 @@ def jobs(
         user,
     )
     return Page[schemas.Job](items=_job_responses(use_cases, page), next_cursor=next_cursor)
+
+
+@router.post(
+    "/cancel",
+    summary="Cancel all jobs with a label",
+    responses=error_responses(404, 409, 413, 422),
+)
+def cancel_all(
+    use_cases: InjectedUseCases,
+    label: Annotated[list[LabelFilter], LABEL_QUERY],
+    asked: Annotated[CancelRequest, Body(default_factory=CancelRequest)],
+    project: ProjectParam = "",
+) -> schemas.AffectedJobs:
+    """Cancels the active ones at the same moment, so that no waiting one starts.
+
+    Returns 404 if no job matches, and 409 if jobs of several projects do.
+    """
+    job_ids = use_cases.jobs.cancel_labeled(
+        parse_labels(label), project, asked.grace_s, asked.force
+    )
+    return schemas.AffectedJobs(job_ids=job_ids)
+
+
+@router.delete("", summary="Delete all jobs with a label", responses=error_responses(404, 409, 422))
+def delete_all(
+    use_cases: InjectedUseCases,
+    label: Annotated[list[LabelFilter], LABEL_QUERY],
+    project: ProjectParam = "",
+) -> schemas.AffectedJobs:
+    """Deletes them with their checkpoints, logs and history, newest first. You cannot undo this.
+
+    Returns 404 if no job matches. Returns 409, and deletes none, if one is active or jobs of
+    several projects match. It also stops with 409 at the first job that cannot be deleted.
+    """
+    job_ids = use_cases.deletion.delete_labeled(parse_labels(label), project)
+    return schemas.AffectedJobs(job_ids=job_ids)
 
 
 def parse_labels(texts: list[str]) -> dict[str, str]:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
-from keepstep.cli.commands import reports, watch
+from keepstep.cli.commands import reports, sweeps, watch
 from keepstep.cli.commands.checkpoints import parse_step
 from keepstep.cli.commands.job_details import format_settings, list_job_facts
 from keepstep.cli.commands.options import (
@@ -32,7 +32,7 @@ from keepstep.cli.commands.options import (
 from keepstep.cli.output import show
 from keepstep.cli.output.follow import follow_logs
 from keepstep.client.client import FINAL, Client
-from keepstep.client.errors import BadInput
+from keepstep.client.errors import BadInput, ServerDown
 from keepstep.common.formatting.speed import format_speed
 from keepstep.common.validation.secret_detection import find_secrets
 from keepstep.frameworks.registry import base_framework
@@ -78,6 +78,20 @@ AfterOption = Annotated[
         ),
     ),
 ]
+JobOrLabels = Annotated[
+    str | None, typer.Argument(metavar="JOB", help="Job id or name. Leave it out with --label.")
+]
+LabelsOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--label",
+        metavar="NAME=VALUE",
+        help="All jobs with this label, such as sweep=tune. If repeated, all must match.",
+    ),
+]
+ProjectOption = Annotated[
+    str | None, typer.Option(help="With --label: only the jobs of this project.")
+]
 
 
 def submit(
@@ -91,8 +105,9 @@ def submit(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Submit a job or a sweep, print its id and follow it. Ctrl-C stops following; the job keeps
-    running.
+    """Submit a job, print its id and follow it. Ctrl-C stops following; the job keeps running.
+
+    For a sweep or an array, this prints the label of its jobs, and waits for all of them.
 
     Exit codes: 0 SUCCEEDED, or submitted with -d; 1 FAILED; 3 CANCELLED; 2 not accepted.
     """
@@ -158,10 +173,25 @@ def submit_and_follow(
     """Submit a job, and continue as the options of `submit` say."""
     client = connect(state_dir)
     upload = _report_upload(loaded.upload, as_json)
+    if loaded.spec.get("sweep") is not None:
+        jobs = _submit_sweep(client, loaded)
+        _show_choices(jobs[0], as_json, loaded.guessed)
+        _print_spec_advice(loaded)
+        _print_submit_warnings(jobs[0], as_json)
+        sweeps.follow_sweep(client, loaded, jobs, detach and not wait_for, as_json)
+        return
     job = client.submit(loaded)
     _show_choices(job, as_json, loaded.guessed)
     _print_spec_advice(loaded)
     _print_and_follow(client, job, upload, detach, wait_for, as_json)
+
+
+def _submit_sweep(client: Client, loaded: LoadedJobSpec) -> Sequence[Job]:
+    try:
+        return client.submit_sweep(loaded)
+    except (KeyboardInterrupt, ServerDown):
+        show.print_remark("some jobs may exist already. Repeat this command to add the others")
+        raise
 
 
 def retry(
@@ -320,14 +350,7 @@ def _print_and_follow(
         show.print_json(job | upload)
     else:
         print(job["id"], flush=True)
-        for warning in job["warnings"]:
-            show.print_remark(f"warning: {warning['message']}")
-    if job["reason"] == "WaitingForNodes":
-        show.print_remark(
-            f"the cluster cannot run this job: it {job['message']}. "
-            "It waits until suitable nodes join. "
-            f"To change `resources`, run `keepstep cancel {job['id']}` and submit it again"
-        )
+    _print_submit_warnings(job, as_json)
     if wait_for:
         _wait_and_exit(client, job, timeout=None, as_json=as_json, quiet=True)
     elif not detach:
@@ -336,6 +359,18 @@ def _print_and_follow(
         else:
             final_state = follow_logs(client, job, as_json=as_json)
         raise typer.Exit(show.EXIT_CODES[final_state])
+
+
+def _print_submit_warnings(job: Job, as_json: bool) -> None:
+    if not as_json:
+        for warning in job["warnings"]:
+            show.print_remark(f"warning: {warning['message']}")
+    if job["reason"] == "WaitingForNodes":
+        show.print_remark(
+            f"the cluster cannot run this job: it {job['message']}. "
+            "It waits until suitable nodes join. "
+            f"To change `resources`, run `keepstep cancel {job['id']}` and submit it again"
+        )
 
 
 def plan(
@@ -384,22 +419,39 @@ def ls(
     member_of: Annotated[
         str | None, typer.Option(metavar="JOB", help="Show the members of this sweep or study.")
     ] = None,
+    minimize: Annotated[
+        str | None,
+        typer.Option(metavar="METRIC", help="Rank by the last value of a metric, lowest first."),
+    ] = None,
+    maximize: Annotated[
+        str | None, typer.Option(metavar="METRIC", help="Rank the same way, highest first.")
+    ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """List jobs, newest first.
+    """List jobs, newest first, or rank them by a metric.
 
     A narrow terminal leaves out columns. To see all of them, pipe the output: `keepstep ls | cat`.
     """
-    jobs = connect(state_dir).list(
+    if minimize and maximize:
+        raise BadInput("--minimize: cannot be combined with --maximize; choose one")
+    metric = minimize or maximize
+    client = connect(state_dir)
+    jobs = client.list(
         cast("JobState | None", state and state.upper()),
         label or (),
-        limit,
+        None if metric else limit,
         project,
         member_of,
         user,
     )
-    if as_json:
+    if metric:
+        ranking = client.rank(jobs, metric, maximize=bool(maximize))[:limit]
+        if as_json:
+            show.print_json_items({**job, "score": score} for job, score in ranking)
+        else:
+            sweeps.print_ranking(ranking, metric)
+    elif as_json:
         show.print_json_items(jobs)
     else:
         _print_job_table(jobs)
@@ -485,7 +537,9 @@ def get(
 
 
 def cancel(
-    job: JobRef,
+    job: JobOrLabels = None,
+    labels: LabelsOption = None,
+    project: ProjectOption = None,
     grace: Annotated[
         float | None,
         typer.Option(
@@ -504,10 +558,28 @@ def cancel(
 
     To shorten the grace period, run it again with a smaller `--grace` or with `--force`.
     """
-    changed = connect(state_dir, reason).cancel(job, grace, force)
+    _require_job_or_labels(job, labels)
+    client = connect(state_dir, reason)
+    if job is None:
+        job_ids = client.cancel_all(labels or (), grace, force, project)
+        _print_affected_jobs(job_ids, "cancel requested for", as_json)
+        return
+    changed = client.cancel(job, grace, force)
     _print_request_result(
         changed, "cancel requested; the job is still", as_json, goal_state="CANCELLED"
     )
+
+
+def _require_job_or_labels(job: str | None, labels: list[str] | None) -> None:
+    if (job is None) == (labels is None):
+        raise BadInput("JOB: name either one job, or many with `--label NAME=VALUE`")
+
+
+def _print_affected_jobs(job_ids: Sequence[str], summary: str, as_json: bool) -> None:
+    if as_json:
+        show.print_json({"job_ids": job_ids})
+    else:
+        show.print_line(f"{summary} {len(job_ids):,} job{'' if len(job_ids) == 1 else 's'}")
 
 
 def suspend(
@@ -602,13 +674,22 @@ def _print_request_result(
 
 
 def delete(
-    job: Annotated[str, typer.Argument(metavar="JOB_ID", help="Job id. A name is not accepted.")],
+    job: Annotated[
+        str | None, typer.Argument(metavar="JOB_ID", help="Job id. A name is not accepted.")
+    ] = None,
+    labels: LabelsOption = None,
+    project: ProjectOption = None,
     reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Delete an ended job with its checkpoints, logs and history. You cannot undo this."""
-    connect(state_dir, reason).delete(job)
+    _require_job_or_labels(job, labels)
+    client = connect(state_dir, reason)
+    if job is None:
+        _print_affected_jobs(client.delete_all(labels or (), project), "deleted", as_json)
+        return
+    client.delete(job)
     if as_json:
         show.print_json({"deleted": job})
     else:
@@ -616,7 +697,9 @@ def delete(
 
 
 def wait(
-    job: JobRef,
+    job: JobOrLabels = None,
+    labels: LabelsOption = None,
+    project: ProjectOption = None,
     timeout: Annotated[
         float | None, typer.Option(min=0, help="Longest wait in seconds. Default: no limit.")
     ] = None,
@@ -627,9 +710,16 @@ def wait(
     cancel it.
 
     If the server or database is unavailable for a while, this keeps waiting. Exit codes: 0
-    SUCCEEDED, 1 FAILED, 3 CANCELLED, 4 timeout, 2 any other error.
+    SUCCEEDED, 1 FAILED, 3 CANCELLED, 4 timeout, 2 any other error. With `--label`, the worst job
+    decides.
     """
-    _wait_and_exit(connect(state_dir), job, timeout, as_json, quiet=False)
+    _require_job_or_labels(job, labels)
+    client = connect(state_dir)
+    if job is None:
+        ended = client.wait_all(labels or (), timeout, _remark_suspended, project)
+        sweeps.exit_with_summary(ended, as_json)
+    else:
+        _wait_and_exit(client, job, timeout, as_json, quiet=False)
 
 
 def _wait_and_exit(

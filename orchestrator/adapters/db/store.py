@@ -46,6 +46,7 @@ from orchestrator.adapters.db.repositories.experiments import (
     find_active_experiment,
     take_over_members,
 )
+from orchestrator.adapters.db.repositories.job_lists import build_job_filters
 from orchestrator.adapters.db.repositories.leases import guard_lease
 from orchestrator.adapters.db.repositories.ledger import SqlLedger, keep_labels, save_bookings
 from orchestrator.adapters.db.repositories.metrics import archive_job_metrics
@@ -93,6 +94,7 @@ from orchestrator.adapters.db.write_probe import WriteProbe
 from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
+from orchestrator.core.model.states import DesiredJobState
 from orchestrator.core.notifications.messages import audit_preemptions, build_job_notifications
 from orchestrator.core.submission.references import (
     DataReference,
@@ -298,6 +300,45 @@ class SqlStore(JobQueries):
                 upsert(connection, SECRETS, [{"job_id": job.id, "sealed": sealed}], ("job_id",))
             insert_events(connection, job, [event])
         return saved
+
+    def cancel_labeled(
+        self,
+        labels: dict[str, str],
+        project: str,
+        grace_s: float | None,
+        force: bool,
+        event: JobEvent,
+    ) -> list[str]:
+        """Request the cancel of a project's active jobs with all ``labels``. Return their ids.
+
+        Jobs that have the request already are left alone, unless it is forced now. Each job gets a
+        copy of ``event``.
+        """
+        lacks_request = ~JOBS.c.forced if force else JOBS.c.desired != DesiredJobState.CANCEL.value
+        matching = (
+            select(JOBS.c.id)
+            .where(*build_job_filters(None, labels, "", project))
+            .where(JOBS.c.state.in_(OPEN_STATES), lacks_request)
+            .order_by(JOBS.c.created_at, JOBS.c.id)  # the reconciler locks rows in this order too
+            .with_for_update()
+        )
+        request = (
+            update(JOBS)
+            .where(JOBS.c.id == bindparam("job"))
+            .values(
+                desired=DesiredJobState.CANCEL.value,
+                grace_s=0.0 if force else grace_s,
+                forced=force,
+                version=JOBS.c.version + 1,
+            )
+        )
+        with write_transaction(self._engine) as connection:
+            job_ids = list(connection.scalars(matching))
+            if job_ids:
+                connection.execute(request, [{"job": job_id} for job_id in job_ids])
+                events = [encode_row(EVENTS, replace(event, job_id=job_id)) for job_id in job_ids]
+                insert_new(connection, EVENTS, events, ("job_id", "source", "source_seq"))
+        return job_ids
 
     def add_event(self, job: Job, event: JobEvent) -> bool:
         """Add an event to a job, and increment its version. Return False if the job is deleted.

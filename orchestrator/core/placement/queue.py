@@ -19,6 +19,7 @@ from orchestrator.core.model.states import AttemptState
 from orchestrator.core.model.workloads import PlacementRequest
 from orchestrator.core.nodes.availability import name_closed_nodes
 from orchestrator.core.placement.node_capacity import list_node_capacities
+from orchestrator.core.placement.parallel_limits import explain_parallel_limits
 from orchestrator.core.placement.requests import (
     build_running_job,
     build_running_request,
@@ -71,7 +72,10 @@ def decide_queue(
         for job in queue
         if job.id in cluster.secret_problems
     }
-    requests = dict(resting.requests)
+    without_turn = explain_parallel_limits(jobs.values())
+    queued_ids = {*resting.requests, *(job.id for job in queue)}
+    answers |= {job_id: without_turn[job_id] for job_id in queued_ids & without_turn.keys()}
+    requests = {job_id: one for job_id, one in resting.requests.items() if job_id not in answers}
     queue = [job for job in queue if job.id not in answers]
     # Ray does not answer, so nothing can be scheduled. A job that has a reason from the scheduler
     # keeps it, because that says more.

@@ -39,6 +39,7 @@ from orchestrator.core.spec.runtime import Runtime
 from orchestrator.core.spec.sections import (
     CheckpointSettings,
     Hidden,
+    MaxParallel,
     Resources,
     Restart,
     Roles,
@@ -253,6 +254,10 @@ class JobSpec(SpecSection):
             "At most 64 jobs that must end first, each {job: id or name, state: succeeded, "
             "failed or ended}. `inputs` may name their outputs."
         ),
+    )
+    max_parallel: MaxParallel | None = Field(
+        default=None,
+        description="{label, jobs}: take turns with the jobs that share a label; null: no limit.",
     )
     sweep: Sweep | None = Field(
         default=None,
@@ -523,6 +528,15 @@ class JobSpec(SpecSection):
                     "names a path in the job's code, but the job has none; add `working_dir: .`",
                     f"runtime.{name}",
                 )
+        return self
+
+    @model_validator(mode="after")
+    def _the_limit_names_a_label(self) -> JobSpec:
+        if self.max_parallel and self.max_parallel.label not in self.labels:
+            raise make_spec_error(
+                "must be the name of one of the job's `labels`; add that label",
+                "max_parallel.label",
+            )
         return self
 
     @model_validator(mode="after")

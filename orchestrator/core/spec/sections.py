@@ -565,6 +565,20 @@ class Trial(SpecSection):
     )
 
 
+class MaxParallel(SpecSection):
+    """How many jobs with the same label run at a time."""
+
+    label: LabelName = Field(
+        description=(
+            "The name of one of the job's `labels`. "
+            "The limit counts the project's jobs that name it too, and have the same value."
+        )
+    )
+    jobs: int = Field(
+        ge=1, le=10_000, description="Jobs that run or wait for nodes at a time, 1 to 10000."
+    )
+
+
 class StartFrom(SpecSection):
     """A checkpoint to start from: that of another job, or one at a path."""
 

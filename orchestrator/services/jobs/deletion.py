@@ -18,7 +18,7 @@ from orchestrator.ports import WallClock
 from orchestrator.principal import SERVER, ScopedService
 from orchestrator.services.event_log import log_events
 from orchestrator.services.jobs.references import DataReferences
-from orchestrator.services.jobs.service import JobService, require_verb_allowed
+from orchestrator.services.jobs.service import JobService, format_labels, require_verb_allowed
 
 
 class DeletionService(ScopedService):
@@ -82,6 +82,30 @@ class DeletionService(ScopedService):
         self._remove_folder(job)
         self._store.delete_job(job.id)
         self._record_deletion(job, why)
+
+    def delete_labeled(self, labels: dict[str, str], project: str) -> list[str]:
+        """Delete all jobs with these labels, newest first, and return their ids.
+
+        If one is active, delete none. Stop at the first job that must stay. Raises like ``delete``
+        and ``JobService.find_labeled_project``.
+        """
+        project = self._jobs.find_labeled_project(labels, project)
+        first_jobs, _ = self._queries.jobs(
+            None, labels, 1, None, active_first=True, project=project
+        )
+        for job in first_jobs:
+            require_verb_allowed(JobVerb.DELETE, job)
+        deleted_ids = []
+        try:
+            # Always ask for the first page, because the jobs of the previous one are gone.
+            while page := self._queries.jobs(None, labels, 100, None, project=project)[0]:
+                for job in page:
+                    self.delete(job.id)
+                    deleted_ids.append(job.id)
+        finally:  # each deletion has made its job the subject of the audit entry
+            detail = f"deleted {len(deleted_ids)} jobs"
+            self.principal.audit(target=format_labels(labels), detail=detail)
+        return deleted_ids
 
     def _delete_members(self, job: Job, why: str) -> None:
         """Delete all members of a sweep or study, one page at a time."""

@@ -131,6 +131,43 @@ class JobService(ScopedService):
 
         return self._save_intent(ref, JobVerb.CANCEL, Reason.CANCEL_REQUESTED, mark_cancelled)
 
+    def cancel_labeled(
+        self, labels: dict[str, str], project: str, grace_s: float | None, force: bool
+    ) -> list[str]:
+        """Cancel all active jobs with these labels, and return their ids.
+
+        That is one transaction, so no waiting job starts in the place of a cancelled one. Raises
+        like ``find_labeled_project``.
+        """
+        project = self.find_labeled_project(labels, project)
+        text = f"{self.principal.who} cancelled all jobs with {format_labels(labels)}"
+        event = JobEvent("", self._clock.now(), str(Reason.CANCEL_REQUESTED), text)
+        job_ids = self._store.cancel_labeled(labels, project, grace_s, force, event)
+        self.principal.audit(detail=f"cancelled {len(job_ids)} jobs")
+        log_events(*(replace(event, job_id=job_id) for job_id in job_ids))
+        self._wake.set()
+        return job_ids
+
+    def find_labeled_project(self, labels: dict[str, str], project: str) -> str:
+        """Return the one project that has jobs with these labels, and authorize the request there.
+
+        ``project``: the only one to look in; empty for all. Raises NotFoundError ``job_not_found``,
+        RefusedError ``ambiguous_name``, ForbiddenError.
+        """
+        shown = format_labels(labels)
+        projects = self._queries.list_projects_with(labels, project)
+        if not projects:
+            raise NotFoundError("job_not_found", f"no job has {shown}; `keepstep ls` lists them")
+        if len(projects) > 1:
+            raise RefusedError(
+                "ambiguous_name",
+                f"several projects have jobs with {shown}: {', '.join(projects[:20])}; "
+                "choose one with `--project`",
+            )
+        self.principal.audit(target=shown, project=projects[0])
+        self.principal.require(projects[0])
+        return projects[0]
+
     def suspend(self, ref: str) -> Job:
         """Save a job's state and free its nodes until ``resume``.
 
@@ -380,6 +417,10 @@ class JobService(ScopedService):
                 "use an id instead",
             )
         return self.job(ref)
+
+
+def format_labels(labels: Mapping[str, str]) -> str:
+    return " and ".join(f"{name}={value}" for name, value in labels.items())
 
 
 def require_verb_allowed(verb: JobVerb, job: Job) -> None:

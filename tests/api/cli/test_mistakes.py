@@ -147,14 +147,3 @@ def test_a_job_file_is_an_argument(tmp_path: Path, command: list[str]) -> None:
     assert keepstep(*command, file).stderr == "error: comand: unknown field; did you mean `command`?\n"
     assert "FILE: is missing" in keepstep(*command).stderr
     assert "name one job file" in keepstep(*command, file, "-f", file).stderr
-
-
-def test_nested_fields_change_without_their_siblings(server: Running, tmp_path: Path) -> None:
-    file = job_file(tmp_path, sweep={"parameters": {"A": [1, 2]}, "metric": {"name": "old", "goal": "maximize"}})
-    assert "sweep.metric.goal: is required" in keepstep("submit", str(file), "--set", "sweep.metric.name=x").stderr
-    job = submit("submit", str(file), "--set", "sweep.metric.goal=minimize", "--set", "resources.node_labels.a.b=7")
-    assert job["spec"]["sweep"]["metric"] == {"name": "old", "goal": "minimize"}
-    assert job["spec"]["resources"]["node_labels"] == {"a.b": "7"}
-    change_job(server, job["id"], state=JobState.CANCELLED)
-    retry = submit("retry", job["id"], "--set", "sweep.parameters.B=[0.10]")
-    assert retry["spec"]["sweep"]["parameters"] == {"A": ["1", "2"], "B": ["0.10"]}

@@ -69,12 +69,6 @@ def test_a_study_says_what_it_may_cost_and_a_dry_run_starts_nothing(server: Runn
     assert server.http.get("/api/v1/jobs").json()["items"] == []
 
 
-def test_an_array_after_a_job(server: Running, tmp_path: Path) -> None:
-    parent = server.submit(name="prepare")["id"]
-    made = json.loads(keepstep("submit", "-d", "--json", "-f", str(job_file(tmp_path)), "--array", "0-99%8", "--after", "prepare").stdout)
-    assert (made["members"]["total"], made["spec"]["sweep"]["max_parallel"], made["spec"]["after"][0]["job"]) == (100, 8, parent)
-
-
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [

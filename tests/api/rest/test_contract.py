@@ -171,6 +171,9 @@ def test_every_example_is_accepted(ready: Running, cluster: SimCluster) -> None:
             continue
         if model == "InvitationRequest":  # it needs a server with TLS: see tests/api/joining/
             continue
+        if url == "/api/v1/jobs/cancel":
+            ready.submit(labels={"sweep": "tune"})
+            url += "?label=sweep=tune"
         answers = [ready.http.post(url, json=example)]
         if "application/yaml" in content:
             answers.append(

@@ -1,16 +1,20 @@
-"""Chains, halving and cost limits with real ranks."""
+"""Sweeps, chains and cost limits with real ranks."""
 
 from __future__ import annotations
 
+import os
+import re
+import subprocess
+import sys
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
 from keepstep import Client
-from tests.cluster.conftest import Server, wait_for
+from tests.cluster.conftest import EXAMPLES, Server, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
-# It ignores run.should_stop, and its steps take microseconds. So only a pause inside run.step can stop it at an exact step.
 TRAIN = """
 import os, sys, time, numpy as np, keepstep
 run = keepstep.start()
@@ -25,28 +29,31 @@ open("model", "w").write(state["weights"].tobytes().hex())
 ONE = {"framework": "plain", "resources": {"nodes": 1}}
 
 
-def test_prepare_sweep_and_evaluate_with_the_server_killed(server: Server, tmp_path: Path) -> None:
-    prepare = server.submit({}, name="prepare", command="echo 3 > data", outputs={"data": "data"}, **ONE)
-    train = {"inputs": {"data": {"job": "prepare", "output": "data"}}, "after": [{"job": "prepare"}], "outputs": {"model": "model"}, **ONE}
-    halving = {"parameters": {"LR": [0.001, 0.2, 0.01]}, "metric": {"name": "loss"}, "halving": {"min_steps": 10}}
-    sweep = server.submit({"t.py": TRAIN}, name="tune", command="python t.py $LR", success={"steps": 90}, sweep=halving, **train)
-    alone = server.submit({"t.py": TRAIN}, command="python t.py 0.2", **train)
-    reads = {"inputs": {"model": {"job": "tune", "output": "model"}}, "after": [{"job": "tune"}], "outputs": {"copy": "copy"}}
-    evaluate = server.submit({}, command="cp inputs/model/model copy", **reads, **ONE)
-    wait_for("members start", lambda: sweep.get()["members"]["started"])
+def test_a_sweep_runs_after_its_parent_although_the_server_is_killed(server: Server, tmp_path: Path) -> None:
+    server.submit({}, name="prepare", command="echo 3 > data", outputs={"data": "data"}, **ONE)
+    (tmp_path / "t.py").write_text(TRAIN)
+    spec = {"name": "tune", "command": "python t.py $LR", "working_dir": tmp_path, "after": [{"job": "prepare"}], **ONE}
+    spec["inputs"] = {"data": {"job": "prepare", "output": "data"}}
+    client = Client(state_dir=server.state_dir)
+    jobs = client.submit_sweep(spec | {"sweep": {"parameters": {"LR": [0.001, 0.2, 0.01]}, "max_parallel": 1}})
+    wait_for("the first job starts", lambda: client.get(jobs[0]["id"])["attempt"])
     server.kill()
     server.up()
-    assert [job.wait(180)["state"] for job in (prepare, sweep, alone, evaluate)] == ["SUCCEEDED"] * 4
-    members = sorted(server.get("/jobs", member_of=sweep.id)["items"], key=lambda member: member["name"])
-    assert [(member["best_step"], member["checkpoint_step"], member["attempt"]) for member in members] == [
-        (10, 10, 1),
-        (90, 90, 2),
-        (10, 10, 1),
-    ]
-    assert [member["step"] for member in server.get(f"/jobs/{sweep.id}/report")["data"]["members"]] == [90, 10, 10]
+    ended = client.wait_all(["sweep=tune"], 180)
+    assert [job["state"] for job in ended] == ["SUCCEEDED"] * 3
+    assert [job["name"] for job, _ in client.rank(ended, "loss")] == ["tune-1", "tune-2", "tune-0"]
+    assert all(earlier["ended_at"] <= later["started_at"] for later, earlier in pairwise(ended))  # type: ignore[operator]
+
+
+def test_the_example_with_optuna_cancels_a_weak_job(server: Server) -> None:
+    options = ["--trials", "3", "--parallel", "1", "--steps", "1500", "--first-rung", "100"]
+    env = os.environ | {"KEEPSTEP_STATE_DIR": str(server.state_dir)}
+    done = subprocess.run([sys.executable, EXAMPLES / "char_lm/halving.py", *options], env=env, capture_output=True, text=True, timeout=500)
+    assert done.returncode == 0, done.stderr
     client = Client(state_dir=server.state_dir)
-    [[first], [second], [third]] = [client.download(job.id, None, tmp_path / job.id) for job in (sweep, alone, evaluate)]
-    assert first.read_text() == second.read_text() == third.read_text()
+    jobs = client.wait_all(re.findall(r"sweep=\S+", done.stdout), 60)
+    assert {job["state"] for job in jobs} == {"SUCCEEDED", "CANCELLED"}
+    assert f"The best job is {client.rank(jobs, 'loss')[0].job['id']}" in done.stdout
 
 
 def test_a_job_stops_at_its_cost_limit_and_loses_no_step(server: Server) -> None:

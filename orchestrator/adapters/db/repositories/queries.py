@@ -186,6 +186,12 @@ class JobQueries:
         with read_transaction(self._engine) as connection:
             return read_job_page(connection, conditions, limit, after, active_first)
 
+    def list_projects_with(self, labels: dict[str, str], project: str) -> list[str]:
+        """Return the projects that have a job with all ``labels``. ``project`` may name one."""
+        conditions = [*build_job_filters(None, labels, "", project), *self._visible]
+        query = select(JOBS.c.project).where(*conditions).distinct()
+        return sorted(name for (name,) in self._rows(query))
+
     def job_counts(
         self, labels: dict[str, str], text: str, project: str = "", user: str = ""
     ) -> dict[JobState, int]:

@@ -1,0 +1,191 @@
+"""Sweeps, and the commands for all jobs with a label, on a server with a simulated node."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from keepstep.client import ApiError, Client
+from keepstep.client.transport import HttpTransport
+from orchestrator.core.actions import JobUpdate
+from orchestrator.core.model.states import JobState
+from tests.api.cli.calls import job_file, keepstep
+from tests.api.conftest import Running
+from tests.simulation.clock import Dice, SimClock
+from tests.simulation.cluster import SimCluster
+from workers.metrics.history import SegmentStore
+from workers.metrics.series import build_series
+
+TUNE = {"name": "tune", "command": ["train", "900"], "sweep": {"parameters": {"X": [5, 6, 7, 8]}, "max_parallel": 2}}
+LABEL = ("--label", "sweep=tune")
+
+
+@pytest.fixture
+def cluster() -> SimCluster:
+    return SimCluster(SimClock(), Dice(1, faults=False), nodes=1)
+
+
+def list_field(name: str) -> list[Any]:
+    """Return a field of all jobs, oldest first."""
+    return [job[name] for job in reversed(Client().list())]  # type: ignore[literal-required]
+
+
+def end(server: Running, name: str, state: JobState = JobState.SUCCEEDED, **metrics: float) -> None:
+    control = server.control
+    ended = replace(control.service.job(name), state=state, metrics=metrics, attempt=1, ended_at=control.clock.now())
+    control.store.save_update(JobUpdate(ended, None), control.leadership.require())
+
+
+def submit_two_and_stop(spec: dict[str, Any]) -> None:
+    post = HttpTransport.post
+
+    def post_until_third(transport: HttpTransport, path: str, body: Any, *arguments: Any, **options: Any) -> Any:
+        if body.get("name") == "tune-2":
+            raise KeyboardInterrupt
+        return post(transport, path, body, *arguments, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(HttpTransport, "post", post_until_third)
+        with pytest.raises(KeyboardInterrupt):
+            Client().submit_sweep(spec)
+
+
+def test_a_file_becomes_labeled_jobs_with_one_upload(server: Running, tmp_path: Path) -> None:
+    (folder := tmp_path / "code").mkdir()
+    (folder / "train.py").touch()
+    file = job_file(folder, **TUNE | {"command": "python train.py --x $X"})
+    assert keepstep("submit", "-d", str(file), "--set", "sweep.parameters.X=[0.10, 2]").stdout.splitlines()[-1] == "sweep=tune"
+    assert list_field("name") == ["tune-0", "tune-1"]
+    assert [spec["command"][-1] for spec in list_field("spec")] == ["0.10", "2"]
+    assert {spec["bundle"] for spec in list_field("spec")} == {path.stem for path in tmp_path.rglob("bundles/*.zip")}
+
+
+def test_an_array_without_a_name_waits_for_its_parent(server: Running) -> None:
+    parent = server.submit(name="prepare")["id"]
+    done = keepstep("run", "-d", "--json", "--set", "working_dir=null", "--array", "3-4%1", "--after", "prepare", "true")
+    first, second = (job["spec"] for job in json.loads(done.stdout)["items"])
+    assert (first["name"], second["env"]) == ("true-0", {"KEEPSTEP_ARRAY_INDEX": "4"})
+    assert second["max_parallel"] == {"label": "sweep", "jobs": 1}
+    assert second["after"] == [{"job": parent, "state": "succeeded"}]
+
+
+@pytest.mark.parametrize(("command", "value"), [(["train", "$Y" * 200], "b" * 1000), (["$Y"], "")])
+def test_one_invalid_job_keeps_all_from_being_submitted(server: Running, command: list[str], value: str) -> None:
+    with pytest.raises(ApiError, match=r"^command"):
+        Client().submit_sweep({"name": "a", "command": command, "sweep": {"parameters": {"Y": ["train", value, "other"]}}})
+    assert Client().list() == []
+
+
+def test_a_second_call_completes_an_interrupted_submit(server: Running) -> None:
+    submit_two_and_stop(TUNE)
+    assert [job["id"] for job in Client().submit_sweep(TUNE)] == list_field("id")
+    assert list_field("name") == ["tune-0", "tune-1", "tune-2", "tune-3"]
+
+
+def test_a_changed_sweep_does_not_continue_an_interrupted_one(server: Running) -> None:
+    submit_two_and_stop(TUNE)
+    assert Client().submit_sweep(TUNE | {"env": {"A": "1"}})[0]["labels"]["sweep"] == "tune.2"
+
+
+def test_a_complete_sweep_runs_again_under_a_new_label(server: Running) -> None:
+    assert [Client().submit_sweep(TUNE)[0]["name"] for _ in range(3)] == ["tune-0", "tune.2-0", "tune.3-0"]
+
+
+def test_a_plan_of_a_sweep_submits_nothing(server: Running) -> None:
+    assert Client().plan(TUNE)["fits"]
+    assert Client().list() == []
+
+
+def test_only_max_parallel_jobs_start(server: Running) -> None:
+    Client().submit_sweep(TUNE)
+    for _ in range(3):
+        server.control.reconciler.once()
+    assert list_field("attempt") == [1, 1, 0, 0]
+    assert list_field("reason")[2:] == ["WaitingForTurn"] * 2
+
+
+def test_the_oldest_waiting_job_takes_a_free_turn(server: Running) -> None:
+    first, *_ = Client().submit_sweep(TUNE | {"command": ["train", "900"]})
+    Client().suspend(first["id"])
+    for _ in range(3):
+        server.control.reconciler.once()
+    assert list_field("attempt") == [0, 1, 1, 0]
+
+
+def test_the_limit_needs_its_label(server: Running) -> None:
+    with pytest.raises(ApiError, match=r"^max_parallel\.label"):
+        Client().submit(server.spec(max_parallel={"label": "sweep", "jobs": 1}))
+
+
+def test_a_cancel_by_label_starts_no_waiting_job_and_spares_others(server: Running) -> None:
+    Client().submit_sweep(TUNE)
+    server.control.reconciler.once()
+    server.submit(command=["train", "900"], labels={"sweep": "other"})
+    assert keepstep("cancel", *LABEL).stdout == "cancel requested for 4 jobs\n"
+    for _ in range(3):
+        server.control.reconciler.once()
+    assert list_field("attempt") == [1, 1, 0, 0, 1]
+    assert [state.startswith("CANCEL") for state in list_field("state")] == [True] * 4 + [False]
+
+
+def test_a_repeated_cancel_changes_nothing_unless_it_is_forced(server: Running) -> None:
+    Client().submit_sweep(TUNE)
+    assert [len(Client().cancel_all(["sweep=tune"], force=force)) for force in (False, False, True)] == [4, 0, 4]
+
+
+@pytest.mark.parametrize(("last", "code"), [(JobState.SUCCEEDED, 0), (JobState.FAILED, 1), (JobState.CANCELLED, 3), (None, 4)])
+def test_the_worst_job_decides_the_exit_code_of_a_wait(server: Running, last: JobState | None, code: int) -> None:
+    Client().submit_sweep(TUNE)
+    for number in (0, 1, 3):
+        end(server, f"tune-{number}")
+    if last:
+        end(server, "tune-2", last)
+    assert keepstep("wait", *LABEL, "--timeout", "0").returncode == code
+
+
+def test_a_delete_by_label_needs_all_jobs_to_have_ended(server: Running) -> None:
+    Client().submit_sweep(TUNE)
+    server.submit(name="other")
+    for number in (1, 2, 3):
+        end(server, f"tune-{number}")
+    with pytest.raises(ApiError) as refusal:
+        Client().delete_all(["sweep=tune"])
+    assert (refusal.value.code, len(list_field("id"))) == ("job_not_final", 5)
+    end(server, "tune-0")
+    assert keepstep("delete", *LABEL).stdout == "deleted 4 jobs\n"
+    assert list_field("name") == ["other"]
+
+
+@pytest.mark.parametrize("verb", ["wait", "cancel", "delete"])
+@pytest.mark.parametrize(
+    ("arguments", "words"), [((), "either one job"), (("a", *LABEL), "either one job"), (LABEL, "no job has sweep=tune")]
+)
+def test_refusals(server: Running, verb: str, arguments: tuple[str, ...], words: str) -> None:
+    done = keepstep(verb, *arguments)
+    assert done.returncode == 2
+    assert words in done.stderr
+
+
+@pytest.mark.parametrize(("option", "order"), [("--minimize", "1032"), ("--maximize", "0132")])
+def test_the_ranking_puts_failed_and_diverged_jobs_last(server: Running, option: str, order: str) -> None:
+    Client().submit_sweep(TUNE)
+    end(server, "tune-0", score=2.0)
+    end(server, "tune-1", score=1.0)
+    end(server, "tune-2", score=1.5, loss=float("nan"))
+    end(server, "tune-3", JobState.FAILED, score=0.0)
+    header, *rows = keepstep("ls", *LABEL, option, "score").stdout.splitlines()
+    assert header.split() == ["ID", "NAME", "X", "score", "STEP", "STATE"]
+    assert "".join(row.split()[1][-1] for row in rows) == order
+
+
+def test_the_ranking_finds_a_metric_that_the_last_step_lacks(server: Running) -> None:
+    job = server.submit(name="a")
+    steps = np.array([5.0, 10.0])
+    SegmentStore(job["folder"]).write(1, 0, 1, {"val": build_series(steps, steps, 5 / steps)})
+    end(server, "a", loss=3.0)
+    assert Client().rank(Client().list(), "val")[0].score == 0.5

@@ -1,0 +1,85 @@
+"""The section ``sweep``, and the jobs that follow from it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from keepstep.client import BadInput
+from keepstep.client.submission.sweep_jobs import expand_sweep
+
+X = {"parameters": {"X": [1, 2]}}
+
+
+def draw(**sweep: Any) -> list[dict[str, str]]:
+    return [spec["env"] for spec in expand_sweep({"command": "train", "sweep": sweep})]
+
+
+def test_a_grid_has_every_combination() -> None:
+    found = draw(parameters={"A": [1e-4, True], "B": {"range": [3, 4]}})
+    assert [" ".join(each.values()) for each in found] == ["0.0001 3", "0.0001 4", "true 3", "true 4"]
+
+
+def test_random_values_follow_from_the_seed_and_never_change() -> None:
+    parameters = {"LR": {"log_uniform": ["1e-5", 1e-1]}, "B": [32, 64]}
+    found = draw(parameters=parameters, count=400)
+    assert found[:2] == draw(parameters=parameters, count=2) != draw(parameters=parameters, count=2, seed=1)
+    assert 160 < sum(float(each["LR"]) < 1e-3 for each in found) < 240
+    assert found[0] == {"LR": "5.3756e-05", "B": "32"}  # as in 0.3
+
+
+def test_a_sample_of_a_grid_has_no_job_twice() -> None:
+    assert len({tuple(each.values()) for each in draw(parameters={"A": {"range": [1, 5]}, "B": [1, 2]}, count=9)}) == 9
+
+
+def test_the_jobs_divide_the_cost_limit() -> None:
+    assert [spec["max_cost"] for spec in expand_sweep({"max_cost": 5, "sweep": X})] == [2.5, 2.5]
+
+
+def test_a_dollar_sign_in_a_value_stays_literal() -> None:
+    assert draw(parameters={"A": ["$HOME"]}) == [{"A": "$$HOME"}]
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("python t.py --lr $A --b=${A}", "python t.py --lr 0.1 --b=0.1"),
+        (["t", "$B", "$AB", 3], ["t", "x; y", "$AB", 3]),
+        (["sh", "-c", "echo $A $B"], ["sh", "-c", "echo 0.1 $B"]),
+        *((text, text) for text in ("t $B", "t '$A' $A", "t $A | cat", 't "$A')),
+    ],
+)
+def test_values_in_the_command(command: Any, expected: Any) -> None:
+    (spec,) = expand_sweep({"command": command, "sweep": {"parameters": {"A": [0.1], "B": ["x; y"]}}})
+    assert spec["command"] == expected
+
+
+@pytest.mark.parametrize(
+    ("sweep", "field", "words"),
+    [
+        ([], "sweep", "must be a mapping"),
+        ({}, "sweep.parameters", "1 to 32 variables"),
+        ({"parameters": {"X": {"uniform": [0, 1]}}}, "sweep.count", "is required with uniform"),
+        ({"parameters": {"X": {"log_uniform": [0, 1]}}}, "sweep.parameters.X", "above 0"),
+        ({"parameters": {"X": {"uniform": [2, "nan"]}}}, "sweep.parameters.X", "the lower one first"),
+        ({"parameters": {"X": {"range": [0, 1.5]}}}, "sweep.parameters.X", "whole numbers"),
+        ({"parameters": {"X": 3}}, "sweep.parameters.X", "must be a list of values"),
+        ({"parameters": {"X": []}}, "sweep.parameters.X", "at least one value"),
+        ({"parameters": {"X": {"range": [0, 1e15]}}}, "sweep.parameters", "more than 10000 combinations"),
+        (X | {"count": 3}, "sweep.count", "more than the 2 combinations"),
+        (X | {"count": 0}, "sweep.count", "from 1 to 10000"),
+        (X | {"max_parallel": "2"}, "sweep.max_parallel", "from 1 to 10000"),
+        (X | {"parallel": 2}, "sweep.parallel", "unknown field"),
+        (X | {"halving": {"min_steps": 1}}, "sweep.halving", "Optuna"),
+        (X | {"metric": "loss"}, "sweep.metric", "{name, goal}"),
+        (X | {"metric": {"name": "val_acc"}}, "sweep.metric.goal", "use maximize"),
+        (X | {"metric": {"name": "loss", "goal": "min"}}, "sweep.metric.goal", "minimize or maximize"),
+    ],
+)
+def test_refusals(sweep: Any, field: str, words: str) -> None:
+    with pytest.raises(BadInput) as raised:
+        expand_sweep({"sweep": sweep})
+    (problem,) = raised.value.problem["errors"]
+    assert problem["field"] == field
+    assert words in problem["message"]
