@@ -39,7 +39,18 @@ from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.services.jobs.results.costs import CostService
 from workers.contract.assignment import Assignment
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import GroupEvent, GroupPhase, GroupReport, NodePlace, Outcome, RankReport, RankState
+from workers.contract.messages import (
+    FailureClass,
+    FollowUp,
+    GroupEvent,
+    GroupPhase,
+    GroupReport,
+    Incident,
+    NodePlace,
+    Outcome,
+    RankReport,
+    RankState,
+)
 from workers.contract.secrets import Secrets
 from workers.system.clock import SteadyClock
 
@@ -56,6 +67,7 @@ class Cluster:
 
     def __init__(self, groups: dict[Key, tuple[NodePlace, ...]], *, full: bool) -> None:
         self._groups, self._full, self._looks, self.grows = groups, full, 0, False
+        self.failed_at: float | None = None
 
     def observe(self, keys: Sequence[Key], fence: int | None) -> dict[Key, GroupView]:
         self._looks += self.grows
@@ -63,7 +75,13 @@ class Cluster:
 
     def _view(self, key: Key) -> GroupView:
         nodes = self._groups.get(key)
-        return GroupView(GroupPresence.ABSENT) if nodes is None else GroupView(GroupPresence.PRESENT, _report(key, nodes, 1 + self._looks))
+        if nodes is None:
+            return GroupView(GroupPresence.ABSENT)
+        report = _report(key, nodes, 1 + self._looks)
+        if self.failed_at is not None:
+            crash = Incident(*key, 0, self.failed_at, "signal", FailureClass.UNKNOWN, "", FollowUp.RESTART, lost_steps=1)
+            report = replace(report, incidents=(replace(crash, recovered_at=self.failed_at + 1, recovery_seconds=1.0),))
+        return GroupView(GroupPresence.PRESENT, report)
 
     def existing(self) -> set[Key]:
         return set(self._groups)
@@ -187,6 +205,10 @@ class Server:
         """Start the reconciler's own loop, and let groups grow."""
         self._ask(("work",))
 
+    def fail(self) -> None:
+        """Let each group report a failure that it has recovered from."""
+        self._ask(("fail",))
+
     def _ask(self, order: tuple[Any, ...]) -> Any:
         self._orders.send(order)
         return self._orders.recv()
@@ -226,6 +248,9 @@ def _serve(url: str, storage: str, full: bool, orders: Connection) -> None:
             case ("work",):
                 cluster.grows = True
                 control.reconciler.start()
+                orders.send(None)
+            case ("fail",):
+                cluster.failed_at = time.time()
                 orders.send(None)
             case _:
                 os._exit(0)

@@ -67,7 +67,7 @@ groups:
           runbook: docs/explanation/outages.md
 
       - alert: KeepStepInfrastructureFailures
-        expr: max by (job) (increase(sum by (job, instance) (keepstep_failures_total{class="infrastructure"})[1h:1m])) >= 3
+        expr: sum by (job) (increase(keepstep_failures_total{class="infrastructure"}[1h])) >= 3
         for: 2h
         labels:
           severity: warning

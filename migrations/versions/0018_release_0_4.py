@@ -25,6 +25,8 @@ def upgrade() -> None:
     _merge_verification_steps()
     _migrate_targets()
     _merge_outboxes()
+    op.drop_table("past_jobs")
+    op.drop_table("past_failures")
     op.execute("ALTER TABLE jobs DROP COLUMN estimated_start_at")
     op.add_column("nodes", sa.Column("drill_at", sa.Double()))
     op.add_column("nodes", sa.Column("drilled_job", sa.Text))

@@ -32,6 +32,7 @@ from orchestrator.core.plan import plan_jobs
 from orchestrator.errors import LeaseLost, Unavailable, VersionConflictError
 from orchestrator.loop.cost_pass import CostPass
 from orchestrator.loop.executor import ActionExecutor, TaskSubmitter, UserAssigner
+from orchestrator.loop.job_counters import JobCounters
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.ports import GroupBackend, JobStore, NodeBackend, WallClock
 from orchestrator.services.event_log import log_events
@@ -63,6 +64,7 @@ class ReconcilerStats:
     refused: int
     errors: int
     last_pass_at: float | None
+    jobs: JobCounters
 
 
 class Reconciler:
@@ -127,6 +129,7 @@ class Reconciler:
         self._errors = 0
         # Jobs for which the last pass could not make or save a decision.
         self._failed_job_ids: set[str] = set()
+        self._counters = JobCounters(since=clock.now())
         self._passes = 0
         self._pass_seconds = 0.0
         self._refused_passes = 0
@@ -146,6 +149,7 @@ class Reconciler:
             self._refused_passes,
             self.errors,
             self.last_pass_at,
+            self._counters,
         )
 
     def start(self) -> None:
@@ -198,8 +202,11 @@ class Reconciler:
         self.last_pass_at = self._clock.now()
         actions = [action for update in saved_updates for action in update.actions]
         self._executor.start([*actions, *plan.stray_removals])
-        # After a change of state or a dropped decision, there is probably more to do at once.
         jobs_before = {job.id: job for job in cluster.jobs}
+        for update in saved_updates:
+            if update.changed:
+                self._counters.count(jobs_before[update.job.id], update)
+        # After a change of state or a dropped decision, there is probably more to do at once.
         if conflicts or any(
             _has_state_changed(update, jobs_before[update.job.id], cluster)
             for update in saved_updates

@@ -20,14 +20,10 @@ import httpx
 import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
-from sqlalchemy import insert
 
-from orchestrator.adapters.db.engine import open_engine, write_transaction
-from orchestrator.adapters.db.rows import encode_row
-from orchestrator.adapters.db.tables import CHECKPOINTS, INCIDENTS
 from tests import simulated_server
 from tests.api.conftest import NoCluster, serving
-from tests.orchestrator.adapters.db.values import checkpoint, full_step, incident, new_job, submitted
+from tests.orchestrator.adapters.db.values import full_step, new_job, submitted
 from tests.orchestrator.core.nodes.fleet import Fleet, fault
 
 ROOT = Path(__file__).parents[2]
@@ -50,16 +46,6 @@ def filled(expression: str, interval: str = "5m") -> str:
     return expression
 
 
-def fail(database: str) -> None:
-    """Give job 0 a checkpoint and a failure that it recovered from."""
-    job = new_job(0)
-    engine = open_engine(database)
-    with write_transaction(engine) as connection:
-        connection.execute(insert(INCIDENTS), [encode_row(INCIDENTS, incident(job, drill=None))])
-        connection.execute(insert(CHECKPOINTS), [encode_row(CHECKPOINTS, checkpoint(job, 16))])
-    engine.dispose()
-
-
 @pytest.fixture(scope="module")
 def metrics(tmp_path_factory: pytest.TempPathFactory, upgraded: Path) -> dict[str, dict[str, set[str]]]:
     """The values of each label of each metric."""
@@ -72,7 +58,6 @@ def metrics(tmp_path_factory: pytest.TempPathFactory, upgraded: Path) -> dict[st
         fleet.report(fault())
         del fleet.nodes["n0"]
         store.nodes.save(fleet.look(), None)  # a node that is sick and lost
-        fail(f"sqlite:///{folder / 'keepstep.db'}")
         text = server.http.get("/metrics").text
     for sample in (sample for family in text_string_to_metric_families(text) for sample in family.samples):
         labels = found.setdefault(sample.name, defaultdict(set))
@@ -97,7 +82,7 @@ def test_metrics_and_labels_exist(metrics: dict[str, dict[str, set[str]]], name:
     assert shown <= grouped | {"instance"}
     if "histogram_quantile" in expression:
         assert "le" in grouped
-        assert all(metric.endswith("_bucket") for metric, _ in selectors if metric != "keepstep_checkpoints")
+        assert all(metric.endswith("_bucket") for metric, _ in selectors)
 
 
 def test_panels_are_complete() -> None:
@@ -163,15 +148,9 @@ def check_panel(folder: Path, query: str, series: dict[str, str], expected: dict
 
 
 @needs_promtool
-def test_the_first_failure_counts_but_not_those_before_prometheus(tmp_path: Path) -> None:
-    """A counter appears with its first failure, and increase() would miss that one."""
-    series = {
-        'keepstep_checkpoints{instance="a"}': "_x9 0+0x50",
-        'keepstep_failures_total{instance="a", cause="old", class="infrastructure"}': "_x9 7+0x50",
-        'keepstep_failures_total{instance="a", cause="new", class="infrastructure"}': "_x21 2+0x40",
-    }
-    new = {'{cause="new", class="infrastructure"}': 2}
-    check_panel(tmp_path, "Failures A", series, {minute: new if minute == 25 else {} for minute in range(5, 45, 5)})
+def test_a_restart_of_the_server_shows_no_failures(tmp_path: Path) -> None:
+    series = {'keepstep_failures_total{instance="a", cause="hang", class="infrastructure"}': "7+0x12 _x2 0+0x20"}
+    check_panel(tmp_path, "Failures A", series, {minute: {} for minute in range(5, 35, 2)})
 
 
 @contextmanager
@@ -228,7 +207,7 @@ def test_every_panel_shows_data_in_a_real_prometheus(tmp_path: Path) -> None:
         wait_for(lambda: has_data("keepstep_checkpoints"))
         time.sleep(3)  # so that Prometheus knows the time before the first failure
         server.work()
-        fail(database)
+        server.fail()
         for name, query in QUERIES.items():
             print(name)  # the last one names the empty panel
             wait_for(partial(has_data, filled(query["expr"], "3s")))

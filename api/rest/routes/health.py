@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from importlib.metadata import version as installed
-from typing import Annotated
 
-from fastapi import APIRouter, Depends, Request
+from fastapi import APIRouter
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel, Field
 
 from api.http.errors import RETRY_AFTER_S, error_responses
 from api.rest.dependencies import ServerStatus
-from api.security import credentials
 from orchestrator.errors import Unavailable
-from orchestrator.services.accounts.users import SECRET
 from workers.contract.messages import SCHEMA
 
 router = APIRouter(tags=["health"])
@@ -35,10 +32,8 @@ class Ready(BaseModel):
     )
     cluster_problem: str | None = Field(
         description=(
-            "Why the server is not connected to its Ray cluster, since when, "
-            "and how often it has tried to reconnect. null if it is connected. "
-            "The server still accepts requests and new jobs, so this alone does not cause a 503. "
-            "The details need the server's own token."
+            "Says that the server is not connected to its Ray cluster. null if it is connected. "
+            "The server still accepts requests and new jobs, so this alone does not cause a 503."
         )
     )
 
@@ -55,73 +50,44 @@ async def healthz() -> Health:
     return Health(status="ok")
 
 
-async def _has_own_token(request: Request) -> bool:
-    """Return whether the request has the server's own token.
-
-    Users' tokens do not count, because a health check must not wait for their lookup. A wrong
-    token is delayed like any other guess.
-    """
-    verifier = credentials.get_verifier(request)
-    _scheme, _, token = request.headers.get("authorization", "").partition(" ")
-    if not token or SECRET.fullmatch(token):  # only users' tokens have that form
-        return False
-    if await verifier.verify_token(request, token.encode("latin-1")):
-        return True
-    # This logs the wrong token's sender and waits, but raises nothing. The empty reason keeps it
-    # out of the audit log.
-    await verifier.refuse(request, "")
-    return False
-
-
 @router.get(
     "/readyz",
     summary="Check whether jobs are managed",
     responses={503: {"model": Ready, "description": "Not ready"}},
 )
-def readyz(
-    status: ServerStatus, has_own_token: Annotated[bool, Depends(_has_own_token)]
-) -> JSONResponse:
+def readyz(status: ServerStatus) -> JSONResponse:
     """Returns 200 if the database accepts writes and the control loop finished a pass within the
     last 30 s. Otherwise returns 503. Needs no token.
     """
-    is_ready = False
-    pass_age_s = None
-    cluster_problem = status.cluster_problem()
-    if cluster_problem is not None and not has_own_token:  # Ray's errors name addresses and paths
-        # Anyone may call this route, so only the server's own token gets the details.
-        cluster_problem = NOT_CONNECTED
+    problem = _find_problem(status)
+    # Anyone may call this route, and Ray's errors name addresses and paths.
+    cluster_problem = NOT_CONNECTED if status.cluster_problem() else None
+    body = Ready(
+        ready=problem is None,
+        detail=problem or cluster_problem or "the database responds and the reconciler works",
+        reconciler_pass_age_s=status.pass_age_s(),
+        cluster_problem=cluster_problem,
+    )
+    if problem is None:
+        return JSONResponse(body.model_dump())
+    return JSONResponse(body.model_dump(), 503, headers={"Retry-After": str(RETRY_AFTER_S)})
+
+
+def _find_problem(status: ServerStatus) -> str | None:
     try:
-        pass_age_s = status.pass_age_s()
-        writable = status.database_writable()
-    except Unavailable:
-        detail = "the database does not respond"
-    else:
-        if not writable:
-            detail = (
+        if not status.database_writable():
+            return (
                 "the database cannot be written; "
                 "check whether it is read-only, locked, or out of disk space"
             )
-        elif pass_age_s is None:
-            detail = "the reconciler has not finished its first pass"
-        elif pass_age_s > MAX_PASS_AGE_S:
-            detail = (
-                f"the reconciler has not finished a pass for {pass_age_s:.0f} s; "
-                f"the limit is {MAX_PASS_AGE_S:.0f} s"
-            )
-        else:
-            is_ready = True
-            detail = "the database responds and the reconciler works"
-            if cluster_problem is not None:
-                detail += f"; {cluster_problem}"
-    body = Ready(
-        ready=is_ready,
-        detail=detail,
-        reconciler_pass_age_s=pass_age_s,
-        cluster_problem=cluster_problem,
-    )
-    if is_ready:
-        return JSONResponse(body.model_dump())
-    return JSONResponse(body.model_dump(), 503, headers={"Retry-After": str(RETRY_AFTER_S)})
+    except Unavailable:
+        return "the database does not respond"
+    pass_age_s = status.pass_age_s()
+    if pass_age_s is None:
+        return "the reconciler has not finished its first pass"
+    if pass_age_s > MAX_PASS_AGE_S:
+        return f"the reconciler has not finished a pass for {pass_age_s:.0f} s"
+    return None
 
 
 @router.get("/version", summary="Get the server's version", responses=error_responses())

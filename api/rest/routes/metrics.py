@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 from fastapi import APIRouter, Response
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from api.http.errors import error_responses
 from api.rest.dependencies import InjectedUseCases
-from orchestrator.core.insights.metrics import DurationHistogram, JobMetrics
+from orchestrator.core.insights.metrics import JobMetrics
 from orchestrator.core.ledger.totals import LedgerTotals
 from orchestrator.core.nodes.advice import NodeStatus
 from orchestrator.core.nodes.records import KEEPSTEP, ClusterAlarms, NodeRecord
@@ -39,80 +40,45 @@ TEXT: dict[int | str, dict[str, Any]] = {
     responses={**TEXT, **error_responses()},
 )
 def metrics(use_cases: InjectedUseCases) -> Response:
-    """Job and node metrics come from the database, so they survive restarts and are the same on
-    every server.
-
-    They are missing while the
-    database does not respond.
+    """Counters and histograms start at zero when the server starts. The gauges of jobs and nodes
+    are missing while the database does not respond.
     """
-    families: list[Metric] = []
-    with suppress(Unavailable):  # metrics of this process do not need the database
-        families += _reconciler_metrics(use_cases.health.pass_age_s())
+    health = use_cases.health
+    families = [*_server_metrics(health.work(), health.pass_age_s(), health.database_failures())]
+    with suppress(Unavailable):
         families += _job_metrics(use_cases.queries.figures(), use_cases.clock.now())
         families += _usage_metrics(use_cases.costs.overall(), use_cases.costs.currency)
         nodes = use_cases.nodes.stored()
         families += _node_metrics(nodes, use_cases.nodes.head(), use_cases.nodes.alarms())
         families += _gpu_metrics(use_cases.nodes.usage(nodes))
-    families += _server_metrics(use_cases.health.work(), use_cases.health.database_failures())
-    registry = CollectorRegistry()
-    registry.register(_StaticCollector(families))
-    return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
+    return Response(generate_latest(_StaticCollector(families)), media_type=CONTENT_TYPE_LATEST)
 
 
+@dataclass
 class _StaticCollector(Collector):
-    """A fixed list of metrics, for one response."""
+    metrics: list[Metric]
 
-    def __init__(self, metrics: Iterable[Metric]) -> None:
-        self._metrics = list(metrics)
+    def collect(self) -> list[Metric]:
+        return self.metrics
 
-    def collect(self) -> Iterator[Metric]:
-        return iter(self._metrics)
+
+def _build_gauge(
+    name: str, description: str, labels: Sequence[str], values: Mapping[Any, float]
+) -> Metric:
+    """Return a gauge. Each key of ``values`` is the value of its one label, or a tuple of them."""
+    gauge = GaugeMetricFamily(name, description, labels=labels)
+    for key, value in values.items():
+        gauge.add_metric(key if isinstance(key, tuple) else [key], value)
+    return gauge
 
 
 def _job_metrics(figures: JobMetrics, now: float) -> Iterator[Metric]:
-    jobs = GaugeMetricFamily("keepstep_jobs", "Jobs by state.", labels=["state"])
-    for state, count in figures.jobs.items():
-        jobs.add_metric([state], count)
-    yield jobs
+    yield _build_gauge("keepstep_jobs", "Jobs by state.", ["state"], figures.jobs)
     yield GaugeMetricFamily(
         "keepstep_jobs_unreachable",
         "Jobs whose processes KeepStep cannot reach.",
         value=figures.unreachable,
     )
-    yield _build_histogram(
-        "keepstep_queue_wait_seconds",
-        "Time from submit to the first placement.",
-        {(): figures.queue_wait},
-        labels=[],
-    )
-    yield _build_histogram(
-        "keepstep_start_seconds",
-        "Time from submit to the first step.",
-        {(): figures.start},
-        labels=[],
-    )
-    recovery: dict[tuple[str, ...], DurationHistogram] = {
-        (cause,): histogram for cause, histogram in figures.recovery.items()
-    }
-    yield _build_histogram(
-        "keepstep_recovery_seconds",
-        "Time from a failure to the next new step, or to the relaunch of scripts that report no "
-        "steps. Without drills.",
-        recovery,
-        labels=["cause"],
-    )
-    lost = CounterMetricFamily(
-        "keepstep_lost_steps", "Steps repeated after failures.", labels=["cause"]
-    )
-    for cause, steps in figures.lost_steps.items():
-        lost.add_metric([cause], steps)
-    yield lost
-    failures = CounterMetricFamily(
-        "keepstep_failures", "Failures of jobs, without drills.", labels=["cause", "class"]
-    )
-    for labels, count in figures.failures.items():
-        failures.add_metric(list(labels), count)
-    yield failures
     yield GaugeMetricFamily(
         "keepstep_checkpoints", "Checkpoints in storage.", value=figures.checkpoints
     )
@@ -122,14 +88,13 @@ def _job_metrics(figures: JobMetrics, now: float) -> Iterator[Metric]:
         "How long the oldest waiting job has waited. 0 if none waits.",
         value=longest_wait_s,
     )
-    age_help = (
+    yield _build_gauge(
+        "keepstep_checkpoint_age_seconds",
         "Time since the newest intact checkpoint of each job that trains and reports steps, "
-        "at most the age of its attempt."
+        "at most the age of its attempt.",
+        ["job_id"],
+        {job_id: max(0.0, now - at) for job_id, at in figures.checkpointed_at.items()},
     )
-    ages = GaugeMetricFamily("keepstep_checkpoint_age_seconds", age_help, labels=["job_id"])
-    for job_id, at in figures.checkpointed_at.items():
-        ages.add_metric([job_id], max(0.0, now - at))
-    yield ages
 
 
 def _usage_metrics(totals: LedgerTotals, currency: str | None) -> Iterator[Metric]:
@@ -143,19 +108,14 @@ def _usage_metrics(totals: LedgerTotals, currency: str | None) -> Iterator[Metri
         ("keepstep_held_gpu_seconds", "GPU time that jobs held", totals.gpu_hours, 3600),
         ("keepstep_held_cpu_seconds", "Core time that jobs held", totals.cpu_hours, 3600),
     ):
-        family = GaugeMetricFamily(
-            name, f"{description}, including deleted jobs.", labels=["bucket"]
-        )
-        for bucket in Bucket:
-            family.add_metric([bucket], seconds_per_unit * amounts.get(bucket, 0.0))
-        yield family
-    cost = GaugeMetricFamily(
-        "keepstep_cost", "Cost of all held time that has a price.", labels=["bucket", "currency"]
+        seconds = {bucket: seconds_per_unit * amounts.get(bucket, 0.0) for bucket in Bucket}
+        yield _build_gauge(name, f"{description}, including deleted jobs.", ["bucket"], seconds)
+    yield _build_gauge(
+        "keepstep_cost",
+        "Cost of all held time that has a price.",
+        ["bucket", "currency"],
+        {(bucket, currency): totals.costs.get(bucket, 0.0) for bucket in Bucket if currency},
     )
-    if currency is not None:
-        for bucket in Bucket:
-            cost.add_metric([bucket, currency], totals.costs.get(bucket, 0.0))
-    yield cost
     yield GaugeMetricFamily(
         "keepstep_missing_prices",
         "Prices that keepstep_cost lacks.",
@@ -229,44 +189,21 @@ def _gpu_metrics(usage: Mapping[str, Usage]) -> Iterator[Metric]:
     yield from (busy, memory)
 
 
-def _reconciler_metrics(pass_age_s: float | None) -> Iterator[Metric]:
+def _server_metrics(
+    stats: ReconcilerStats, pass_age_s: float | None, database_failures: int
+) -> Iterator[Metric]:
+    """Yield the metrics of this process, which need no database."""
+    yield from stats.jobs.registry.collect()
     yield GaugeMetricFamily(
         "keepstep_reconciler_pass_age_seconds",
         "Time since the reconciler last finished a pass. +Inf before the first.",
         value=math.inf if pass_age_s is None else pass_age_s,
     )
-
-
-def _server_metrics(stats: ReconcilerStats, database_failures: int) -> Iterator[Metric]:
-    """Yield the metrics of this process."""
-    failures_help = "Transactions of this server that failed because the database did not respond."
-    yield CounterMetricFamily("keepstep_database_failures", failures_help, value=database_failures)
-    passes_help = "Reconciler passes that this server has finished, and their duration."
-    yield CounterMetricFamily("keepstep_reconciler_passes", passes_help, value=stats.passes)
-    yield CounterMetricFamily("keepstep_reconciler_pass_seconds", passes_help, value=stats.seconds)
-    yield CounterMetricFamily(
-        "keepstep_reconciler_refused",
-        "Passes that failed because the database did not respond.",
-        value=stats.refused,
-    )
-    yield CounterMetricFamily(
-        "keepstep_reconciler_errors", "Unexpected errors in the reconciler.", value=stats.errors
-    )
-
-
-def _build_histogram(
-    name: str,
-    help_text: str,
-    histograms: dict[tuple[str, ...], DurationHistogram],
-    labels: list[str],
-) -> Metric:
-    """Convert histograms for Prometheus. Each key has the values for the names in ``labels``."""
-    family = HistogramMetricFamily(name, help_text, labels=labels)
-    for label_values, histogram in histograms.items():
-        buckets = [
-            (str(bound), count)
-            for bound, count in zip(histogram.bounds, histogram.within, strict=True)
-        ]
-        buckets.append(("+Inf", histogram.count))
-        family.add_metric(list(label_values), buckets, histogram.total)
-    return family
+    for name, description, value in (
+        ("database_failures", "Transactions that the database did not answer.", database_failures),
+        ("reconciler_passes", "Finished passes of the reconciler.", stats.passes),
+        ("reconciler_pass_seconds", "Duration of those passes.", stats.seconds),
+        ("reconciler_refused", "Passes that the database interrupted.", stats.refused),
+        ("reconciler_errors", "Unexpected errors in the reconciler.", stats.errors),
+    ):
+        yield CounterMetricFamily(f"keepstep_{name}", description, value=value)

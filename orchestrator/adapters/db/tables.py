@@ -429,21 +429,6 @@ OUTBOX = Table(
     sqlite_autoincrement=True,
 )
 
-# Shares of deleted jobs in the counters of /metrics, which must not fall. These rows do not
-# identify jobs.
-PAST_JOBS = Table(
-    "past_jobs", METADATA, _row_id(), _double("queue_wait", null=True), _double("start", null=True)
-)
-
-PAST_FAILURES = Table(
-    "past_failures",
-    METADATA,
-    _row_id(),
-    _text("cause"),
-    _text("kind"),
-    _double("recovery_seconds", null=True),
-    _number("lost_steps", null=True),
-)
 
 # The ledger. It has a column of seconds for each bucket, so that the database can sum them up.
 PERIODS = Table(

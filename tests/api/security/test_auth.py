@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from http.client import HTTPConnection, HTTPResponse
 from typing import Any
 
@@ -112,6 +113,8 @@ def test_not_ready_while_the_database_cannot_be_written(server: Running, pragma:
 
     server.control.reconciler.once()
     monkeypatch.setattr(write_probe, "VALID_S", 0.0)
+    with closing(engine.raw_connection()) as connection:
+        connection.execute("VACUUM")  # the tables that migrations have dropped leave free pages
     event.listen(engine, "connect", restrict)
     engine.dispose()
     assert server.http.get("/api/v1/jobs").status_code == 200

@@ -126,8 +126,7 @@ def test_server_whose_cluster_cannot_be_had_back_says_so_and_still_ends(environm
     (tmp_path / "state" / "cluster.log").unlink()
     (tmp_path / "state" / "cluster.log").mkdir()  # so it cannot be started again
     embedded_cluster.stop_cluster(tmp_path / "state")
-    headers = {"Authorization": f"Bearer {(tmp_path / 'state' / 'token').read_text().strip()}"}
-    while "2 tries, last error" not in str(httpx.get(f"{address}/readyz", headers=headers, trust_env=False).json()["cluster_problem"]):
+    while not httpx.get(f"{address}/readyz", trust_env=False).json()["cluster_problem"]:
         time.sleep(0.1)
     nodes = keepstep(environment, "node", "list")
     assert "cannot reach Ray" in nodes.stdout or "the processes of its head have ended (" in nodes.stderr  # if no pass saw the nodes

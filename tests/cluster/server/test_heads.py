@@ -153,8 +153,7 @@ def test_an_existing_ray_dies_and_is_restarted(existing: ExistingRay, joined: Se
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
     ranks, watch = [job.pid(0), job.pid(1)], Watch(job)
     lost_at = existing.kill(lost)
-    problem = wait_for("/readyz reports it", lambda: joined.http.get("/readyz").json()["cluster_problem"], 10)
-    assert f"{existing.address} refuses connections" in problem
+    wait_for("/readyz reports it", lambda: joined.http.get("/readyz").json()["cluster_problem"], 10)
     assert {node["stale"] for node in joined.get("/nodes")["items"]} == {True}
     existing.start()
     wait_for("the server is connected again", lambda: joined.http.get("/readyz").json()["cluster_problem"] is None, 40)
@@ -197,8 +196,7 @@ def test_the_embedded_head_dies_under_a_job_and_both_come_back_by_themselves(own
     lost_at = kill_head(own_server)
     assert own_server.post(f"/jobs/{cancelled.id}/cancel").status_code == 200
 
-    problem = wait_for("/readyz reports it", lambda: own_server.http.get("/readyz").json()["cluster_problem"], 10)
-    assert "the processes of its head have ended (gcs_server" in problem  # and the raylet, if that was seen in the same look
+    wait_for("/readyz reports it", lambda: own_server.http.get("/readyz").json()["cluster_problem"], 10)
     incident = job.recovered(1)
     assert_truthful(watch.end(), lost_at, attempt=1)
     assert (incident["cause"], incident["class"], incident["restored_from"]) == ("group_lost", "infrastructure", "storage")

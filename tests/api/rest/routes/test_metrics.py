@@ -28,7 +28,7 @@ def test_transactions_that_the_database_did_not_answer_are_counted(server: Runni
     with server.without_database():
         assert server.http.get("/api/v1/jobs").status_code == 503
         away = scrape(server)
-    assert away["keepstep_database_failures_total", ()] == before["keepstep_database_failures_total", ()] + 2
+    assert away["keepstep_database_failures_total", ()] == before["keepstep_database_failures_total", ()] + 1
     assert away["keepstep_reconciler_passes_total", ()] == 1
     assert away["keepstep_reconciler_pass_age_seconds", ()] < 20
     assert {name for name, _ in away} < {name for name, _ in scrape(server)}  # what concerns jobs comes back with the database
