@@ -219,7 +219,7 @@ class ServerSettings(BaseSettings):
         description="range of the user and group ids that projects get",
     )
     isolate_admins: bool = Field(
-        False, description="also give a Unix user to projects that have only admins; needs root"
+        False, description="give projects a Unix user even while all users are admins; needs root"
     )
 
     @field_validator("project_uids")

@@ -99,6 +99,7 @@ PROMISES = {
         "api/rest/test_submissions.py::test_hostile_archives_are_refused",
     ],
     "Root, from everyone but admins": [
+        "api/security/test_project_users.py::test_any_other_user_ends_the_root_jobs_of_admins",
         "cluster/security/test_isolation.py::test_a_submitters_job_never_runs_as_root",
         "cluster/security/test_isolation.py::test_a_job_never_runs_as_another_user_than_its_projects",
         "api/security/test_project_users.py::test_the_code_of_a_removed_user_gets_a_uid_whoever_runs_it_and_wherever",

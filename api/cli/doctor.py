@@ -36,7 +36,7 @@ from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.adapters.ray.version_check import find_version_mismatch
 from orchestrator.adapters.storage import access
 from orchestrator.adapters.storage.access import inspect_isolation
-from orchestrator.core.access.isolation import isolation_gaps, shared_projects
+from orchestrator.core.access.isolation import forbids_root, isolation_gaps
 from orchestrator.errors import Locked, Unavailable
 from orchestrator.settings import ServerSettings, secrets_keys
 from orchestrator.state_folder import KEY_FILE
@@ -297,15 +297,8 @@ def _check_isolation(settings: ServerSettings) -> str:
         raise AdmissionError(
             ". ".join(gaps), "see “Keep jobs apart” in the guide “Share a cluster”"
         )
-    # A project is shared if someone other than an admin may run jobs in it.
-    projects_needing_user = (
-        projects if settings.isolate_admins else shared_projects(projects, users)
-    )
-    isolated = [
-        project.name
-        for project in projects
-        if project.unix_user or project in projects_needing_user
-    ]
+    needs_users = settings.isolate_admins or forbids_root(users)
+    isolated = [project.name for project in projects if project.unix_user or needs_users]
     if not isolated:
         return "only admins can run jobs"
     # The built-in cluster runs jobs on this machine, so we can check for root and cgroups. An

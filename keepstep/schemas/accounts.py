@@ -80,8 +80,8 @@ class Project(TypedDict):
     unix_user: str | None
     """The Unix user that an admin has chosen for its jobs. It overrides `uid`."""
     uid: int | None
-    """The user and group id of its jobs, if KeepStep runs as root. null until someone other than an
-    admin may submit there.
+    """The user and group id of its jobs, if KeepStep runs as root. null while its jobs need
+    none.
     """
     used: dict[str, int]
     """GPUs that its jobs hold, by the entry of `quota` that they count against."""

@@ -43,10 +43,18 @@ def shared_projects(projects: Sequence[Project], users: Sequence[UserRecord]) ->
     ]
 
 
+def forbids_root(users: Sequence[UserRecord]) -> bool:
+    """Return whether even the jobs of admins need a Unix user.
+
+    Anyone who is no admin could enter such a job through the open port of its framework.
+    """
+    return any(user.role is not UserRole.ADMIN for user in users)
+
+
 def isolation_gaps(
     projects: Sequence[Project], users: Sequence[UserRecord], support: IsolationSupport
 ) -> list[str]:
-    """Return a warning for each way in which non-admins' jobs are not kept apart, or cannot run.
+    """Return a warning for each way in which jobs are not kept apart, or cannot run.
 
     An installation that only admins use has none.
     """
@@ -57,7 +65,8 @@ def isolation_gaps(
     exposed = [
         project for project in shared if not support.switches_users and project.unix_user is None
     ]
-    isolated = [project for project in shared if project not in exposed]
+    needing_user = projects if support.switches_users and forbids_root(users) else shared
+    isolated = [project for project in needing_user if project not in exposed]
     gaps = []
     if exposed:
         gaps.append(

@@ -1,8 +1,8 @@
 """Chooses the Unix user of each project's jobs.
 
-A project gets a uid once someone other than an admin may run code in it, and keeps it. All its jobs
-then use that uid, also an admin's, because they share files and every member can run commands in
-them.
+A project gets a uid once someone other than an admin may run code in it. Once the cluster has a
+user who is no admin, every other project gets one with its next job. A project keeps its uid, and
+all its jobs use it, also an admin's.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from contextlib import suppress
 from dataclasses import replace
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.storage.access import open_passages, share_by_name
-from orchestrator.core.access.isolation import shared_projects
-from orchestrator.core.access.permissions import FIRST_ADMIN, UserRole
+from orchestrator.adapters.storage.access import inspect_isolation, open_passages, share_by_name
+from orchestrator.core.access.isolation import forbids_root, shared_projects
+from orchestrator.core.access.permissions import FIRST_ADMIN, UserRecord, UserRole
 from orchestrator.core.lifecycle.group_spec import StorageLayout, storage_url
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.projects import Project
@@ -23,6 +23,8 @@ from orchestrator.errors import Unavailable
 from orchestrator.principal import SERVER
 from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.storage.folders import local_path
+
+NO_ROOT_JOBS = "No job runs as root while `keepstep user list` shows a user who is no admin"
 
 
 class ProjectUsers:
@@ -37,6 +39,7 @@ class ProjectUsers:
     ) -> None:
         self._store = store
         self._layout = layout
+        self._storage = layout.jobs.rpartition("/")[0]
         self._uids = uids
         self._isolate_admins = isolate_admins
 
@@ -51,20 +54,26 @@ class ProjectUsers:
         """Return the Unix user of a job, and give its project a uid if it needs one.
 
         An account that an admin has named for the project wins. Otherwise the user is the project's
-        uid. If no uid is left, the result carries a ``refusal`` that says so. None: the job needs
-        no user of its own, and may run as root.
+        uid. If it cannot get one, the result carries a ``refusal`` that says why. None: the cluster
+        has only admins, so the job may run as root.
         """
         project = self._store.projects.all().get(job.project) or Project(job.project)
-        uid = project.uid
-        needs_uid = uid is not None or self._isolate_admins or self._has_other_authors(job, project)
-        if needs_uid and uid is None:
-            uid = self._store.projects.assign_uid(project.name, self._uids)
         # In the server's own storage, only root can create the job's folder for that user.
         gets_folder = self._is_in_local_server_storage(job)
         if project.unix_user is not None:
             return UnixUser(project.unix_user, gets_folder)
-        if not needs_uid:
-            return None
+        users = self._store.accounts.users()
+        uid = project.uid
+        if uid is None and not self._isolate_admins and not self._has_other_authors(job, users):
+            if not forbids_root(users):
+                return None
+            # A uid is for good. Without one, the admin can still go back by removing the users.
+            support = inspect_isolation(self._storage)
+            if support.switches_users and support.obstacles:
+                refusal = f"{support.obstacles[0]}. {NO_ROOT_JOBS}"
+                return UnixUser("", gets_folder, refusal=refusal)
+        if uid is None:
+            uid = self._store.projects.assign_uid(project.name, self._uids)
         # An optional user lets the job run on nodes that cannot switch users. A root server never
         # allows that, because a job could read Ray's token there and use it to become root.
         optional = os.geteuid() != 0 and not self._isolate_admins
@@ -131,14 +140,13 @@ class ProjectUsers:
             return source
         return None
 
-    def _has_other_authors(self, job: Job, project: Project) -> bool:
+    def _has_other_authors(self, job: Job, users: list[UserRecord]) -> bool:
         """Return whether the job's code may come from someone who is not an admin.
 
         That is the case if such a user may run jobs in the project, or has submitted this job, its
         set, or a job that it retries.
         """
-        users = self._store.accounts.users()
-        if shared_projects([project], users):
+        if shared_projects([Project(job.project)], users):
             return True
         admins = {FIRST_ADMIN, *(user.name for user in users if user.role is UserRole.ADMIN)}
         # Follow the chain of sets and retried jobs to the first that no admin submitted.
@@ -151,8 +159,7 @@ class ProjectUsers:
         """Let the job's Unix user read its bundle and its uploads."""
         uploads = [given.url for given in spec.inputs if given.kind == "upload"]
         with suppress(OSError):  # the job then fails with the path that it cannot open
-            storage, _, _ = self._layout.jobs.rpartition("/")
-            open_passages(storage)
+            open_passages(self._storage)
             for url in filter(None, (spec.bundle_url, *uploads)):
                 share_by_name(url)
 

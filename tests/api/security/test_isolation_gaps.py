@@ -41,12 +41,18 @@ def test_there_is_no_gap_where_nodes_switch_users() -> None:
     assert isolation_gaps(PROJECTS, [UserRecord("ann", UserRole.SUBMITTER, ("default", "a"), 0.0)], IsolationSupport(True)) == []
 
 
+def test_an_obstacle_affects_all_projects_once_there_is_a_viewer() -> None:
+    viewer = UserRecord("vic", UserRole.VIEWER, ("a",), 0.0)
+    gaps = isolation_gaps(PROJECTS[:2], [viewer], IsolationSupport(True, obstacles=("it is closed",)))
+    assert gaps == ["Jobs of the projects default, a will fail, because it is closed"]
+
+
 @pytest.mark.parametrize(("uid", "words"), [(1000, "can read the admin's token"), (0, "set KEEPSTEP_STORAGE")])
 def test_adding_a_submitter_says_what_that_means(team: Team, monkeypatch: pytest.MonkeyPatch, uid: int, words: str) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: uid)
     env = {"KEEPSTEP_SERVER": team.server.address, "KEEPSTEP_TOKEN": TOKEN}
     assert words in CliRunner().invoke(app, ["user", "add", "ann", "--role", "submitter"], env=env).stderr
-    assert team.server.http.post("/api/v1/users", json={"name": "vic", "role": "viewer"}).json()["warning"] == ""
+    assert team.server.http.post("/api/v1/users", json={"name": "vic", "role": "admin"}).json()["warning"] == ""
     assert words in team.server.http.post("/api/v1/users/vic", json={"role": "operator"}).json()["warning"]
 
 

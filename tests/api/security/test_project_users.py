@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
+from orchestrator.core.access.isolation import IsolationSupport
 from orchestrator.core.lifecycle.group_spec import build_group_spec
 from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.states import JobState
+from orchestrator.services.accounts import project_users
 from orchestrator.services.accounts.project_users import ProjectUsers
 from orchestrator.services.jobs.submission import new_job_id
 from orchestrator.settings import load_server_settings
@@ -45,11 +47,32 @@ def retry_job(server: Running, job_id: str, changes: dict[str, str]) -> GroupSpe
     return ProjectUsers(control.store, control.layout, range(5000, 5001)).with_user(spec)
 
 
-def test_admins_and_viewers_change_nothing(team: Team) -> None:
+def pretend_root(monkeypatch: pytest.MonkeyPatch, *obstacles: str) -> None:
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    monkeypatch.setattr(project_users, "inspect_isolation", lambda _: IsolationSupport(True, obstacles=obstacles))
+
+
+def test_jobs_may_run_as_root_while_all_users_are_admins(team: Team) -> None:
     team.add("ada", "admin")
-    team.add("vic", "viewer", "*")
     assert choose_user(team.server, store_job(team.server, user="ada")) is None
     assert list_uids(team.server) == {"default": None}
+
+
+@pytest.mark.parametrize("role", ["viewer", "submitter", "operator"])
+def test_any_other_user_ends_the_root_jobs_of_admins(team: Team, monkeypatch: pytest.MonkeyPatch, role: str) -> None:
+    team.add("ann", role, "vision")
+    job = store_job(team.server)
+    pretend_root(monkeypatch)
+    assert choose_user(team.server, job) == UnixUser("keepstep-5000", True, 5000, optional=False)
+
+
+def test_an_admins_job_is_refused_with_the_remedy_until_the_others_are_removed(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    team.add("vic", "viewer")
+    job = store_job(team.server)
+    pretend_root(monkeypatch, "the storage is closed; move it")
+    assert choose_user(team.server, job).refusal == f"the storage is closed; move it. {project_users.NO_ROOT_JOBS}"
+    team.server.http.delete("/api/v1/users/vic").raise_for_status()
+    assert choose_user(team.server, job) is None
 
 
 def test_admins_can_be_isolated_too(server: Running) -> None:

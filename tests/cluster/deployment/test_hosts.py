@@ -53,6 +53,7 @@ def test_the_recipe_keeps_jobs_apart(server: Deployed) -> None:
     assert {str(uid), "closed"} <= set(server.log_tail(job, 0).split())
     wait_for("the job is deleted", lambda: server.http.delete(f"/api/v1/jobs/{job.id}").is_success)
     assert not job.home.exists()
+    server.http.delete("/api/v1/users/ann").raise_for_status()  # the other tests need the logins of root
 
 
 def test_a_training_with_checkpoints_in_s3_survives_a_kill_a_crashed_server_and_a_power_loss(hosts: Hosts, server: Deployed) -> None:

@@ -128,7 +128,17 @@ def test_a_submitters_job_never_runs_as_root(site: Server, project: str) -> None
     assert int(uid) == uid_of(site, project)
 
 
+def test_an_admins_job_does_not_run_as_root_beside_other_users(site: Server) -> None:
+    site.post("/users", {"name": "vic", "role": "viewer"}).raise_for_status()
+    site.post("/projects/only-admins").raise_for_status()
+    job = site.submit({"empty": ""}, project="only-admins", command=["id", "-u"], **SMALL)
+    assert job.wait()["state"] == "SUCCEEDED", job.get()["message"]
+    assert int(job.log(0)) == uid_of(site, "only-admins")
+
+
 def test_a_new_member_gets_the_outputs_of_a_root_job_but_no_shell_in_it(site: Server) -> None:
+    for user in site.get("/users")["items"]:  # otherwise no job runs as root
+        site.http.delete(f"/api/v1/users/{user['name']}").raise_for_status()
     site.post("/projects/grown").raise_for_status()
     script = "mkdir out; id -u > out/uid; until [ -e enough ]; do sleep 0.1; done"
     alone = site.submit({"empty": ""}, project="grown", command=["sh", "-c", script], outputs={"result": "out"}, **SMALL)
