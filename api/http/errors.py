@@ -18,8 +18,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
 from keepstep.schemas import FieldProblem, Problem
-from orchestrator.adapters.storage.bundles import BundleTooLargeError
-from orchestrator.adapters.storage.zip_check import BadBundleError
+from orchestrator.adapters.storage.code_archives import BadBundleError, BundleTooLargeError
 from orchestrator.core.spec.errors import (
     MAX_PROBLEMS,
     InvalidSpecError,

@@ -39,7 +39,7 @@ LIMITS = (
     f"{MAX_PACKED // 1024**2} MiB packed, {MAX_UNPACKED // 1024**2} MiB unpacked, "
     f"{MAX_ENTRIES} entries"
 )
-STORE_S = 240.0  # to check and store a bundle; the client gives up after 300 s
+STORE_S = 240.0  # to check or store a bundle; the client gives up after 300 s
 USAGE = "send `-F spec=@job.yaml -F code=@code.zip`"
 TOO_LARGE = f"has more than {body.MAX_JSON_BYTES} bytes; put long text into a file of the code"
 PARTS = {
@@ -133,7 +133,7 @@ async def store_code(use_cases: UseCases, code: StagedBundle) -> None:
             use_cases.bundles.store(code.sha256, code.path)
 
     await threads.BUNDLES.run_within(STORE_S, store)
-    await threads.BUNDLES.run_with_timeout(use_cases.ownership.record_content_sent, code.sha256)
+    await run_in_threadpool(use_cases.ownership.record_content_sent, code.sha256)
 
 
 def validate_spec(fields: dict[str, Any]) -> JobSpec:
@@ -141,10 +141,13 @@ def validate_spec(fields: dict[str, Any]) -> JobSpec:
     data = bytearray()
     # Encode the fields as JSON piece by piece, and stop at the size limit. YAML aliases can repeat
     # a long text so often that the whole JSON would fill the memory.
-    for piece in json.JSONEncoder().iterencode(fields):
-        data += piece.encode()
-        if len(data) > body.MAX_JSON_BYTES:
-            raise _field_error("", TOO_LARGE)
+    try:
+        for piece in json.JSONEncoder().iterencode(fields):
+            data += piece.encode()
+            if len(data) > body.MAX_JSON_BYTES:
+                raise _field_error("", TOO_LARGE)
+    except (RecursionError, ValueError):
+        raise _field_error("", "is nested too deeply, or has a number that is too long") from None
     try:
         # ``SUBMITTED`` makes a job spec require the values of its secrets.
         return JobSpec.model_validate_json(data, context=SUBMITTED)

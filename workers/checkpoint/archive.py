@@ -26,9 +26,7 @@ def stream_archive(url: str) -> tuple[int, Generator[bytes]]:
     Raises StateError if the manifest is damaged, and OSError.
     """
     folder = open_folder(url)
-    # We need only the list of files. ``scan`` finds it without parsing a large manifest, which
-    # saves memory.
-    manifest, manifest_size = read_manifest(folder, scan=True)
+    manifest, manifest_size = read_manifest(folder)
     files = [_describe_manifest(folder, manifest_size), *manifest.files]
     folder_name = url.rstrip("/").rsplit("/", 1)[-1]
     # Each file has a header of one block, and is padded to whole blocks.

@@ -51,7 +51,6 @@ from keepstep.state.tree import StateError
 from keepstep.system.free_memory import MARGIN, free_bytes
 from workers.checkpoint.external_checkpoints import CheckpointFolder, OpenBundles, open_checkpoint
 from workers.checkpoint.frozen_files import FrozenFiles, frozen_url, remove_unneeded
-from workers.checkpoint.manifest_scan import scan_manifest
 from workers.checkpoint.staged_share import assign_old_ranks, size_of_share, write_staged
 from workers.contract.agent_messages import CheckpointProblem, RestoreRejection
 from workers.contract.messages import CheckpointRecord
@@ -66,9 +65,7 @@ from workers.storage.folders import (
 )
 from workers.storage.owner import read_owner
 from workers.system.background import map_in_threads
-from workers.system.memory_budget import ListTooLarge
 
-MOST_SCANNED = 30_000  # checkpoints of one job
 REMOVING = "removing"  # file in the folder of a checkpoint that retention has begun to delete
 # The name of the empty file that records a rollback: its good step, attempt and generation.
 _ROLLBACK_MARK = re.compile(r"abandoned-after-(\d{1,16})-a(\d{1,9})-g(\d{1,9})")
@@ -111,21 +108,15 @@ class CheckpointRef:
         return self.record is None or self.record.finite
 
 
-def list_checkpoints(
-    storage_url: str, *, scan: bool = False, deadline: float = math.inf
-) -> list[CheckpointRef]:
+def list_checkpoints(storage_url: str, *, deadline: float = math.inf) -> list[CheckpointRef]:
     """List a job's checkpoints, newest first, including those that cannot be used.
 
     Reads only manifests. Raises OSError if storage itself cannot be read.
 
-    The server sets ``scan`` to limit its memory: large manifests are then not parsed in full, and
-    too many folders raise ListTooLarge. ``deadline`` is the ``time.monotonic()`` after which this
-    raises TimeoutError.
+    ``deadline`` is the ``time.monotonic()`` after which this raises TimeoutError.
     """
     root = open_folder(storage_url).child(FOLDER)
     names = root.folders()
-    if scan and len(names) > MOST_SCANNED:
-        raise ListTooLarge(f"{root.url} has more than {MOST_SCANNED} folders; remove some")
     refs: list[CheckpointRef] = []
     storage_error: OSError | None = None
     for name in names:
@@ -136,7 +127,7 @@ def list_checkpoints(
             continue
         folder = root.child(name)
         try:
-            record = _read_record(folder, scan=scan)
+            record = _read_record(folder)
             if (record.step, record.attempt, record.generation) != step_attempt_generation:
                 raise StateError(
                     f"its manifest belongs to step {record.step}, attempt {record.attempt}; "
@@ -262,7 +253,7 @@ def inspect_checkpoint(url: str, world_size: int | None) -> int:
     with ExitStack() as stack:
         bundles = OpenBundles(stack)
         folder = open_checkpoint(url, bundles)
-        manifest, _ = scan_manifest(folder)
+        manifest = parse_manifest(read_small_file(folder, MANIFEST, LARGEST_MANIFEST))
         for file in manifest.files:
             _open_and_check_size(folder, file, bundles).close()
     check_ranks(manifest, world_size or manifest.world_size)
@@ -316,21 +307,18 @@ def verify_checkpoint(
     url: str,
     files: Sequence[FileEntry] | None = None,
     report: Callable[[int], None] = lambda size: None,
-    *,
-    scan: bool = False,
 ) -> CheckpointProblem | None:
     """Read a checkpoint and compare it with its checksums. Returns None if all is correct.
 
     By default, it reads every byte. With ``files``, it reads back only those. A frozen file among
     them is read whole only once per generation, and each later check reads the next slice of it.
-    ``report`` gets the size of each piece that was read. ``scan`` saves memory by not parsing a
-    large manifest in full.
+    ``report`` gets the size of each piece that was read.
     """
     try:
         folder = open_checkpoint(url)
         is_read_back = files is not None
         if files is None:
-            manifest, _ = read_manifest(folder, scan=scan)
+            manifest, _ = read_manifest(folder)
             files = manifest.files
 
         def verify(file: FileEntry) -> None:
@@ -550,17 +538,12 @@ def generation_in_storage(storage_url: str, attempt: int) -> int:
     return max(generations, default=-1)
 
 
-def read_manifest(
-    folder: CheckpointFolder, *, scan: bool = False
-) -> tuple[CheckpointManifest, int]:
+def read_manifest(folder: CheckpointFolder) -> tuple[CheckpointManifest, int]:
     """Return the manifest of a checkpoint and its size in bytes.
 
-    ``scan`` saves memory: a large manifest is then only scanned, and the result lacks details such
-    as its nodes and trees. Raises StateError, OSError.
+    Raises StateError, OSError.
     """
     try:
-        if scan:
-            return scan_manifest(folder)
         data = read_small_file(folder, MANIFEST, LARGEST_MANIFEST)
     except FileNotFoundError:
         raise StateError("it has no manifest, so it was never committed") from None
@@ -578,8 +561,8 @@ def open_contents(folder: CheckpointFolder, manifest: CheckpointManifest) -> Che
     return CheckpointContents(manifest, open_at)
 
 
-def _read_record(folder: CheckpointFolder, *, scan: bool = False) -> CheckpointRecord:
-    manifest, size = read_manifest(folder, scan=scan)
+def _read_record(folder: CheckpointFolder) -> CheckpointRecord:
+    manifest, size = read_manifest(folder)
     return build_checkpoint_record(manifest, folder.url, size)
 
 

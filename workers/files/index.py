@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 from typing import Annotated
 
@@ -18,10 +18,8 @@ from pydantic import Field, TypeAdapter
 
 from keepstep.common.validation.file_paths import is_plain_path
 from keepstep.state.tree import StateError
-from workers.files.json_entries import FLAT_OBJECT, STRING, split_entries
 from workers.files.script_files import SCRIPT_TOPS
 from workers.storage.folders import RemoteFolder, open_folder
-from workers.system.memory_budget import MemoryBudget
 
 FOLDER = "files"
 DATA = "data"
@@ -67,9 +65,6 @@ class MirrorIndex:
 
 
 _INDEX = TypeAdapter(MirrorIndex)
-_VERSIONS = TypeAdapter(dict[str, FileVersion])
-_OPENING = rb'\{(?:"generation":[^"]*+)?"versions":\s*\{'
-_ENTRY = rb"%b:\s*%b" % (STRING, FLAT_OBJECT)
 
 
 def files_folder(storage_url: str) -> RemoteFolder:
@@ -80,53 +75,25 @@ def files_folder(storage_url: str) -> RemoteFolder:
     return folder
 
 
-def read_indexes(files: RemoteFolder) -> list[MirrorIndex]:
-    """Return all indexes. Raises StateError if one is damaged, and the errors of storage."""
+def read_indexes(files: RemoteFolder, limit_bytes: int = sys.maxsize) -> list[MirrorIndex]:
+    """Return all indexes.
+
+    Raises StateError if one is damaged or all exceed ``limit_bytes``, and the errors of storage.
+    """
+    listed = [file for file in files.files() if file.name.endswith(".json")]
+    if sum(file.size for file in listed) > limit_bytes:
+        raise StateError(
+            f"the lists in {files.url} exceed {limit_bytes >> 20} MiB; "
+            "let the job write fewer files, or use `outputs`"
+        )
     indexes = []
-    for url, data in _read_index_files(files, sys.maxsize):
+    for file in listed:
+        data = files.read_at_once(file, min(limit_bytes, INDEX_BYTES))
         try:
             indexes.append(_INDEX.validate_json(data))
         except ValueError:
-            raise StateError(f"{url} is damaged") from None
+            raise StateError(f"{files.url}/{file.name} is damaged") from None
     return indexes
-
-
-def scan_indexes(
-    files: RemoteFolder, top: str, limit: int, budget: MemoryBudget
-) -> Iterator[MirrorIndex]:
-    """Yield each index with only the versions whose paths begin with ``top``.
-
-    Unlike ``read_indexes``, it parses one entry at a time, and charges ``budget`` for what it
-    keeps. ``limit`` is for the bytes of all indexes together. Raises like ``read_indexes``.
-    """
-    for url, data in _read_index_files(files, limit):
-        index = MirrorIndex()
-        try:
-            for text in split_entries([data], _OPENING, _ENTRY, rb"\}"):
-                # ``text`` is one pair of a path and its version, so braces make it a JSON object.
-                ((path, version),) = _VERSIONS.validate_json(b"{%b}" % text).items()
-                if path.startswith(top):
-                    budget.charge(path, version.xxh3, version.link or "")
-                    index.versions[path] = version
-        except ValueError:
-            raise StateError(f"{url} is damaged") from None
-        yield index
-
-
-def _read_index_files(files: RemoteFolder, limit_bytes: int) -> Iterator[tuple[str, bytes]]:
-    """Yield the URL and the content of each index. Raises StateError beyond ``limit_bytes``."""
-    bytes_left = limit_bytes
-    for file in files.files():
-        if not file.name.endswith(".json"):
-            continue
-        if file.size > bytes_left:
-            raise StateError(
-                f"the lists in {files.url} exceed {limit_bytes >> 20} MiB; "
-                "let the job write fewer files, or use `outputs`"
-            )
-        data = files.read_at_once(file, min(bytes_left, INDEX_BYTES))
-        bytes_left -= len(data)
-        yield f"{files.url}/{file.name}", data
 
 
 def find_newest_versions(indexes: Iterable[MirrorIndex]) -> dict[str, FileVersion]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
@@ -19,7 +18,6 @@ from pydantic import Field, TypeAdapter
 from keepstep.common.validation.file_paths import is_plain_path
 from keepstep.state.tree import StateError
 from workers.contract.group_spec import GroupSpec
-from workers.files.json_entries import FLAT_OBJECT, split_entries
 from workers.files.script_files import resolve_name
 from workers.files.tree import (
     MAX_DEPTH,
@@ -29,7 +27,7 @@ from workers.files.tree import (
     read_unchanged,
     walk_files,
 )
-from workers.storage.folders import LocalFolder, ReadableFolder, open_folder
+from workers.storage.folders import LocalFolder, ReadableFolder, open_folder, read_small_file
 from workers.storage.owner import FolderOwner, check_ownership
 
 FOLDER = "outputs"
@@ -45,9 +43,6 @@ class OutputFile:
 
 
 _MANIFEST = TypeAdapter(dict[str, list[OutputFile]])
-_FILE = TypeAdapter(OutputFile)
-_OPENING = rb'\s*\{\s*"files"\s*:\s*\['
-_CLOSING = rb"\s*\]\s*\}\s*+\Z"
 
 
 class BadOutputError(Exception):
@@ -171,26 +166,13 @@ def read_manifest(outputs: ReadableFolder, name: str) -> list[OutputFile]:
 
     Raises StateError if its manifest is damaged, OSError.
     """
-    return list(stream_manifest(outputs, name))
-
-
-def stream_manifest(outputs: ReadableFolder, name: str) -> Iterator[OutputFile]:
-    """Yield the files that the manifest of the output ``name`` lists, parsing one at a time.
-
-    Yields nothing if the output is not stored. Raises StateError if the manifest is damaged, and
-    OSError.
-    """
-    bytes_read = 0
     try:
-        for text in split_entries(outputs.read(f"{name}.json"), _OPENING, FLAT_OBJECT, _CLOSING):
-            file = _FILE.validate_json(text)
-            bytes_read += len(text)
-            # A job can write the manifest, so we trust neither its size nor its paths.
-            if bytes_read > MANIFEST_BYTES or not is_plain_path(file.path):
-                raise ValueError("KeepStep did not write it")
-            yield file
+        text = read_small_file(outputs, f"{name}.json", MANIFEST_BYTES)
+        files = _MANIFEST.validate_json(text)["files"]
+        if not all(is_plain_path(file.path) for file in files):  # a job can write the manifest
+            raise ValueError("KeepStep did not write it")
     except FileNotFoundError:
-        if bytes_read:  # removed meanwhile, so the list is incomplete
-            raise
-    except ValueError:
+        return []
+    except (ValueError, KeyError):
         raise StateError(f"{FOLDER}/{name}.json is damaged") from None
+    return files

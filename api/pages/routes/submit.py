@@ -26,7 +26,7 @@ from api.rest.routes.jobs import RetryRequest, fingerprint_spec
 from api.rest.serializers.jobs import serialize_plan
 from api.rest.submissions import LIMITS, stage_code, store_code
 from keepstep.client.errors import BadInput
-from orchestrator.adapters.storage.zip_check import BadBundleError
+from orchestrator.adapters.storage.code_archives import BadBundleError
 from orchestrator.core.lifecycle.allowed_requests import JobVerb
 from orchestrator.core.model.entities import Job
 from orchestrator.core.spec.changes import with_changes

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pathlib
 import tempfile
-from functools import partial
 from typing import Annotated
 
 from fastapi import APIRouter, Path, Request, Response
@@ -15,8 +14,8 @@ from api.http import threads
 from api.http.body import CODE_LIMIT, set_limit
 from api.http.errors import HttpError, error_responses
 from api.rest.dependencies import InjectedUseCases
-from api.rest.submissions import LIMITS, STORE_S
-from orchestrator.use_cases import UseCases
+from api.rest.submissions import LIMITS, store_code
+from orchestrator.adapters.storage.code_archives import BadBundleError, check_bundle
 
 router = APIRouter(prefix="/bundles", tags=["bundles"])
 Sha256Param = Annotated[
@@ -53,17 +52,13 @@ async def put(use_cases: InjectedUseCases, request: Request, sha256: Sha256Param
         async for chunk in request.stream():
             await run_in_threadpool(file.write, chunk)
         await run_in_threadpool(file.flush)
-        await threads.BUNDLES.run_within(
-            STORE_S, partial(_store, use_cases, sha256, pathlib.Path(file.name))
-        )
-    # Sending the content proves that the user has this code, so their jobs may now name it.
-    await threads.BUNDLES.run_with_timeout(use_cases.ownership.record_content_sent, sha256)
+        code = await run_in_threadpool(check_bundle, pathlib.Path(file.name))
+        if code.sha256 != sha256:
+            raise BadBundleError(
+                f"the uploaded data has sha256 {code.sha256}, not {sha256}; upload the bundle again"
+            )
+        await store_code(use_cases, code)
     return StoredBundle(bundle=sha256)
-
-
-def _store(use_cases: UseCases, sha256: str, file: pathlib.Path) -> None:
-    with use_cases.storage_quota.storing(sha256, file.stat().st_size):
-        use_cases.bundles.put(sha256, file)
 
 
 @router.head(

@@ -9,7 +9,7 @@ and found within the limits.
 from __future__ import annotations
 
 import hashlib
-import os
+import shutil
 import stat
 import tempfile
 import zipfile
@@ -23,7 +23,6 @@ from keepstep.common.formatting.units import format_mib
 from keepstep.common.validation.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
 
 MIB = 1024 * 1024
-CHUNK = MIB
 EPOCH = (1980, 1, 1, 0, 0, 0)  # the oldest time that a zip can hold
 
 
@@ -48,7 +47,7 @@ def pack_survey(survey: FolderSurvey) -> PackedBundle:
             for file in survey.files:
                 _add_file(archive, file)
             for name in survey.folders:
-                _add_folder(archive, name)
+                archive.writestr(describe_entry(name), b"")
         size = target.tell()
         if size > MAX_PACKED:
             raise BadInput(
@@ -80,7 +79,7 @@ def check_bundle_limits(survey: FolderSurvey) -> FolderSurvey:
             f"the limit is {format_mib(MAX_UNPACKED)}. {_describe_largest(files)}"
         )
     for file in files:
-        if file.name == "keepstep.py" or file.name.startswith("keepstep/"):
+        if hides_keepstep(file.name):
             raise BadInput(
                 f"working_dir: {file.name}: a top-level `keepstep` module would hide the package "
                 "that scripts import; rename it"
@@ -104,36 +103,32 @@ def _describe_largest(files: tuple[IncludedFile, ...]) -> str:
     )
 
 
+def hides_keepstep(name: str) -> bool:
+    """Return whether a file of this name would hide the package that scripts import."""
+    return name == "keepstep.py" or name.startswith("keepstep/")
+
+
+def describe_entry(name: str, mode: int = 0o755) -> zipfile.ZipInfo:
+    """Return the zip entry for a file with this Unix mode. A folder's name ends with a slash.
+
+    A fixed time and only two modes make the same files give the same zip.
+    """
+    entry = zipfile.ZipInfo(name, EPOCH)
+    file_type = stat.S_IFDIR if entry.is_dir() else stat.S_IFREG
+    entry.external_attr = (file_type | (0o755 if mode & stat.S_IXUSR else 0o644)) << 16
+    entry.compress_type = zipfile.ZIP_STORED if entry.is_dir() else zipfile.ZIP_DEFLATED
+    return entry
+
+
 def _add_file(archive: zipfile.ZipFile, file: IncludedFile) -> None:
-    """Add one file to the zip. Raises BadInput if its size has changed since the survey."""
-    # A fixed time and only two modes make the same files give the same zip.
-    info = zipfile.ZipInfo(file.name, EPOCH)
-    info.compress_type = zipfile.ZIP_DEFLATED
-    info.file_size = file.size  # from 2 GiB on, zipfile must know that it needs ZIP64
     try:
-        with file.path.open("rb") as source:
-            mode = os.fstat(source.fileno()).st_mode
-            permissions = 0o755 if mode & stat.S_IXUSR else 0o644
-            # A zip keeps the Unix mode in the upper 16 bits.
-            info.external_attr = (stat.S_IFREG | permissions) << 16
-            read_bytes = 0
-            with archive.open(info, "w") as target:
-                while chunk := source.read(CHUNK):
-                    read_bytes += len(chunk)
-                    if read_bytes > file.size:
-                        break
-                    target.write(chunk)
+        entry = describe_entry(file.name, file.path.stat().st_mode)
+        with file.path.open("rb") as source, archive.open(entry, "w") as target:
+            shutil.copyfileobj(source, target)
     except OSError as error:
         raise BadInput(f"working_dir: {file.name} cannot be read ({error.strerror})") from error
-    if read_bytes != file.size:
+    if entry.file_size != file.size:
         raise BadInput(
             f"working_dir: {file.name} changed while it was packed; "
             "submit again when nothing writes to it"
         )
-
-
-def _add_folder(archive: zipfile.ZipFile, name: str) -> None:
-    info = zipfile.ZipInfo(name, EPOCH)
-    # A zip keeps the Unix mode in the upper 16 bits, and the DOS attributes in the lower ones.
-    info.external_attr = (stat.S_IFDIR | 0o755) << 16 | stat.FILE_ATTRIBUTE_DIRECTORY
-    archive.writestr(info, b"")

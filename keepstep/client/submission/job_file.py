@@ -24,7 +24,6 @@ from keepstep.client.submission.default_folder import needs_folder, refuse_writt
 from keepstep.client.submission.file_selection import FolderSurvey, survey_folder
 from keepstep.client.submission.framework_detection import guess_fields
 from keepstep.client.submission.yaml_text import (
-    MAX_WRITTEN,
     RestrictedYamlLoader,
     explain_yaml_error,
 )
@@ -36,7 +35,6 @@ from keepstep.common.validation.field_paths import (
     lacks_goal,
     split_field_name,
 )
-from keepstep.common.validation.json_limits import has_more_entries
 from keepstep.launcher.command.translation import DEFAULT_CONFIG, parse_launch
 
 MAX_FILE_CHARACTERS = 1024 * 1024  # characters of a job file; the server accepts as many bytes
@@ -62,7 +60,7 @@ class _NumbersAsTextLoader(RestrictedYamlLoader):
 
 for _tag in ("int", "float", "bool"):
     _NumbersAsTextLoader.add_constructor(
-        f"tag:yaml.org,2002:{_tag}", lambda loader, node: node.value
+        f"tag:yaml.org,2002:{_tag}", yaml.SafeLoader.construct_yaml_str
     )
 
 
@@ -258,6 +256,8 @@ def parse_job_file(text: str, source: str) -> dict[str, Any]:
         spec, duplicate_fields = _load_spec(text)
     except yaml.YAMLError as error:
         raise BadInput(f"{source}: not valid YAML: {explain_yaml_error(error)}") from None
+    except RecursionError:
+        raise BadInput(f"{source}: is nested too deeply") from None
     if not isinstance(spec, dict):
         raise BadInput(f"{source}: must be a mapping of fields such as framework and command")
     if duplicate_fields:
@@ -291,11 +291,11 @@ def _load_spec(text: str) -> tuple[Any, list[str]]:
 
     JSON gets its own parser, because YAML would not join the two halves of an escaped emoji.
     """
-    # Text with too many entries goes to the YAML loader, which rejects it at that limit.
-    if not has_more_entries(text.encode(errors="replace"), MAX_WRITTEN):
-        with suppress(ValueError, RecursionError):
-            spec = load_json(text)
-            return spec, _list_duplicates(json.loads(text, object_pairs_hook=KeyValuePairs))
+    with suppress(ValueError, RecursionError):
+        spec = _keep_numbers_as_written(
+            json.loads(text), json.loads(text, parse_int=str, parse_float=str)
+        )
+        return spec, _list_duplicates(json.loads(text, object_pairs_hook=KeyValuePairs))
     # It is not JSON. Parse the YAML three times: as usual, with numbers as they are written, and
     # as pairs, which keeps duplicate keys.
     spec = _keep_numbers_as_written(
@@ -306,16 +306,6 @@ def _load_spec(text: str) -> tuple[Any, list[str]]:
 
 def _list_duplicates(written: Any) -> list[str]:
     return list(islice(find_duplicate_keys(written), MAX_DUPLICATES))
-
-
-def load_json(text: str | bytes | bytearray) -> Any:
-    """Parse a spec, and keep the numbers in ``command`` and ``env`` as they are written.
-
-    Raises ValueError, RecursionError.
-    """
-    return _keep_numbers_as_written(
-        json.loads(text), json.loads(text, parse_int=str, parse_float=str)
-    )
 
 
 def _keep_numbers_as_written(spec: Any, spec_with_text_numbers: Any) -> Any:

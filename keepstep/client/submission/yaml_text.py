@@ -1,8 +1,4 @@
-"""Loads the YAML of job files and `--set`: JSON's values, within limits on memory and stack.
-
-Invariant: whatever a text holds, loading it ends soon, with a value or with a ``yaml.YAMLError``.
-``explain_yaml_error`` names the place of that error.
-"""
+"""Loads the YAML of job files and `--set`. It has only the values of JSON."""
 
 from __future__ import annotations
 
@@ -10,16 +6,7 @@ from typing import Any, ClassVar
 
 import yaml
 
-MAX_LEVELS = 50
 MAX_VALUES = 100_000
-TOO_MUCH = (
-    f"more than {MAX_LEVELS} levels or {MAX_VALUES} values, "
-    "counting all that an alias (*) stands for; a job spec needs far fewer"
-)
-# Names and values in the text, which are slow to parse; the server accepts 5,000 pairs.
-MAX_WRITTEN = 11_000
-LONGEST_NUMBER = 300  # characters
-LONGEST_TAG = 100  # characters; %TAG copies its prefix into every node that uses it
 TAGS = {
     f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float", "str", "seq", "map")
 }
@@ -43,91 +30,28 @@ class RestrictedYamlLoader(yaml.SafeLoader):
 
     def __init__(self, stream: str) -> None:
         super().__init__(stream)
-        self._level = 0
-        self._written_node_count = 0
-        # For each finished node: how deep it is nested, and how many values it holds, with all
-        # aliases expanded.
-        self._levels_and_values: dict[yaml.Node | None, tuple[int, int]] = {}
+        self._values_by_node: dict[yaml.Node | None, int] = {}  # with all aliases expanded
 
     def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
-        """Compose a node as PyYAML does, but reject a text that is too large or too deep.
-
-        This limits both the nodes that are written, and the values and levels that they expand to.
-        With aliases, a short text can stand for a huge value.
-        """
+        """Compose a node as PyYAML does, unless its aliases make it huge or endless."""
         event = self.peek_event()  # type: ignore[no-untyped-call]
-        self._written_node_count += 1
-        if self._written_node_count > MAX_WRITTEN:
-            problem = (
-                f"more than {MAX_WRITTEN} names and values; put long lists into a file of the code"
-            )
+        node = super().compose_node(parent, index)
+        if not isinstance(event, yaml.AliasEvent):
+            below = sum(self._values_by_node[child] for child in _children(node))
+            self._values_by_node[node] = 1 + below
+        # An alias inside its own anchor has no count yet.
+        if self._values_by_node.get(node, MAX_VALUES) >= MAX_VALUES:
+            problem = f"more than {MAX_VALUES} values, counting all that an alias (*) stands for"
             raise RejectedYamlError(problem=problem, problem_mark=event.start_mark)
-        # A %TAG directive copies its prefix into each node that uses it, so long tags could fill
-        # the memory.
-        if len(getattr(event, "tag", None) or "") > LONGEST_TAG:
-            raise RejectedYamlError(
-                problem="unknown tag (!); put text that starts with ! into quotes",
-                problem_mark=event.start_mark,
-            )
-        self._level += 1
-        node = super().compose_node(parent, index) if self._level <= MAX_LEVELS else None
-        self._level -= 1
-        # An alias returns the node of its anchor, which is already measured.
-        if node is not None and not isinstance(event, yaml.AliasEvent):
-            child_extents = [self._levels_and_values[child] for child in _children(node)]
-            self._levels_and_values[node] = (
-                1 + max((levels for levels, _ in child_extents), default=0),
-                1 + sum(values for _, values in child_extents),
-            )
-        # A node has no entry if it lies too deep, or is an alias inside its own anchor. The default
-        # rejects both.
-        levels, values = self._levels_and_values.get(node, (MAX_LEVELS, MAX_VALUES))
-        if self._level + levels > MAX_LEVELS or values >= MAX_VALUES:
-            raise RejectedYamlError(problem=TOO_MUCH, problem_mark=event.start_mark)
         return node
 
-    def scan_flow_scalar(self, style: str) -> Any:
-        """Scan a quoted text, but raise a YAML error for an escape beyond the range of Unicode.
-
-        PyYAML passes its number to ``chr``, which raises ValueError or OverflowError.
-        """
+    def get_single_data(self) -> Any:
+        """Load the document. PyYAML itself raises more than YAMLError, as for `!!int x`."""
         try:
-            return super().scan_flow_scalar(style)
-        except (ValueError, OverflowError):
-            problem = (
-                "has an escape that is not a Unicode character; "
-                "use single quotes to keep a backslash"
-            )
-            raise RejectedYamlError(problem=problem, problem_mark=self.get_mark()) from None
-
-    def scan_directive(self) -> Any:
-        """Scan a line such as `%YAML 1.1`. Raise a YAML error if ``int`` rejects its version."""
-        try:
-            return super().scan_directive()
-        except ValueError:
-            raise RejectedYamlError(
-                problem="is not a YAML version; remove this line", problem_mark=self.get_mark()
-            ) from None
-
-    def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
-        """Build a value as PyYAML does, but raise a YAML error for a bad number or boolean.
-
-        PyYAML itself raises other errors there, as for `!!int x`. Very long numbers are refused
-        too.
-        """
-        try:
-            is_number = node.tag.endswith((":int", ":float"))
-            if is_number and len(node.value) > LONGEST_NUMBER:
-                raise ValueError
-            must_be_scalar = is_number or node.tag.endswith(":bool")
-            if must_be_scalar and not isinstance(node, yaml.ScalarNode):
-                raise ValueError
-            return super().construct_object(node, deep)
-        except (ValueError, LookupError, OverflowError):
-            problem = (
-                "looks like a number or a boolean, but is not a valid one; put text into quotes"
-            )
-            raise RejectedYamlError(problem=problem, problem_mark=node.start_mark) from None
+            return super().get_single_data()
+        except (ValueError, LookupError, OverflowError, TypeError, RecursionError):
+            problem = "a number, boolean or escape is invalid, or it is nested too deeply"
+            raise RejectedYamlError(problem=problem) from None
 
 
 RestrictedYamlLoader.yaml_implicit_resolvers = {
@@ -136,7 +60,7 @@ RestrictedYamlLoader.yaml_implicit_resolvers = {
 }
 
 
-def _children(node: yaml.Node) -> list[yaml.Node]:
+def _children(node: yaml.Node | None) -> list[yaml.Node]:
     if isinstance(node, yaml.MappingNode):
         return [child for pair in node.value for child in pair]
     return node.value if isinstance(node, yaml.SequenceNode) else []
@@ -144,6 +68,8 @@ def _children(node: yaml.Node) -> list[yaml.Node]:
 
 def explain_yaml_error(error: Exception) -> str:
     """Say what is wrong and where, without quoting the line, which may hold a secret."""
+    if isinstance(error, RejectedYamlError) and error.problem_mark is None:
+        return str(error.problem)
     if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
         return "it is not UTF-8 text, or contains characters that YAML does not allow"
     # PyYAML's other errors quote the alias or tag, which may be a secret that starts with * or !.

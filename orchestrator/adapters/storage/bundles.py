@@ -6,7 +6,6 @@ server are removed by ``remove_parts``.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import re
 import threading
@@ -18,9 +17,7 @@ from pathlib import Path
 
 import fsspec
 
-from keepstep.common.validation.limits import MAX_PACKED
-from orchestrator.adapters.storage import zip_check
-from orchestrator.adapters.storage.zip_check import BadBundleError
+from orchestrator.adapters.storage.code_archives import BadBundleError
 from workers.preparation.bundle import open_bundle
 from workers.storage.folders import open_folder
 
@@ -28,10 +25,6 @@ _log = logging.getLogger(__name__)
 YOUNG_S = 3600.0  # asking for an older bundle renews it
 SHA256 = re.compile(r"[0-9a-f]{64}")
 PART = re.compile(r"[0-9a-f]{64}\.zip\.part-[0-9a-f]{32}")  # a partial file
-
-
-class BundleTooLargeError(BadBundleError):
-    """The bundle has more than MAX_PACKED bytes."""
 
 
 class BundleStore:
@@ -75,21 +68,8 @@ class BundleStore:
                 )
         return self.exists(sha)
 
-    def put(self, sha: str, file: Path) -> None:
-        """Check a bundle and store it, or renew it if it exists.
-
-        Raises BadBundleError, BundleTooLargeError, OSError.
-        """
-        actual_sha = hash_bundle(file)
-        if actual_sha != sha:
-            raise BadBundleError(
-                f"the uploaded data has sha256 {actual_sha}, not {sha}; upload the bundle again"
-            )
-        zip_check.check_zip(file)
-        self.store(sha, file)
-
     def store(self, sha: str, file: Path) -> None:
-        """Like ``put``, for a bundle that the caller has hashed and checked."""
+        """Store a bundle that ``check_bundle`` has accepted, or renew it. Raises OSError."""
         if not self.renew(sha):
             self._write_atomically(
                 f"{self._root}/{_file_name(sha)}", lambda part: self._fs.put_file(str(file), part)
@@ -162,17 +142,6 @@ class BundleStore:
         finally:
             if self._fs.exists(part):
                 self._fs.rm(part)
-
-
-def hash_bundle(file: Path) -> str:
-    """Return the sha256 of a file. Raises BundleTooLargeError."""
-    if file.stat().st_size > MAX_PACKED:
-        raise BundleTooLargeError(
-            f"the bundle is larger than {MAX_PACKED // 1024**2} MiB; "
-            "leave data out with .keepstepignore and read it from shared storage"
-        )
-    with file.open("rb") as content:
-        return hashlib.file_digest(content, "sha256").hexdigest()
 
 
 def _file_name(sha: str) -> str:

@@ -85,9 +85,7 @@ class StoredCheckpoints:
 
         Return the problem as a sentence; None: the checkpoint is intact.
         """
-        problem = self._call_storage(
-            lambda: catalog.verify_checkpoint(url, scan=True), self._verifications
-        )
+        problem = self._call_storage(lambda: catalog.verify_checkpoint(url), self._verifications)
         # Any other problem means that its bytes could not be read, so they may be valid.
         if problem is not None and problem.why is not RestoreRejection.DAMAGED:
             raise Unavailable(f"{url}: {problem}")
@@ -105,7 +103,7 @@ class StoredCheckpoints:
             deadline = time.monotonic() + LISTING_S
             records = {
                 checkpoint.url: checkpoint.record
-                for checkpoint in catalog.list_checkpoints(url, scan=True, deadline=deadline)
+                for checkpoint in catalog.list_checkpoints(url, deadline=deadline)
                 if checkpoint.has_manifest
             }
             # A folder without any trace of a checkpoint may be a bare mount point.

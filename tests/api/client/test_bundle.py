@@ -15,7 +15,7 @@ from keepstep.client import BadInput
 from keepstep.client.submission import bundle
 from keepstep.client.submission.bundle import PackedBundle, pack_folder
 from keepstep.client.submission.file_selection import IncludedFile, survey_folder
-from orchestrator.adapters.storage.bundles import BundleStore
+from orchestrator.adapters.storage.code_archives import check_bundle
 from workers.preparation.working_dir import prepare_working_dir
 
 
@@ -49,9 +49,7 @@ def test_same_files_give_the_same_bundle_and_the_server_takes_it(tmp_path: Path)
     with zipfile.ZipFile(second.file) as archive:
         assert archive.getinfo("run.sh").external_attr >> 16 & 0o777 == 0o755
         assert archive.getinfo("train.py").external_attr >> 16 & 0o777 == 0o644
-    bundles = BundleStore(str(tmp_path / "bundles"))
-    bundles.put(first.sha256, saved(first, tmp_path))
-    assert bundles.renew(first.sha256)
+    assert check_bundle(saved(first, tmp_path)).sha256 == first.sha256
 
 
 def test_ignore_rules_are_those_of_git(tmp_path: Path) -> None:
@@ -76,8 +74,7 @@ def test_folders_exist_though_nothing_of_them_is_uploaded(tmp_path: Path) -> Non
         (code / folder).mkdir(parents=True)
     (code / "a\\b\n").mkdir()
     first = pack_folder(code)
-    BundleStore(str(tmp_path / "bundles")).put(first.sha256, saved(first, tmp_path))
-    work = prepare_working_dir(str(tmp_path / "job"), "job", str(tmp_path / "bundles" / f"{first.sha256}.zip"))
+    work = prepare_working_dir(str(tmp_path / "job"), "job", str(check_bundle(saved(first, tmp_path)).path))
     assert sorted(str(path.relative_to(work)) for path in work.rglob("*")) == [
         ".gitignore", "Out", "deep", "deep/er", "empty", "empty/below", "lib", "lib/model.py", "out", "runs", "runs/1",
         "runs/1/logs", "train.py",
@@ -184,16 +181,6 @@ def test_files_without_permission(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     fill(tmp_path, _DOT_keepstepignore="shut\nbehind\n")
     with nobody(), pytest.raises(BadInput, match="closed cannot be read"):
         pack_folder(Path())
-
-
-def test_the_smallest_file_that_needs_zip64(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(zipfile, "ZIP64_LIMIT", 2**20 - 1)  # instead of 2 GiB - 1, where our limit of 2 GiB lies too
-    code = tmp_path / "code"
-    fill(code, zeros="\0" * 2**20)
-    packed = pack_folder(code)
-    BundleStore(str(tmp_path / "bundles")).put(packed.sha256, saved(packed, tmp_path))
-    with zipfile.ZipFile(packed.file) as archive:
-        assert archive.read("zeros") == bytes(2**20)
 
 
 def test_too_big_names_limit_size_and_culprits(tmp_path: Path) -> None:

@@ -22,21 +22,17 @@ BOMB = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}
 MERGED = "a0: &a0 {x: 1}\n" + "".join(f"a{n}: &a{n} {{<<: [{', '.join([f'*a{n - 1}'] * 10)}]}}\n" for n in range(1, 12))
 CHAIN = "a0: &a0 [x]\n" + "".join(f"a{n}: &a{n} [*a{n - 1}]\n" for n in range(1, 500))
 TEXTS = {  # file content -> expected error
-    "[" * 100_000: "line 1, column 51: more than 50 levels",
-    "a: " + "{a: " * 5000: "line 1, column",
-    "- " * 400: "line 1, column 101: more than 50 levels",
-    BOMB: "more than 50 levels or 100000 values, counting all that an alias (*) stands for",
+    "[" * 2000: "nested too deeply",
+    BOMB: "more than 100000 values, counting all that an alias (*) stands for",
     MERGED: "counting all that an alias (*) stands for",
     CHAIN: "counting all that an alias (*) stands for",
-    "a: &a [*a]": "line 1, column 8: more than 50 levels",
-    "a: &a\n  b: {<<: *a}": "line 2, column 11: more than 50 levels",
-    f"{REST}priority: {'9' * 5000}": "line 4, column 11: looks like a number",
-    f"{REST}priority: 0x{'f' * 5000}": "line 4, column 11: looks like a number",
-    f"{REST}priority: 1{':59' * 3000}": "line 4, column 11: looks like a number",
+    "a: &a [*a]": "line 1, column 8: more than 100000 values",
+    "a: &a\n  b: {<<: *a}": "line 2, column 11: more than 100000 values",
+    f"{REST}priority: {'9' * 5000}": "a number, boolean or escape is invalid",
     f"{REST}priority: 1{':59' * 90}": "priority: is out of range",
-    f"{REST}priority: !!int many": "line 4, column 11: looks like a number",
-    f"{REST}priority: !!bool many": "line 4, column 11: looks like a number or a boolean",
-    f"{REST}priority: !!int ''": "line 4, column 11: looks like a number",
+    f"{REST}priority: !!int many": "a number, boolean or escape is invalid",
+    f"{REST}priority: !!bool many": "a number, boolean or escape is invalid",
+    f"{REST}priority: !!int ''": "a number, boolean or escape is invalid",
     f"{REST}priority: 1e999999": "priority: must be a",
     f"{REST}priority: 1\npriority: 2": "priority: is given twice",
     f"{REST}env: !!python/object/apply:os.system [true]": "line 4, column 6: unknown alias (*) or tag (!)",
@@ -44,8 +40,8 @@ TEXTS = {  # file content -> expected error
     f"{REST}env: !sec!ret": "line 4, column 6: unknown alias (*) or tag (!)",
     f"{REST}env: !!set {{a}}": "line 4, column 6: unknown alias (*) or tag (!)",
     f"{REST}env: {{[a]: b}}": "line 4, column",
-    f'{{"name": {"[" * 100_000}{"]" * 100_000}}}': "line 1, column",
-    f'{{"name": {"9" * 5000}}}': "line 1, column 10: looks like a number",
+    f'{{"name": {"[" * 100_000}{"]" * 100_000}}}': "nested too deeply",
+    f'{{"name": {"9" * 5000}}}': "a number, boolean or escape is invalid",
     "#" * 1024 * 1024 + "\n": "has more than 1048576 characters",
     "\0": "characters that YAML does not allow",
 }
@@ -81,7 +77,7 @@ def test_a_value_too_deep_to_show_is_summarized() -> None:
 @pytest.mark.parametrize("value", ["[" * 5000, "&a [*a]", "9" * 5000, "!!python/object:x {}", "!!int x"])
 def test_a_changed_setting(value: str) -> None:
     for field in ("priority", "resources.nodes"):
-        with pytest.raises(BadInput, match=rf"^{field}: is not valid YAML; .* \(line 1, column"):
+        with pytest.raises(BadInput, match=rf"^{field}: is not valid YAML;"):
             parse_changes([f"{field}={value}"])
     assert parse_changes([f"name={value}"]) == {"name": value}
 

@@ -23,7 +23,7 @@ SPECS = {  # fields added to a valid spec -> (field, part of the message)
     '"name": "a", "timeouts": {"grace_s": 1e999}': ("timeouts.grace_s", "must be a finite number"),
     '"name": "a", "success": {"steps": 9223372036854775808}': ("success.steps", "1 to 10^12"),
     f'"name": "a", "priority": {10**40}': ("priority", "0 to 100"),
-    f'"name": "a", "priority": {"9" * 5000}': ("spec", "looks like a number"),
+    f'"name": "a", "priority": {"9" * 5000}': ("spec", "a number, boolean or escape is invalid"),
     f'"name": "{LONG}"': ("name", "1 to 200 visible characters"),
     '"name": "a\\u0000"': ("name", "contains the invisible character U+0000"),
     '"name": "a", "labels": {"team": "\\u0000"}': ("labels.team", "contains the invisible character U+0000"),

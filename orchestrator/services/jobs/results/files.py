@@ -99,7 +99,7 @@ class JobFileReader:
         for name in self._output_names:
             folder = f"{outputs.FOLDER}/{name}"
             if not top or is_below(top, folder) or is_below(folder, top):
-                for file in outputs.stream_manifest(self._root.child(outputs.FOLDER), name):
+                for file in outputs.read_manifest(self._root.child(outputs.FOLDER), name):
                     path = f"{folder}/{file.path}"
                     yield JobFileEntry(path, file.bytes, file.xxh3, stored_at=path)
         if top and not any(is_below(top, folder) for folder in SCRIPT_TOPS):
@@ -109,7 +109,7 @@ class JobFileReader:
                 # A download always has a ``top``, and must not skip a folder that we cannot enter.
                 yield from self._walk_local_files(self._root, start, must_be_complete=bool(top))
         else:
-            yield from self._list_indexed_files(top)
+            yield from self._list_indexed_files()
 
     def _walk_local_files(
         self, root: LocalFolder, start: str, must_be_complete: bool
@@ -125,11 +125,9 @@ class JobFileReader:
             if stat.S_ISREG(info.st_mode) and is_plain_path(path):
                 yield JobFileEntry(path, info.st_size, xxh3=None, stored_at=path)
 
-    def _list_indexed_files(self, top: str) -> Iterator[JobFileEntry]:
+    def _list_indexed_files(self) -> Iterator[JobFileEntry]:
         """Yield the newest version of each file that the nodes have copied to remote storage."""
-        indexes = index.scan_indexes(
-            index.files_folder(self._url), top, INDEXES_BYTES, self._new_budget()
-        )
+        indexes = index.read_indexes(index.files_folder(self._url), INDEXES_BYTES)
         for path, version in index.find_newest_versions(indexes).items():
             if version.data is not None:  # otherwise it is a deletion or a link
                 stored_at = f"{index.FOLDER}/{index.DATA}/{version.data}"
