@@ -32,7 +32,7 @@ JOBS_AT_ONCE = 3
 SMALL_MB = 5  # such processes only wait
 READINGS = 5  # the least counts, because files and threads come and go
 # By a part of the command line. Ranks and standbys are forks of a launcher.
-NAMES = {"keepstep.cli.main up": "server", "ray.driver": "driver", "session_folder": "folder keeper", "launcher": "launcher or rank"}
+NAMES = {"keepstep.cli.main up": "server", "ray.driver": "driver", "local_nodes": "node supervisor", "launcher": "launcher or rank"}
 
 
 class Usage(NamedTuple):
@@ -125,7 +125,7 @@ def take_sample(folder: Path, done: int) -> Sample:
                 least[process] = Usage._make(map(min, usage, least.get(process, usage)))
         time.sleep(0.1)
     files = {
-        "Ray's logs": Path(cluster.temp_dir).glob("ray/session_2*/logs/**/*"),
+        "Ray's logs": Path(cluster.temp_dir).glob("ray*/session_2*/logs/**/*"),
         "the server's logs": folder.glob("*.log*"),
         "database": folder.glob("*.db"),
         "shared memory": cluster_record.cluster_shm_folder(cluster.id).rglob("*"),

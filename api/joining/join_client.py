@@ -14,7 +14,7 @@ from api.joining.membership import StoredMembership
 from api.joining.pinned_server import PinnedServer
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.cluster.capacity import machine_name
-from orchestrator.adapters.ray.cluster.network_node import MachineOptions
+from orchestrator.adapters.ray.cluster.ray_node import MachineOptions
 from orchestrator.adapters.ray.existing_cluster import split_address
 from workers.health import admission, storage_proof
 from workers.health.admission import AdmissionError, Finding, run_check

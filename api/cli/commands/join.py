@@ -22,6 +22,7 @@ from api.cli.commands.machine import (
     MemoryOption,
     NodeNameOption,
     parse_labels,
+    run_node,
 )
 from api.cli.commands.server import ServiceOption
 from api.cli.service import systemd, units
@@ -70,7 +71,7 @@ def join(
     """
     from api.cli.service import node as node_service
     from api.joining import join_client, membership
-    from orchestrator.adapters.ray.cluster.network_node import MachineOptions
+    from orchestrator.adapters.ray.cluster.ray_node import MachineOptions
 
     say = (lambda _: None) if as_json else show.print_remark
     folder = _choose_service_folder(state_dir) if service else state_folder(state_dir)
@@ -116,20 +117,19 @@ def _run_member(folder: Path, as_json: bool, has_token: bool) -> None:
     private variables, in /proc. So a process that has either first replaces itself with a clean
     `keepstep join`, which comes here again.
     """
-    from api.cli.node_supervisor import NodeStartOptions, NodeSupervisor
     from api.joining import membership
+    from orchestrator.adapters.ray.cluster.ray_node import NodeOptions
 
     member = membership.load_membership(folder)
     environment = _node_environment()
     has_private_variables = environment != dict(os.environ)
     if has_token or has_private_variables:
         _restart_without_secrets(folder, as_json, environment)
+    options = NodeOptions(
+        member.machine, member.head, log=folder / "node.log", variables=member.ray_variables
+    )
     with membership.hold_node_lock(folder):
-        start_options = NodeStartOptions(
-            machine=member.machine, head=member.head, as_json=as_json, log=folder / "node.log"
-        )
-        notify = systemd.take_notifier()
-        NodeSupervisor(start_options, os.environ | member.ray_variables, notify).run()
+        run_node(options, as_json, systemd.take_notifier())
 
 
 def _node_environment() -> dict[str, str]:

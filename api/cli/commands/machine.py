@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-import os
+import sys
+from collections.abc import Callable
+from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from keepstep.cli.commands.options import AsJson
 from keepstep.cli.output import show
 from keepstep.client.errors import SettingsError
+
+if TYPE_CHECKING:
+    from orchestrator.adapters.ray.cluster.ray_node import NodeOptions, RunningNode
 
 NO_TLS_WARNING = (
     "warning: tokens and secrets cross the network in clear, "
@@ -98,13 +103,11 @@ def head(
     RAY_USE_TLS=1, RAY_AUTH_MODE=token and the same RAY_AUTH_TOKEN on all machines, or everyone in
     the network can run programs on them.
     """
-    from api.cli.node_supervisor import run_node
-    from orchestrator.adapters.ray.cluster.network_node import MachineOptions
+    from orchestrator.adapters.ray.cluster.ray_node import MachineOptions, NodeOptions
 
+    machine = MachineOptions(address, cpus, gpus, memory_gb, name=name)
     _announce_start(as_json)
-    run_node(
-        MachineOptions(address, cpus, gpus, memory_gb, temp_dir, name=name), as_json, port=port
-    )
+    run_node(NodeOptions(machine, port=port, ray_folder=_choose_ray_folder(temp_dir)), as_json)
 
 
 def worker(
@@ -129,8 +132,7 @@ def worker(
     On SIGTERM or Ctrl-C, its jobs save or move first. It waits while a save makes progress, or for
     at most KEEPSTEP_DRAIN_SECONDS if that is set.
     """
-    from api.cli.node_supervisor import NodeStartOptions, NodeSupervisor
-    from orchestrator.adapters.ray.cluster.network_node import MachineOptions
+    from orchestrator.adapters.ray.cluster.ray_node import MachineOptions, NodeOptions
     from orchestrator.settings import load_server_settings
 
     cluster = cluster or load_server_settings().ray_address
@@ -139,11 +141,48 @@ def worker(
             "ray_address: which cluster? Give the address of `keepstep head`, "
             "or set KEEPSTEP_RAY_ADDRESS=host:port"
         )
-    machine = MachineOptions(address, cpus, gpus, memory_gb, temp_dir, parse_labels(label), name)
+    machine = MachineOptions(address, cpus, gpus, memory_gb, parse_labels(label), name)
     _announce_start(as_json)
-    NodeSupervisor(
-        NodeStartOptions(machine=machine, head=cluster, as_json=as_json), os.environ
-    ).run()
+    run_node(NodeOptions(machine, cluster, ray_folder=_choose_ray_folder(temp_dir)), as_json)
+
+
+def _choose_ray_folder(temp_dir: Path | None) -> Path | None:
+    return temp_dir / "private" / "ray" if temp_dir else None
+
+
+def run_node(
+    options: NodeOptions, as_json: bool, notify: Callable[[str], None] | None = None
+) -> None:
+    """Run a node until a signal stops it, and print what it does. Raises Unavailable.
+
+    ``notify`` gets the head's address each time that the node has joined.
+    """
+    from orchestrator.adapters.ray.cluster.node_supervisor import NodeSupervisor
+
+    def announce(node: RunningNode) -> None:
+        if notify:
+            notify(node.cluster)
+        if as_json:
+            show.print_json(asdict(node))
+        elif options.head is None:
+            show.print_line(
+                f"cluster: {node.cluster}\nOther machines join with: keepstep worker {node.cluster}"
+            )
+        else:
+            resources = f"{node.cpus} CPUs, {node.gpus} GPUs and {node.memory_gb} GiB"
+            show.print_line(
+                f"this machine has joined {node.cluster} as {node.name}, and offers {resources}"
+            )
+        sys.stdout.flush()
+
+    def say(text: str) -> None:
+        if as_json:
+            show.print_json({"detail": text}, sys.stderr)
+        else:
+            show.print_remark(text)
+        sys.stderr.flush()
+
+    NodeSupervisor(options, announce, say).run()
 
 
 def parse_labels(texts: list[str] | None) -> dict[str, str]:

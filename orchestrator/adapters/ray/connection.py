@@ -59,10 +59,6 @@ class ClusterProvider(Protocol):
         """Return the proof that the cluster has ended, as a sentence; None: no proof."""
         ...
 
-    def restart_lost_nodes(self) -> None:
-        """Restart lost nodes of an embedded cluster."""
-        ...
-
 
 @dataclass(frozen=True)
 class ClusterOutage:
@@ -188,10 +184,6 @@ class RayCluster:
             proof_of_end = self._provider.gone()
             problem = proof_of_end or driver.problem
             if problem is None:
-                try:
-                    self._provider.restart_lost_nodes()
-                except Exception:
-                    _log.exception("lost nodes cannot be restarted")
                 return CHECK_INTERVAL_S
             self._disconnect(driver, problem, proved=proof_of_end is not None)
             if self._failures:  # the last reconnection did not last, so back off first

@@ -43,9 +43,6 @@ class ExistingCluster:
         check_reachable(self._address)
         return self._address, {}
 
-    def restart_lost_nodes(self) -> None:
-        """Do nothing: KeepStep does not manage these nodes."""
-
     def gone(self) -> str | None:
         """Return a sentence that proves that the cluster has ended, or None without proof."""
         try:

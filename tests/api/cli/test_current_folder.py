@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.cluster import cluster_record, cluster_starter
 from orchestrator.adapters.ray.driver.client import ClusterAddress, DriverClient
 from orchestrator.errors import Unavailable
@@ -71,12 +72,13 @@ def test_the_process_that_speaks_to_ray(trapped: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_program_that_starts_ray(tmp_path: Path) -> None:
-    """It has nothing to start here."""
-    cluster = cluster_record.ClusterRecord("aa11", "127.0.0.1:1", "t", str(lay_traps(tmp_path / "temporary")), 0)
-    with cluster_starter.begin_nodes(tmp_path, cluster, []) as starter:
-        answer, _ = starter.communicate(timeout=60)
-    assert (starter.returncode, json.loads(answer or "{}")) == (0, {"address": "127.0.0.1:1"}), (tmp_path / "cluster.log").read_text()
+def test_the_program_that_starts_ray(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It imports Ray, and then finds too few GPUs."""
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    cluster = cluster_record.ClusterRecord("aa11", "", "t", str(lay_traps(tmp_path / "temporary")), nodes=1, gpus_per_node=1)
+    cluster_record.save_cluster(tmp_path, cluster)
+    with pytest.raises(SettingsError, match="gpus-per-node"):
+        cluster_starter.launch_cluster(tmp_path, cluster, 60)
 
 
 def test_every_module_that_we_start_is_started_with_a_safe_path() -> None:

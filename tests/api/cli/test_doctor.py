@@ -22,7 +22,7 @@ from keepstep.client.discovery import ServerRecord, store_login
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.repositories.nodes import SqlNodes
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.ray.cluster.network_node import MachineOptions
+from orchestrator.adapters.ray.cluster.ray_node import MachineOptions
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.access.permissions import UserRole
 from orchestrator.core.model.projects import Project

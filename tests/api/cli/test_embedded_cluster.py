@@ -35,7 +35,7 @@ from workers.system.processes import CLUSTER_MARK
 
 def like_a_head(cluster_id: str, **options: Any) -> list[subprocess.Popen[bytes]]:
     """Wait for their first output: Popen returns during the exec, when /proc shows neither arguments nor environment yet."""
-    commands = (["/ray/gcs_server", "-c", "echo; read _"], ["/ray/raylet", "-c", "echo; read _", "/ray/sockets/raylet"])
+    commands = (["/ray/gcs_server", "-c", "echo; read _"], ["/ray/raylet", "-c", "echo; read _", "--head"])
     options |= {"executable": "/bin/sh", "stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "env": {CLUSTER_MARK: cluster_id}}
     started: list[subprocess.Popen[bytes]] = [subprocess.Popen(command, **options) for command in commands]
     assert all(process.stdout and process.stdout.readline() for process in started)

@@ -26,7 +26,7 @@ from api.server.serve import _tls_options
 from api.server.tls import ensure_certificate
 from keepstep.client.errors import ApiError, SettingsError
 from orchestrator.adapters.ray.cluster.cluster_record import ClusterRecord
-from orchestrator.adapters.ray.cluster.network_node import MachineOptions
+from orchestrator.adapters.ray.cluster.ray_node import MachineOptions
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.errors import RefusedError
 from orchestrator.settings import load_server_settings

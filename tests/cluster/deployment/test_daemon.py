@@ -210,11 +210,21 @@ def test_its_workers_import_nothing_from_the_current_folder_of_a_driver(
 
 def test_a_lost_node_stays_in_view(cluster: cluster_record.ClusterRecord, nodes: RayCluster) -> None:
     nodes.nodes()
-    _one(cluster, "/raylet ", "raylet-2 ").kill()
+    supervisor = _one(cluster, "/raylet ", "--node-name=local-2").parents()[1]
+    supervisor.kill()
     wait_for("Ray notices it", lambda: any(node.state != NodeState.READY for node in nodes.nodes()))
     (lost,) = [node for node in nodes.nodes() if node.state == NodeState.UNREACHABLE]
     assert lost.name == "local-2"
     assert lost.conditions
+
+
+def test_a_node_restarts_without_a_server(cluster: cluster_record.ClusterRecord, nodes: RayCluster) -> None:
+    def list_ready_ids() -> set[str]:
+        return {node.id for node in nodes.nodes() if node.name == "local-1" and node.state == NodeState.READY}
+
+    before = list_ready_ids()
+    _one(cluster, "/raylet ", "--node-name=local-1").kill()
+    wait_for("it is back under a new id", lambda: list_ready_ids() - before)
 
 
 def test_a_start_that_was_killed_midway_can_be_stopped(tmp_path: Path) -> None:

@@ -67,7 +67,7 @@ class Installation:
         for process in psutil.process_iter():
             with suppress(psutil.Error):
                 ours = "".join(process.cmdline()).startswith("ray::NodeMonitor") and process.environ().get(CLUSTER_MARK) == cluster.id
-                if ours and f"raylet-{node[-1]}" in " ".join(process.parent().cmdline()):
+                if ours and f"--node-name={node}" in process.parent().cmdline():
                     return process
         raise AssertionError(f"{node} has no monitor")
 

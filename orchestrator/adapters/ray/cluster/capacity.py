@@ -31,6 +31,11 @@ def usable_memory() -> int:
     return min([int(psutil.virtual_memory().total), *limits])
 
 
+def default_memory_gb() -> float:
+    """Return the GiB of memory that jobs get unless the user sets an amount."""
+    return 0.8 * usable_memory() / 2**30
+
+
 def machine_name() -> str:
     """Return the host's name.
 

@@ -9,10 +9,10 @@ server's port, so that no job can take that port while no server runs.
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 
@@ -22,8 +22,7 @@ from workers.system.processes import CLUSTER_MARK, read_variable
 
 GUARD_MARK = "KEEPSTEP_PORT_GUARD"  # set on the process that holds the guards of the server's port
 KILL_INTERVAL_S = 0.1
-# Process name: end of an argument that only the head's process has.
-HEAD_PROCESSES = {"gcs_server": "", "raylet": "/sockets/raylet"}
+HEAD_PROCESSES = {"gcs_server", "raylet"}
 
 
 def find_head(cluster: ClusterRecord) -> dict[str, psutil.Process]:
@@ -34,26 +33,10 @@ def find_head(cluster: ClusterRecord) -> dict[str, psutil.Process]:
     head_processes = {}
     for process in list_own_processes(cluster):
         command = read_command_line(process)
-        # The name of its socket tells the head's raylet from those of the nodes.
-        for name, argument_suffix in HEAD_PROCESSES.items():
-            if (
-                command
-                and command[0].endswith(f"/{name}")
-                and any(word.endswith(argument_suffix) for word in command)
-            ):
-                head_processes[name] = process
+        name = Path(command[0]).name if command else ""
+        if name == "gcs_server" or (name == "raylet" and "--head" in command):
+            head_processes[name] = process
     return head_processes
-
-
-def find_raylets(cluster: ClusterRecord) -> dict[int, psutil.Process]:
-    """Return the raylets of the nodes, without the head, by node number."""
-    raylets = {}
-    for process in list_own_processes(cluster):
-        # The name of a raylet's socket ends with its node's number.
-        match = re.search(r"/sockets/raylet-(\d+)\b", " ".join(read_command_line(process)))
-        if match is not None and process.name() == "raylet":
-            raylets[int(match[1])] = process
-    return raylets
 
 
 def hold_guards(cluster: ClusterRecord, guards: Sequence[int]) -> None:

@@ -17,6 +17,7 @@ from workers.system.private_files import replace_private
 from workers.system.processes import SHM_ROOT, TMP_ROOT
 
 RECORD = "cluster.json"
+LOG = "cluster.log"
 LAST_CLUSTER = "last-cluster.json"  # the record of the cluster that was stopped last
 LabelsByNode = Mapping[str, Mapping[str, str]]
 
@@ -125,6 +126,6 @@ def load_last_cluster(state_dir: Path) -> ClusterRecord:
     return ClusterRecord(id="", address="", token="", temp_dir="", nodes=1)
 
 
-def save_cluster(state_dir: Path, cluster: ClusterRecord, name: str = RECORD) -> None:
+def save_cluster(state_dir: Path, cluster: ClusterRecord) -> None:
     """Replace the record atomically. Only its owner can read it, because it holds the token."""
-    replace_private(state_dir / name, json.dumps(asdict(cluster)).encode())
+    replace_private(state_dir / RECORD, json.dumps(asdict(cluster)).encode())

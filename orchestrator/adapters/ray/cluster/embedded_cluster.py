@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import logging
 import secrets
-import subprocess
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
@@ -34,14 +33,11 @@ from orchestrator.adapters.ray.cluster.cluster_network import choose_network, re
 from orchestrator.adapters.ray.cluster.cluster_processes import (
     HEAD_PROCESSES,
     find_head,
-    find_raylets,
     hold_guards,
     is_running,
     kill_all,
     list_cluster_processes,
     list_guard_holders,
-    list_own_processes,
-    read_command_line,
 )
 from orchestrator.adapters.ray.cluster.cluster_record import (
     LAST_CLUSTER,
@@ -59,9 +55,7 @@ from orchestrator.adapters.ray.cluster.cluster_record import (
     save_cluster,
 )
 from orchestrator.adapters.ray.cluster.cluster_starter import (
-    STARTER,
     ClusterStartError,
-    begin_nodes,
     launch_cluster,
 )
 from orchestrator.adapters.ray.session import START_S
@@ -76,7 +70,6 @@ from workers.system.unix_users import list_user_folders, remove_as_user
 _log = logging.getLogger(__name__)
 TRIES = 3  # on a busy machine; within START_S seconds
 CERTIFICATE = "cluster.pem"  # not in /tmp, which gets cleaned: Ray reads it for each new connection
-RESTART_INTERVAL_S = 10.0  # at least, between restarts of lost nodes
 
 
 def start_cluster(
@@ -154,8 +147,7 @@ def _try_start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> Clust
             {*ray_tls.list_local_hosts(), cluster.host} if cluster.host else ray_tls.LOOPBACK_HOSTS,
         )
         cluster = replace(cluster, certificate=str(ray_tls.write_pem(state_dir / CERTIFICATE, pem)))
-        node_numbers = range(1, cluster.nodes + 1)
-        address = launch_cluster(state_dir, cluster, node_numbers, deadline - time.monotonic())
+        address = launch_cluster(state_dir, cluster, deadline - time.monotonic())
         cluster = replace(cluster, address=address)
     except BaseException:
         stop_cluster(state_dir)
@@ -211,9 +203,6 @@ class EmbeddedCluster:
         # machine. ``open`` fills in this and the processes to watch.
         self.here: Mapping[str, str] = {}
         self._head: dict[str, psutil.Process] = {}
-        self._raylets: dict[int, psutil.Process] = {}
-        self._restart_process: subprocess.Popen[str] | None = None
-        self._restarted_at = -RESTART_INTERVAL_S
 
     def open(self) -> tuple[str, dict[str, str]]:
         """Find or start the cluster, and return its address and the variables for a driver.
@@ -235,7 +224,6 @@ class EmbeddedCluster:
         self._nodes = cluster.nodes
         self._gpus_per_node = cluster.gpus_per_node
         self._head = find_head(cluster)
-        self._raylets = find_raylets(cluster)
         # ``here`` has the environment variables that name the cluster's folders. It is only for a
         # cluster that runs entirely on this machine, and other machines can join one with a host.
         self.here = {} if cluster.host else folder_variables(cluster)
@@ -261,44 +249,10 @@ class EmbeddedCluster:
                 "leave the setting out, or first run `keepstep down`"
             )
 
-    def restart_lost_nodes(self) -> None:
-        """Restart nodes whose raylet has ended.
-
-        Raylets also exit after Ray has not heard from them for some seconds.
-        """
-        if self._restart_process is not None and self._restart_process.poll() is None:
-            return  # the last restart still runs
-        if (
-            not self._list_lost_nodes()
-            or time.monotonic() - self._restarted_at < RESTART_INTERVAL_S
-        ):
-            return
-        self._restarted_at = time.monotonic()
-        cluster = load_cluster(self._state_dir)
-        if cluster is None:
-            return
-        # The program that starts nodes can outlive the server that ran it.
-        if any(STARTER in read_command_line(process) for process in list_own_processes(cluster)):
-            return  # a previous server already restarts them
-        # The first check used the raylets that we knew. A finished restart has started new ones.
-        self._raylets = find_raylets(cluster)
-        lost = self._list_lost_nodes()
-        if lost:
-            _log.warning("restarting local nodes that ended: %s", lost)
-            self._restart_process = begin_nodes(self._state_dir, cluster, lost)
-
-    def _list_lost_nodes(self) -> list[int]:
-        return [
-            number
-            for number in range(1, (self._nodes or 0) + 1)
-            if not (number in self._raylets and is_running(self._raylets[number]))
-        ]
-
     def gone(self) -> str | None:
         """Return a sentence if a process of the cluster's head has ended, else None."""
         missing = sorted(
-            HEAD_PROCESSES.keys()
-            - {name for name, process in self._head.items() if is_running(process)}
+            HEAD_PROCESSES - {name for name, process in self._head.items() if is_running(process)}
         )
         return f"the processes of its head have ended ({', '.join(missing)})" if missing else None
 

@@ -1,126 +1,121 @@
-"""Starts the processes of the embedded Ray cluster, by default on loopback, and exits.
+"""The program that starts the head and the nodes of the embedded cluster, and exits.
 
-Its argument and output are JSON.
+Each gets a supervisor that outlives it. They are forks, so that Ray is imported only once.
 
-``ray start`` replaces 127.0.0.1 with the address of a network card. That would open Ray's ports to
-the network, and break the cluster when a laptop changes its Wi-Fi.
+``ray start`` would replace 127.0.0.1 with the address of a network card. That would open Ray's
+ports to the network, and break the cluster when a laptop changes its Wi-Fi.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
+from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
 
-from orchestrator.adapters.ray.cluster import node_processes, session_folder
-from orchestrator.adapters.ray.cluster.capacity import machine_name
-from orchestrator.adapters.ray.cluster.local_gpus import (
-    CUDA,
-    HIP,
-    equal_share,
-    explain_gpu_shortage,
-    gpus_of_node,
-    usable_gpus,
-)
+from keepstep.client.errors import SettingsError
+from orchestrator.adapters.ray.cluster import capacity, local_gpus
+from orchestrator.adapters.ray.cluster.cluster_record import LOG, ClusterRecord, load_cluster
+from orchestrator.adapters.ray.cluster.node_supervisor import NodeSupervisor, fork_with_reports
+from orchestrator.adapters.ray.cluster.ray_node import MachineOptions, NodeOptions, RunningNode
+from orchestrator.errors import Unavailable
 from workers.contract.machines import LOOPBACK
-
-if TYPE_CHECKING:
-    from ray._private.node import Node
 
 
 def main() -> None:
-    """Start the nodes that ``cluster_starter.begin_nodes`` asks for, and print the answer.
+    """Start the cluster that the state folder ``argv[1]`` records, and print one line of JSON.
 
-    The request is JSON in ``argv[1]``. ``address``: of the running head, or empty to start one.
-    ``nodes``: numbers of the nodes to start, out of ``node_count``. ``gpus``: per node; None: all
-    that there are. Sizes are bytes per node. The answer has an ``address`` or a ``refusal``.
+    That has the head's ``address``, or a ``refusal`` of the settings, or an ``error``.
     """
-    request = json.loads(sys.argv[1])
+    state_dir = Path(sys.argv[1])
+    cluster = load_cluster(state_dir)
+    assert cluster is not None
     # Ray prints to stdout. Send that to the log, and keep the real stdout for our answer.
     answer_fd = os.dup(1)
     os.dup2(2, 1)
-    gpu_variable, usable = (CUDA, None) if request["gpus"] == 0 else _detect_gpus()
-    gpus_per_node = (
-        equal_share(usable, request["node_count"]) if request["gpus"] is None else request["gpus"]
+    try:
+        answer = {"address": _start_cluster(cluster, state_dir / LOG)}
+    except SettingsError as error:
+        answer = {"refusal": str(error)}
+    except Unavailable as error:
+        answer = {"error": str(error)}
+    os.write(answer_fd, json.dumps(answer).encode())
+
+
+def _start_cluster(cluster: ClusterRecord, log: Path) -> str:
+    """Return the head's address once all nodes run. Raises SettingsError, Unavailable."""
+    import ray._private.node  # noqa: F401
+
+    gpu_variable, usable = (local_gpus.CUDA, None) if cluster.gpus_per_node == 0 else _detect_gpus()
+    gpus = cluster.gpus_per_node
+    if gpus is None:
+        gpus = local_gpus.equal_share(usable, cluster.nodes)
+    shortage = local_gpus.explain_gpu_shortage(usable, cluster.nodes, gpus)
+    if shortage is not None:
+        raise SettingsError(shortage)
+    # The nodes divide the memory, but each may offer all cores. The head runs only coordinators.
+    machine = MachineOptions(
+        address=cluster.host or LOOPBACK,
+        cpus=cluster.cpus_per_node or max(2, capacity.usable_cpus()),
+        gpus=gpus,
+        memory_gb=capacity.default_memory_gb() / max(1, cluster.nodes),
     )
-    if not request["address"]:  # a new cluster, not a restart of lost nodes
-        refusal = explain_gpu_shortage(usable, len(request["nodes"]), gpus_per_node)
-        if refusal is not None:
-            os.write(answer_fd, json.dumps({"refusal": refusal}).encode())
-            return
-    # Each raylet sees only its own share of the GPUs.
-    variables_by_node = {
-        _name_node(request, number): {gpu_variable: gpus_of_node(usable, number, gpus_per_node)}
-        for number in request["nodes"]
-    }
-    node_processes.prepare_raylets(variables_by_node if gpus_per_node else None)
-    start = partial(
-        node_processes.start_ray_node,
-        outlives_us=True,
-        node_ip_address=request["host"] or LOOPBACK,
-        memory=request["memory"],
-        object_store_memory=request["object_store"],
+    head = NodeOptions(
+        replace(machine, name="head", cpus=0, gpus=0),
+        port=cluster.port,
+        ray_folder=Path(cluster.temp_dir, "ray"),
+        log=log,
     )
-    # The head offers no CPUs, so only coordinators run there.
-    address = request["address"]
-    if not address:
-        head = start(
-            node_name="head",
-            temp_dir=request["temp_dir"],
-            num_cpus=0,
-            num_gpus=0,
-            gcs_server_port=request["port"],
+    address = _await_node(_begin_node(head)).cluster
+    starting = []
+    for number in range(1, cluster.nodes + 1):
+        labels = cluster.labels.get(f"local-{number}", {})
+        visible = local_gpus.gpus_of_node(usable, number, gpus)
+        node = NodeOptions(
+            replace(machine, name=_name_node(cluster, number), labels=labels),
+            head=address,
+            ray_folder=Path(cluster.temp_dir, f"ray-{number}"),
+            log=log,
+            variables={gpu_variable: visible} if gpus else {},
         )
-        _start_folder_keeper(head)
-        address = head.gcs_address
-    sockets = (Path(request["temp_dir"]) / "session_latest").resolve() / "sockets"
-
-    def join(number: int) -> None:
-        raylet_socket = sockets / f"raylet-{number}"
-        store_socket = sockets / f"store-{number}"
-        # A node that has ended may have left its sockets.
-        raylet_socket.unlink(missing_ok=True)
-        store_socket.unlink(missing_ok=True)
-        start(
-            node_name=_name_node(request, number),
-            num_cpus=request["cpus"],
-            num_gpus=gpus_per_node,
-            labels=request.get("labels", {}).get(f"local-{number}", {}),
-            gcs_address=address,
-            # Ray would pick free names itself, and nodes that start at the same time would pick the
-            # same ones.
-            raylet_socket_name=str(raylet_socket),
-            plasma_store_socket_name=str(store_socket),
-        )
-
-    with ThreadPoolExecutor() as pool:
-        list(pool.map(join, request["nodes"]))
-    os.write(answer_fd, json.dumps({"address": address}).encode())
+        starting.append(_begin_node(node))
+    for reports in starting:
+        _await_node(reports)
+    return address
 
 
-def _name_node(request: dict[str, Any], number: int) -> str:
+def _name_node(cluster: ClusterRecord, number: int) -> str:
     """Name a local node. If it is the only one and other machines can join, use the host's name."""
-    return machine_name() if request["host"] and request["node_count"] == 1 else f"local-{number}"
+    return capacity.machine_name() if cluster.host and cluster.nodes == 1 else f"local-{number}"
 
 
-def _start_folder_keeper(head: Node) -> None:
-    """Start a process that keeps Ray's session folder usable for as long as the head runs."""
-    (control_service,) = head.all_processes["gcs_server"]
-    subprocess.Popen(
-        [
-            sys.executable,
-            "-P",
-            "-m",
-            session_folder.__name__,
-            head.get_session_dir_path(),
-            str(control_service.process.pid),
-        ]
-    )
+def _begin_node(options: NodeOptions) -> Connection:
+    """Start a node's supervisor, and return the pipe on which it reports the first start."""
+
+    def supervise(reports: Connection) -> None:
+        def report_once(node: RunningNode) -> None:
+            if not reports.closed:
+                reports.send(node)
+                reports.close()
+
+        say = partial(print, f"{options.machine.name}:", file=sys.stderr)
+        NodeSupervisor(options, report_once, say).run()
+
+    _, reports = fork_with_reports(supervise)
+    return reports
+
+
+def _await_node(reports: Connection) -> RunningNode:
+    try:
+        report: RunningNode | Unavailable = reports.recv()
+    except EOFError:
+        raise Unavailable("the supervisor of a node has ended") from None
+    if isinstance(report, Unavailable):
+        raise report
+    return report
 
 
 def _detect_gpus() -> tuple[str, list[str] | None]:
@@ -136,11 +131,12 @@ def _detect_gpus() -> tuple[str, list[str] | None]:
     vendor = get_accelerator_manager_for_resource("GPU")
     assert vendor is not None
     variable = (
-        HIP
+        local_gpus.HIP
         if vendor is AMDGPUAcceleratorManager
-        else vendor.get_visible_accelerator_ids_env_var() or CUDA
+        else vendor.get_visible_accelerator_ids_env_var() or local_gpus.CUDA
     )
-    usable = usable_gpus(variable, os.environ, vendor.get_current_node_num_accelerators())
+    found = vendor.get_current_node_num_accelerators()
+    usable = local_gpus.usable_gpus(variable, os.environ, found)
     if usable is not None:
         # On AMD, Ray refuses to start if ROCR_VISIBLE_DEVICES is set without HIP_VISIBLE_DEVICES.
         os.environ[variable] = ",".join(usable)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -29,14 +28,11 @@ HELPERS = {
 }
 
 
-def start_ray_node(outlives_us: bool, **parameters: Any) -> Node:
-    """Start a Ray node and return it.
+def start_ray_node(**parameters: Any) -> Node:
+    """Start a Ray node whose processes end with this one, and return it.
 
-    Without ``gcs_address``, it is the head of a new cluster.
-
-    ``outlives_us`` says whether the node's processes survive this process. It is True only for the
-    nodes of the embedded cluster, which KeepStep starts on the server's machine. ``parameters`` go
-    to RayParams. Raises RuntimeError if the raylet exits.
+    ``parameters`` go to RayParams. Without ``gcs_address``, it is the head of a new cluster.
+    Raises RuntimeError if the raylet exits.
     """
     from ray._private.node import Node
     from ray._private.parameter import RayParams
@@ -50,8 +46,7 @@ def start_ray_node(outlives_us: bool, **parameters: Any) -> Node:
 
         def check_version_info(self) -> None:
             # A machine that joins must also have the versions that the head has published.
-            if not outlives_us:
-                _compare_versions(self)
+            _compare_versions(self)
             super().check_version_info()
 
         def start_ray_processes(self) -> None:
@@ -79,7 +74,7 @@ def start_ray_node(outlives_us: bool, **parameters: Any) -> Node:
         all_parameters,
         head="gcs_address" not in parameters,
         shutdown_at_exit=False,
-        spawn_reaper=not outlives_us,
+        spawn_reaper=True,
     )
 
 
@@ -107,15 +102,8 @@ def _wait_for_raylet(node: Node) -> None:
     )
 
 
-def prepare_raylets(variables: Mapping[str, Mapping[str, str]] | None = None) -> None:
-    """Make this process start raylets without their two Python helpers, which we don't need.
-
-    The helpers are Ray's dashboard agent and runtime environment agent. We wrap the function with
-    which Ray starts processes, and replace the helpers' commands and ports in the raylet's options
-    with those in ``HELPERS``. Call this once, before ``start_ray_node``.
-
-    ``variables``: by node name, additions to the environment of its raylet and workers.
-    """
+def omit_raylet_helpers() -> None:
+    """Make Ray start raylets with ``HELPERS``. Call this once, before ``start_ray_node``."""
     from ray._private import services
 
     start_process = services.start_ray_process
@@ -130,13 +118,6 @@ def prepare_raylets(variables: Mapping[str, Mapping[str, str]] | None = None) ->
                 for name, word in zip(option_names, command, strict=True)
             ]
             command.append("--dashboard_agent_listen_port=-1")
-            node_name = ""
-            if "--node-name" in option_names:
-                _, _, node_name = command[option_names.index("--node-name")].partition("=")
-            options["env_updates"] = {
-                **(options.get("env_updates") or {}),
-                **(variables or {}).get(node_name, {}),
-            }
         return start_process(command, process_type, *rest, **options)
 
     services.start_ray_process = start_without_helpers

@@ -4,8 +4,6 @@ A cleaner of /tmp, such as systemd-tmpfiles, may remove Ray's sockets and our ce
 its socket, a raylet stays in the cluster but can start no worker. A removed file still works
 through an open descriptor. So we keep one open for each, and put a link to /proc/PID/fd/N in place
 of a removed file.
-
-The embedded cluster outlives the server, so it runs this module as a program.
 """
 
 from __future__ import annotations
@@ -15,7 +13,6 @@ import errno
 import os
 import re
 import socket
-import sys
 import time
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -25,7 +22,6 @@ import psutil
 from workers.system.held_folders import HeldFolders
 from workers.system.private_files import claim_folder, make_private
 
-CHECK_INTERVAL_S = 1.0
 TRIM_INTERVAL_S = 60.0
 # Above the size at which Ray rotates; it does not rotate the output of workers.
 MAX_LOG_BYTES = 16 << 20
@@ -154,19 +150,3 @@ def _is_dead_socket(path: Path) -> bool:
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
         return path.is_socket() and probe.connect_ex(str(path)) == errno.ECONNREFUSED
-
-
-def main() -> None:
-    """Tend the session folder ``argv[1]`` while the process ``argv[2]`` runs."""
-    session = Path(sys.argv[1])
-    # The session lies in Ray's folder, and that lies in our private one.
-    folder = SessionFolder(session.parents[1], session)
-    with contextlib.suppress(psutil.NoSuchProcess):
-        head = psutil.Process(int(sys.argv[2]))
-        while head.is_running() and head.status() != psutil.STATUS_ZOMBIE:
-            folder.tend()
-            time.sleep(CHECK_INTERVAL_S)
-
-
-if __name__ == "__main__":
-    main()

@@ -23,7 +23,7 @@ def tries(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Ids of the clusters that were begun; none of them comes up before the third."""
     begun: list[str] = []
 
-    def launch(state_dir: Path, cluster: cluster_record.ClusterRecord, numbers: range, limit_s: float) -> str:
+    def launch(state_dir: Path, cluster: cluster_record.ClusterRecord, limit_s: float) -> str:
         begun.append(cluster.id)
         if len(begun) < 3:
             raise cluster_starter.ClusterStartError("Ray did not start: too slow")

@@ -10,7 +10,7 @@ import pytest
 from keepstep.client.errors import SettingsError
 from keepstep.system import cgroups
 from orchestrator.adapters.ray.cluster.capacity import usable_cpus, usable_memory
-from orchestrator.adapters.ray.cluster.network_node import MachineOptions
+from orchestrator.adapters.ray.cluster.ray_node import MachineOptions
 from orchestrator.core.nodes.names import name_of_raylet
 from workers.system.node_tasks import cleanup_site, find_successors
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.adapters.ray.cluster import network_node
+from orchestrator.adapters.ray.cluster import ray_node
 from orchestrator.adapters.ray.cluster.session_folder import MAX_DEAD_BYTES, MAX_DEAD_FILES, MAX_LOG_BYTES, SessionFolder, logs_to_remove
 from orchestrator.adapters.ray.session import LONG_RUN_SETTINGS
 
@@ -91,7 +91,7 @@ def test_a_node_that_restarts_removes_its_broken_links(tmp_path: Path) -> None:
     (sockets := tmp_path / "private/ray/session_2026/sockets").mkdir(parents=True)
     (sockets / "raylet").symlink_to("/proc/0/fd/3")
     (sockets / "raylet.1").touch()
-    with network_node._prepare_ray_folder(tmp_path):
+    with ray_node._prepare_ray_folder(tmp_path / "private/ray"):
         assert os.listdir(sockets) == ["raylet.1"]
 
 

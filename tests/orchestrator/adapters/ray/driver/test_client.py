@@ -38,9 +38,6 @@ class Here:
     def gone(self) -> str | None:
         return None
 
-    def restart_lost_nodes(self) -> None:
-        pass
-
 
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RayCluster]:

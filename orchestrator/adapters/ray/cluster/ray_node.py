@@ -1,7 +1,4 @@
-"""Runs one node of a Ray cluster of several machines, in the foreground.
-
-Its processes end with this one. So whatever supervises this process, such as systemd or Slurm,
-controls the whole node.
+"""Runs one node of a Ray cluster. Its processes end with this one.
 
 To "drain" the node is to announce its shutdown and wait until its jobs have saved or moved.
 """
@@ -24,7 +21,6 @@ from orchestrator.adapters.ray import tls
 from orchestrator.adapters.ray.cluster import capacity, node_processes
 from orchestrator.adapters.ray.cluster.node_drain import NodeDrain, read_drain_seconds
 from orchestrator.adapters.ray.cluster.session_folder import SessionFolder
-from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.adapters.ray.session import ray_environment
 from orchestrator.errors import Unavailable
 from workers.system import ray_tls
@@ -33,9 +29,13 @@ from workers.system.private_files import make_private
 if TYPE_CHECKING:
     from ray._private.node import Node
 
-CHECK_INTERVAL_S = 0.5
+CHECK_INTERVAL_S = 1.0
 OBJECT_STORE_BYTES = 200 * 1024**2  # small, because /dev/shm is for snapshots
 SESSIONS = "session_2*"  # Ray's folders, one for each start
+NODE_SETTINGS = {
+    "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_raylet_start_wait_time_s": "5",  # for one check of whether the raylet has registered
+}
 
 
 @dataclass(frozen=True)
@@ -45,14 +45,12 @@ class MachineOptions:
     None: all that this process may use, but only 80 % of that memory.
 
     ``name``: of its node; None: the host's name. Raises SettingsError if it is invalid.
-    ``temp_dir``: folder for Ray's files; None: a new one, removed at the end.
     """
 
     address: str | None = None
     cpus: int | None = None
     gpus: int | None = None
     memory_gb: float | None = None
-    temp_dir: Path | None = None
     labels: Mapping[str, str] = field(default_factory=dict)
     name: str | None = None
 
@@ -62,9 +60,28 @@ class MachineOptions:
 
 
 @dataclass(frozen=True)
-class OfferedResources:
-    """What a running node offers to jobs."""
+class NodeOptions:
+    """How to start a node.
 
+    ``head``: host:port of the cluster to join. None makes this node the head of a new one, at
+    ``port``. ``ray_folder``: for Ray's files, in a folder that we close to other users; None: a
+    temporary one. ``log``: for Ray's output; None: it goes where ours does. ``variables``:
+    additions to the environment of the node and its jobs.
+    """
+
+    machine: MachineOptions
+    head: str | None = None
+    port: int = 0
+    ray_folder: Path | None = None
+    log: Path | None = None
+    variables: Mapping[str, str] = field(default_factory=dict, repr=False)
+
+
+@dataclass(frozen=True)
+class RunningNode:
+    """What a node offers to jobs. ``cluster``: host:port of its head."""
+
+    cluster: str
     name: str
     cpus: int
     gpus: int
@@ -72,38 +89,27 @@ class OfferedResources:
 
 
 def run_ray_node(
-    machine: MachineOptions,
+    options: NodeOptions,
     stop: threading.Event,
-    ready: Callable[[str, OfferedResources], None],
+    on_running: Callable[[RunningNode], None],
     say: Callable[[str], None],
-    head: str | None = None,
-    port: int = 0,
 ) -> None:
-    """Run a node until ``stop`` is set or one of Ray's processes ends.
+    """Run a node until ``stop`` is set, and then drain it. A process can do that only once.
 
-    After ``stop``, drain the node. Raise Unavailable if a process has ended, or if the cluster
-    cannot be reached.
-
-    ``head``: host:port of the cluster to join; None: this node is the head of a new one, at
-    ``port``. ``ready`` gets the cluster's address once the node runs. ``say`` prints a line.
+    Raises Unavailable if the node cannot start, or if one of Ray's processes ends.
     """
     drain_s = read_drain_seconds()
-    if head is not None:
-        check_reachable(head)
-    defaults = ray_environment(token=None)
-    # The wait time is the limit for one check of whether the raylet has registered.
-    defaults |= {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "5"}
-    for name, value in defaults.items():
+    os.environ.update(options.variables)
+    for name, value in (ray_environment(token=None) | NODE_SETTINGS).items():
         os.environ.setdefault(name, value)  # before Ray is imported
     dead_processes = []
-    with _prepare_ray_folder(machine.temp_dir) as temp_dir:
-        tls.prepare_process(
-            head, machine.address, temp_dir.with_name("worker.pem" if head else "head.pem")
-        )
-        node = _start_node(machine, str(temp_dir), head, port)
+    with _prepare_ray_folder(options.ray_folder) as temp_dir:
+        pem = temp_dir.with_name("worker.pem" if options.head else "head.pem")
+        tls.prepare_process(options.head, options.machine.address, pem)
+        node = _start_node(options, temp_dir)
         try:
             folder = SessionFolder(temp_dir.parent, Path(node.get_session_dir_path()))
-            ready(node.gcs_address, _read_offer(machine, node))
+            on_running(_describe_node(options.machine, node))
             while not stop.wait(CHECK_INTERVAL_S):
                 dead_processes = node.dead_processes()
                 if dead_processes:
@@ -120,13 +126,14 @@ def run_ray_node(
         return
     kind, process = dead_processes[0]
     # A temporary folder is gone by now.
-    log = f"; its log is in {node.get_logs_dir_path()}" if machine.temp_dir else ""
+    log = f"; its log is in {node.get_logs_dir_path()}" if options.ray_folder else ""
     raise Unavailable(f"ray: {kind} ended with exit code {process.returncode}{log}")
 
 
-def _read_offer(machine: MachineOptions, node: Node) -> OfferedResources:
+def _describe_node(machine: MachineOptions, node: Node) -> RunningNode:
     resources = node.get_resource_and_label_spec()
-    return OfferedResources(
+    return RunningNode(
+        node.gcs_address,
         machine.name or capacity.machine_name(),
         int(resources.num_cpus),
         int(resources.num_gpus),
@@ -134,33 +141,25 @@ def _read_offer(machine: MachineOptions, node: Node) -> OfferedResources:
     )
 
 
-def _start_node(machine: MachineOptions, temp_dir: str, head: str | None, port: int) -> Node:
-    """Start this machine's Ray node, or a head at ``port`` if ``head`` is None.
-
-    Raises Unavailable.
-    """
+def _start_node(options: NodeOptions, temp_dir: Path) -> Node:
     from ray._private import services
 
-    # Patch Ray, so that the raylet starts without the helper processes that we don't need.
-    node_processes.prepare_raylets()
-    address = machine.address or services.get_node_ip_address(head)
-    # Unless the user has set an amount, offer jobs 80 % of the memory that this process may use.
-    memory_bytes = (
-        capacity.usable_memory() * 0.8 if machine.memory_gb is None else machine.memory_gb * 2**30
-    )
-    cluster_options = {"gcs_server_port": port} if head is None else {"gcs_address": head}
+    node_processes.omit_raylet_helpers()
+    machine = options.machine
+    address = machine.address or services.get_node_ip_address(options.head)
+    memory_gb = machine.memory_gb or capacity.default_memory_gb()
+    role = {"gcs_address": options.head} if options.head else {"gcs_server_port": options.port}
     try:
         return node_processes.start_ray_node(
-            outlives_us=False,
             node_ip_address=address,
             node_name=machine.name or capacity.machine_name(),
             num_cpus=capacity.usable_cpus() if machine.cpus is None else machine.cpus,
             num_gpus=machine.gpus,
-            memory=int(memory_bytes),
+            memory=int(memory_gb * 2**30),
             object_store_memory=OBJECT_STORE_BYTES,
-            temp_dir=temp_dir,
+            temp_dir=str(temp_dir),
             labels=dict(machine.labels),
-            **cluster_options,
+            **role,
         )
     except Unavailable:
         raise
@@ -172,7 +171,7 @@ def _start_node(machine: MachineOptions, temp_dir: str, head: str | None, port: 
 
 @contextmanager
 def _prepare_ray_folder(chosen: Path | None) -> Iterator[Path]:
-    """Yield the folder for Ray's files: a temporary one, or one inside ``chosen``.
+    """Yield the folder for Ray's files: ``chosen``, or a temporary one.
 
     Ray makes its folder writable for all users, so we put it into a parent that they cannot enter.
     Of earlier starts in ``chosen``, only the logs of the last one stay. Raises Unavailable if the
@@ -185,15 +184,15 @@ def _prepare_ray_folder(chosen: Path | None) -> Iterator[Path]:
             yield Path(parent) / "ray"
         return
     try:
-        chosen.mkdir(parents=True, exist_ok=True)
-        make_private(chosen / "private")
+        chosen.parents[1].mkdir(parents=True, exist_ok=True)
+        make_private(chosen.parent)
     except OSError as error:
-        raise Unavailable(f"--temp-dir: {error}") from error
-    for old in sorted((chosen / "private" / "ray").glob(SESSIONS))[:-1]:
+        raise Unavailable(f"ray: cannot use {chosen}: {error}") from error
+    for old in sorted(chosen.glob(SESSIONS))[:-1]:
         shutil.rmtree(old, ignore_errors=True)
-    for socket in (chosen / "private" / "ray").glob(f"{SESSIONS}/sockets/*"):
+    for socket in chosen.glob(f"{SESSIONS}/sockets/*"):
         # ``SessionFolder`` replaces a removed socket with a link, which dangles after its process
         # has ended. Ray would take that name for free, and fail to bind it.
         if not socket.exists():
             socket.unlink(missing_ok=True)
-    yield chosen / "private" / "ray"
+    yield chosen
