@@ -103,27 +103,17 @@ def redact_database_url(settings: ServerSettings) -> str:
     return url.difference_update_query(secret_parameters).render_as_string(hide_password=True)
 
 
-def missing_revisions(settings: ServerSettings) -> tuple[list[str], float] | None:
-    """Return the missing schema revisions and the response time in seconds; None: no database yet.
+def is_database_current(settings: ServerSettings) -> bool:
+    """Return whether the database exists, with this version's schema.
 
     Raises SettingsError, Unavailable.
     """
-    from orchestrator.adapters.db.schema import list_pending_revisions
+    from orchestrator.adapters.db import schema
 
     if not database_exists(settings):
-        return None
-    with open_database(settings.database_url) as engine:
-        began = time.perf_counter()
-        return list_pending_revisions(engine), time.perf_counter() - began
-
-
-def _is_database_current(settings: ServerSettings) -> bool:
-    """Return whether the database exists and lacks no revision of the schema."""
-    result = missing_revisions(settings)
-    if result is None:
         return False
-    revisions, _ = result
-    return not revisions
+    with open_database(settings.database_url) as engine:
+        return schema.is_current(engine)
 
 
 def read_accounts(settings: ServerSettings) -> tuple[list[Project], list[UserRecord]]:
@@ -134,7 +124,7 @@ def read_accounts(settings: ServerSettings) -> tuple[list[Project], list[UserRec
     from orchestrator.adapters.db.repositories.accounts import SqlAccounts
     from orchestrator.adapters.db.repositories.projects import SqlProjects
 
-    if not _is_database_current(settings):
+    if not is_database_current(settings):
         return [], []
     with open_database(settings.database_url) as engine:
         return list(SqlProjects(engine).all().values()), SqlAccounts(engine).users()
@@ -148,7 +138,7 @@ def list_workers(settings: ServerSettings) -> list[NodeRecord]:
     from orchestrator.adapters.db.repositories.nodes import SqlNodes
     from orchestrator.core.nodes.observation import is_forgotten
 
-    if not _is_database_current(settings):
+    if not is_database_current(settings):
         return []
     with open_database(settings.database_url) as engine:
         return [
@@ -185,23 +175,6 @@ def try_secrets(settings: ServerSettings, keys: Sequence[str]) -> int:
         except Locked as error:
             raise Locked(f"the secrets of job {row.job_id} cannot be decrypted: {error}") from error
     return len(rows)
-
-
-def measure_clock_offset(settings: ServerSettings) -> float | None:
-    """Return by how many seconds the database's clock is ahead of this machine's; None for SQLite.
-
-    Raises SettingsError, Unavailable.
-    """
-    from sqlalchemy import text
-
-    from orchestrator.adapters.db.engine import read_transaction
-
-    if settings.database_url.startswith("sqlite"):
-        return None
-    with open_database(settings.database_url) as engine, read_transaction(engine) as connection:
-        query = text("SELECT EXTRACT(EPOCH FROM clock_timestamp())")
-        database_time = float(connection.execute(query).scalar_one())
-        return database_time - time.time()
 
 
 def release_cluster(settings: ServerSettings) -> str:

@@ -12,7 +12,6 @@ import re
 import select
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -25,7 +24,7 @@ from rich import markup
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
-from api.cli.temporary_server import ServerStartError, ServerStopError, temporary_server, time_limit
+from api.cli.temporary_server import TemporaryServerError, temporary_server, time_limit
 from keepstep.cli.output.terminal import escape_controls, raw_stream
 from keepstep.client.client import Client
 from keepstep.client.submission import job_file
@@ -39,6 +38,7 @@ EXAMPLE = next(
     if (path := Path(__file__).parents[up] / "examples" / "word_spaces" / "job.yaml").is_file()
 )
 NODES = 2  # that train
+SPARE_NODES = 1
 VICTIM_RANK = 1
 TIME_LIMIT_S = 300
 MIN_TRAINING_S = 15.0  # on a fast machine, the run would end before its GPU fault is reported
@@ -46,7 +46,6 @@ PAGE_WAIT_S = 30 * 60  # for a person who looks at the web page
 PRINT_EVERY_STEPS = 50
 UNWRAPPED_COLUMNS = 10_000  # so that Rich breaks no lines in a file or pipe
 STEP_LINE = re.compile(r"step=(\d+) loss=([\d.]+)")
-DEVICE_LINE = re.compile(r"device=(\w+)(:\d+)?$")
 WEIGHTS_LINE = re.compile(r"weights=([0-9a-f]{64})")
 
 
@@ -54,7 +53,7 @@ class DemoError(Exception):
     """The demo did not prove an exact recovery; the text says why."""
 
 
-def run_demo(wait: bool | None, gpus: bool, steps: int) -> int:
+def run_demo(wait: bool | None, steps: int) -> int:
     """Run the demo on a temporary server.
 
     Return the exit code: 0 if the recovery was exact, 1 if not, 130 after Ctrl-C before the
@@ -62,33 +61,26 @@ def run_demo(wait: bool | None, gpus: bool, steps: int) -> int:
 
     ``wait``: keep the server running at the end, to show the web page; None: only for a person at a
     terminal.
-    ``gpus``: give each node a GPU. ``steps``: how many steps each run trains.
+    ``steps``: how many steps each run trains.
     """
     console = Console(
         file=raw_stream(sys.stdout),
         highlight=False,
         width=None if sys.stdout.isatty() else UNWRAPPED_COLUMNS,
     )
-    if gpus and (problem := _find_gpu_problem()):
-        console.print(f"[red]the demo cannot start:[/] {escape_markup(problem)}")
-        return 1
-    up_options = ["--nodes", str(NODES + _count_spares(gpus))]
-    if gpus:
-        up_options += ["--gpus-per-node", "1"]
+    nodes = str(NODES + SPARE_NODES)
     console.print(
-        f"[bold]1.[/] keepstep up {' '.join(up_options)}   (SQLite, Ray with local nodes, "
+        f"[bold]1.[/] keepstep up --nodes {nodes}   (SQLite, Ray with local nodes, "
         "control loop, API)"
     )
     started = time.monotonic()
     folder = Path(tempfile.mkdtemp(prefix="keepstep-demo-"))
-    if gpus:  # jobs wait for the first check of a node with GPUs
-        (folder / "health.toml").write_text("start_delay_seconds = 0\n")
     try:
-        with time_limit(TIME_LIMIT_S), temporary_server(folder, *up_options) as client:
+        with time_limit(TIME_LIMIT_S), temporary_server(folder, "--nodes", nodes) as client:
             console.print(
                 f"   listens at {client.address} after {time.monotonic() - started:.1f} s"
             )
-            _run_and_compare(client, console, gpus, steps)
+            _run_and_compare(client, console, steps)
             if wait is None:
                 wait = _is_interactive()
             if wait:
@@ -96,26 +88,12 @@ def run_demo(wait: bool | None, gpus: bool, steps: int) -> int:
             else:
                 console.print("To see such a run in your browser, use `keepstep demo --wait`.")
         return 0
-    except ServerStopError as error:
-        # The server is stopped after a failure too, so this error may hide an earlier one.
-        if isinstance(error.__context__, DemoError | ServerStartError | TimeoutError):
-            console.print(f"[red]the demo failed:[/] {escape_markup(str(error.__context__))}")
-        console.print(
-            f"[red]the demo could not stop its server:[/] {escape_markup(str(error))}\n"
-            f"stop it with: keepstep down --state-dir {folder}"
-        )
-        return 1
-    except (DemoError, ServerStartError, TimeoutError) as error:
+    except (DemoError, TemporaryServerError, TimeoutError) as error:
         console.print(f"[red]the demo failed:[/] {escape_markup(str(error))}")
         return 1
     except KeyboardInterrupt:
         console.print("stopped; nothing keeps running")
         return 130
-
-
-def _count_spares(gpus: bool) -> int:
-    """Return the number of spare nodes. With GPUs there is none, so that two are enough."""
-    return 0 if gpus else 1
 
 
 def _is_interactive() -> bool:
@@ -151,30 +129,6 @@ def _show_page(client: Client, console: Console, folder: Path) -> None:
         if is_end_of_input and not stdin_is_terminal:
             # A script may give us no input at all. That is not an Enter, so keep serving the page.
             time.sleep(PAGE_WAIT_S)
-
-
-def _find_gpu_problem() -> str | None:
-    """Return why the nodes cannot each have a GPU; None if they can.
-
-    A child process counts them, so that this process holds no GPU.
-    """
-    count_script = (
-        "import torch; print(torch.accelerator.device_count() if "
-        "torch.accelerator.is_available() else 0)"
-    )
-    # With -P, a file in the current folder cannot shadow torch.
-    child = subprocess.run(
-        [sys.executable, "-P", "-c", count_script], capture_output=True, text=True, check=False
-    )
-    if child.returncode != 0:
-        return f"PyTorch cannot count the GPUs: {child.stderr[-2000:]}"
-    gpu_count = int(child.stdout.split()[-1])
-    if gpu_count < NODES:
-        return (
-            f"--gpus needs {NODES} GPUs, but PyTorch can use {gpu_count}. "
-            "Check the driver and the build of PyTorch, or leave out --gpus"
-        )
-    return None
 
 
 @dataclass(frozen=True)
@@ -215,14 +169,12 @@ def require_equal(interrupted: DemoResult, uninterrupted: DemoResult) -> None:
         )
 
 
-def _run_and_compare(client: Client, console: Console, gpus: bool, steps: int) -> None:
+def _run_and_compare(client: Client, console: Console, steps: int) -> None:
     """Train with faults and without, and print the result. Raises DemoError if they differ."""
     interrupted = _DemoTraining(
-        client, console, "interrupted", gpus, steps, kill_at=max(1, steps // 6)
+        client, console, "interrupted", steps, kill_at=max(1, steps // 6)
     ).follow()
-    uninterrupted = _DemoTraining(
-        client, console, "uninterrupted", gpus, steps, kill_at=None
-    ).follow()
+    uninterrupted = _DemoTraining(client, console, "uninterrupted", steps, kill_at=None).follow()
     require_equal(interrupted, uninterrupted)
     recovery_s = sum(i["recovery_seconds"] or 0.0 for i in interrupted.incidents)
     console.print(
@@ -252,7 +204,6 @@ class _DemoTraining:
         client: Client,
         console: Console,
         name: str,
-        gpus: bool,
         steps: int,
         kill_at: int | None,
     ) -> None:
@@ -260,7 +211,6 @@ class _DemoTraining:
         self._console = console
         self._name = name
         self._kill_at = kill_at
-        self._gpus = gpus
         self._total_steps = steps
         self._job_id = ""
         self._logged_steps: list[int] = []
@@ -303,8 +253,6 @@ class _DemoTraining:
                     loss = step_match[2]
                     progress.update(task, completed=step, loss=loss)
                     self._on_step(step, loss, event)
-                elif device_match := DEVICE_LINE.match(text):
-                    self._show_device(device_match[1])
                 elif self._logged_steps:
                     # The script prints its result after its last step. So collect the lines after
                     # each step; ``_on_step`` discards them if another step follows.
@@ -316,11 +264,7 @@ class _DemoTraining:
         command = ["python", "train.py", "--steps", str(self._total_steps)]
         if self._kill_at:
             command += ["--min-step-seconds", f"{MIN_TRAINING_S / self._total_steps:.3f}"]
-        # The demo compares two runs bit for bit, which on GPUs needs deterministic kernels.
-        if self._gpus:
-            command.append("--deterministic")
-        spare_nodes = _count_spares(self._gpus) if self._kill_at else 0
-        resources = {"gpus_per_node": int(self._gpus), "spare_nodes": spare_nodes}
+        resources = {"spare_nodes": SPARE_NODES if self._kill_at else 0}
         # Submit a copy, because git refuses to list a checkout that belongs to another user.
         with tempfile.TemporaryDirectory(prefix="keepstep-demo-") as folder:
             shutil.copy(EXAMPLE.with_name("train.py"), folder)
@@ -332,17 +276,6 @@ class _DemoTraining:
                 "success": {"steps": self._total_steps},
             }
             return self._client.submit(replace(example, spec=spec))["id"]
-
-    def _show_device(self, kind: str) -> None:
-        if self._gpus and kind == "cpu":
-            raise DemoError("the job got GPUs, but trains on CPUs")
-        # Show the device only at the first start, and not again after the restart.
-        if not self._logged_steps:
-            self._console.print(
-                "   trains on CPUs"
-                if kind == "cpu"
-                else f"   trains on GPUs ({kind}), with deterministic kernels"
-            )
 
     def _on_step(self, step: int, loss: str, event: StreamEvent) -> None:
         """Record and print a step. Cause each fault when it is time, and show its recovery.

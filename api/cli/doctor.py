@@ -10,11 +10,9 @@ from __future__ import annotations
 
 import os
 import resource
-import secrets
 import shutil
 import socket
 import sys
-import time
 from collections.abc import Callable
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -24,7 +22,7 @@ import httpx
 
 from api.cli import node_doctor
 from api.server.port_guard import bind_beside_guards
-from keepstep.client.discovery import TOKEN_FILE, read_server_record
+from keepstep.client.discovery import read_server_record
 from keepstep.client.errors import SettingsError
 from keepstep.client.transport import build_ssl_context
 from keepstep.frameworks.registry import BASES, format_choices
@@ -33,7 +31,6 @@ from orchestrator.adapters.ray import tls
 from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
 from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
 from orchestrator.adapters.ray.existing_cluster import check_reachable
-from orchestrator.adapters.ray.version_check import find_version_mismatch
 from orchestrator.adapters.storage import access
 from orchestrator.adapters.storage.access import inspect_isolation
 from orchestrator.core.access.isolation import forbids_root, isolation_gaps
@@ -42,13 +39,13 @@ from orchestrator.settings import ServerSettings, secrets_keys
 from orchestrator.state_folder import KEY_FILE
 from workers.health.admission import (
     GIB,
-    MAX_CLOCK_SKEW_S,
     AdmissionError,
     Finding,
     check_shared_memory,
     run_check,
 )
-from workers.storage.folders import local_path, open_folder
+from workers.health.storage_proof import StorageUnusable, require_writable
+from workers.storage.folders import local_path
 from workers.system import memory_limits
 from workers.system.private_files import OTHERS, find_unsafe_parent, is_accessible
 from workers.system.unix_users import TURN_ON_TLS
@@ -114,20 +111,14 @@ def _check_state_folder(settings: ServerSettings) -> str:
             f"you cannot write to {folder}",
             "change its permissions, or choose another folder with --state-dir",
         )
-    # The token comes first, because it needs another remedy than the other files.
-    token = folder / TOKEN_FILE
-    if _is_open_to_others(token):
-        raise AdmissionError(
-            f"other users can read {token}",
-            f"run `chmod 600 {token}`; for a new token, delete it and restart the server",
-        )
     exposed_files = sorted(
-        str(file) for file in folder.iterdir() if file.is_file() and _is_open_to_others(file)
+        str(file) for file in folder.iterdir() if file.is_file() and file.stat().st_mode & OTHERS
     )
     if exposed_files:
         raise AdmissionError(
             f"other users can read {', '.join(exposed_files)}",
-            f"run `chmod 600 {' '.join(exposed_files)}`",
+            f"run `chmod 600 {' '.join(exposed_files)}`. If someone has read a token or a key, "
+            "replace it, and the secrets that it protects",
         )
     return str(folder)
 
@@ -140,19 +131,9 @@ def _check_not_replaceable(folder: Path) -> None:
         )
 
 
-def _is_open_to_others(file: Path) -> bool:
-    return file.exists() and file.stat().st_mode & OTHERS != 0
-
-
 def _check_secrets(settings: ServerSettings) -> str:
     """Check that the secrets in the database can be decrypted."""
     file = settings.state_dir / KEY_FILE
-    # The key file is used only if the settings give no key.
-    if settings.secrets_key is None and _is_open_to_others(file):
-        raise AdmissionError(
-            f"other users can read {file}",
-            f"run `chmod 600 {file}`; if someone has read it, replace your jobs' secrets",
-        )
     try:
         keys = secrets_keys(settings, make=False)
     except SettingsError as error:
@@ -171,21 +152,19 @@ def _check_secrets(settings: ServerSettings) -> str:
 def _check_database(settings: ServerSettings) -> str:
     """Check that the database answers, and that its schema has all migrations of this version."""
     redacted_url = maintenance.redact_database_url(settings)
+    if not maintenance.database_exists(settings):
+        return f"{redacted_url} does not exist yet; `keepstep up` creates it"
     try:
-        schema_check = maintenance.missing_revisions(settings)
+        is_current = maintenance.is_database_current(settings)
     except Unavailable as error:
         raise AdmissionError(
             f"{redacted_url}: {error}", "start the database, or correct KEEPSTEP_DATABASE_URL"
         ) from error
-    if schema_check is None:
-        return f"{redacted_url} does not exist yet; `keepstep up` creates it"
-    missing, answer_s = schema_check
-    if missing:
+    if not is_current:
         raise AdmissionError(
-            f"{redacted_url}: the schema lacks revisions {', '.join(missing)}",
-            "run `keepstep db upgrade`",
+            f"{redacted_url} lacks the tables of this version", "run `keepstep db upgrade`"
         )
-    return f"{redacted_url} answers in {answer_s * 1000:.0f} ms; the schema is up to date"
+    return f"{redacted_url} answers, and its schema is up to date"
 
 
 def _check_cluster(settings: ServerSettings) -> str:
@@ -217,31 +196,15 @@ def _check_cluster(settings: ServerSettings) -> str:
             "start Ray there, or set KEEPSTEP_RAY_ADDRESS to host:port of the Ray head, "
             "without ray://",
         ) from error
-    return _compare_versions(address)
-
-
-def _compare_versions(address: str) -> str:
-    """Check that the existing Ray cluster at ``address`` runs this machine's Ray and Python.
-
-    The result also reminds the user to turn off Ray's memory monitor, which would kill KeepStep's
-    agents at 95 % memory use.
-    """
-    try:
-        mismatch = find_version_mismatch(address)
-    except Unavailable as error:  # this shell may lack the server's token
-        return f"{address} accepts connections, but its version is unknown: {error}"
-    if mismatch:
-        raise AdmissionError(
-            mismatch, "start Ray with this machine's versions on all nodes, as `keepstep head` does"
-        )
+    # Or Ray's memory monitor would kill our agents at 95 % memory use.
     return (
-        f"{address} runs the same Ray and Python as this machine. "
+        f"{address} accepts connections. "
         "Nodes from `ray start` need RAY_memory_monitor_refresh_ms=0"
     )
 
 
 def _check_storage(settings: ServerSettings) -> str:
-    """Check the storage's permissions and free space, and write and read back a probe file."""
+    """Check the storage's permissions and free space, and write a probe file."""
     if "://" not in settings.storage and not Path(settings.storage).exists():
         return f"{settings.storage} does not exist yet; `keepstep up` creates it"
     problem = access.find_access_problem(settings.storage)
@@ -250,37 +213,22 @@ def _check_storage(settings: ServerSettings) -> str:
     local_folder = local_path(settings.storage)
     if local_folder is not None:
         _check_not_replaceable(local_folder)
-    folder = open_folder(settings.storage)
-    name = f".doctor-{secrets.token_hex(4)}"
-    content = secrets.token_bytes(4096)
-    began = time.perf_counter()
     try:
-        folder.write(name, [content])
-        if b"".join(folder.read(name)) != content:
-            raise AdmissionError(
-                f"{settings.storage} returned different bytes than were written",
-                "do not store checkpoints there",
-            )
-    except OSError as error:
+        require_writable(settings.storage)
+    except StorageUnusable as error:
         raise AdmissionError(
             f"{settings.storage}: {error}",
             "make it writable for this user, or choose another with KEEPSTEP_STORAGE",
         ) from error
-    finally:
-        folder.remove(name)
-    took_ms = (time.perf_counter() - began) * 1000
-    if "://" in settings.storage:
-        return f"{settings.storage} writes and reads back 4 KiB in {took_ms:.0f} ms"
-    free_bytes = shutil.disk_usage(settings.storage).free
+    if local_folder is None:
+        return f"{settings.storage} is writable"
+    free_bytes = shutil.disk_usage(local_folder).free
     if free_bytes < MIN_FREE_DISK_BYTES:
         raise AdmissionError(
             f"{settings.storage} has {free_bytes / GIB:.1f} GiB free",
             f"free {MIN_FREE_DISK_BYTES // GIB} GiB plus room for several checkpoints",
         )
-    return (
-        f"{settings.storage} writes and reads back 4 KiB in {took_ms:.0f} ms, "
-        f"{free_bytes / GIB:.0f} GiB free"
-    )
+    return f"{settings.storage} is writable, and has {free_bytes / GIB:.0f} GiB free"
 
 
 def _check_isolation(settings: ServerSettings) -> str:
@@ -368,19 +316,6 @@ def _check_port(settings: ServerSettings) -> str:
     return f"{settings.host}:{settings.port} is free"
 
 
-def _check_clock(settings: ServerSettings) -> str:
-    """Compare this machine's clock with PostgreSQL's: times from both appear in one history."""
-    offset_s = maintenance.measure_clock_offset(settings)
-    if offset_s is None:
-        return "SQLite uses this machine's clock"
-    if abs(offset_s) > MAX_CLOCK_SKEW_S:
-        raise AdmissionError(
-            f"the database's clock is {offset_s:+.1f} s off this machine's",
-            "synchronize both machines with NTP or chrony",
-        )
-    return f"the database's clock is {offset_s:+.2f} s off this machine's"
-
-
 def _check_open_files(_: ServerSettings) -> str:
     limit, _hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit < MIN_OPEN_FILES:
@@ -402,6 +337,5 @@ CHECKS: dict[str, Callable[[ServerSettings], str]] = {
     "isolation": _check_isolation,
     "server": _check_server,
     "port": _check_port,
-    "clock": _check_clock,
     "open files": _check_open_files,
 }

@@ -66,7 +66,8 @@ def examine_nodes(settings: ServerSettings) -> list[Finding]:
                 "nodes",
                 ok=False,
                 detail=f"not checked: {error}",
-                remedy="run this beside a running server, with its user and its variables",
+                remedy="run this beside a running server, with its user and its variables. "
+                "All machines need the same versions of Ray and Python",
             )
         ]
     return group_findings([*absent, *findings])

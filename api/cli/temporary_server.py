@@ -37,12 +37,8 @@ SERVER_SETTINGS = (
 )
 
 
-class ServerStartError(Exception):
-    """`keepstep up` failed; the text has its error output."""
-
-
-class ServerStopError(Exception):
-    """`keepstep down` failed; the text says why."""
+class TemporaryServerError(Exception):
+    """The server did not start or stop. The text says why, and what to do."""
 
 
 @contextmanager
@@ -76,7 +72,7 @@ def time_limit(seconds: int) -> Iterator[None]:
 def temporary_server(folder: Path, *options: str) -> Iterator[Client]:
     """Run `keepstep up` with ``options`` on a free port, and `keepstep down` at the end.
 
-    Raises ServerStartError, ServerStopError.
+    Raises TemporaryServerError.
     """
     for name in SERVER_SETTINGS:  # they may belong to a real server, which we must not touch
         os.environ.pop(f"KEEPSTEP_{name}", None)
@@ -95,7 +91,10 @@ def temporary_server(folder: Path, *options: str) -> Iterator[Client]:
             token = read_stored_token(folder)
             if not ready_line or token is None:
                 log.seek(0)
-                raise ServerStartError(f"the server did not start: {log.read()[-2000:]}")
+                raise TemporaryServerError(
+                    f"the server did not start: {log.read()[-2000:].strip()}. "
+                    "`keepstep doctor` checks what it needs"
+                )
             with Client(json.loads(ready_line)["address"], token) as client:
                 yield client
         finally:
@@ -103,7 +102,7 @@ def temporary_server(folder: Path, *options: str) -> Iterator[Client]:
 
 
 def _stop_server(server: subprocess.Popen[str], folder: Path) -> None:
-    """Stop the server and its cluster, and remove the state folder. Raises ServerStopError."""
+    """Stop the server and its cluster, and remove the state folder."""
     # Neither the time limit nor another Ctrl-C may interrupt the shutdown.
     signal.alarm(0)
     previous_handlers = [signal.signal(number, signal.SIG_IGN) for number in STOP_SIGNALS]
@@ -115,12 +114,13 @@ def _stop_server(server: subprocess.Popen[str], folder: Path) -> None:
         server.wait()
         # The Ray cluster outlives its server, so it needs this command.
         command = [*KEEPSTEP, "down", "--force", "--state-dir", str(folder)]
-        down = subprocess.run(command, capture_output=True, text=True, check=False, timeout=DOWN_S)
-        if down.returncode != 0:
-            raise ServerStopError(down.stderr[-2000:])
+        subprocess.run(command, capture_output=True, check=True, timeout=DOWN_S)
         shutil.rmtree(folder)
-    except subprocess.TimeoutExpired:
-        raise ServerStopError(f"its processes did not end within {DOWN_S} s") from None
+    except subprocess.SubprocessError as error:
+        raise TemporaryServerError(
+            f"the cluster did not stop. Run `keepstep down --force --state-dir {folder}`. "
+            "If that hangs, reboot the machine"
+        ) from error
     finally:
         for number, handler in zip(STOP_SIGNALS, previous_handlers, strict=True):
             signal.signal(number, handler)

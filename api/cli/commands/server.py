@@ -434,10 +434,7 @@ def demo(
             )
         ),
     ] = None,
-    gpus: Annotated[
-        bool, typer.Option("--gpus", help="Train on two GPUs of this machine instead of its CPUs.")
-    ] = False,
-    # Tests take fewer on their slow simulated GPU.
+    # Tests take fewer.
     steps: Annotated[int, typer.Option(min=3, hidden=True)] = 300,
 ) -> None:
     """Watch a training job recover from a killed process and a failed GPU. The demo takes a few
@@ -445,4 +442,4 @@ def demo(
     """
     from api.cli.demo import run_demo
 
-    raise typer.Exit(run_demo(wait, gpus, steps))
+    raise typer.Exit(run_demo(wait, steps))

@@ -25,7 +25,7 @@ from api.cli.gpu_doctor.checks import (
 )
 from api.cli.gpu_doctor.jobs import run_bare, run_job
 from api.cli.gpu_doctor.timing import judge_timing
-from api.cli.temporary_server import ServerStartError, ServerStopError, temporary_server, time_limit
+from api.cli.temporary_server import TemporaryServerError, temporary_server, time_limit
 from keepstep.cli.output import show
 from keepstep.system.accelerators.vendors import NUMBERING, VENDORS
 from keepstep.system.free_memory import free_bytes
@@ -112,24 +112,8 @@ def _run_checks(
         if not undisturbed.problem and not undisturbed.incidents:
             progress("training without KeepStep ...")
             checks += judge_timing(undisturbed, run_bare(len(gpus), arguments))
-    except (ServerStartError, TimeoutError) as error:
-        checks.append(
-            AcceptanceCheck(
-                "cluster",
-                "fail",
-                str(error),
-                "run `keepstep doctor`, which checks what a server needs",
-            )
-        )
-    except ServerStopError as error:
-        checks.append(
-            AcceptanceCheck(
-                "cleanup",
-                "fail",
-                str(error),
-                f"run `keepstep down --state-dir {folder}`. If that hangs, reboot the machine",
-            )
-        )
+    except (TemporaryServerError, TimeoutError) as error:
+        checks.append(AcceptanceCheck("cluster", "fail", str(error)))
 
 
 def _has_passed(checks: Sequence[AcceptanceCheck]) -> bool:

@@ -37,14 +37,13 @@ class SchemaTooOldError(SchemaMismatchError):
     """The database lacks tables or columns that this version needs."""
 
 
-def list_pending_revisions(engine: Engine) -> list[str]:
-    """Return the revisions that ``upgrade_schema`` would run, oldest first.
+def is_current(engine: Engine) -> bool:
+    """Return whether the database has the tables of this version.
 
     Raises SchemaMismatchError, Unavailable.
     """
     with read_transaction(engine) as connection:
-        current = _read_known_revision(connection)
-    return [script.revision for script in _load_scripts().iterate_revisions("head", current)][::-1]
+        return _read_known_revision(connection) == _load_scripts().get_current_head()
 
 
 def is_outdated(engine: Engine) -> bool:

@@ -1,20 +1,13 @@
-"""Finds out whether a cluster runs our versions of KeepStep, Ray and Python."""
+"""Finds out whether a cluster runs our version of KeepStep. Ray checks its own, and Python's."""
 
 from __future__ import annotations
 
-import os
-import re
-import subprocess
-import sys
-
 from orchestrator.adapters.ray.cluster.cluster_record import own_version
-from orchestrator.adapters.ray.session import CONNECT_S, call_with_timeout, connect
+from orchestrator.adapters.ray.session import CONNECT_S, call_with_timeout
 from orchestrator.errors import Unavailable
 from workers.system.node_tasks import start_on_node
 
-LIMIT_S = 60.0
 _VERSION_KEY = b"version"  # in Ray's store: of the KeepStep that has made a namespace's actors
-_VERSIONS = re.compile(r"Ray: (\S+)\s+Python: (\S+)")  # in Ray's error: the cluster's, then ours
 
 
 def require_same_keepstep(namespace: str) -> None:
@@ -58,41 +51,3 @@ def _read_head_version() -> str:
         if node["Alive"] and "node:__internal_head__" in node["Resources"]:
             return str(ray.get(start_on_node(node["NodeID"], read)))
     raise Unavailable("ray: the cluster's head is not ready; try again")
-
-
-def find_version_mismatch(address: str) -> str | None:
-    """Return how the cluster at ``address`` differs from this machine; None if it accepts us.
-
-    Raises Unavailable.
-    """
-    # A process can connect only once. So this module, as a program, tries and prints Ray's error.
-    command = [sys.executable, "-P", "-m", __name__, address]
-    try:
-        process = subprocess.run(
-            command,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=LIMIT_S,
-            check=False,
-        )
-    except subprocess.TimeoutExpired:
-        raise Unavailable(f"ray: no answer within {LIMIT_S:g} s") from None
-    if process.returncode == 0:
-        return None
-    # Ray's error about a mismatch names the cluster's versions, then ours. Other errors don't.
-    versions = [
-        f"Ray {ray} on Python {python}" for ray, python in _VERSIONS.findall(process.stdout)
-    ]
-    if len(versions) != 2:
-        raise Unavailable(" ".join((process.stdout or process.stderr).split())[-300:])
-    theirs, ours = versions
-    return f"{address} runs {theirs}, but this machine has {ours}"
-
-
-if __name__ == "__main__":
-    try:
-        connect(sys.argv[1], {})
-    except Exception as error:
-        print(error, flush=True)
-        os._exit(1)  # a thread may still wait for Ray

@@ -51,8 +51,7 @@ def settings(tmp_path: Path) -> ServerSettings:
 
 
 @pytest.fixture
-def busy(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
-    monkeypatch.setattr("orchestrator.adapters.ray.version_check.LIMIT_S", 0.01)  # this port never answers
+def busy() -> Iterator[int]:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         yield taken.getsockname()[1]
 
@@ -93,7 +92,7 @@ def test_secrets_that_no_key_opens(settings: ServerSettings) -> None:
     assert problems(settings) == {}
     key = settings.state_dir / KEY_FILE
     key.chmod(0o644)
-    assert "other users can read" in problems(settings)["secrets"]
+    assert "other users can read" in problems(settings)["state folder"]
     key.write_text(Fernet.generate_key().decode())
     key.chmod(0o600)
     assert "does not have the key that encrypted them" in problems(settings)["secrets"]
@@ -113,7 +112,7 @@ def test_a_file_that_is_not_a_database(settings: ServerSettings) -> None:
 def test_an_old_schema(settings: ServerSettings) -> None:
     (settings.state_dir / "keepstep.db").unlink()
     (settings.state_dir / "keepstep.db").touch()
-    assert "lacks revisions 0017" in problems(settings)["database"]
+    assert "lacks the tables" in problems(settings)["database"]
 
 
 def test_a_cluster_that_does_not_answer(settings: ServerSettings, busy: int) -> None:
@@ -196,26 +195,21 @@ def test_unix_users_need_a_cluster_with_tls(settings: ServerSettings, busy: int,
 
 @pytest.mark.cluster
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("is_other", [False, True])
-def test_a_ray_of_another_version_is_named(settings: ServerSettings, monkeypatch: pytest.MonkeyPatch, is_other: bool) -> None:
+def test_a_ray_of_another_version_is_named(settings: ServerSettings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_AUTH_MODE", "token")
     monkeypatch.setenv("RAY_AUTH_TOKEN", "a" * 64)
-    script = f"""
+    script = """
 import ray, sys
 head = ray.init("local", num_cpus=0, object_store_memory=80 << 20, include_dashboard=False)
-if {is_other}:
-    versions = b'{{"ray_version": "2.1.0", "python_version": "3.9.1"}}'
-    ray.experimental.internal_kv._internal_kv_put(b"CLUSTER_METADATA", versions, namespace=b"cluster")
+versions = b'{"ray_version": "2.1.0", "python_version": "3.9.1"}'
+ray.experimental.internal_kv._internal_kv_put(b"CLUSTER_METADATA", versions, namespace=b"cluster")
 print(head.address_info["address"], flush=True)
 sys.stdin.read()
 """
     with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as head:
-        findings = doctor.examine_server(
-            load_server_settings(settings.state_dir, port=settings.port, ray_address=head.stdout.readline().strip())
-        )
-    found = next(finding for finding in findings if finding.name == "cluster")
-    assert ("runs Ray 2.1.0 on Python 3.9.1, but" if is_other else "runs the same Ray") in found.detail
-    assert found.ok is not is_other
+        (found,) = node_doctor.examine_nodes(load_server_settings(settings.state_dir, ray_address=head.stdout.readline().strip()))
+    assert not found.ok
+    assert "Ray: 2.1.0 Python: 3.9.1" in found.detail
 
 
 def test_a_thousand_nodes_take_a_few_rows() -> None:

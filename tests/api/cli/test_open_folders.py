@@ -72,7 +72,9 @@ def test_a_state_folder_of_another_user_is_refused_though_root_could_use_it(open
 def test_doctor_finds_a_file_that_others_can_read(tmp_path: Path, name: str) -> None:
     (tmp_path / name).touch()
     (tmp_path / name).chmod(0o640)
-    assert found("state folder", tmp_path) == (f"other users can read {tmp_path / name}", f"run `chmod 600 {tmp_path / name}`")
+    detail, remedy = found("state folder", tmp_path)
+    assert detail == f"other users can read {tmp_path / name}"
+    assert remedy.startswith(f"run `chmod 600 {tmp_path / name}`")
 
 
 def test_what_a_server_had_in_an_open_storage_is_closed_when_it_starts(open_place: Path, tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 import subprocess
@@ -15,7 +14,6 @@ import httpx
 import pytest
 
 from api.cli.demo import DemoError, DemoResult, require_equal
-from tests.accelerators.devices import FOUR_GPUS, SIMULATED, skip_without_compiler
 from tests.cluster.conftest import KEEPSTEP
 from tests.users import lay_traps
 
@@ -56,13 +54,10 @@ def test_what_proves_nothing_fails(interrupted: DemoResult, uninterrupted: DemoR
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("device", [pytest.param("GPUs (sim)", marks=pytest.mark.exhaustive), "CPUs"])
-def test_the_demo_itself(tmp_path: Path, device: str) -> None:
-    """The machine has simulated GPUs, and the demo uses them only if asked."""
-    skip_without_compiler()
-    command = [KEEPSTEP, "demo", "--wait", *(["--steps", "90"] if device == "CPUs" else ["--gpus", "--steps", "45"])]
+def test_the_demo_itself(tmp_path: Path) -> None:
+    command = [KEEPSTEP, "demo", "--wait", "--steps", "90"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-    with subprocess.Popen(command, cwd=lay_traps(tmp_path), env=os.environ | SIMULATED | FOUR_GPUS, text=True, **pipes) as demo:
+    with subprocess.Popen(command, cwd=lay_traps(tmp_path), text=True, **pipes) as demo:
         try:
             shown = "".join(takewhile(lambda line: "Press Enter" not in line, demo.stdout))
             assert shown.count("recovered in") == 2, shown
@@ -74,7 +69,6 @@ def test_the_demo_itself(tmp_path: Path, device: str) -> None:
         finally:
             rest, _ = demo.communicate("\n")
     assert demo.returncode == 0, shown + rest
-    assert shown.count(f"trains on {device}") == 2
     before, after = map(int, re.findall(r"(\d+)% (?:before|after)", shown))
     assert before < 20
     assert after > 70
@@ -82,14 +76,6 @@ def test_the_demo_itself(tmp_path: Path, device: str) -> None:
     hashes = re.findall(r"(?:interrupted|uninterrupted) +([0-9a-f]{64})", shown)
     assert len(hashes) == 2
     assert hashes[0] == hashes[1]
-
-
-def test_the_demo_refuses_too_few_gpus() -> None:
-    skip_without_compiler()
-    env = os.environ | SIMULATED | {"CUDA_VISIBLE_DEVICES": "0"}
-    done = subprocess.run([KEEPSTEP, "demo", "--gpus"], env=env, capture_output=True, text=True, check=False)
-    assert done.returncode == 1
-    assert "--gpus needs 2 GPUs, but PyTorch can use 1" in done.stdout
 
 
 @pytest.mark.parametrize(("shell", "waits"), [("{}", True), ("CI=1 {}", False), ("{} < /dev/null", False), ("{} | cat", False)])

@@ -62,11 +62,7 @@ def test_the_example_survives_a_kill(tmp_path: Path, framework: str, gpus: int) 
         job.assert_nothing_left()
 
 
-def test_the_demo_on_cuda() -> None:
-    """Two ranks, so that NCCL carries real traffic."""
+def test_the_doctor_on_cuda() -> None:
     skip_without_gpu("pytorch")
-    done = subprocess.run([KEEPSTEP, "demo", "--gpus"], capture_output=True, text=True, check=False)
-    if "--gpus needs 2 GPUs" in done.stdout:
-        pytest.skip("the demo needs two GPUs")
+    done = subprocess.run([KEEPSTEP, "doctor", "--gpu"], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "trains on GPUs (cuda)" in done.stdout

@@ -20,7 +20,7 @@ from orchestrator.adapters.db.schema import (
     SchemaTooNewError,
     SchemaTooOldError,
     find_schema_drift,
-    list_pending_revisions,
+    is_current,
     require_current,
     upgrade_schema,
 )
@@ -83,7 +83,7 @@ def test_a_newer_database_is_refused_and_left_alone(engine: Engine) -> None:
         assert connection.execute(text("SELECT version_num FROM alembic_version")).scalar() == "9999"
 
 
-@pytest.mark.parametrize("use", [upgrade_schema, require_current, list_pending_revisions])
+@pytest.mark.parametrize("use", [upgrade_schema, require_current, is_current])
 def test_a_database_from_before_the_first_migration_is_refused(engine: Engine, use: Callable[[Engine], object]) -> None:
     with write_transaction(engine) as connection:
         connection.execute(text("UPDATE alembic_version SET version_num = '0006'"))
