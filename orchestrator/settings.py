@@ -321,7 +321,7 @@ def load_server_settings(state_dir: Path | str | None = None, **chosen: Any) -> 
 
 
 def cluster_name(settings: ServerSettings) -> str:
-    """Return the name of the Ray cluster. It is the same for all servers that use the cluster."""
+    """Return the name of the Ray cluster."""
     return settings.ray_address or embedded_name(settings)
 
 

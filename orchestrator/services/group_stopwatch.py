@@ -1,8 +1,7 @@
 """Measures how long this server has observed each group in its current state.
 
-Deadlines use these monotonic durations instead of saved times. The clocks of two servers may
-differ. Also, time without a server or without Ray must not count, because no request could reach
-the group.
+Deadlines use these monotonic durations instead of saved times. Time without a server or without
+Ray must not count, because no request could reach the group.
 """
 
 from __future__ import annotations
@@ -35,28 +34,21 @@ class GroupStopwatch:
     def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._monotonic = monotonic
         self._times: dict[AttemptKey, _GroupTimes] = {}
-        self._fence: int | None = None
 
     def time(
         self,
         views: Mapping[AttemptKey, GroupView],
         attempts: Mapping[str, Attempt],
-        fence: int | None,
     ) -> dict[AttemptKey, GroupView]:
-        """Return the newly observed ``views`` with how long each state has lasted.
-
-        ``fence`` is a number that grows whenever a server becomes the leader. If it has changed,
-        another server may have led in between, so all durations start again from zero.
-        """
+        """Return the newly observed ``views`` with how long each state has lasted."""
         now = self._monotonic()
-        previous_times = self._times if fence == self._fence else {}
+        previous_times = self._times
         times = {}
         for key, view in views.items():
             job_id, _ = key
             times[key] = _advance_times(previous_times.get(key), view, attempts[job_id].state, now)
         # Replace the whole dict, because several threads may observe at the same time.
         self._times = times
-        self._fence = fence
         return {key: _with_times(view, times[key]) for key, view in views.items()}
 
 

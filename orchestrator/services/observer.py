@@ -78,7 +78,7 @@ class ClusterObserver:
     ) -> ClusterView:
         """Return all that a plan needs to know, from the database and from Ray.
 
-        ``fence``: the number of this server's lease if it leads, None to only read. ``removed``:
+        ``fence``: this server's, or None to only read. ``removed``:
         groups whose removal is complete. ``problems``: why the removal of others failed.
 
         Raises Unavailable if the database does not respond, LeaseLost if a coordinator follows
@@ -103,7 +103,7 @@ class ClusterObserver:
         }
         views |= self._find_last_reports(views, jobs, attempts)
         views = validate_views(views, jobs, attempts, self._folder_of, self._clock.now())
-        views = self._stopwatch.time(views, attempts, fence)
+        views = self._stopwatch.time(views, attempts)
         orphaned_groups = frozenset[AttemptKey]()
         if nodes is not None:
             orphaned_groups = self._find_orphaned_groups({job.id: job for job in jobs}, attempts)

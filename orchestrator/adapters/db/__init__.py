@@ -1,4 +1,4 @@
-"""The database: SQLite for one server, PostgreSQL for several.
+"""The database: SQLite or PostgreSQL.
 
 Start with ``tables`` and ``store``.
 """

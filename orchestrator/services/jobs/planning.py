@@ -45,7 +45,7 @@ class JobPlanner(ScopedService):
         Changes nothing. Raises InvalidSpecError, RefusedError ``storage_unusable``.
         """
         spec = self._validator.admit(spec)
-        # Pass None instead of the leader's lease number, so that observing changes nothing.
+        # Pass None instead of the fence, so that observing changes nothing.
         cluster = self._observer.observe(None)
         now = self._clock.now()
         projects = self._store.projects.all()

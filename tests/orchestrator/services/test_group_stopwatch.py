@@ -33,12 +33,5 @@ def test_what_counts(looks: list[tuple[float, A, GroupView]], in_state_s: float,
     now = 0.0
     watch = GroupStopwatch(lambda: now)
     for now, state, view in looks:  # noqa: B007
-        timed = watch.time({KEY: view}, {KEY[0]: attempt(state)}, fence=1)[KEY]
+        timed = watch.time({KEY: view}, {KEY[0]: attempt(state)})[KEY]
     assert (timed.in_state_s, timed.absence.for_s if timed.absence else 0) == (in_state_s, absent_s)
-
-
-@pytest.mark.parametrize(("fences", "seconds"), [((1, 1, 1), 10), ((1, 1, 3), 0), ((1, 3, 3), 5)])
-def test_time_in_which_another_server_led_does_not_count(fences: tuple[int, ...], seconds: float) -> None:
-    watch = GroupStopwatch(iter((0.0, 5.0, 10.0)).__next__)
-    *_, timed = (watch.time({KEY: ABSENT}, {KEY[0]: attempt()}, fence)[KEY] for fence in fences)
-    assert (timed.in_state_s, timed.absence and timed.absence.for_s) == (seconds, seconds)

@@ -172,7 +172,7 @@ class SqlNodes:
     def save_usage(self, usage: Mapping[str, Usage], fence: int, at: float) -> None:
         """Save each node's newest usage, by node name, and add it to the history of GPU samples.
 
-        ``fence``: the number of the leader's lease. ``at``: Unix time. Raises LeaseLost.
+        ``fence``: the number of the server's lease. ``at``: Unix time. Raises LeaseLost.
         """
         rows = [
             {"node": name, "usage": _USAGE.dump_json(sample).decode()}
@@ -195,7 +195,7 @@ class SqlNodes:
     def save(self, plan: NodePlan, fence: int | None) -> None:
         """Save a plan's records, alarms and events. Raises VersionConflictError, LeaseLost.
 
-        ``fence`` is the number of the leader's lease. It is None for a person's request, which
+        ``fence`` is the number of the server's lease. It is None for a person's request, which
         needs no lease.
         """
         with write_transaction(self._engine) as connection:

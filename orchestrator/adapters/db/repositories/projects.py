@@ -64,7 +64,7 @@ class SqlProjects:
         return None
 
     def save(self, project: Project, changed: Collection[str]) -> None:
-        """Add a project, or write its ``changed`` fields. Notify all servers of the change."""
+        """Add a project, or write its ``changed`` fields."""
         with write_transaction(self._engine) as connection:
             is_new = insert_new(connection, PROJECTS, [encode_row(PROJECTS, project)], ("name",))
             if changed and not is_new:

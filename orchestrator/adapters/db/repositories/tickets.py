@@ -1,4 +1,4 @@
-"""Remembers used tickets for all servers together: opened login links, sent drill forms, and
+"""Remembers used tickets: opened login links, sent drill forms, and
 sessions that signed out.
 """
 
