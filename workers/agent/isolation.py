@@ -21,7 +21,7 @@ from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.preparation import cache
 from workers.storage.folders import local_path
 from workers.system import memory_limits
-from workers.system.private_files import claim_folder, make_private
+from workers.system.private_files import is_own_folder, make_folder_for, make_private
 from workers.system.processes import LINKS, SHM, TMP, USERS_TMP, make_folders, record_group
 from workers.system.ray_token import read_token
 from workers.system.unix_users import (
@@ -33,11 +33,11 @@ from workers.system.unix_users import (
     check_ray,
     device_groups,
     find_user,
-    folder_of_user,
     hand_over_folder,
     make_account,
     make_nobody,
     switch_user,
+    users_parent,
 )
 
 STORAGE_PAUSES_S = (1.0, 4.0)  # between tries; as patient as an agent without a Unix user
@@ -85,7 +85,11 @@ def isolate_process(spec: GroupSpec, mark: str | None = None) -> IsolationResult
                 ". Root must be able to write in the storage. "
                 "In a container, project_uids must be among its ids"
             )
-    # The job will not run, but this process may still open paths that the job has chosen.
+    return _refuse(problem, is_transient)
+
+
+def _refuse(problem: str, is_transient: bool) -> IsolationResult:
+    # The job will not run, but this process may still open paths that others have chosen.
     if os.geteuid() == 0:
         with contextlib.suppress(OSError, UserSwitchError):
             switch_user(make_nobody())
@@ -99,8 +103,11 @@ def _keep_user(mark: str | None) -> IsolationResult:
     planted files.
     """
     if mark:
-        with contextlib.suppress(OSError):  # the agent tries again, and reports it
+        try:
             make_folders(mark)
+        except OSError as error:  # the agent tries again, and reports it
+            if os.geteuid() == 0 and not is_own_folder(SHM):
+                return _refuse(str(error), is_transient=True)
     return IsolationResult()
 
 
@@ -134,7 +141,8 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
         account = make_account(user.name, user.uid, home)
         # No other user may own the home. Cloud credentials in it can name programs, and even a
         # coordinator or a refused agent would run those.
-        _hold_folder(home, account)
+        if _is_public(home.parent):
+            _hold_folder(home, account)
     _hand_over_with_retries(user, spec, account)
     warning = None
     if mark:  # only an agent runs ranks, so a coordinator needs no folders or limits
@@ -172,15 +180,13 @@ def _switch_to_client_certificate() -> bool:
     return True
 
 
-def _hold_folder(folder: Path, account: pwd.struct_passwd) -> None:
-    """Make ``folder`` the user's and keep it so, if all users can write to its parent.
+def _is_public(folder: Path) -> bool:
+    return folder.is_dir() and bool(folder.stat().st_mode & stat.S_IWOTH)
 
-    If another user has created it first, that user's folder is moved aside. Raises OSError.
-    """
-    is_parent_public = folder.parent.is_dir() and folder.parent.stat().st_mode & stat.S_IWOTH
-    if not is_parent_public:
-        return
-    claim_folder(folder, account.pw_uid, account.pw_gid)
+
+def _hold_folder(folder: Path, account: pwd.struct_passwd) -> None:
+    """Create a folder for the user, and keep cleaners away from it. Raises OSError."""
+    make_folder_for(folder, account.pw_uid, account.pw_gid)
     # systemd-tmpfiles skips locked folders. If it deleted this one, another user could create it.
     # The descriptor stays open, so the lock lasts until this process ends.
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
@@ -283,23 +289,19 @@ def _choose_folder_beside_cache(suffix: str) -> Path:
 
 
 def _prepare_local_folders(account: pwd.struct_passwd, home: Path | None, spec: GroupSpec) -> None:
-    """As root, choose the user's cache, and create the user's folders on this node.
-
-    If only root can write to a folder's parent, the user could not create the folder, so we hand
-    it over. If all users can write there, another user could create it first, so we claim it.
-    """
+    """As root, choose the user's cache, and create the user's folders on this node."""
     user_cache = _choose_folder_beside_cache(f".{account.pw_uid}")
     os.environ[cache.ROOT] = str(user_cache)
     for folder in filter(None, (user_cache, home)):
-        anyone_can_create = folder.parent.stat().st_mode & stat.S_IWOTH
-        if not anyone_can_create:
+        if not _is_public(folder.parent):
             hand_over_folder(folder, account)
     roots = [SHM, TMP]
     if local_path(spec.storage_url) is None:
         roots.append(USERS_TMP)  # with an object store, the working directory is there
     if spec.inputs:
         roots.append(LINKS)  # for the links to the inputs
-    for root in roots:
-        _hold_folder(folder_of_user(root, account.pw_uid), account)
+    for parent in map(users_parent, roots):
+        make_folder_for(parent, 0, 0, mode=0o755)
+        _hold_folder(parent / str(account.pw_uid), account)
     with contextlib.suppress(OSError):  # most jobs can do without, and the others report it
-        claim_folder(user_cache, account.pw_uid, account.pw_gid)
+        make_folder_for(user_cache, account.pw_uid, account.pw_gid)

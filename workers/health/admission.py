@@ -23,6 +23,7 @@ from workers.health.child_client import ChildCallError, ProbeProcess
 from workers.network.tcp_ports import PortBlock
 from workers.system.private_files import ownership_problem
 from workers.system.processes import SHM, TMP
+from workers.system.unix_users import users_parent
 
 GIB = 1024**3
 MIN_SHM = 1 * GIB
@@ -125,7 +126,7 @@ def check_clock(sent_at: float, their_time: float, received_at: float) -> str:
 
 def check_shared_memory() -> str:
     """Check that KeepStep's folders are ours, and that /dev/shm is large and free enough."""
-    for folder in (SHM, TMP):
+    for folder in (SHM, TMP, users_parent(SHM), users_parent(TMP)):
         problem = ownership_problem(folder)
         if problem is not None:
             raise AdmissionError(*problem)

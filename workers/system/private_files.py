@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
-import errno
 import fcntl
 import os
 import pwd
 import shutil
 import stat
-import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -20,13 +17,8 @@ from keepstep.protocol.node_files import write_atomically
 # All but the owner; all but the owner and the group.
 OTHERS = 0o077
 WORLD = 0o007
-ROOTS_PREFIX = "keepstep-0"  # of root's folders in /dev/shm, /tmp and /var/tmp
-CLAIM_TRIES = 100
+USERS_SUFFIX = ".users"  # of the folders in which root makes one for each project's Unix user
 SQUASHED_ROOT = 65534  # whom NFS makes the owner of root's files
-# From renameat2(2), which Python does not offer.
-_AT_FDCWD = -100
-_RENAME_NOREPLACE = 1
-_RENAME_EXCHANGE = 2
 
 
 def private_opener(path: str, flags: int) -> int:
@@ -70,8 +62,7 @@ def make_private(folder: Path) -> None:
     """Make a folder that only its owner can enter, or restrict an existing one.
 
     Use it where others can write and guess the name, as in /tmp. Raises PermissionError if another
-    user owns it. But if we are root and the name is one of root's (``ROOTS_PREFIX``), we move the
-    other user's entry aside instead.
+    user owns it.
     """
     # This is a fast path, because watchers call us several times per second.
     with contextlib.suppress(OSError):
@@ -79,56 +70,28 @@ def make_private(folder: Path) -> None:
         is_ours = stat.S_ISDIR(info.st_mode) and info.st_uid == os.geteuid()
         if is_ours and not info.st_mode & OTHERS:
             return
-    if os.geteuid() == 0 and folder.name.startswith(ROOTS_PREFIX):
-        claim_folder(folder, 0, os.getegid())
     with contextlib.suppress(FileExistsError):
-        folder.mkdir(parents=True, mode=0o700)
+        # After a cleaning, a project's user must not become the owner of all users' parent folder.
+        folder.mkdir(parents=folder.parent.suffix != USERS_SUFFIX, mode=0o700)
     if not is_own_folder(folder):  # also if it is gone: another user may bring it back
         raise PermissionError("; ".join(_explain_ownership(folder)))
     if folder.stat().st_mode & OTHERS:
         folder.chmod(0o700)
 
 
-def claim_folder(folder: Path, uid: int, gid: int) -> None:
-    """As root, create a private folder for a user, if all users can write above it. Raises OSError.
+def make_folder_for(folder: Path, uid: int, gid: int, mode: int = 0o700) -> None:
+    """As root, create a folder for a user, even where all users can write.
 
-    What another user has put there becomes ``NAME.taken-*``. The name is never free meanwhile, or
-    that user could take it again.
+    Raises OSError; PermissionError with the remedy if another user has taken the name.
     """
-    if not (folder.parent.is_dir() and folder.parent.stat().st_mode & stat.S_IWOTH):
-        return
-    with contextlib.suppress(FileNotFoundError):
-        if folder.lstat().st_uid == uid:
-            return
-    # Prepare the folder under a temporary name. Then rename it if the name is free, or else swap it
-    # with the other user's entry in one step.
-    new_folder = Path(tempfile.mkdtemp(prefix=f"{folder.name}.taken-", dir=folder.parent))
-    try:
-        os.lchown(new_folder, uid, gid)
-        for _ in range(CLAIM_TRIES):
-            # These errors mean that the name has changed hands meanwhile, so we try again.
-            with contextlib.suppress(FileNotFoundError, FileExistsError):
-                if not os.path.lexists(folder):
-                    _rename_with_flag(new_folder, folder, _RENAME_NOREPLACE)
-                elif folder.lstat().st_uid != uid:
-                    _rename_with_flag(new_folder, folder, _RENAME_EXCHANGE)
-                return
-        raise OSError(f"another user keeps creating {folder}; end that user's program")
-    finally:
-        with contextlib.suppress(OSError):  # after an exchange, it may hold the other user's files
-            new_folder.rmdir()
-
-
-def _rename_with_flag(source: Path, target: Path, flag: int) -> None:
-    """Rename with a flag of renameat2(2), if the file system supports it. Raises OSError."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.renameat2(_AT_FDCWD, bytes(source), _AT_FDCWD, bytes(target), flag) == 0:
-        return
-    error_number = ctypes.get_errno()
-    if error_number not in (errno.EINVAL, errno.ENOSYS):
-        raise OSError(error_number, os.strerror(error_number), str(target))
-    # Without these flags, as on NFS, we get only a free name or an empty folder.
-    source.rename(target)
+    with contextlib.suppress(FileExistsError):
+        folder.mkdir(mode=0o700)
+    if is_own_folder(folder):
+        folder.chmod(mode)
+        os.lchown(folder, uid, gid)
+    info = folder.lstat()
+    if not stat.S_ISDIR(info.st_mode) or info.st_uid != uid:
+        raise PermissionError("; ".join(_explain_ownership(folder)))
 
 
 def ownership_problem(folder: Path) -> tuple[str, str] | None:

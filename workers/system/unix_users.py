@@ -13,7 +13,6 @@ import fcntl
 import grp
 import os
 import pwd
-import stat
 import subprocess
 import sys
 import termios
@@ -22,6 +21,7 @@ from pathlib import Path
 
 from workers.system.descriptors import FOLDER_HANDLE, change_owner, closing_fd
 from workers.system.inherited_variables import list_withheld
+from workers.system.private_files import USERS_SUFFIX, is_own_folder
 from workers.system.ray_token import TOKEN, find_token_file, is_token_required
 
 PR_SET_DUMPABLE = 4
@@ -45,7 +45,7 @@ TURN_ON_TLS = (
     "start `keepstep head`, `keepstep worker` and the server with RAY_USE_TLS=1, "
     "and without RAY_TLS_* variables"
 )
-_folder_suffix = ""  # ".<uid>" once this process has switched to a project's user
+_switched_uid: int | None = None  # of a project's user, once this process has become that user
 
 
 class UserSwitchError(Exception):
@@ -55,31 +55,25 @@ class UserSwitchError(Exception):
 def user_folder(folder: Path) -> Path:
     """Return this process's variant of one of KeepStep's folders.
 
-    That is the folder itself, or ``<folder>.<uid>`` after the switch to a project's user.
+    That is the folder itself, or ``<folder>.users/<uid>`` after the switch to a project's user.
     """
-    return folder.with_name(folder.name + _folder_suffix)
+    return folder if _switched_uid is None else users_parent(folder) / str(_switched_uid)
 
 
-def folder_of_user(folder: Path, uid: int) -> Path:
-    """Return what ``user_folder`` returns after the switch to this user."""
-    return folder.with_name(f"{folder.name}.{uid}")
+def users_parent(folder: Path) -> Path:
+    """Return where the users' variants of a folder are. Only root can write there."""
+    return folder.with_name(folder.name + USERS_SUFFIX)
 
 
 def list_user_folders(folder: Path) -> dict[Path, int]:
-    """Return the variants ``<folder>.<uid>`` that the users of projects have, each with its uid.
+    """Return the variants of a folder that the users of projects have, each with its uid.
 
     Empty unless we are root.
     """
-    if os.geteuid() != 0:
+    parent = users_parent(folder)
+    if os.geteuid() != 0 or not is_own_folder(parent):
         return {}
-    uid_by_folder = {}
-    for path in folder.parent.glob(f"{folder.name}.[1-9]*"):
-        with contextlib.suppress(OSError):
-            info = path.lstat()
-            is_named_after_owner = path == folder_of_user(folder, info.st_uid)
-            if stat.S_ISDIR(info.st_mode) and is_named_after_owner:
-                uid_by_folder[path] = info.st_uid
-    return uid_by_folder
+    return {path: int(path.name) for path in parent.glob("[1-9]*")}
 
 
 def remove_as_user(uid: int, paths: Iterable[Path]) -> None:
@@ -201,7 +195,7 @@ def switch_user(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> 
 
     Raises OSError, and UserSwitchError if the user can read Ray's token.
     """
-    global _folder_suffix
+    global _switched_uid
     uid = account.pw_uid
     gid = account.pw_gid
     # Find the file now, because ``_replace_logins`` removes the variables that lead to it.
@@ -219,7 +213,7 @@ def switch_user(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> 
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_DUMPABLE, 0, 0, 0, 0):
         raise OSError(ctypes.get_errno(), "cannot close this process to debuggers")
     os.setresuid(uid, uid, uid)
-    _folder_suffix = f".{uid}"  # from now on, ``user_folder`` returns this user's folders
+    _switched_uid = uid  # from now on, ``user_folder`` returns this user's folders
     _replace_logins(account)
     if token_file and os.access(token_file, os.R_OK):
         raise UserSwitchError(

@@ -60,7 +60,7 @@ class _NumbersAsTextLoader(RestrictedYamlLoader):
 
 for _tag in ("int", "float", "bool"):
     _NumbersAsTextLoader.add_constructor(
-        f"tag:yaml.org,2002:{_tag}", yaml.SafeLoader.construct_yaml_str
+        f"tag:yaml.org,2002:{_tag}", lambda loader, node: loader.construct_scalar(node)
     )
 
 

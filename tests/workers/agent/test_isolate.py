@@ -15,8 +15,6 @@ import pytest
 from cryptography import x509
 
 from tests.users import NOBODY, needs_root, readable_python
-from tests.workers.make import spec
-from workers.agent.isolation import isolate_process
 from workers.preparation import cache
 from workers.system import memory_limits, processes, ray_tls
 from workers.system.private_files import make_private
@@ -31,7 +29,8 @@ from workers.agent import isolation
 from workers.contract.group_spec import UnixUser
 isolation.STORAGE_PAUSES_S = (0,)
 isolation.CODE_FOLDERS += tuple(map(pathlib.Path, os.environ.get("MORE_CODE", "").split()))
-found = isolation.isolate_process(spec(unix_user=UnixUser("ks-vision", True, {UID}), storage_url=sys.argv[1]), *sys.argv[2:])
+user = None if "AS_ROOT" in os.environ else UnixUser("ks-vision", True, {UID})
+found = isolation.isolate_process(spec(unix_user=user, storage_url=sys.argv[1]), *sys.argv[2:])
 path = os.environ["RAY_TLS_SERVER_CERT"]
 tls = dict(pem=os.access(path, os.R_OK) and open(path).read(), is_writable=os.access(path, os.W_OK))
 print(json.dumps(vars(found) | tls | dict(uid=os.getuid(), logins=os.environ["AWS_CONFIG_FILE"]), default=str))
@@ -69,34 +68,47 @@ def assert_private(folder: Path, uid: int) -> None:
     assert not (folder / "planted").exists()
 
 
-@pytest.mark.parametrize("is_taken", [False, True])
-def test_logins_never_come_from_a_planted_home(public: Path, is_taken: bool) -> None:
-    """They can name programs to run."""
+def test_logins_come_from_a_private_home(public: Path) -> None:
     home = public / f"cache-home.{UID}"
-    if is_taken:
-        plant(home)
     found = run_isolate(public)
     assert (found["uid"], found["logins"]) == (UID, f"{home}/.aws/config")
     assert_private(home, UID)
 
 
-def test_an_agent_gets_its_folders_back_and_deletes_nothing(public: Path) -> None:
-    taken = [plant(public / f"{name}.{UID}") for name in ("shm", "cache")]
-    link = public / f"tmp.{UID}"
-    link.symlink_to(plant(public / "target"))
-    os.lchown(link, STRANGER, STRANGER)
+def test_logins_never_come_from_a_planted_home(public: Path) -> None:
+    """They can name programs to run."""
+    home = plant(public / f"cache-home.{UID}")
+    found = run_isolate(public)
+    assert f"`sudo rm -r {home}`" in found["problem"]
+    assert found["logins"] == "/nonexistent/.aws/config"
+
+
+@pytest.mark.parametrize("name", ["shm.users", "tmp.users"])
+def test_only_root_can_write_beside_the_folders_of_a_user(public: Path, name: str) -> None:
     assert run_isolate(public, MARK)["problem"] is None
-    for folder in (*taken, link):
-        assert_private(folder, UID)
-    kept = [path.resolve() for path in public.glob("*.taken-*")]  # with fs.protected_symlinks, even root cannot follow that link
-    assert [(path.stat().st_uid, os.listdir(path)) for path in kept] == [(STRANGER, ["planted"])] * 3
+    parent = (public / name).lstat()
+    assert (parent.st_uid, parent.st_mode & 0o777) == (0, 0o755)
+    assert_private(public / name / str(UID), UID)
 
 
-def test_root_gets_its_folder_back_before_its_agent_reads_a_state_there(public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(processes, "SHM", plant(public / "keepstep-0"))
-    monkeypatch.setattr(processes, "TMP", public / "tmp")
-    isolate_process(spec(), MARK)
-    assert_private(processes.SHM, 0)
+def test_a_job_is_refused_on_a_node_where_another_user_owns_that_parent(public: Path) -> None:
+    parent = plant(public / "shm.users")
+    found = run_isolate(public, MARK)
+    assert f"`sudo rm -r {parent}`" in found["problem"]
+    assert found["is_transient"]
+    assert os.listdir(parent) == ["planted"]
+
+
+def test_an_agent_does_not_read_a_planted_state_as_root(public: Path) -> None:
+    plant(public / "shm")
+    found = run_isolate(public, MARK, AS_ROOT="1")
+    assert f"`sudo rm -r {public}/shm`" in found["problem"]
+    assert found["uid"] == NOBODY
+
+
+def test_a_user_does_not_recreate_that_parent_after_a_cleaning(tmp_path: Path) -> None:
+    with pytest.raises(FileNotFoundError):
+        make_private(tmp_path / "shm.users" / str(UID))
 
 
 @pytest.mark.parametrize(
@@ -129,7 +141,7 @@ def test_a_job_that_could_add_a_module_to_python_is_refused(public: Path) -> Non
     assert f"could add code to {public};" in run_isolate(public, MORE_CODE=str(public))["problem"]
 
 
-def test_root_moves_no_folder_whose_name_an_operator_chose(public: Path) -> None:
+def test_root_uses_no_folder_of_another_user(public: Path) -> None:
     with pytest.raises(PermissionError, match="belongs to user"):
         make_private(plant(public / "scratch"))
 

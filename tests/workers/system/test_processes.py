@@ -252,7 +252,7 @@ def test_leftovers_of_an_owner_are_found_and_swept_and_those_of_others_stay(root
 @needs_root
 def test_another_user_cannot_invent_leftovers(roots: tuple[Path, Path], job: str) -> None:
     mark = node_mark(f"{job}.7", 0, job)
-    theirs = Path(f"{roots[0]}.{NOBODY}")
+    theirs = Path(f"{roots[0]}.users/{NOBODY}")
     (theirs / mark).mkdir(parents=True)
     os.chown(theirs, NOBODY, NOBODY)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env={MARK: mark}, cwd="/", **AS_NOBODY) as forger:
@@ -353,18 +353,18 @@ def test_what_another_user_has_in_shared_memory_under_the_name_of_a_job_stays(
 @needs_root
 def test_no_name_in_a_users_folder_makes_a_sweep_fail(roots: tuple[Path, Path], job: str) -> None:
     """The job, of any project, could then neither end nor start again."""
-    theirs = Path(f"{roots[0]}.{NOBODY}")
+    theirs = Path(f"{roots[0]}.users/{NOBODY}")
     (theirs / os.fsdecode(job.encode() + b".1.\xff")).mkdir(parents=True)
     os.chown(theirs, NOBODY, NOBODY)
     assert clean_up_group(f"{job}.1") == []
 
 
 @needs_root
-def test_a_user_cannot_multiply_the_folders_that_root_cleans(tmp_path: Path) -> None:
-    for name in (f"shm.{NOBODY}", f"shm.1.{NOBODY}"):
-        (tmp_path / name).mkdir()
-        os.chown(tmp_path / name, NOBODY, NOBODY)
-    assert list_user_folders(tmp_path / "shm") == {tmp_path / f"shm.{NOBODY}": NOBODY}
+def test_a_user_cannot_invent_folders_that_root_cleans(tmp_path: Path) -> None:
+    (theirs := tmp_path / "shm.users" / str(NOBODY)).mkdir(parents=True)
+    assert list_user_folders(tmp_path / "shm") == {theirs: NOBODY}
+    os.chown(theirs.parent, NOBODY, NOBODY)
+    assert list_user_folders(tmp_path / "shm") == {}
 
 
 @pytest.mark.slow

@@ -65,7 +65,7 @@ from orchestrator.saved_options import save_network
 from workers.system import ray_tls
 from workers.system.private_files import is_own_folder, make_private, remove_own
 from workers.system.processes import clean_up_group, remove_home
-from workers.system.unix_users import list_user_folders, remove_as_user
+from workers.system.unix_users import list_user_folders, remove_as_user, users_parent
 
 _log = logging.getLogger(__name__)
 TRIES = 3  # on a busy machine; within START_S seconds
@@ -305,6 +305,6 @@ def _remove_folders(cluster: ClusterRecord) -> None:
         remove_home(group_folder.name)
     for folder in cluster_folders(cluster):
         remove_own(folder)
-        # The Unix user of each project has its own variant, ``<folder>.<uid>``.
         for users_folder, uid in list_user_folders(folder).items():
             remove_as_user(uid, [users_folder])
+        remove_own(users_parent(folder))

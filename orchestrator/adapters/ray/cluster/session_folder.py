@@ -12,6 +12,7 @@ import contextlib
 import errno
 import os
 import re
+import secrets
 import socket
 import time
 from collections.abc import Collection, Mapping
@@ -20,7 +21,7 @@ from pathlib import Path
 import psutil
 
 from workers.system.held_folders import HeldFolders
-from workers.system.private_files import claim_folder, make_private
+from workers.system.private_files import make_private, ownership_problem
 
 TRIM_INTERVAL_S = 60.0
 # Above the size at which Ray rotates; it does not rotate the output of workers.
@@ -89,8 +90,8 @@ class SessionFolder:
         After a cleaner has removed it, another user can create a folder of that name, and plant
         sockets and links there. Root takes such a folder back.
         """
-        if os.geteuid() == 0:
-            claim_folder(self._private, 0, os.getegid())
+        if os.geteuid() == 0 and ownership_problem(self._private):
+            self._private.rename(f"{self._private}.taken-{secrets.token_hex(4)}")
         make_private(self._private)
 
     def _repair(self) -> None:
