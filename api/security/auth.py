@@ -1,8 +1,8 @@
 """Authenticates, authorizes and audits each request before it is processed.
 
 A principal is the user who sends a request, with their rights. If a request changes something, its
-access rule has an ``action``, which names it in the audit log. ``verifier.refuse`` logs a failed
-login and delays its answer, which slows down guessing.
+access rule has an ``action``, which names it in the audit log. ``verifier.refuse`` records a
+failed login and delays its answer, which slows down guessing.
 
 Invariants
 - Every path needs a token or a session, even an unknown path, except OPEN paths and ASSETS. No URL

@@ -25,14 +25,8 @@ from orchestrator.errors import Unavailable
 from orchestrator.principal import Principal, first_admin
 from orchestrator.services.accounts.users import SECRET
 
-MINUTE_S = 60.0
-MAX_NAMED_ADDRESSES = 5  # in one line of the log
-MAX_COUNTED_ADDRESSES = 1000  # in memory
-OTHERS = "other addresses"
-
-
 log = logging.getLogger(__name__)
-REFUSE_S = 1.0  # delay of a refusal; limits 1000 connections to 1000 guesses a second
+REFUSE_S = 1.0  # delay of a refusal, which slows down guessing
 # Failed logins get entries of their own: this many per address, and in all, in each window.
 WINDOW_S = 60.0
 MAX_ENTRIES_PER_ADDRESS = 5
@@ -49,7 +43,6 @@ class CredentialVerifier:
         self.audit = control.store.audit
         self.clock = control.clock
         self._own_token_digest = _digest(token.encode())
-        self._refusal_log = ThrottledLog(log, "refused a request without the right token")
         self._entries_by_address: Counter[str] = Counter()
         self._unrecorded = 0
 
@@ -94,23 +87,13 @@ class CredentialVerifier:
         await run_in_threadpool(self.audit.add, entry)
 
     async def refuse(self, request: Request, why: str) -> None:
-        """Log a refused request and make its sender wait.
-
-        ``why``: for the audit log; empty if the request had no credentials.
-        """
-        address = client_address(request)
-        self._refusal_log.add(address)
-        waits = [asyncio.sleep(REFUSE_S)]
+        """Make the sender of a refused request wait, and record ``why`` unless it is empty."""
         if why:
-            waits.append(self._audit_failure_if_allowed(address, why))
-        await asyncio.gather(*waits)
+            await self._record_failure(client_address(request), why)
+        await asyncio.sleep(REFUSE_S)
 
-    async def _audit_failure_if_allowed(self, address: str, why: str) -> None:
-        """Add a failed login to the audit log, unless the current time window has too many.
-
-        Anyone can fail to log in, so we limit the entries in each window of WINDOW_S seconds. At
-        the end of the window, one more entry says how many were left out.
-        """
+    async def _record_failure(self, address: str, why: str) -> None:
+        """Record a failed login, unless there were too many within WINDOW_S. Anyone can fail."""
         if not self._entries_by_address:  # the first failure starts a window
             asyncio.get_running_loop().call_later(WINDOW_S, self._close_window)
         if (
@@ -125,16 +108,15 @@ class CredentialVerifier:
     def _close_window(self) -> None:
         """Audit how many failed logins got no entry of their own, and reset the counts."""
         if self._unrecorded:
-            text = (
-                f"{self._unrecorded} more within a minute; the server's log names their addresses"
-            )
+            text = f"{self._unrecorded} more within a minute"
             # Keep a reference, or the task could be garbage collected before it ends.
             self._summary = asyncio.create_task(self._add_failure_entry("", text))
         self._entries_by_address = Counter()
         self._unrecorded = 0
 
     async def _add_failure_entry(self, address: str, why: str) -> None:
-        with suppress(Unavailable):  # the server's log has it too
+        log.warning("refused a login from %s: %s", address or "any address", why)
+        with suppress(Unavailable):
             await run_in_threadpool(
                 self.audit.add,
                 AuditRecord(
@@ -155,50 +137,3 @@ def client_address(request: Request) -> str:
 def _digest(token: bytes) -> bytes:
     """Hash the token, because comparing in constant time needs equal lengths."""
     return hashlib.sha256(token).digest()
-
-
-class ThrottledLog:
-    """Limits a log line that any client can trigger, so that a flood displaces nothing else.
-
-    Logs the first occurrence at once, and a summary of all others a minute later.
-    """
-
-    def __init__(self, log: logging.Logger, what: str) -> None:
-        self._log = log
-        self._message = what
-        self._unlogged_by_address: Counter[str] = Counter()
-        self._summary_timer: asyncio.TimerHandle | None = None
-
-    def add(self, address: str) -> None:
-        """Log the first occurrence of a minute, and count the others for the summary.
-
-        Needs a running event loop.
-        """
-        address = address[:45]  # the maximum length of an address; a proxy may forward anything
-        if self._summary_timer is None:
-            self._log.warning("%s: from %s", self._message, address)
-            self._summary_timer = asyncio.get_running_loop().call_later(MINUTE_S, self._log_summary)
-            return
-        is_full = len(self._unlogged_by_address) >= MAX_COUNTED_ADDRESSES
-        if is_full and address not in self._unlogged_by_address:
-            address = OTHERS
-        self._unlogged_by_address[address] += 1
-
-    def _log_summary(self) -> None:
-        """Log how often it happened since the first line, and from where most often."""
-        self._summary_timer = None
-        counts = self._unlogged_by_address
-        if not counts:
-            return
-        sources = [
-            f"{address} ({count})" for address, count in counts.most_common(MAX_NAMED_ADDRESSES)
-        ]
-        if len(counts) > MAX_NAMED_ADDRESSES:
-            sources.append(f"{len(counts) - MAX_NAMED_ADDRESSES} more")
-        self._log.warning(
-            "%s: %d more times within a minute, from %s",
-            self._message,
-            counts.total(),
-            ", ".join(sources),
-        )
-        counts.clear()

@@ -22,7 +22,6 @@ from orchestrator.principal import Principal
 
 SESSION_S = 7 * 24 * 3600
 LINK_S = 5 * 60
-RECHECK_S = 5.0  # other replicas learn of a sign-out this late, which saves most polls a query
 CSRF = "keepstep.csrf"  # key in the scope of a request with a session
 
 
@@ -50,7 +49,7 @@ class TicketSigner:
             ticket_id = current
         else:
             ticket_id = f"{secrets.token_hex(16)}{token_id}"
-        # itsdangerous has timestamps too, but refuses those of a replica whose clock is a second
+        # itsdangerous has timestamps too, but refuses those from a clock that was a second
         # ahead.
         expires_at = self._clock.now() + self._lifetime_s
         return self._signer.sign(f"{ticket_id}.{expires_at:.0f}").decode()
@@ -70,8 +69,6 @@ class SessionManager(TicketSigner):
     def __init__(self, token: str, clock: WallClock, store: SqlStore) -> None:
         super().__init__(token, "session", SESSION_S, clock)
         self._store = store
-        self._verified_sessions = set[str]()
-        self._verified_since = clock.now()
         # Browsers share cookies between the ports of a host, so each server needs its own name.
         self.cookie = f"keepstep-{hmac.digest(token.encode(), b'cookie name', 'sha256').hex()[:8]}"
 
@@ -85,21 +82,12 @@ class SessionManager(TicketSigner):
     async def read_active(self, request: Request) -> str | None:
         """Return the id of the request's session; None if it is invalid or has signed out.
 
-        The database is asked about each session once per ``RECHECK_S``. Raises Unavailable.
+        Raises Unavailable.
         """
-        if self._clock.now() - self._verified_since > RECHECK_S:
-            self._verified_sessions = set()
-            self._verified_since = self._clock.now()
         session = self.read(request)
-        # A sign-out during the query replaces the set, to forget what was verified. Hold on to the
-        # old set, so that our outdated answer cannot enter the new one.
-        verified_sessions = self._verified_sessions
-        if session is not None and session not in verified_sessions:
-            # Signing out marks the session's ticket as used in the database.
-            has_signed_out = await run_in_threadpool(self._store.is_ticket_used, session)
-            if has_signed_out:
-                return None
-            verified_sessions.add(session)
+        # Signing out marks the session's ticket as used.
+        if session is None or await run_in_threadpool(self._store.is_ticket_used, session):
+            return None
         return session
 
     async def use_link(self, link_id: str) -> bool:
@@ -111,7 +99,6 @@ class SessionManager(TicketSigner):
         session = self.read(request)
         if session:
             await run_in_threadpool(self._store.use_ticket, session, self._clock.now())
-            self._verified_sessions = set()
 
 
 def ticket_token_id(ticket_id: str) -> str:

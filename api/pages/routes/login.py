@@ -1,7 +1,7 @@
 """Signing in and out.
 
 A browser gets a session cookie in exchange for a token, for a login link that works once, or
-through single sign-on. A principal is the user behind any of these. ``verifier.refuse`` logs a
+through single sign-on. A principal is the user behind any of these. ``verifier.refuse`` notes a
 failed try and delays its answer, which slows down guessing.
 """
 

@@ -152,11 +152,10 @@ def test_signing_out_revokes_copies_of_the_cookie(visitor: Visitor, stranger: Vi
     assert KEEP_S > sessions.SESSION_S
 
 
-def test_a_sign_out_on_another_replica_holds_during_an_outage(server: Running, visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_sign_out_holds_during_an_outage(server: Running, visitor: Visitor) -> None:
     (session,) = re.findall(r'name="csrf" value="(\w+)"', visitor.get("/nothing").text)
     now = server.control.clock.now()
     server.control.store.use_ticket(session, now)
-    monkeypatch.setattr(server.control.clock, "now", lambda: now + sessions.RECHECK_S + 1)
     with server.without_database():
         assert visitor.get("/submit").status_code == visitor.get(API).json()["status"] == 503
     assert visitor.get("/submit").status_code == 303

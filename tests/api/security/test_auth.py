@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection, HTTPResponse
@@ -76,10 +77,10 @@ def test_a_flood_of_wrong_tokens_delays_only_its_senders_and_fills_no_log(
     trusted_proxy: None, server: Running, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(credentials, "REFUSE_S", 5.0)
-    monkeypatch.setattr(credentials, "MINUTE_S", 5.0)
+    monkeypatch.setattr(credentials, "WINDOW_S", 5.0)
 
     def guess(number: int) -> int:
-        headers = {"Authorization": f"Bearer guess-{number}", "X-Forwarded-For": f"10.0.0.{number % 8}"}
+        headers = {"Authorization": f"Bearer guess-{number}", "X-Forwarded-For": f"10.0.0.{number % 2}"}
         return client.get(f"{server.address}/api/v1/jobs", headers=headers).status_code
 
     with httpx.Client(trust_env=False, timeout=60) as client, ThreadPoolExecutor(40) as pool:
@@ -89,12 +90,11 @@ def test_a_flood_of_wrong_tokens_delays_only_its_senders_and_fills_no_log(
         assert server.http.get("/api/v1/jobs").status_code == 200
         assert not any(each.done() for each in guesses)
     assert {each.result() for each in guesses} == {401}
-    while len(caplog.records) < 2:
+    while len(caplog.records) < 11:
         time.sleep(0.01)
-    first, rest = caplog.messages
-    assert first.startswith("refused a request without the right token: from 10.0.0.")
-    assert ": 39 more times within a minute, from 10.0.0." in rest
-    assert rest.endswith(", 3 more")
+    *first, rest = caplog.messages
+    assert Counter(line.partition(":")[0] for line in first) == {f"refused a login from 10.0.0.{number}": 5 for number in range(2)}
+    assert rest.endswith(": 30 more within a minute")
     assert "guess" not in caplog.text
 
 

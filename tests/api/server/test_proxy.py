@@ -68,5 +68,5 @@ def test_the_guide_s_proxy(trusted_proxy: None, server: Running, proxy: str, cap
     with httpx.Client(base_url=proxy, transport=httpx.HTTPTransport(verify=context, local_address="127.0.0.3")) as other:
         large = other.put(f"/api/v1/bundles/{'0' * 64}", content=bytes(5_000_000), headers={"Authorization": f"Bearer {TOKEN}"})
         assert large.json()["code"] == "bad_bundle"
-        assert other.get("/api/v1/jobs", headers={"X-Forwarded-For": "1.2.3.4"}).status_code == 401
+        assert other.get("/api/v1/jobs", headers={"Authorization": "Bearer wrong", "X-Forwarded-For": "1.2.3.4"}).status_code == 401
     assert "from 127.0.0.3" in caplog.text
