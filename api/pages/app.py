@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from fastapi import APIRouter, Depends, FastAPI
 
-from api.pages import assets, error_pages, forms, polling, rendering, time_zone
+from api.pages import assets, error_pages, forms, rendering, time_zone
 from api.pages.routes import (
     curves,
     feed,
@@ -40,8 +40,7 @@ def install_pages(app: FastAPI) -> None:
     """Add all pages. No route of ROUTERS can skip the CSRF check."""
     rendering.compile_templates()
     error_pages.install_error_pages(app)
-    app.add_middleware(polling.PollCache, clock=app.state.control.clock)
-    app.add_middleware(time_zone.TimeZoneMiddleware)  # runs before the cache
+    app.add_middleware(time_zone.TimeZoneMiddleware)
     for router in (assets.router, login.public):
         app.include_router(router, include_in_schema=False)
     for router in ROUTERS:

@@ -59,15 +59,11 @@ def render_page(
 
     Besides ``values`` it sees ``request``, ``now``, ``polled``, ``csrf``, ``user`` and ``may``.
     """
-    polled = is_poll(request)
-    # A poll is a page's own periodic refresh. All sessions of a user share its cached answer, so
-    # that must not have one session's CSRF value.
-    csrf = "" if polled else sessions.get_csrf_value(request.scope)
     common = {
         "request": request,
         "now": request.app.state.control.clock.now(),
-        "polled": polled,
-        "csrf": csrf,
+        "polled": is_poll(request),
+        "csrf": sessions.get_csrf_value(request.scope),
     }
     principal = request.scope.get(auth.PRINCIPAL)
     # The server's own token has no ``token`` record, and pages show no user name for it.

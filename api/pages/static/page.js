@@ -54,39 +54,33 @@ function inUse(part) {
   return part.matches(":active") || (!selection.isCollapsed && selection.containsNode(part, true));
 }
 
-// Update the live elements from a newer copy of the page. Return false if one of them has to wait.
+// Update the live elements from a newer copy of the page. One that is in use waits for a later copy.
 function show(page) {
   const focused = document.activeElement;
-  let complete = true;
   document.title = page.title;
   for (const part of document.querySelectorAll("[data-live]")) {
     const wanted = page.getElementById(part.id);
-    if (inUse(part)) complete = false;
-    else if (wanted) patch(part, wanted);
+    if (wanted && !inUse(part)) patch(part, wanted);
   }
   if (document.activeElement !== focused) focused.focus({ preventScroll: true }); // moving a node drops its focus
-  return complete;
 }
 
 // Polling: one request at a time, for the page's own URL.
 
-let etag = "";
 let shownAt = Number(updated?.dataset.at);
 const clock = () => new Date(1000 * shownAt).toLocaleTimeString("en-GB", { timeZoneName: "short" });
 
 // Return what went wrong, or "".
 async function refresh() {
-  const answer = await get(location.href, { "KeepStep-Poll": "1", "If-None-Match": etag });
+  const answer = await get(location.href, { "KeepStep-Poll": "1" });
   if (answer.redirected) {
     location.reload(); // the session has ended; the login leads back here
     return "";
   }
   if (answer.status === 404) return "This page no longer exists.";
-  if (!answer.ok && answer.status !== 304) return `The server can’t answer right now (error ${answer.status}). Trying again.`;
-  const renderedAt = Number(answer.headers.get("KeepStep-Rendered"));
-  if (renderedAt < shownAt) return ""; // another replica may share an older copy
-  if (answer.ok) etag = show(parse(await answer.text())) ? answer.headers.get("ETag") : "";
-  shownAt = renderedAt;
+  if (!answer.ok) return `The server can’t answer right now (error ${answer.status}). Trying again.`;
+  show(parse(await answer.text()));
+  shownAt = Date.now() / 1000;
   return "";
 }
 

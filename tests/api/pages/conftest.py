@@ -25,8 +25,8 @@ class Visitor(httpx.Client):
         """Post a form with the CSRF value of the page at ``path``."""
         return self.post(path, data={"csrf": re.findall(r'name="csrf" value="(\w+)"', self.get(path).text)[0], **fields})
 
-    def poll(self, path: str, etag: str = "") -> httpx.Response:
-        return self.get(path, headers={POLL: "1", "If-None-Match": etag})
+    def poll(self, path: str) -> httpx.Response:
+        return self.get(path, headers={POLL: "1"})
 
 
 @pytest.fixture

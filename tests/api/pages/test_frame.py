@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,7 +12,7 @@ from fastapi import APIRouter, Request, Response
 from playwright.sync_api import Page, expect
 
 from api.http import security_headers
-from api.pages import app, polling, rendering
+from api.pages import app, rendering
 from keepstep import Client
 from orchestrator.errors import NotFoundError, Unavailable
 from tests.api.conftest import TOKEN, Running
@@ -38,7 +37,6 @@ class Sample:
 
     rows: str = "ab"
     error: Exception | None = None
-    renders: int = 0
 
 
 @pytest.fixture(autouse=True)
@@ -47,7 +45,6 @@ def sample(monkeypatch: pytest.MonkeyPatch) -> Sample:
 
     @router.get(PATH)
     def show(request: Request, limit: int = 0) -> Response:
-        data.renders += 1
         if data.error:
             raise data.error
         return rendering.render_page(request, rendering.TEMPLATES.from_string(TEMPLATE), rows=data.rows)
@@ -66,28 +63,14 @@ def tab(server: Running, tmp_path: Path) -> Iterator[Page]:
         yield page
 
 
-@pytest.mark.parametrize(("costs_s", "age_s"), [([0.02], 1.9), ([0.02] * 10, 10), ([0.1] * 50, 30)])
-def test_more_open_pages_are_rendered_less_often(costs_s: list[float], age_s: float) -> None:
-    assert polling.max_age_s(costs_s) == pytest.approx(age_s)
-
-
-def test_tabs_share_a_poll(server: Running, visitor: Visitor, stranger: Visitor, sample: Sample, monkeypatch: pytest.MonkeyPatch) -> None:
-    now = server.control.clock.now()
-    monkeypatch.setattr(server.control.clock, "now", lambda: now)
-    with ThreadPoolExecutor(8) as pool:
-        (etag,) = {answer.headers["ETag"] for answer in pool.map(visitor.poll, [PATH] * 8)}
-    assert sample.renders == 1
-    assert stranger.poll(PATH).status_code == 303
-    now += 4
-    assert (visitor.poll(PATH, etag).status_code, sample.renders) == (304, 2)
+def test_a_poll_shows_the_newest_data(visitor: Visitor, sample: Sample) -> None:
+    visitor.poll(PATH)
     sample.rows = "new"
-    (csrf,) = re.findall(r'name="csrf" value="(\w+)"', visitor.get(PATH).text)
-    after_reload = visitor.poll(PATH, etag).text
-    assert "Rows: new" in after_reload
-    assert csrf not in after_reload
-    now += polling.MAX_AGE_S + 1
-    for sample.error, status in ((Unavailable("database"), 503), (None, 200)):
-        assert visitor.poll(PATH).status_code == status
+    assert "Rows: new" in visitor.poll(PATH).text
+
+
+def test_a_poll_needs_a_login(stranger: Visitor, sample: Sample) -> None:
+    assert stranger.poll(PATH).status_code == 303
 
 
 @pytest.mark.slow

@@ -1,20 +1,12 @@
-"""The principal on its way from the login to the use cases and the cache of polls."""
+"""The principal on its way from the login to the use cases."""
 
 from __future__ import annotations
 
-import asyncio
 from importlib.resources import files
 from pathlib import Path
 
-from starlette.responses import HTMLResponse
-from starlette.types import Message, Receive, Scope, Send
-
-from api.pages.polling import PollCache
-from api.pages.rendering import POLL
-from api.security import auth
 from orchestrator.principal import SERVER, Principal, ScopedService
 from tests.api.conftest import Running
-from tests.simulation.clock import SimClock
 
 
 def test_every_use_case_acts_for_the_principal_of_its_own_request(server: Running) -> None:
@@ -43,18 +35,3 @@ def test_no_route_reaches_around_its_use_cases() -> None:
     routes = [file for package in ("api.rest.routes", "api.pages.routes") for file in Path(str(files(package))).glob("*.py")]
     assert len(routes) > 15
     assert [file.name for file in routes if "app.state" in file.read_text()] == []
-
-
-def test_only_polls_of_the_same_user_share_an_answer() -> None:
-    async def page(scope: Scope, receive: Receive, send: Send) -> None:
-        await HTMLResponse(auth.get_principal(scope).actor)(scope, receive, send)
-
-    cache, sent = PollCache(page, SimClock()), list[Message]()
-
-    async def send(message: Message) -> None:
-        sent.append(message)
-
-    poll = {"type": "http", "method": "GET", "path": "/jobs", "query_string": b"", "headers": [(POLL.lower().encode(), b"1")]}
-    for principal in (Principal("ann", "first"), Principal("bob", "second"), Principal("ann", "third")):
-        asyncio.run(cache(poll | {auth.PRINCIPAL: principal}, asyncio.Queue().get, send))
-    assert [message["body"] for message in sent if "body" in message] == [b"first", b"second", b"first"]
