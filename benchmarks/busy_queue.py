@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar
@@ -45,7 +45,6 @@ from orchestrator.core.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.placement import queue
-from orchestrator.core.placement.unchanged_jobs import RestingJobs
 from orchestrator.core.plan import plan_jobs
 from orchestrator.core.scheduling.scheduler import schedule_jobs
 from orchestrator.core.spec.job_spec import JobSpec
@@ -98,12 +97,11 @@ def timed(function: Callable[..., T], seconds: list[float]) -> Callable[..., T]:
 def measure(nodes: int, waiting: int, passes: int, quotas: bool = True) -> dict[str, float]:
     """Return CPU seconds. Each pass sees what the earlier ones have decided, but no victim leaves."""
     world, in_scheduler, in_all = full_cluster(nodes, waiting, quotas), list[float](), list[float]()
-    resting = RestingJobs()
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS)  # as the server does
     for number in range(passes):
         with mock.patch.object(queue, "schedule_jobs", timed(schedule_jobs, in_scheduler)):
-            decided = timed(partial(plan_jobs, resting=resting), in_all)(world, NOW + number, build_storage_layout("/storage"))
+            decided = timed(plan_jobs, in_all)(world, NOW + number, build_storage_layout("/storage"))
         assert not decided.broken, decided.broken
         saved = {step.job.id: step.job for step in decided.updates}
         world = replace(world, jobs=tuple(saved.get(job.id, job) for job in world.jobs))

@@ -18,6 +18,7 @@ REMOVED_FIELDS: list[tuple[str, str]] = [
 
 
 def upgrade() -> None:
+    _drop_stamps()
     op.add_column("attempts", sa.Column("reserves", sa.Text, nullable=False, server_default="[]"))
     _move_lease_to_meta()
     _migrate_specs()
@@ -78,6 +79,16 @@ def _migrate_targets() -> None:
             events.append("NeedsAction")
         unique = json.dumps(list(dict.fromkeys(events)))
         connection.execute(sa.update(TARGETS).filter_by(id=target_id).values(events=unique))
+
+
+def _drop_stamps() -> None:
+    """Drop the table that marked changed jobs, with its triggers."""
+    is_sqlite = op.get_bind().dialect.name == "sqlite"
+    for table in ("jobs", "attempts"):
+        for verb in ("insert", "update", "delete"):
+            name = f"stamp_{table}_{verb}"
+            op.execute(f"DROP TRIGGER IF EXISTS {name}" if is_sqlite else f"DROP FUNCTION IF EXISTS {name} CASCADE")
+    op.drop_table("job_stamps")
 
 
 def _drop_claims() -> None:

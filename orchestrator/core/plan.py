@@ -3,17 +3,14 @@
 Invariants: each job gets at most one ``JobUpdate``. An error in a rule costs only that rule's
 result, and the job can still be cancelled.
 
-``resting`` remembers unchanged jobs between plans. A resting job holds no nodes and is skipped, and
-all others are awake. A steady job trains without news, so its last update is reused. A stray group
-still exists although its attempt has ended, and its job is called orphaned. A job is broken if a
-rule has raised an error for it.
+A stray group still exists although its attempt has ended, and its job is called orphaned. A job is
+broken if a rule has raised an error for it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
-from operator import attrgetter
 
 from orchestrator.core.actions import JobUpdate, ReconcilePlan, RemoveGroup
 from orchestrator.core.ledger.booking import book_time
@@ -29,7 +26,6 @@ from orchestrator.core.model.rule_errors import NO_JOB, guard_rule
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.placement.grants import grant_nodes, with_claim_event
 from orchestrator.core.placement.queue import QueueDecision, decide_queue
-from orchestrator.core.placement.unchanged_jobs import RestingJobs
 from orchestrator.core.scheduling.outcomes import JobPlacement
 
 
@@ -39,48 +35,29 @@ def plan_jobs(
     layout: StorageLayout,
     *,
     book_all: bool = False,
-    resting: RestingJobs | None = None,
 ) -> ReconcilePlan:
     """Return what to save and do, given the ``cluster`` as observed at ``now`` (Unix seconds).
 
     ``book_all``: also book the time of jobs without news, because their cluster is about to stop.
-    ``resting``: what earlier plans have left; this one updates it. Resting jobs get an update only
-    if the scheduler has news for them.
+    A job that only waits in the queue gets an update only if the scheduler has news for it.
     """
-    resting = resting or RestingJobs()
     # Decide about each job by itself, then schedule the queue.
-    awake = resting.wake(cluster, now)
     orphaned = {job_id for job_id, _ in cluster.orphaned_groups}
-    updates, broken = _decide_each(awake, cluster, orphaned, resting, now, layout)
+    updates, broken = _decide_each(cluster, orphaned, now, layout)
     # A job gets only one update. So one that has just changed joins the queue in the next plan.
-    waiting = [
-        update.job
-        for update in updates.values()
-        if not update.changed and is_waiting_for_nodes(update.job)
-    ]
+    excluded = {job_id for job_id, update in updates.items() if update.changed}.union(broken)
+    waiting = [job for job in cluster.jobs if is_waiting_for_nodes(job) and job.id not in excluded]
     queue_decision = QueueDecision({})
     with guard_rule(broken, NO_JOB, "schedule the queue"):
-        queue_decision = decide_queue(
-            _apply_updates(cluster, awake, updates, broken), waiting, now, resting
-        )
+        queue_decision = decide_queue(_apply_updates(cluster, updates, broken), waiting, now)
     broken |= queue_decision.broken
-    # A resting job needs an update after all if the scheduler has news for it.
-    woken = [resting.jobs[job_id] for job_id in queue_decision.answers if job_id in resting.jobs]
-    if woken:
-        awake = tuple(sorted((*awake, *woken), key=attrgetter("created_at", "id")))
-        updates |= {
-            job.id: JobUpdate(job, cluster.attempts.get(job.id), changed=False) for job in woken
-        }
     # Add the scheduler's results, the ledger's bookings and long pauses to the updates.
     updates |= _share_nodes(updates, broken, cluster, queue_decision, now, layout)
-    decided_jobs = [job for job in awake if job.id in updates]
+    decided_jobs = [job for job in cluster.jobs if job.id in updates]
     _add_bookings(decided_jobs, updates, broken, cluster, now, book_all)
     for job in decided_jobs:
         with guard_rule(broken, job.id, "watch this job for changes and pauses"):
             updates[job.id] = watch_pause(updates[job.id], now)
-            # Let the next plan skip the job if this one has left it unchanged.
-            if job.id not in resting.steady and job.id not in orphaned and job.id not in broken:
-                resting.add(job, updates[job.id], cluster, now)
     deadlines = (update.job.look_again_at for update in updates.values())
     return ReconcilePlan(
         updates=tuple(updates[job.id] for job in decided_jobs),
@@ -92,11 +69,18 @@ def plan_jobs(
     )
 
 
+def _only_waits(job: Job, cluster: ClusterView, now: float) -> bool:
+    """Return whether only the scheduler can change a job, so that a long queue skips all rules."""
+    return (
+        not job.attempt
+        and is_waiting_for_nodes(job)
+        and not find_hold(job, cluster.experiments, cluster.scheduler_config.projects, now)
+    )
+
+
 def _decide_each(
-    jobs: Collection[Job],
     cluster: ClusterView,
     orphaned: Collection[str],
-    resting: RestingJobs,
     now: float,
     layout: StorageLayout,
 ) -> tuple[dict[str, JobUpdate], dict[str, str]]:
@@ -106,8 +90,8 @@ def _decide_each(
     """
     updates: dict[str, JobUpdate] = {}
     broken: dict[str, str] = {}
-    victims = _find_victims(jobs, now)
-    for job in jobs:
+    victims = _find_victims(cluster.jobs, now)
+    for job in cluster.jobs:
         key = (job.id, job.attempt)
         # A job with a stray group and no current one must wait until the stray group is removed. If
         # that removal has failed, show the user why the job is still pending.
@@ -118,10 +102,10 @@ def _decide_each(
                     updates[job.id] = inactive_jobs.wait_for_stray_group(
                         job, cluster.attempts.get(job.id), problem, now
                     )
-        elif job.id in resting.steady:  # it trains without news, so its last update still holds
-            updates[job.id] = resting.steady[job.id].update
         else:
             with guard_rule(broken, job.id, "decide what to do with this job"):
+                if _only_waits(job, cluster, now):
+                    continue
                 # A victim is an attempt that must give its nodes to a waiting job. It normally
                 # saves and ends by itself. The server ends it only if it has been unable to save
                 # for too long.
@@ -186,15 +170,6 @@ def _decide_one_job(
         return chains.decide_chained_job(job, cluster.awaited_jobs, now)
     # A hold, such as a cost limit, keeps a job suspended although its user wants it to run.
     hold = find_hold(job, cluster.experiments, cluster.scheduler_config.projects, now)
-    if (
-        is_waiting_for_nodes(job)
-        and not hold
-        and (attempt is None or attempt.state is AttemptState.ENDED)
-        and inactive_jobs.run_deadline(job) is None
-    ):
-        # A shortcut for long queues: the rules would change nothing for a queued job without a
-        # hold, a live attempt or a running time limit.
-        return JobUpdate(job, attempt, changed=False)
     view = cluster.groups.get(group_key)
     is_removed = group_key in cluster.removed_groups
     removal_problem = cluster.removal_problems.get(group_key)
@@ -230,11 +205,10 @@ def _find_victims(jobs: Iterable[Job], now: float) -> set[tuple[str, int]]:
 
 def _apply_updates(
     cluster: ClusterView,
-    awake: Iterable[Job],
     updates: Mapping[str, JobUpdate],
     broken: Collection[str],
 ) -> ClusterView:
-    """Return the cluster as the scheduler must see it: the ``awake`` jobs, after these updates.
+    """Return the cluster as the scheduler must see it after these updates.
 
     Only updates that leave a live attempt are applied, so an attempt that has just ended keeps its
     capacity until the next pass. The ``broken`` jobs are left out.
@@ -247,7 +221,7 @@ def _apply_updates(
     }
     jobs = tuple(
         with_live_attempt[job.id][0] if job.id in with_live_attempt else job
-        for job in awake
+        for job in cluster.jobs
         if job.id not in broken
     )
     return replace(
@@ -269,7 +243,9 @@ def _share_nodes(
     """Return the scheduler's updates for waiting jobs, and for those that get or give up nodes."""
     changed = grant_nodes(updates, broken, cluster, queue_decision, now, layout)
     for job_id, answer in queue_decision.answers.items():
-        job = updates[job_id].job
+        job = queue_decision.jobs[job_id]
+        if job_id not in updates and answer == inactive_jobs.saved_explanation(job):
+            continue
         attempt = cluster.attempts.get(job_id)
         with guard_rule(broken, job_id, "schedule this job"):
             if isinstance(answer, JobPlacement):

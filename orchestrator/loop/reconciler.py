@@ -27,7 +27,6 @@ from orchestrator.core.model.entities import ClusterView, Job
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.nodes.availability import apply_cordons
-from orchestrator.core.placement.unchanged_jobs import RestingJobs
 from orchestrator.core.plan import plan_jobs
 from orchestrator.errors import LeaseLost, Unavailable, VersionConflictError
 from orchestrator.loop.cost_pass import CostPass
@@ -122,7 +121,6 @@ class Reconciler:
         )
         self._node_pass = node_pass
         self._cost_pass = cost_pass
-        self._resting = RestingJobs()
         self._member_ended = member_ended
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
@@ -188,8 +186,8 @@ class Reconciler:
         cluster = self._judge_nodes(self._without_failed_reports(cluster), fence)
         now = self._clock.now()
         cluster = self._judge_costs(cluster, fence, now)
-        # Decide. ``_resting`` remembers unchanged jobs, which the plan can skip.
-        plan = plan_jobs(cluster, now, self._layout, resting=self._resting)
+        # Decide.
+        plan = plan_jobs(cluster, now, self._layout)
         # A job is "broken" if deciding about it raised an error. The next pass ignores the report
         # of its group, which may be the cause. If this pass has ignored the report already, then
         # the cause lies elsewhere, so the next pass uses the report again.

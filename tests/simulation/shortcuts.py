@@ -10,13 +10,13 @@ from sqlalchemy import select
 from orchestrator.adapters.db.results import decode_readable_rows
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, JOBS
+from orchestrator.core import plan
 from orchestrator.core.actions import ReconcilePlan
 from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.model.entities import Attempt, ClusterView, Job
 from orchestrator.core.model.holds import is_paused_at_rung
 from orchestrator.core.model.states import AttemptState, DesiredJobState
 from orchestrator.core.placement import grants
-from orchestrator.core.placement.unchanged_jobs import RestingJobs
 from orchestrator.core.plan import plan_jobs
 from orchestrator.loop import reconciler
 from tests.simulation.checks import Violation
@@ -30,10 +30,11 @@ def check_shortcuts(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SqlStore, "open_jobs", checked_read)
 
 
-def checked_plan(world: ClusterView, now: float, roots: StorageLayout, resting: RestingJobs) -> ReconcilePlan:
-    short = plan_jobs(world, now, roots, resting=resting)
+def checked_plan(world: ClusterView, now: float, roots: StorageLayout) -> ReconcilePlan:
+    short = plan_jobs(world, now, roots)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(grants, "_is_undisturbed", lambda *_: False)
+        patch.setattr(plan, "_only_waits", lambda *_: False)
         full = plan_jobs(world, now, roots)
     decided = {step.job.id for step in short.updates}
     full = replace(full, updates=tuple(step for step in full.updates if step.job.id in decided or step.changed or step.actions))

@@ -18,7 +18,7 @@ from alembic.script import ScriptDirectory
 from sqlalchemy import Connection, Engine, delete, insert, inspect, select, text
 
 from orchestrator.adapters.db.engine import disable_timeouts, read_transaction, write_transaction
-from orchestrator.adapters.db.tables import META, METADATA, TRIGGERS
+from orchestrator.adapters.db.tables import META, METADATA
 
 _PACKAGE = Path(__file__).parents[2]
 # An arbitrary number that other programs on this database are unlikely to use.
@@ -122,36 +122,23 @@ def require_current(engine: Engine) -> None:
 
 
 def require_columns(engine: Engine) -> None:
-    """Check that no column or trigger is missing, which would otherwise show only at its first use.
+    """Check that no column is missing, which would otherwise show only at its first use.
 
     Raises SchemaTooOldError, Unavailable.
     """
     with read_transaction(engine) as connection:
         tables = inspect(connection).get_multi_columns(filter_names=list(METADATA.tables))
-        missing_triggers = _find_missing_triggers(connection)
     present = {
         f"{table}.{column['name']}" for (_, table), columns in tables.items() for column in columns
     }
     expected = {str(column) for table in METADATA.tables.values() for column in table.columns}
-    missing = [f"column {name}" for name in sorted(expected - present)] + missing_triggers
+    missing = [f"column {name}" for name in sorted(expected - present)]
     if missing:
         raise SchemaTooOldError(
             f"database: the {missing[0]} is missing, and no upgrade adds it. "
             "`keepstep db check` lists all differences. "
             "Restore a backup, or start with a new database"
         )
-
-
-def _find_missing_triggers(connection: Connection) -> list[str]:
-    if connection.dialect.name == "postgresql":
-        query = (
-            "SELECT tgname FROM pg_trigger WHERE tgenabled <> 'D' AND pg_table_is_visible(tgrelid)"
-        )
-    else:
-        query = "SELECT name FROM sqlite_master WHERE type = 'trigger'"
-    return [
-        f"trigger {name}" for name in sorted(TRIGGERS.difference(connection.scalars(text(query))))
-    ]
 
 
 def _read_known_revision(connection: Connection) -> str | None:
@@ -189,12 +176,11 @@ def find_schema_drift(engine: Engine) -> list[str]:
         comparison = compare_metadata(
             MigrationContext.configure(connection, opts=options), METADATA
         )
-        triggers = [f"{name} is missing" for name in _find_missing_triggers(connection)]
     differences = []
     for item in comparison:
         # Alembic reports the changes of one column as a list.
         differences += item if isinstance(item, list) else [item]
-    return [_describe_difference(difference) for difference in differences] + triggers
+    return [_describe_difference(difference) for difference in differences]
 
 
 def _describe_difference(difference: Any) -> str:

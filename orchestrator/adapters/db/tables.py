@@ -161,15 +161,6 @@ JOBS = Table(
     Index(None, "created_at", "id"),
 )
 
-# A random number for each job that is not final. These triggers renew it with each write to the job
-# or its attempts: see ``open_jobs``.
-JOB_STAMPS = Table("job_stamps", METADATA, _job_id(primary_key=True), _number("stamp"))
-TRIGGERS = frozenset(
-    f"stamp_{table}_{verb}"
-    for table in ("jobs", "attempts")
-    for verb in ("insert", "update", "delete")
-)
-
 # Of sweeps and studies. A row outlives its job, and a retry of the set lists jobs of the original.
 MEMBERS = Table(
     "members",

@@ -69,22 +69,6 @@ def _is_suspend_requested(experiment: Job) -> bool:
     return experiment.desired is DesiredJobState.SUSPEND or bool(experiment.suspended_by)
 
 
-def list_hold_causes(
-    sets: Mapping[str, Job], projects: Mapping[str, Project], now: float
-) -> list[object]:
-    """Return all that ``find_hold`` reads besides the job.
-
-    While this stays equal, so does the hold of each job.
-    """
-    suspended_ids = [one.id for one in sets.values() if _is_suspend_requested(one)]
-    limits = [(one.id, one.cost_limit) for one in sets.values() if one.cost_limit]
-    for name, project in projects.items():
-        if project.cost_limit:
-            limits.append((name, project.cost_limit.in_month(now)))
-    reached_limits = [(owner, limit) for owner, limit in limits if limit.reached]
-    return [*suspended_ids, *reached_limits]
-
-
 def make_rung_hold(job: Job) -> JobHold:
     return JobHold(
         Reason.AT_RUNG,

@@ -132,7 +132,7 @@ class PlacementRequest(SchedulerWorkload):
     is_replacement: bool = False  # it needs them in place of lost or draining nodes
     only_spares: bool = False  # it only wants spares, and no job makes room for those
 
-    @cached_property
+    @property
     def shape(self) -> RequestShape:
         return RequestShape(
             self.project,

@@ -1,10 +1,4 @@
-"""Runs the scheduler on the observed cluster, and answers each waiting job. PURE.
-
-A request is a job's wish for nodes, and an answer is its nodes or why it waits. Resting jobs are
-unchanged waiting jobs, whose requests and last answers are cached in ``resting``. A claim is
-capacity that belongs to a waiting job while its victims leave. A stray group is one that exists
-although its attempt has ended.
-"""
+"""Runs the scheduler on the observed cluster, and answers each waiting job. PURE."""
 
 from __future__ import annotations
 
@@ -25,7 +19,6 @@ from orchestrator.core.placement.requests import (
     build_running_request,
     build_waiting_request,
 )
-from orchestrator.core.placement.unchanged_jobs import RestingJobs
 from orchestrator.core.scheduling.explanations import explain_schedule
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from orchestrator.core.scheduling.pool import NodePool
@@ -39,8 +32,8 @@ QueueResponses = dict[str, JobPlacement | WaitExplanation]  # by job id
 class QueueDecision:
     """The result of one scheduling pass over the queue.
 
-    ``answers``: for waiting jobs by id, except those without news. ``schedule``: None if the
-    scheduler did not run. ``broken``: the errors of the jobs that it had to leave out.
+    ``answers``: for waiting jobs, by id. ``schedule``: None if the scheduler did not run.
+    ``broken``: the errors of the jobs that it had to leave out.
     """
 
     answers: dict[str, JobPlacement | WaitExplanation]
@@ -53,29 +46,23 @@ class QueueDecision:
         return self.schedule.claims if self.schedule else {}
 
 
-def decide_queue(
-    cluster: ClusterView, waiting: Iterable[Job], now: float, resting: RestingJobs | None = None
-) -> QueueDecision:
+def decide_queue(cluster: ClusterView, waiting: Iterable[Job], now: float) -> QueueDecision:
     """Schedule the queue, and return for each waiting job its nodes or why it must wait.
 
-    The scheduler sees the ``waiting`` jobs, the ``resting`` ones in the queue, and the running jobs
-    of ``cluster`` that want more nodes. A job that cannot start for another reason gets its answer
-    here.
+    The scheduler sees the ``waiting`` jobs, and the running jobs of ``cluster`` that want more
+    nodes. A job that cannot start for another reason gets its answer here.
     """
-    resting = resting or RestingJobs()
     # A job must not get a second group while a stray one exists.
     orphaned = {job_id for job_id, _ in cluster.orphaned_groups}
     queue = [job for job in waiting if job.id not in orphaned]
-    jobs = resting.jobs | {job.id: job for job in (*cluster.jobs, *queue)}
+    jobs = {job.id: job for job in (*cluster.jobs, *queue)}
     answers: QueueResponses = {
         job.id: WaitExplanation(Reason.SECRETS_LOCKED, cluster.secret_problems[job.id])
         for job in queue
         if job.id in cluster.secret_problems
     }
     without_turn = explain_parallel_limits(jobs.values())
-    queued_ids = {*resting.requests, *(job.id for job in queue)}
-    answers |= {job_id: without_turn[job_id] for job_id in queued_ids & without_turn.keys()}
-    requests = {job_id: one for job_id, one in resting.requests.items() if job_id not in answers}
+    answers |= {job.id: without_turn[job.id] for job in queue if job.id in without_turn}
     queue = [job for job in queue if job.id not in answers]
     # Ray does not answer, so nothing can be scheduled. A job that has a reason from the scheduler
     # keeps it, because that says more.
@@ -83,31 +70,27 @@ def decide_queue(
         no_answer = WaitExplanation(
             Reason.UNREACHABLE, "the cluster does not answer, so no job can start"
         )
-        queue += (jobs[job_id] for job_id in requests)
         answers |= {
             job.id: no_answer._replace(claim=job.turn.claim)
             for job in queue
             if job.reason not in SCHEDULER_REASONS
         }
-        return QueueDecision(_keep_changed_answers(answers, resting), jobs=jobs)
+        return QueueDecision(answers, jobs=jobs)
     broken: dict[str, str] = {}
+    requests = {}
     for job in queue:
         with guard_rule(broken, job.id, "schedule this job"):
             requests[job.id] = build_waiting_request(
                 job, cluster.attempts.get(job.id), cluster.scheduler_config, now
             )
-    queue_decision = _run_scheduler(cluster, jobs, requests, resting, broken, now)
-    news = _keep_changed_answers(answers, resting) | _keep_changed_answers(
-        queue_decision.answers, resting
-    )
-    return replace(queue_decision, answers=news, broken=broken)
+    decision = _run_scheduler(cluster, jobs, requests, broken, now)
+    return replace(decision, answers=answers | decision.answers, broken=broken)
 
 
 def _run_scheduler(
     cluster: ClusterView,
     jobs: dict[str, Job],
     pending: dict[str, PlacementRequest],
-    resting: RestingJobs,
     broken: dict[str, str],
     now: float,
 ) -> QueueDecision:
@@ -137,16 +120,10 @@ def _run_scheduler(
     )
     pool = NodePool(list_node_capacities(usable, cluster.attempts.values(), cluster.groups))
     requests = list(pending.values())
-    # A steady job is one that trains and has reported no news. Reuse the scheduler's view of it
-    # from an earlier pass. That is None if the view changes with time.
-    cached_jobs = {job_id: one.running_job for job_id, one in resting.steady.items()}
     running_jobs = []
     for job, attempt in running:
         with guard_rule(broken, job.id, "schedule this job"):
-            running_job = cached_jobs.get(job.id) or build_running_job(
-                job, attempt, cluster, nodes, now
-            )
-            running_jobs.append(running_job)
+            running_jobs.append(build_running_job(job, attempt, cluster, nodes, now))
     gpu_types = {node.id: node.gpu_type or "" for node in nodes.values() if node.gpus}
     schedule = schedule_jobs(
         requests + growing,
@@ -162,14 +139,6 @@ def _run_scheduler(
         schedule=schedule,
         jobs=jobs,
     )
-
-
-def _keep_changed_answers(answers: QueueResponses, resting: RestingJobs) -> QueueResponses:
-    """Drop the answers that equal what a resting job has saved already."""
-    get_saved_answer = resting.answers.get
-    return {
-        job_id: answer for job_id, answer in answers.items() if answer != get_saved_answer(job_id)
-    }
 
 
 def with_newest_reports(cluster: ClusterView) -> ClusterView:

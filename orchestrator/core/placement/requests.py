@@ -8,7 +8,6 @@ nodes, ``idle`` those of spares, and ``shunned`` the ids of nodes that it cannot
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -42,24 +41,6 @@ def build_waiting_request(
         avoided_nodes=find_suspect_nodes(job, attempt) | job.turn.node_history.avoided,
         claim=job.turn.claim,
     )
-
-
-def standing_changes_at(
-    job: Job, attempt: Attempt | None, config: SchedulerConfig, now: float
-) -> float:
-    """Return the time until which further waiting does not change a job's standing in the queue.
-
-    Its standing is its queue level (lower levels go first), and whether it is overdue, which it is
-    after waiting ``max_wait_s`` in all. The result is a second early, to allow for rounding. It is
-    infinite once the job is overdue.
-    """
-    began_at = waiting_since(job, attempt) - job.waits.queued_s  # as if all its waits were one
-    # The level may drop after half of ``max_wait_s``. Within a second of that moment or of becoming
-    # overdue, the result lies in the past, so the scheduler looks at the job again.
-    for change_at in (began_at + config.max_wait_s / 2, began_at + config.max_wait_s):
-        if now < change_at + 1.0:
-            return change_at - 1.0
-    return math.inf
 
 
 def min_nodes_to_start(job: Job) -> int:

@@ -96,7 +96,7 @@ class QuotaAccount:
         self.unpreemptible_gpus = self._count_unpreemptible_gpus(self.running_jobs)
         self._evicted_gpus = 0.0  # GPUs that victims still hold
         self._charges: dict[RunningJob, GpuCounts] = {}
-        self._usage: _QuotaUsage | None = None  # None after each change
+        self._usage: _QuotaUsage | None = None  # None if it must be computed again
 
     def add(self, job: RunningJob) -> None:
         insort(self.running_jobs, job, key=_KEY)
@@ -109,11 +109,15 @@ class QuotaAccount:
 
         A victim that keeps other nodes is not asked for more until it has left these.
         """
-        self.running_jobs.remove(victim)
+        position = self.running_jobs.index(victim)
+        del self.running_jobs[position]
+        if self._usage and victim in self._usage.borrowers:  # it left the quota as it was
+            del self._usage.left_after[position + 1]
+        else:
+            self._usage = None
         self.used_gpus -= victim.gpus
         self.unpreemptible_gpus -= self._count_unpreemptible_gpus([victim])
         self._evicted_gpus += victim.requirements.gpus * len(nodes)
-        self._usage = None
         kept_nodes = tuple(node for node in victim.nodes if node not in nodes)
         if kept_nodes:
             self.add(replace(victim, nodes=kept_nodes, spare_nodes=frozenset(), cannot_yield=True))
