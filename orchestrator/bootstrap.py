@@ -30,7 +30,7 @@ from orchestrator.adapters.storage.access import restrict_storage
 from orchestrator.adapters.storage.bundles import BundleStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.storage.location_check import require_home, require_marker
-from orchestrator.adapters.storage.node_proofs import NodeProofs
+from orchestrator.adapters.storage.node_check import SharedStorageCheck
 from orchestrator.adapters.storage.uploads import UploadStore
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.access.isolation import DEFAULT_UIDS
@@ -46,7 +46,6 @@ from orchestrator.ports import (
     GroupBackend,
     MonitorBackend,
     NodeBackend,
-    StorageProofs,
     WallClock,
 )
 from orchestrator.principal import Principal
@@ -182,7 +181,7 @@ def assemble_control_plane(
     *,
     ranks_may_outlive_ray: bool = False,
     monitors: MonitorBackend | None = None,
-    proofs: StorageProofs | None = None,
+    storage_check: SharedStorageCheck | None = None,
     costs: CostService | None = None,
     config: SchedulerConfig | None = None,
     user_limits: UserLimits | None = None,
@@ -258,7 +257,7 @@ def assemble_control_plane(
         secrets,
         inventory.refresh_after_attempt,
         ranks_may_outlive_ray=ranks_may_outlive_ray,
-        node_pass=NodePass(store.nodes, monitors, clock, wake, proofs=proofs),
+        node_pass=NodePass(store.nodes, monitors, clock, wake, storage=storage_check),
         config=config,
         with_user=unix_users.with_user,
         cost_pass=CostPass(store.limits, costs),
@@ -399,7 +398,9 @@ def _assemble_for_ray(
         keys=partial(secrets_keys, settings),
         ranks_may_outlive_ray=bool(settings.ray_address or settings.cluster_host),
         monitors=make_monitor_client(cluster, settings),
-        proofs=NodeProofs(settings.storage, cluster.monitors.prove_storage, is_embedded, wake.set),
+        storage_check=SharedStorageCheck(
+            settings.storage, cluster.monitors.prove_storage, is_embedded
+        ),
         costs=CostService(store, clock, settings.prices, settings.currency),
         config=settings.scheduler_config,
         uids=settings.uids,

@@ -5,23 +5,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Hashable, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from orchestrator.core.actions import JobUpdate
-from orchestrator.core.insights.gpu_use import GpuSample
-from orchestrator.core.ledger.idle_gpus import CapacityByHour
 from orchestrator.core.model.entities import Attempt, AwaitedJob, GroupView, Job, Node
 from orchestrator.core.model.projects import Project
-from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import ClusterAlarms, NodeEventRecord, NodeRecord
-from orchestrator.core.nodes.shared_storage import StorageProof
+from orchestrator.core.nodes.records import NodeRecord
 from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
-from workers.contract.health import CheckLevel, CheckResult, HealthReport, MonitorOrders, Usage
-from workers.contract.messages import CheckpointRecord, Incident
+from workers.contract.health import CheckLevel, CheckResult, HealthReport, MonitorOrders
+from workers.contract.messages import CheckpointRecord
 from workers.contract.secrets import Secrets
 
 
@@ -165,70 +161,10 @@ class MonitorBackend(Protocol):
         ...
 
 
-class StorageProofs(Protocol):
-    """Proofs that nodes share the server's storage."""
-
-    def proofs(
-        self, nodes: Sequence[Node], occasions: Mapping[str, Hashable]
-    ) -> dict[str, StorageProof]:
-        """Return the newest proof of each node that needs one, by id.
-
-        Starts another if the node's occasion changes. Waits for none.
-        """
-        ...
-
-
 class NodeStore(Protocol):
-    """Nodes in SQL, by name.
-
-    Every method is one transaction. Raises Unavailable if the database does not respond.
-    """
+    """What the control loop reads of the stored nodes."""
 
     def records(self) -> dict[str, NodeRecord]: ...
-
-    def alarms(self) -> ClusterAlarms: ...
-
-    def blaming(self, after: int, since: float) -> list[tuple[int, Incident]]:
-        """Return the incidents that blame a node, with their ids, oldest first.
-
-        Only those after the id ``after`` and after the Unix time ``since`` count.
-        """
-        ...
-
-    def jobs(self) -> dict[str, list[str]]:
-        """Return the ids of the jobs that hold each node, by the node's Ray id."""
-        ...
-
-    def history(self, name: str | None, limit: int) -> list[NodeEventRecord]:
-        """Return the newest events of a node, or (None) of the cluster, oldest first."""
-        ...
-
-    def usage(self, names: Sequence[str]) -> dict[str, Usage]:
-        """Return the newest sample of those nodes that have one."""
-        ...
-
-    def gpu_history(self, name: str) -> list[GpuSample]:
-        """Return the samples of a node's GPUs, oldest first."""
-        ...
-
-    def save_usage(self, usage: Mapping[str, Usage], fence: int, at: float) -> None:
-        """Replace the newest samples of these nodes, and add their GPUs to the history.
-
-        ``at``: Unix seconds. Raises LeaseLost.
-        """
-        ...
-
-    def add_capacity(self, hours: CapacityByHour, fence: int) -> None:
-        """Add GPU seconds to the record of these hours. Raises LeaseLost."""
-        ...
-
-    def save(self, plan: NodePlan, fence: int | None) -> None:
-        """Save all of a plan or nothing.
-
-        ``fence``: None for a person's request. Raises VersionConflictError if a record has changed,
-        LeaseLost.
-        """
-        ...
 
 
 class ProjectStore(Protocol):

@@ -59,6 +59,11 @@ def to_local_time(at: float) -> datetime:
     return datetime.fromtimestamp(min(at, LAST_TIME), ZONE.get())
 
 
+def unix(time: str) -> float:
+    """Return a time of a REST answer in Unix seconds."""
+    return datetime.fromisoformat(time).timestamp()
+
+
 def zone(at: float) -> str:
     """Return the name of the reader's zone at a Unix time: UTC, CET."""
     return f"{to_local_time(at):%Z}"

@@ -24,6 +24,7 @@ FILTERS = (
     formats.when,
     formats.ago,
     formats.zone,
+    formats.unix,
 )
 TEMPLATES = Environment(
     loader=PackageLoader("api.pages"),

@@ -32,7 +32,7 @@ BODIES: dict[str, dict[str, Any]] = {
     "NodeRequest": {"reason": "maintenance"},
     "DrainRequest": {"reason": "driver update", "deadline_s": 600},
     "UncordonRequest": {"reason": "repaired"},
-    "ClearRequest": {"reason": "repaired"},
+    "CheckRequest": {"reason": "repaired", "clear": True},
     "ProjectRequest": {"quota": 8, "limit": 16},
     "TargetRequest": {
         "name": "on-call",

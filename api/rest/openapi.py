@@ -18,7 +18,7 @@ from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.report import RankPhase, Source
 from keepstep.protocol.verification import Verification
 from orchestrator.core.access.permissions import UserRole
-from orchestrator.core.model.entities import NodeState, Wish
+from orchestrator.core.model.entities import DesiredNodeState, NodeState
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.nodes.advice import NodeStatus
 from workers.contract.health import CheckLevel, CheckStatus, ConditionStatus, HealthAction, Severity
@@ -42,7 +42,7 @@ ENUMS = (
     Source,
     UserRole,
     Verification,
-    Wish,
+    DesiredNodeState,
 )
 _ENUM_NAMES = {frozenset(enum): enum.__name__ for enum in ENUMS}
 _ANSWER_TYPES = {name: kind for name, kind in vars(schemas).items() if is_typeddict(kind)}

@@ -70,7 +70,7 @@ SECTIONS = {
         "drill",
     ),
     "Data and results": ("upload", "files", "download"),
-    "Nodes": ("node", "join", "top", "record"),
+    "Nodes": ("node", "join", "top"),
     "Team": ("login", "logout", "project", "user", "token", "target", "audit"),
     "Server": ("up", "down", "demo", "doctor", "db"),
 }
@@ -240,7 +240,6 @@ SERVER_COMMANDS = (
     "head",
     "worker",
     "doctor",
-    "record",
     "demo",
     "db",
 )
@@ -270,12 +269,14 @@ def add_server_commands() -> bool:
     return bool(entries)
 
 
-def _choose_app(word: str) -> typer.Typer:
+def _choose_app(word: str = "", subcommand: str = "") -> typer.Typer:
     """Return an app that has only the command ``word``, or else the full app.
 
     That saves time: building all commands takes a tenth of a second, and so does the search for
     the server's commands.
     """
+    if word == "node" and subcommand in ("", "record", "-h", "--help"):
+        add_server_commands()
     narrowed = copy(app)
     narrowed.registered_commands = [
         command for command in app.registered_commands if command.name == word
@@ -319,7 +320,7 @@ def main() -> None:
     # Errors must be JSON even if parsing fails, so look for the option ourselves.
     as_json = "--json" in takewhile(lambda word: word != "--", sys.argv)
     try:
-        chosen_app = _choose_app(sys.argv[1] if len(sys.argv) > 1 else "")
+        chosen_app = _choose_app(*sys.argv[1:3])
         # In standalone mode, typer prints usage errors itself, as text. For JSON, it must raise
         # them instead.
         sys.exit(chosen_app(standalone_mode=not as_json))

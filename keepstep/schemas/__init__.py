@@ -68,6 +68,7 @@ from keepstep.schemas.nodes import (
     Cluster,
     Condition,
     Cordon,
+    DesiredNodeState,
     GpuUsage,
     Invitation,
     Node,
@@ -75,7 +76,6 @@ from keepstep.schemas.nodes import (
     NodeState,
     NodeStatus,
     Usage,
-    Wish,
 )
 from keepstep.schemas.problems import FieldProblem, Problem
 from keepstep.schemas.receivers import NewTarget, Target, TargetTest
@@ -102,6 +102,7 @@ __all__ = [
     "Cluster",
     "Condition",
     "Cordon",
+    "DesiredNodeState",
     "Drill",
     "Event",
     "Exec",
@@ -161,5 +162,4 @@ __all__ = [
     "User",
     "UserRole",
     "Verdict",
-    "Wish",
 ]

@@ -10,7 +10,7 @@ from keepstep.schemas.formats import SchemaKeywords, Time
 
 NodeState = Literal["READY", "UNREACHABLE"]
 NodeStatus = Literal["healthy", "warning", "cordoned", "draining", "drained", "lost"]
-Wish = Literal["schedulable", "cordoned", "draining"]
+DesiredNodeState = Literal["schedulable", "cordoned", "draining"]
 CheckLevel = Literal["quick", "load"]
 CheckStatus = Literal["passed", "failed", "skipped", "busy", "unknown"]
 
@@ -39,9 +39,9 @@ class Condition(TypedDict):
 
 
 class Cordon(TypedDict):
-    """An owner's wish to keep jobs off a node."""
+    """An owner's request to keep jobs off a node."""
 
-    wish: Wish
+    wish: DesiredNodeState
     owner: str
     """`keepstep`, `the cloud`, or the person who asked."""
     reason: str
@@ -131,7 +131,7 @@ class Node(TypedDict):
     """true if this server cannot reach Ray, so the fields above are the last ones that
     were saved.
     """
-    wish: Wish
+    wish: DesiredNodeState
     """What people or KeepStep want: the strictest of `cordons`."""
     cordons: list[Cordon]
     """At most one by a person and one by KeepStep."""
@@ -145,6 +145,10 @@ class Node(TypedDict):
     """What happens next."""
     remedy: str | None
     """What you should do. null: nothing."""
+    needs_action: bool
+    """true if a person should look at it."""
+    takes_jobs: bool
+    """false if it is lost, cordoned, shutting down, or lacks the storage."""
     jobs: list[str]
     """Ids of the jobs on it."""
     conditions: list[Condition]

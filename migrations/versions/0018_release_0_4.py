@@ -29,9 +29,7 @@ def upgrade() -> None:
     op.drop_table("past_jobs")
     op.drop_table("past_failures")
     op.execute("ALTER TABLE jobs DROP COLUMN estimated_start_at")
-    op.add_column("nodes", sa.Column("drill_at", sa.Double()))
-    op.add_column("nodes", sa.Column("drilled_job", sa.Text))
-    op.add_column("nodes", sa.Column("avoided_at", sa.Double, nullable=False, server_default=sa.text("0")))
+    _merge_node_columns()
     op.add_column("jobs", sa.Column("first_job_id", sa.Text))
 
 
@@ -98,6 +96,37 @@ def _drop_claims() -> None:
     for job_id, stored in connection.execute(sa.select(jobs).where(jobs.c.turn.contains('"evictions"'))).all():
         turn = json.dumps(json.loads(stored) | {"claim": None})
         connection.execute(sa.update(jobs).filter_by(id=job_id).values(turn=turn))
+
+
+def _merge_node_columns() -> None:
+    """Store each node's record as one document. Pending checks are dropped, and come again."""
+    documents = ["seen", "ids", "manual", "automatic", "notice", "reported", "found", "ignored"]
+    documents += ["strikes", "losses", "returns", "last_check"]
+    values = ["uncordoned_at", "monitor_memory", "incidents_seen", "checks_since_pass"]
+    op.execute("ALTER TABLE nodes RENAME COLUMN wish TO desired")
+    op.add_column("nodes", sa.Column("record", sa.Text, nullable=False, server_default="null"))
+    connection = op.get_bind()
+    for row in connection.execute(sa.text("SELECT * FROM nodes")).mappings().all():
+        record = {name: row[name] for name in ("name", "seen_since", *values)}
+        try:
+            record |= {name: json.loads(row[name], object_hook=_rename_wish) for name in documents}
+        except ValueError:  # the server replaces a damaged record
+            continue
+        record["monitor_conditions"] = record.pop("reported")
+        # Nothing would end these conditions any more.
+        record["server_conditions"] = [
+            one for one in record.pop("found") if one["type"] != "StorageUnverified" and not one["subject"].startswith("worker ")
+        ]
+        update = sa.text("UPDATE nodes SET record = :record WHERE name = :name")
+        connection.execute(update, {"record": json.dumps(record), "name": row["name"]})
+    for name in (*documents, *values, "pending_check", "pending_clear"):
+        op.execute(f'ALTER TABLE nodes DROP COLUMN "{name}"')
+
+
+def _rename_wish(part: dict[str, Any]) -> dict[str, Any]:
+    if "wish" in part and ("owner" in part or "address" in part):  # a cordon or a worker
+        part["desired"] = part.pop("wish")
+    return part
 
 
 def _migrate_specs() -> None:

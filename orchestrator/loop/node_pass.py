@@ -4,10 +4,6 @@
   next one.
 - Checks and clears are saved as pending before they start. If the server dies, the next one runs
   them again.
-
-A node's monitor reports its conditions (faults). A "check" runs active tests there, and a "clear"
-ends conditions on request. An incident is a failure of a job, which may blame a node. ``cluster``
-is all that the reconciler has observed in this pass.
 """
 
 from __future__ import annotations
@@ -20,6 +16,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from orchestrator.adapters.db.repositories.nodes import SqlNodes
+from orchestrator.adapters.storage.node_check import SharedStorageCheck
 from orchestrator.core.ledger.idle_gpus import (
     CapacityByHour,
     GpuCapacity,
@@ -30,13 +28,12 @@ from orchestrator.core.ledger.idle_gpus import (
 from orchestrator.core.model.entities import ClusterView, Node
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.nodes.availability import apply_cordons
-from orchestrator.core.nodes.former_names import find_former_records
-from orchestrator.core.nodes.plan import NodePlan, NodePlanInput, plan_nodes
-from orchestrator.core.nodes.records import DAY, NodeRecord, PendingCheck, PendingClear
-from orchestrator.core.nodes.shared_storage import StorageProof, proof_trigger
+from orchestrator.core.nodes.checks import includes_network
+from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
+from orchestrator.core.nodes.records import DAY, CheckTrigger, NodeRecord, PendingCheck
 from orchestrator.errors import Unavailable
 from orchestrator.loop.usage_meter import UsageMeter
-from orchestrator.ports import MonitorBackend, NodeStore, StorageProofs, WallClock
+from orchestrator.ports import MonitorBackend, WallClock
 from orchestrator.services.event_log import log_node_events
 from workers.contract.health import (
     CheckLevel,
@@ -46,6 +43,7 @@ from workers.contract.health import (
     MonitorOrders,
 )
 from workers.contract.messages import Incident
+from workers.health.machine_reports import merge_checks
 from workers.system.background import start_thread
 
 _log = logging.getLogger(__name__)
@@ -62,7 +60,7 @@ INCIDENT_SETTLES_S = 120.0
 MAX_CALLS = 8
 MAX_LOAD_CHECKS = 4
 MAX_PARTNERS = 8  # offered to a network check
-MonitorRequest = PendingCheck | PendingClear
+MonitorRequest = PendingCheck | float  # a check, or the time of a request to clear
 
 
 class NodePass:
@@ -73,14 +71,14 @@ class NodePass:
 
     def __init__(
         self,
-        store: NodeStore,
+        store: SqlNodes,
         monitors: MonitorBackend | None,
         clock: WallClock,
         wake: threading.Event,
         submit: Callable[[Callable[[], Any]], Future[Any]] = start_thread,
-        proofs: StorageProofs | None = None,
+        storage: SharedStorageCheck | None = None,
     ) -> None:
-        self._proofs = proofs
+        self._storage = storage
         self._store = store
         self._monitors = monitors
         self._clock = clock
@@ -103,22 +101,18 @@ class NodePass:
             return cluster
         records = self._store.records()
         now = self._clock.now()
-        observed = self._observe(cluster, cluster.nodes, records, now)
+        remote = self._storage.find_remote_names(cluster.nodes) if self._storage else set()
+        observed = self._observe(cluster, cluster.nodes, records, remote, now)
 
         plan = plan_nodes(observed, now)
-        self._save(plan, fence)
-        # Later passes need not read the incidents that are too old to change.
+        if plan.changes or plan.forget or plan.alarms:
+            self._store.save(plan, fence)
+            log_node_events(plan.all_events)
         self._skip_settled_incidents(observed.incidents, now)
-        # Apply the saved changes to our copy of the records. A renamed node loses its former ones.
-        replaced = {record.name for change in plan.changes for record in change.former}
-        records = {name: record for name, record in records.items() if name not in replaced}
         records |= {change.record.name: change.record for change in plan.changes}
 
-        self._start_calls(records, observed.busy)
-        # Show the scheduler which nodes may take jobs.
-        cluster = apply_cordons(
-            cluster, records, now, monitored=self._monitors is not None, proofs=observed.proofs
-        )
+        self._start_calls(records, observed.busy, remote)
+        cluster = apply_cordons(cluster, records, now)
         # The rest is bookkeeping: the cluster's GPU time, and the use of GPUs.
         self._capacity.update(cluster, fence, now)
         idle_gpus = self._usage.update(cluster, records, self._reports, fence, now)
@@ -129,6 +123,7 @@ class NodePass:
         cluster: ClusterView,
         nodes: Sequence[Node],
         records: Mapping[str, NodeRecord],
+        remote: set[str],
         now: float,
     ) -> NodePlanInput:
         """Collect the input of the node rules from the monitors and the database."""
@@ -138,10 +133,6 @@ class NodePass:
             if attempt.state is not AttemptState.ENDED
             for place in attempt.nodes
         }
-        # A renamed node has no record yet, so the one under its former name stands in.
-        renamed = {name: former[0] for name, former in find_former_records(records, nodes).items()}
-        # The last day's incidents that blame a node. Skip those that an earlier pass has read and
-        # that are too old to change.
         incidents = self._store.blaming(self._last_settled_incident_id, now - DAY)
         # A job that has just failed may have found a fault that our last reports lack.
         has_new_incident = bool(incidents) and incidents[-1][0] != self._newest_incident_id
@@ -149,15 +140,15 @@ class NodePass:
             self._newest_incident_id = incidents[-1][0]
         reuse_s = min(LONGEST_REUSE_S, REUSE_S_PER_NODE * len(nodes))
         if has_new_incident or abs(now - self._reports_at) >= reuse_s:
-            self._read_reports({**records, **renamed}, now)
+            self._read_reports(records, now)
         check_results, reports_after_clear = self._collect_results(records)
         # The regular reports may be older than a clear, and still show its condition.
         self._reports |= reports_after_clear
-        alarms = self._store.alarms()
+        with_gpus = {node.name for node in nodes if node.gpus}
         return NodePlanInput(
             records=records,
             nodes=nodes,
-            alarms=alarms,
+            alarms=self._store.alarms(),
             busy=busy_node_ids,
             reports=self._reports,
             incidents=incidents,
@@ -165,7 +156,7 @@ class NodePass:
             cleared=reports_after_clear,
             bundles={job.id: job.spec.bundle for job in cluster.jobs},
             jobs=cluster.jobs,
-            proofs=self._read_proofs(nodes, records),
+            checked_first=remote | with_gpus if self._monitors else (),
         )
 
     def _skip_settled_incidents(
@@ -206,23 +197,6 @@ class NodePass:
         except Unavailable as error:
             _log.warning("cannot read the nodes' monitors: %s", error)
 
-    def _read_proofs(
-        self, nodes: Sequence[Node], records: Mapping[str, NodeRecord]
-    ) -> dict[str, StorageProof]:
-        """Return what is known about each node's access to the shared storage, by Ray id.
-
-        A node must prove it again when its ``proof_trigger`` changes, such as after a new mount.
-        """
-        if self._proofs is None:
-            return {}
-        return self._proofs.proofs(
-            nodes,
-            {
-                node.id: proof_trigger(records.get(node.name), self._reports.get(node.name))
-                for node in nodes
-            },
-        )
-
     def _collect_results(
         self, records: Mapping[str, NodeRecord]
     ) -> tuple[dict[str, tuple[CheckResult, ...]], dict[str, HealthReport]]:
@@ -239,7 +213,7 @@ class NodePass:
                 continue
             error = future.exception()
             record = records.get(name)
-            if record is None or request not in (record.pending_check, record.pending_clear):
+            if record is None or request not in (record.pending_check, record.clear_requested_at):
                 del self._calls[name]
             elif isinstance(request, PendingCheck):
                 checked[name] = (
@@ -256,65 +230,60 @@ class NodePass:
                 del self._calls[name]
         return checked, cleared
 
-    def _save(self, plan: NodePlan, fence: int) -> None:
-        if plan.changes or plan.forget or plan.alarms:
-            self._store.save(plan, fence)
-            log_node_events(plan.all_events)
-
     def _start_calls(
-        self, records: Mapping[str, NodeRecord], busy_node_ids: Collection[str]
+        self, records: Mapping[str, NodeRecord], busy_ids: Collection[str], remote: Collection[str]
     ) -> None:
         """Start the pending checks and clears in the background, as far as the limits allow."""
         running = {
-            name: request for name, (request, future) in self._calls.items() if not future.done()
+            name: request for name, (request, call) in self._calls.items() if not call.done()
         }
-        for name, request in _list_pending_requests(records):
+        for record, request in _list_pending_requests(records):
             if len(running) >= MAX_CALLS:
                 return
-            last_request, _ = self._calls.get(name, (None, None))
-            # One call per node at a time. An equal request has finished, and its result awaits
-            # saving.
-            if name in running or last_request == request:
+            # One call per node at a time. An equal request has finished, and awaits saving.
+            last_request, _ = self._calls.get(record.name, (None, None))
+            if record.name in running or last_request == request:
                 continue
-            # A check under load needs the node for itself. It also takes long, so such checks must
-            # not fill all places.
-            if _is_load_check(request):
-                running_load_checks = sum(map(_is_load_check, running.values()))
-                if records[name].is_held(busy_node_ids) or running_load_checks >= MAX_LOAD_CHECKS:
-                    continue
-            # Partners for a network check: other nodes that are in service and have no job.
+            load_check_count = sum(map(_is_load_check, running.values()))
+            must_wait = record.is_held(busy_ids) or load_check_count >= MAX_LOAD_CHECKS
+            if _is_load_check(request) and must_wait:
+                continue
             idle_names = [
                 other.name
                 for other in records.values()
-                if other.takes_jobs and other.name != name and not other.is_held(busy_node_ids)
+                if other.takes_jobs and other is not record and not other.is_held(busy_ids)
             ]
             partners = idle_names[:MAX_PARTNERS]
-            future = self._submit(partial(self._call_monitor, name, request, partners))
-            self._calls[name] = (request, future)
-            running[name] = request
+            future = self._submit(partial(self._call, record, request, partners, remote))
+            self._calls[record.name] = (request, future)
+            running[record.name] = request
             future.add_done_callback(self._wake_on_success)
 
     def _wake_on_success(self, future: Future[Any]) -> None:
         if future.exception() is None:  # a call that fails at once must not make the loop spin
             self._wake.set()
 
-    def _call_monitor(
-        self, name: str, request: MonitorRequest, partners: Sequence[str]
+    def _call(
+        self,
+        record: NodeRecord,
+        request: MonitorRequest,
+        partners: Sequence[str],
+        remote: Collection[str],
     ) -> HealthReport | tuple[CheckResult, ...]:
-        """Clear a node's condition and return its new report, or check it and return the results.
+        """Clear a node's conditions and return its new report, or check it and return the results.
 
-        ``partners``: idle nodes for the network check, which runs only if no other check failed.
+        ``partners``: idle nodes for the network check, which runs only if no other part has failed.
         """
+        name = record.name
         if self._monitors is None:
             raise Unavailable("the node has no monitor")
-        if isinstance(request, PendingClear):
-            return self._monitors.clear(name, request.condition)
+        if not isinstance(request, PendingCheck):
+            return self._monitors.clear(name, None)
         results = self._monitors.check(name, request.level)
-        if (
-            request.network
-            and partners
-            and all(result.status is not CheckStatus.FAILED for result in results)
-        ):
+        if self._storage and name in remote:
+            results += merge_checks([self._storage.run(worker.id)] for worker in record.workers)
+        has_failed = any(result.status is CheckStatus.FAILED for result in results)
+        if includes_network(record, request) and partners and not has_failed:
             results += (self._monitors.check_network([name], partners)[name],)
         return results
 
@@ -323,20 +292,19 @@ def _is_load_check(request: MonitorRequest) -> bool:
     return isinstance(request, PendingCheck) and request.level is CheckLevel.LOAD
 
 
-def _list_pending_requests(records: Mapping[str, NodeRecord]) -> list[tuple[str, MonitorRequest]]:
-    """Return each reachable node's name and next request: oldest first, routine checks last."""
-    requests = {}
-    for name, record in records.items():
-        request = record.pending_clear or record.pending_check
-        if record.reachable and request:
-            requests[name] = request
-
-    def sort_key(name: str) -> tuple[bool, float]:
-        request = requests[name]
-        is_routine = isinstance(request, PendingCheck) and request.routine
-        return is_routine, request.at
-
-    return [(name, requests[name]) for name in sorted(requests, key=sort_key)]
+def _list_pending_requests(
+    records: Mapping[str, NodeRecord],
+) -> list[tuple[NodeRecord, MonitorRequest]]:
+    """Return each node's next request: clears first, then checks by age, and routine ones last."""
+    clears: list[tuple[NodeRecord, MonitorRequest]] = []
+    checks = []
+    for record in records.values():
+        if record.clear_requested_at is not None:
+            clears.append((record, record.clear_requested_at))
+        elif record.pending_check:
+            checks.append((record, record.pending_check))
+    checks.sort(key=lambda pair: (pair[1].trigger is CheckTrigger.ROUTINE, pair[1].at))
+    return [*clears, *checks]
 
 
 class CapacityMeter:
@@ -346,7 +314,7 @@ class CapacityMeter:
     stopped is unknown time.
     """
 
-    def __init__(self, store: NodeStore) -> None:
+    def __init__(self, store: SqlNodes) -> None:
         self._store = store
         self._fence: int | None = None
         self._gpus: dict[LabelPairs, GpuCapacity] = {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
+from orchestrator.adapters.db.repositories.nodes import SqlNodes
 from orchestrator.core.insights.gpu_use import (
     SAMPLE_S,
     HeldGpu,
@@ -14,7 +15,6 @@ from orchestrator.core.insights.gpu_use import (
 )
 from orchestrator.core.model.entities import ClusterView, IdleGpus
 from orchestrator.core.nodes.records import NodeRecord
-from orchestrator.ports import NodeStore
 from workers.contract.health import HealthReport, Usage
 from workers.health.machine_reports import merge_usage
 
@@ -28,7 +28,7 @@ class UsageMeter:
     Remembers unused GPUs only in memory, so a new server measures them again.
     """
 
-    def __init__(self, store: NodeStore) -> None:
+    def __init__(self, store: SqlNodes) -> None:
         self._store = store
         self._unused_since: dict[HeldGpu, float] = {}
         self._idle: dict[str, IdleGpus] = {}

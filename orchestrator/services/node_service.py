@@ -2,10 +2,6 @@
 
 They only save what a person wants; the reconciler does the work. They need only the database. While
 Ray does not respond, they use what the reconciler saw last. All can raise the store's Unavailable.
-
-A node is a machine, known by its name. Each Ray node on it is a "worker". To cordon a node keeps
-new jobs off it, and to drain it also moves its jobs away. The "breaker" trips when KeepStep has
-cordoned too many nodes by itself, and stops further automatic cordons.
 """
 
 from __future__ import annotations
@@ -16,11 +12,11 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from orchestrator.adapters.db.repositories.nodes import SqlNodes
 from orchestrator.core.insights.gpu_use import GpuSample
-from orchestrator.core.model.entities import Node, Wish
+from orchestrator.core.model.entities import DesiredNodeState, Node
 from orchestrator.core.nodes import operator_requests
 from orchestrator.core.nodes.advice import NodeAdvice, explain_node, raised_alarms
-from orchestrator.core.nodes.former_names import find_former_records
 from orchestrator.core.nodes.observation import is_forgotten, observe_nodes
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import (
@@ -31,7 +27,7 @@ from orchestrator.core.nodes.records import (
     NodeRecord,
 )
 from orchestrator.errors import NotFoundError, Unavailable, VersionConflictError
-from orchestrator.ports import NodeBackend, NodeStore, WallClock
+from orchestrator.ports import NodeBackend, WallClock
 from orchestrator.principal import ScopedService
 from orchestrator.services.event_log import log_node_events
 from workers.contract.health import Usage
@@ -60,66 +56,52 @@ class NodeService(ScopedService):
     """
 
     def __init__(
-        self, store: NodeStore, nodes: NodeBackend, clock: WallClock, wake: threading.Event
+        self, store: SqlNodes, nodes: NodeBackend, clock: WallClock, wake: threading.Event
     ) -> None:
         self._store = store
         self._nodes = nodes
         self._clock = clock
         self._wake = wake
 
-    def nodes(self) -> list[NodeView]:
+    def nodes(self, ask_ray: bool = True) -> list[NodeView]:
         """Return all nodes by name, each once for each worker.
 
         Raises Unavailable if Ray does not respond and no node is stored.
         """
-        ray_nodes = self._list_ray_nodes()
-        now = self._clock.now()
-        views = self.explain(
-            [record for record in self._read_records(ray_nodes) if _is_listed(record, now)],
-            stale=ray_nodes is None,
-        )
+        views = self._list_machines(self._list_ray_nodes() if ask_ray else None)
         return [_narrow_to_worker(view, worker) for view in views for worker in view.record.workers]
 
-    def node(self, ref: str) -> NodeView:
+    def node(self, ref: str, ask_ray: bool = True) -> NodeView:
         """Return the node that ``ref`` names. Raises NotFoundError ``node_not_found``."""
-        return self._build_view(self._list_ray_nodes(), ref)
+        return self._build_view(self._list_ray_nodes() if ask_ray else None, ref)
 
     def stored(self) -> list[NodeView]:
         """Return all machines as the reconciler saw them last, without asking Ray."""
-        return self.explain(self.stored_records())
-
-    def stored_records(self) -> list[NodeRecord]:
-        """Like ``stored``, without jobs and advice, which take most of the time."""
-        now = self._clock.now()
-        return [record for record in self._read_records(ray_nodes=None) if _is_listed(record, now)]
+        return self._list_machines(ray_nodes=None)
 
     def head(self) -> NodeRecord | None:
         """Return the saved record of Ray's head, even if lists of nodes leave it out."""
-        for record in self._store.records().values():
-            if record.seen.head and record.reachable:
-                return record
-        return None
+        records = self._store.records().values()
+        return next((record for record in records if record.seen.head and record.reachable), None)
 
-    def stored_node(self, ref: str) -> NodeView:
-        """Like ``node``, without asking Ray."""
-        return self._build_view(ray_nodes=None, ref=ref)
+    def _list_machines(self, ray_nodes: Sequence[Node] | None) -> list[NodeView]:
+        now = self._clock.now()
+        records = [
+            record
+            for record in self._read_records(ray_nodes)
+            if not record.seen.is_server and not is_forgotten(record, now)
+        ]
+        return self._explain(records, stale=ray_nodes is None)
 
-    def explain(self, records: Sequence[NodeRecord], stale: bool = True) -> list[NodeView]:
-        """Return a view of each record, with the jobs that hold the node and advice for operators.
-
-        ``stale``: Ray has not just confirmed the records, so they show what was seen last.
-        """
+    def _explain(self, records: Sequence[NodeRecord], stale: bool) -> list[NodeView]:
         alarms = self._store.alarms()
-        jobs_by_node_id = self._store.jobs()
+        jobs_by_id = self._store.jobs()
         now = self._clock.now()
         views = []
         for record in records:
-            jobs = sorted(
-                {job for node_id in record.ids for job in jobs_by_node_id.get(node_id, ())}
-            )
-            views.append(
-                NodeView(record, jobs, explain_node(record, bool(jobs), alarms, now), stale)
-            )
+            jobs = sorted({job for node_id in record.ids for job in jobs_by_id.get(node_id, ())})
+            advice = explain_node(record, bool(jobs), alarms, now)
+            views.append(NodeView(record, jobs, advice, stale))
         return views
 
     def usage(self, views: Sequence[NodeView]) -> dict[str, Usage]:
@@ -142,15 +124,19 @@ class NodeService(ScopedService):
         return raised_alarms(self.alarms(), self.head())
 
     def cordon(
-        self, ref: str, reason: str, wish: Wish = Wish.CORDONED, deadline_s: float | None = None
+        self,
+        ref: str,
+        reason: str,
+        desired: DesiredNodeState = DesiredNodeState.CORDONED,
+        deadline_s: float | None = None,
     ) -> NodeView:
-        """Cordon or drain a node, as ``wish`` says.
+        """Cordon or drain a node, as ``desired`` says.
 
         ``deadline_s``: in how many seconds the machine goes away.
         """
         deadline = None if deadline_s is None else self._clock.now() + deadline_s
         view = self._change_node(
-            ref, lambda change, _: operator_requests.cordon_node(change, reason, wish, deadline)
+            ref, lambda change, _: operator_requests.cordon_node(change, reason, desired, deadline)
         )
         if deadline_s is not None:
             self.principal.audit(detail=f"with a deadline in {deadline_s:g} s")
@@ -166,9 +152,9 @@ class NodeService(ScopedService):
             ref, lambda change, busy: operator_requests.request_check(change, reason, busy)
         )
 
-    def clear(self, ref: str, reason: str, condition: str | None = None) -> NodeView:
+    def clear(self, ref: str, reason: str) -> NodeView:
         return self._change_node(
-            ref, lambda change, _: operator_requests.request_clear(change, reason, condition)
+            ref, lambda change, _: operator_requests.request_clear(change, reason)
         )
 
     def start_drill(self, ref: str, job_id: str) -> NodeView:
@@ -202,15 +188,12 @@ class NodeService(ScopedService):
         ray_nodes = self._list_ray_nodes()
         for _ in range(_TRIES):
             stored = self._store.records()
-            record = _find_record(self._read_records(ray_nodes), ref)
-            (view,) = self.explain([record])
+            view = self._build_view(ray_nodes, ref)
             # Start from the stored record: only the reconciler saves observations, with their
             # events.
             change = NodeChange(
                 stored.get(view.record.name, view.record), self._clock.now(), self.principal.actor
             )
-            # If the node has a new name, this change also replaces its records under the old ones.
-            change.former = find_former_records(stored, ray_nodes or ()).get(view.record.name, ())
             self.principal.audit(target=view.record.name)
             apply_request(change, bool(view.jobs))
             with suppress(VersionConflictError):
@@ -237,7 +220,7 @@ class NodeService(ScopedService):
     def _build_view(self, ray_nodes: Sequence[Node] | None, ref: str) -> NodeView:
         """Return the machine that ``ref`` names, or its worker if ``ref`` is that worker's id."""
         record = _find_record(self._read_records(ray_nodes), ref)
-        (view,) = self.explain([record], stale=ray_nodes is None)
+        (view,) = self._explain([record], stale=ray_nodes is None)
         if ref != record.name:
             for worker in record.workers:
                 if worker.id.startswith(ref):
@@ -254,10 +237,6 @@ class NodeService(ScopedService):
                 for name, change in observe_nodes(records, ray_nodes, now).items()
             }
         return sorted(records.values(), key=lambda record: _natural_sort_key(record.name))
-
-
-def _is_listed(record: NodeRecord, now: float) -> bool:
-    return not record.seen.is_server and not is_forgotten(record, now)
 
 
 def _narrow_to_worker(view: NodeView, worker: Node) -> NodeView:
@@ -278,7 +257,7 @@ def _natural_sort_key(name: str) -> str:
 
 
 def _find_record(records: Sequence[NodeRecord], ref: str) -> NodeRecord:
-    """Find a node by its name or Ray id, else by the start of an id, else by its address.
+    """Find a node by its name or Ray id, else by the start of an id.
 
     Raises NotFoundError ``node_not_found``.
     """

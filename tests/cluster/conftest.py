@@ -114,8 +114,9 @@ class Server:
     def forgive_nodes(self) -> None:
         """Without this, KeepStep would cordon a node that failed in the jobs of two tests."""
         for node in self.get("/nodes")["items"]:
-            for verb in ("clear", "uncordon"):
-                self.post(f"/nodes/{node['name']}/{verb}", {"reason": "the next test"})
+            if node["conditions"]:
+                self.post(f"/nodes/{node['name']}/check", {"reason": "the next test", "clear": True})
+            self.post(f"/nodes/{node['name']}/uncordon", {"reason": "the next test"})
 
     def start_monitor(self, name: str) -> None:
         """Start a node's monitor by asking for a check, and wait for the result."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Node, NodeState, Wish
+from orchestrator.core.model.entities import Attempt, DesiredNodeState, GroupPresence, GroupView, Node, NodeState
 from orchestrator.errors import LeaseLost, Unavailable
 from tests.simulation.clock import Crash, Dice, SimClock
 from tests.simulation.group import SimGroup
@@ -110,11 +110,14 @@ class SimCluster:
         self._answer()
         used = self._used()
         gpus = {node: 4 if "gpu_type" in self.labels.get(node, {}) else 0 for node in self.node_ids}
-        wishes = dict.fromkeys(self.cordoned, Wish.CORDONED) | dict.fromkeys((*self.draining, *self.shutdowns), Wish.DRAINING)
+        wishes = dict.fromkeys(self.cordoned, DesiredNodeState.CORDONED) | dict.fromkeys(
+            (*self.draining, *self.shutdowns), DesiredNodeState.DRAINING
+        )
         return tuple(
             Node(
                 node, node, "10.0.0.1", NodeState.UNREACHABLE if node in self.down else NodeState.READY, NODE_CPUS, gpus[node], 64.0,
-                NODE_CPUS - used[node], gpus[node], 64.0, labels=self.labels.get(node, {}), wish=wishes.get(node, Wish.SCHEDULABLE),
+                NODE_CPUS - used[node], gpus[node], 64.0, labels=self.labels.get(node, {}),
+                desired=wishes.get(node, DesiredNodeState.SCHEDULABLE),
                 deadline=self.deadlines.get(node),
             )
             for node in self.node_ids

@@ -8,6 +8,7 @@ from typing import Any
 
 import typer
 
+from keepstep.cli.commands.nodes import node
 from keepstep.client.errors import ServerDown
 from orchestrator.errors import Unavailable
 
@@ -23,8 +24,9 @@ def register(app: typer.Typer) -> None:
     # themselves.
     for command in (machine.head, machine.worker):
         app.command(hidden=True)(_explain_outages(command))
-    for command in (server.doctor, machine.record, server.demo):
+    for command in (server.doctor, server.demo):
         app.command()(_explain_outages(command))
+    node.command()(machine.record)
     db = typer.Typer(help="Back up, restore, upgrade or check the database.", no_args_is_help=True)
     for command in (
         database.backup,

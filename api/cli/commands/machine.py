@@ -1,4 +1,4 @@
-"""The commands `keepstep head`, `worker` and `record`, which run on one machine of a cluster."""
+"""The commands `keepstep head`, `worker` and `node record`, which run on one machine."""
 
 from __future__ import annotations
 

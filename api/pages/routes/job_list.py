@@ -14,6 +14,7 @@ from api.pages.rendering import render_page
 from api.pages.views import job_list, nodes
 from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.jobs import parse_labels
+from api.rest.serializers.nodes import serialize_cluster, serialize_nodes
 from orchestrator.core.model.states import ACTIVE, JobState
 from orchestrator.use_cases import UseCases
 
@@ -84,15 +85,13 @@ def jobs_page(
 
 
 def _summarize_cluster(use_cases: UseCases) -> dict[str, object]:
-    records = use_cases.nodes.stored_records()
-    capacity = nodes.summarize_capacity(records)
+    workers = serialize_nodes(use_cases.nodes, use_cases.nodes.nodes(ask_ray=False))
+    capacity = nodes.summarize_capacity(workers)
     return {
         "capacity": capacity,
         "barcode": draw_capacity_strip(capacity),
         "uses": USES,
-        "urgent": sum(
-            nodes.rate_urgency(record) is nodes.NodeUrgency.NEEDS_YOU for record in records
-        ),
-        "alarms": use_cases.nodes.raised_alarms(),
+        "urgent": len({node["name"] for node in workers if node["needs_action"]}),
+        "alarms": serialize_cluster(use_cases.nodes)["alarms"],
         "problem": use_cases.health.cluster_problem(),
     }

@@ -16,9 +16,10 @@ from api.pages.views import nodes
 from api.pages.views.gpu_chart import build_gpu_chart
 from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.nodes import NodeRefParam, NodeRequest
-from api.rest.serializers.nodes import MAX_HISTORY_EVENTS
-from orchestrator.core.model.entities import Wish
-from orchestrator.core.nodes.records import DAY, NodeRecord
+from api.rest.serializers.nodes import serialize_cluster, serialize_node, serialize_nodes
+from keepstep import schemas
+from orchestrator.core.model.entities import DesiredNodeState
+from orchestrator.core.nodes.records import DAY
 from orchestrator.core.spec.errors import InvalidSpecError
 from orchestrator.errors import RefusedError
 from orchestrator.services.node_service import NodeService
@@ -36,26 +37,21 @@ def nodes_page(
     q: JobSearchParam = "",
     cursor: CursorParam = None,
 ) -> Response:
-    records = use_cases.nodes.stored_records()
+    workers = serialize_nodes(use_cases.nodes, use_cases.nodes.nodes(ask_ray=False))
+    machines = {node["name"]: node for node in workers}.values()
     q = q.strip()
-    urgency = {record.name: nodes.rate_urgency(record) for record in records}
-    matching = [record for record in records if not q or nodes.matches_search(record, q)]
-    on_page, next_cursor = paginate(
-        sorted(matching, key=lambda record: urgency[record.name]), PAGE_SIZE, cursor
-    )
-    # Adding each node's jobs and advice is slow, so do it only for the nodes on this page.
-    views = use_cases.nodes.explain(on_page)
-    usage = use_cases.nodes.usage(views)
+    matching = [node for node in machines if not q or nodes.matches_search(node, q)]
+    on_page, next_cursor = paginate(sorted(matching, key=nodes.rate_urgency), PAGE_SIZE, cursor)
     return render_page(
         request,
         "nodes/list.html",
-        rows=[nodes.build_node_row(view, usage.get(view.record.name)) for view in views],
-        job_names=use_cases.queries.job_names({job for view in views for job in view.jobs}),
-        total=len(records),
-        urgent=sum(level is nodes.NodeUrgency.NEEDS_YOU for level in urgency.values()),
-        counts=Counter(urgency[record.name] for record in matching),
-        capacity=nodes.summarize_capacity(records),
-        raised=use_cases.nodes.raised_alarms(),
+        rows=[nodes.build_node_row(node) for node in on_page],
+        job_names=use_cases.queries.job_names({job for node in on_page for job in node["jobs"]}),
+        total=len(machines),
+        urgent=sum(node["needs_action"] for node in machines),
+        counts=Counter(map(nodes.rate_urgency, matching)),
+        capacity=nodes.summarize_capacity(workers),
+        raised=serialize_cluster(use_cases.nodes)["alarms"],
         cluster_problem=use_cases.health.cluster_problem(),
         q=q,
         cursor=cursor,
@@ -65,16 +61,15 @@ def nodes_page(
 
 @router.get("/nodes/{name}")
 def node_page(request: Request, use_cases: InjectedUseCases, name: NodeRefParam) -> Response:
-    view = use_cases.nodes.stored_node(name)
+    node = _read_node(use_cases, name)
     now = use_cases.clock.now()
     return render_page(
         request,
         "nodes/node.html",
-        row=nodes.build_node_row(view, use_cases.nodes.usage([view]).get(view.record.name)),
-        job_names=use_cases.queries.job_names(view.jobs),
-        gpu_chart=build_gpu_chart(use_cases.nodes.gpu_history(view.record.name), now - DAY, now),
-        actions=nodes.list_node_actions(view.record),
-        history=use_cases.nodes.history(view.record.name, MAX_HISTORY_EVENTS),
+        row=nodes.build_node_row(node),
+        job_names=use_cases.queries.job_names(node["jobs"]),
+        gpu_chart=build_gpu_chart(use_cases.nodes.gpu_history(node["name"]), now - DAY, now),
+        actions=nodes.list_node_actions(node),
         cluster_problem=use_cases.health.cluster_problem(),
     )
 
@@ -87,9 +82,9 @@ def confirm_node_action(
     action: Literal[NodeActionName, "act"],
 ) -> Response:
     """Ask the user to confirm an action. "act" offers all actions that suit the node."""
-    record = use_cases.nodes.stored_node(name).record
-    actions = nodes.list_node_actions(record) if action == "act" else [action]
-    return _render_confirmation(request, record, actions, form={})
+    node = _read_node(use_cases, name)
+    actions = nodes.list_node_actions(node) if action == "act" else [action]
+    return _render_confirmation(request, node, actions, form={})
 
 
 @router.post("/nodes/{name}/{action}")
@@ -105,20 +100,20 @@ def act_on_node(
         match action:
             case "cordon" | "drain":
                 view = service.cordon(
-                    name, reason, Wish.DRAINING if action == "drain" else Wish.CORDONED
+                    name,
+                    reason,
+                    DesiredNodeState.DRAINING if action == "drain" else DesiredNodeState.CORDONED,
                 )
             case "uncordon":
                 view = service.uncordon(name, reason, force="force" in form)
             case "check":
                 view = service.check(name, reason)
             case "clear":
-                view = service.clear(name, reason, form.get("condition") or None)
+                view = service.clear(name, reason)
     # Show the form again, with the reason for the refusal.
     except RefusedError as refused:
-        return _render_confirmation(
-            request, use_cases.nodes.stored_node(name).record, [action], form, refused
-        )
-    return redirect(nodes.node_page_path(view.record))
+        return _render_confirmation(request, _read_node(use_cases, name), [action], form, refused)
+    return redirect(nodes.node_page_path(view.record.name, view.record.seen.id))
 
 
 @router.get(BREAKER)
@@ -134,6 +129,10 @@ def reset_breaker(request: Request, use_cases: InjectedUseCases, form: CheckedFo
     except RefusedError as refused:
         return render_page(request, "nodes/breaker.html", 422, form=form, refused=refused)
     return redirect("/nodes")
+
+
+def _read_node(use_cases: UseCases, ref: str) -> schemas.Node:
+    return serialize_node(use_cases.nodes, use_cases.nodes.node(ref, ask_ray=False))
 
 
 def _read_service_and_reason(use_cases: UseCases, form: CheckedForm) -> tuple[NodeService, str]:
@@ -153,7 +152,7 @@ def _read_service_and_reason(use_cases: UseCases, form: CheckedForm) -> tuple[No
 
 def _render_confirmation(
     request: Request,
-    record: NodeRecord,
+    node: schemas.Node,
     actions: Sequence[str],
     form: CheckedForm,
     refused: RefusedError | None = None,
@@ -169,8 +168,8 @@ def _render_confirmation(
         request,
         "nodes/confirm.html",
         status,
-        record=record,
-        path=nodes.node_page_path(record),
+        node=node,
+        path=nodes.node_page_path(node["name"], node["id"]),
         actions=actions,
         form=form,
         refused=refused,

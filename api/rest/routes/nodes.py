@@ -11,12 +11,12 @@ from api.http.body import RequestBody
 from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
 from api.rest.dependencies import CursorParam, InjectedUseCases, LimitParam
-from api.rest.serializers.nodes import MAX_HISTORY_EVENTS, serialize_cluster, serialize_node
+from api.rest.serializers.nodes import serialize_cluster, serialize_node, serialize_nodes
 from keepstep import schemas
-from orchestrator.core.model.entities import Wish
+from orchestrator.core.model.entities import DesiredNodeState
 from orchestrator.core.nodes.records import KEEPSTEP
 from orchestrator.core.spec.value_types import Visible, make_spec_error
-from orchestrator.services.node_service import NodeService, NodeView
+from orchestrator.services.node_service import NodeService
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(tags=["nodes"])
@@ -82,17 +82,19 @@ class UncordonRequest(NodeRequest):
     )
 
 
-class ClearRequest(NodeRequest):
-    """Which conditions to clear."""
+class CheckRequest(NodeRequest):
+    """How to check a node."""
 
-    condition: str | None = Field(
-        None,
-        max_length=100,
-        description="Only conditions of this type, up to 100 characters. Default: all.",
+    clear: bool = Field(
+        False,
+        description=(
+            "After a repair: first end the node's conditions. A fault that persists comes back. "
+            "A lost node leaves the list, unless it is cordoned."
+        ),
     )
 
 
-BODIES = (NodeRequest, DrainRequest, UncordonRequest, ClearRequest)  # for the OpenAPI document
+BODIES = (NodeRequest, DrainRequest, UncordonRequest, CheckRequest)  # for the OpenAPI document
 
 
 @router.get("/nodes", summary="List nodes", responses=error_responses(422))
@@ -105,17 +107,14 @@ def nodes(
     node stays listed for a day, or as long as it is cordoned.
     """
     views, next_cursor = paginate(use_cases.nodes.nodes(), limit, cursor)
-    usage = use_cases.nodes.usage(views)
-    return Page[schemas.Node](
-        items=[serialize_node(view, usage.get(view.record.name)) for view in views],
-        next_cursor=next_cursor,
-    )
+    items = serialize_nodes(use_cases.nodes, views)
+    return Page[schemas.Node](items=items, next_cursor=next_cursor)
 
 
 @router.get("/nodes/{name}", summary="Get a node", responses=error_responses(404, 422))
 def node(use_cases: InjectedUseCases, name: NodeRefParam) -> schemas.Node:
     """Returns the node with its history."""
-    return _node_response(use_cases, use_cases.nodes.node(name))
+    return serialize_node(use_cases.nodes, use_cases.nodes.node(name))
 
 
 @router.post(
@@ -128,7 +127,9 @@ def cordon(use_cases: InjectedUseCases, name: NodeRefParam, asked: NodeRequest) 
 
     Running jobs stay. This also stops a drain that a person asked for.
     """
-    return _node_response(use_cases, asked.node_service_for(use_cases).cordon(name, asked.reason))
+    return serialize_node(
+        use_cases.nodes, asked.node_service_for(use_cases).cordon(name, asked.reason)
+    )
 
 
 @router.post(
@@ -147,10 +148,10 @@ def drain(
     Returns 202 while it has jobs. When all have left, its `status` is `drained`.
     """
     view = asked.node_service_for(use_cases).cordon(
-        name, asked.reason, Wish.DRAINING, asked.deadline_s
+        name, asked.reason, DesiredNodeState.DRAINING, asked.deadline_s
     )
     response.status_code = 202 if view.jobs else 200
-    return _node_response(use_cases, view)
+    return serialize_node(use_cases.nodes, view)
 
 
 @router.post(
@@ -168,8 +169,8 @@ def uncordon(
     While its monitor or a check shows a fault, KeepStep's own cordon
     stays unless you use `force`. Returns 409 if that is the only cordon.
     """
-    return _node_response(
-        use_cases, asked.node_service_for(use_cases).uncordon(name, asked.reason, asked.force)
+    return serialize_node(
+        use_cases.nodes, asked.node_service_for(use_cases).uncordon(name, asked.reason, asked.force)
     )
 
 
@@ -179,35 +180,16 @@ def uncordon(
     status_code=202,
     responses=error_responses(404, 409, 413, 422),
 )
-def check(use_cases: InjectedUseCases, name: NodeRefParam, asked: NodeRequest) -> schemas.Node:
+def check(use_cases: InjectedUseCases, name: NodeRefParam, asked: CheckRequest) -> schemas.Node:
     """Starts an active check.
 
     A cordoned node without jobs is checked under load, and KeepStep lifts its own cordon if it
     passes. Other nodes get a quick check. When `pending_check` is null again, `last_check` has the
-    result. Returns 409 if the node is lost or is not a worker.
+    result. Returns 409 if the node is lost or is not a worker, unless you `clear` it.
     """
-    return _node_response(use_cases, asked.node_service_for(use_cases).check(name, asked.reason))
-
-
-@router.post(
-    "/nodes/{name}/clear",
-    summary="Clear a node's conditions",
-    responses=ACCEPTED | error_responses(404, 409, 413, 422),
-)
-def clear(
-    use_cases: InjectedUseCases,
-    name: NodeRefParam,
-    asked: ClearRequest,
-    response: Response,
-) -> schemas.Node:
-    """Ends conditions after a repair.
-
-    A fault that persists comes back. If KeepStep cordoned the node, it then checks the node under
-    load and takes it back. Returns 202 until the node's monitor has cleared its conditions.
-    """
-    view = asked.node_service_for(use_cases).clear(name, asked.reason, asked.condition)
-    response.status_code = 202 if view.record.pending_clear else 200
-    return _node_response(use_cases, view)
+    service = asked.node_service_for(use_cases)
+    request = service.clear if asked.clear else service.check
+    return serialize_node(service, request(name, asked.reason))
 
 
 @router.get("/cluster", summary="Get the cluster's alarms", responses=error_responses())
@@ -215,9 +197,7 @@ def cluster(use_cases: InjectedUseCases) -> schemas.Cluster:
     """An alarm needs a person: the circuit breaker has stopped automatic cordons, cordons leave no
     node for jobs, or the cluster's head has a problem.
     """
-    return serialize_cluster(
-        use_cases.nodes.raised_alarms(), use_cases.nodes.history(None, MAX_HISTORY_EVENTS)
-    )
+    return serialize_cluster(use_cases.nodes)
 
 
 @router.post(
@@ -232,12 +212,3 @@ def reset_breaker(use_cases: InjectedUseCases, asked: NodeRequest) -> schemas.Cl
     """
     asked.node_service_for(use_cases).reset_breaker(asked.reason)
     return cluster(use_cases)
-
-
-def _node_response(use_cases: UseCases, view: NodeView) -> schemas.Node:
-    name = view.record.name
-    return serialize_node(
-        view,
-        use_cases.nodes.usage([view]).get(name),
-        use_cases.nodes.history(name, MAX_HISTORY_EVENTS),
-    )

@@ -9,15 +9,28 @@ from pydantic import TypeAdapter
 from api.http.timestamps import format_optional_utc, format_utc
 from keepstep import schemas
 from orchestrator.core.nodes.records import FinishedCheck, NodeCordon, NodeEventRecord
-from orchestrator.services.node_service import NodeView
+from orchestrator.services.node_service import NodeService, NodeView
 from workers.contract.health import Condition, Usage
 
 MAX_HISTORY_EVENTS = 100  # events in an answer
 _USAGE = TypeAdapter(Usage)
 
 
-def serialize_node(
-    view: NodeView, usage: Usage | None, history: Sequence[NodeEventRecord] | None = None
+def serialize_nodes(service: NodeService, views: Sequence[NodeView]) -> list[schemas.Node]:
+    """Return the nodes with their usage, and without their history."""
+    usage = service.usage(views)
+    return [_serialize_node(view, usage.get(view.record.name), history=None) for view in views]
+
+
+def serialize_node(service: NodeService, view: NodeView) -> schemas.Node:
+    """Return a node with its usage and history."""
+    name = view.record.name
+    history = service.history(name, MAX_HISTORY_EVENTS)
+    return _serialize_node(view, service.usage([view]).get(name), history)
+
+
+def _serialize_node(
+    view: NodeView, usage: Usage | None, history: Sequence[NodeEventRecord] | None
 ) -> schemas.Node:
     record = view.record
     node = view.record.seen
@@ -37,17 +50,18 @@ def serialize_node(
         gpu_type=node.gpu_type,
         labels=node.labels,
         stale=view.stale,
-        wish=record.wish.value,
+        wish=record.desired.value,
         cordons=[_serialize_cordon(cordon) for cordon in record.cordons],
         status=advice.status.value,
         since=format_utc(advice.since),
         why=advice.why,
         next_step=advice.next_step,
         remedy=advice.remedy,
+        needs_action=advice.needs_action,
+        takes_jobs=record.takes_jobs,
         jobs=list(view.jobs),
-        # The server itself has detected those in ``found``. The node's monitor reports the others.
         conditions=[
-            _serialize_condition(condition, by_server=condition in record.found)
+            _serialize_condition(condition, by_server=condition in record.server_conditions)
             for condition in record.conditions
         ],
         unavailable_checks=list(record.unavailable_checks),
@@ -58,14 +72,13 @@ def serialize_node(
     )
 
 
-def serialize_cluster(
-    alarms: Sequence[tuple[str, str, float]], history: Sequence[NodeEventRecord]
-) -> schemas.Cluster:
-    raised = [
+def serialize_cluster(service: NodeService) -> schemas.Cluster:
+    alarms = [
         schemas.Alarm(reason=reason, message=message, since=format_utc(since))
-        for reason, message, since in alarms
+        for reason, message, since in service.raised_alarms()
     ]
-    return schemas.Cluster(alarms=raised, history=_serialize_events(history))
+    history = service.history(None, MAX_HISTORY_EVENTS)
+    return schemas.Cluster(alarms=alarms, history=_serialize_events(history))
 
 
 def _serialize_condition(condition: Condition, by_server: bool) -> schemas.Condition:
@@ -109,7 +122,7 @@ def _serialize_events(history: Sequence[NodeEventRecord]) -> list[schemas.NodeEv
 def _serialize_cordon(cordon: NodeCordon) -> schemas.Cordon:
     deadline = format_optional_utc(cordon.deadline)
     return schemas.Cordon(
-        wish=cordon.wish.value,
+        wish=cordon.desired.value,
         owner=cordon.owner,
         reason=cordon.reason,
         at=format_utc(cordon.at),

@@ -1,9 +1,4 @@
-"""The commands of the group `keepstep node`, such as `list`, `drain` and `check`.
-
-A node is a machine, and the server lists it once for each of its Ray workers. A condition is a
-finding about its health. Its "wish" is what people or KeepStep want it to be: schedulable, cordoned
-or draining.
-"""
+"""The commands of the group `keepstep node`, such as `list`, `drain` and `check`."""
 
 from __future__ import annotations
 
@@ -73,7 +68,7 @@ def _print_node_table(workers: Sequence[Node]) -> None:
     optional_columns: dict[str, list[str | None]] = {}
     if len({worker["name"] for worker in workers}) < len(workers):  # a machine has several workers
         optional_columns["ADDRESS"] = [worker["address"] for worker in workers]
-    optional_columns["GPU TYPE"] = [worker.get("gpu_type") for worker in workers]
+    optional_columns["GPU TYPE"] = [worker["gpu_type"] for worker in workers]
     optional_columns["LABELS"] = [_format_labels(worker) for worker in workers]
     shown_columns = {name: cells for name, cells in optional_columns.items() if any(cells)}
     rows = [
@@ -151,25 +146,18 @@ def _list_node_facts(node_info: Node) -> list[tuple[str, Any]]:
     """Return the (label, value) lines of `keepstep node get`."""
     head_note = ", head" if node_info["head"] else ""
     facts: list[tuple[str, Any]] = [
-        ("address", f"{node_info['address']}, Ray id {node_info['id'][:12]}{head_note}")
+        ("address", f"{node_info['address']}, Ray id {node_info['id'][:12]}{head_note}"),
+        ("free", "{} CPUs, {} GPUs, {} GiB".format(*_format_free_capacity(node_info))),
     ]
-    if node_info["cpus"]:
-        cpus, gpus, memory = _format_free_capacity(node_info)
-        facts.append(("free", f"{cpus} CPUs, {gpus} GPUs, {memory} GiB"))
-    else:
-        facts.append(("free", "nothing: it is not a worker"))
-    if node_info.get("gpu_type"):
-        facts.append(("GPU type", node_info["gpu_type"]))
-    labels = _format_labels(node_info)
-    if labels:
-        facts.append(("labels", labels))
+    optional = [("GPU type", node_info["gpu_type"]), ("labels", _format_labels(node_info))]
+    facts += [(label, value) for label, value in optional if value]
     facts.append(("jobs", node_info["jobs"]))
     cordons = node_info["cordons"]
     facts += [("cordon", f"by {c['owner']} since {show.format_time(c['at'])}") for c in cordons]
     facts += [("goes away", show.format_time(c["deadline"])) for c in cordons if c["deadline"]]
     for condition in node_info["conditions"]:
         facts += _describe_condition(condition)
-    facts += [("not checked", text) for text in node_info.get("unavailable_checks", ())]
+    facts += [("not checked", text) for text in node_info["unavailable_checks"]]
     facts.append(("last check", _describe_check(node_info["last_check"])))
     return facts
 
@@ -287,19 +275,15 @@ def check(
 def clear(
     name: NodeArgument,
     reason: NodeReasonOption,
-    condition: Annotated[
-        str | None,
-        typer.Option(metavar="TYPE", help="Clear only conditions of this type. Default: all."),
-    ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """End a node's conditions after a repair.
 
-    If KeepStep cordoned the node, it then checks the node under load and takes it back. A lost node
-    disappears from the list.
+    KeepStep then checks the node, and lifts its own cordon if it passes. A lost node disappears
+    from the list.
     """
-    _print_node(connect(state_dir).clear_node(name, reason, condition), as_json)
+    _print_node(connect(state_dir).clear_node(name, reason), as_json)
 
 
 @node.command()
@@ -307,8 +291,6 @@ def reset_breaker(
     reason: NodeReasonOption, as_json: AsJson = False, state_dir: StateDir = None
 ) -> None:
     """Let KeepStep cordon nodes again after an alarm."""
-    # The circuit breaker stops automatic cordons after KeepStep has cordoned too many nodes in a
-    # short time.
     cluster = connect(state_dir).reset_breaker(reason)
     if as_json:
         show.print_json(cluster)
@@ -364,34 +346,17 @@ def _explain_status(node_info: Node) -> None:
     )
 
 
-def _format_free_capacity(node_info: Node) -> list[str | None]:
-    """Return the cores, GPUs and GiB that a new job could get, each out of the node's total.
-
-    Ray's free amounts ignore the node's health. So faulty GPUs are taken off, and a node that takes
-    no jobs shows nothing as free.
-    """
-    if not node_info["cpus"]:  # it is not a worker
-        return [None] * 3
-    faulty_gpus = {
-        condition["subject"]
-        for condition in node_info["conditions"]
-        if condition["subject"].startswith("GPU ") and condition["action"] in ("cordon", "drain")
-    }
-    # The health monitor also reports GPUs that the node does not offer to jobs, so cap the count.
-    faulty_count = min(len(faulty_gpus), node_info["gpus"])
-    free_gpus = min(node_info["free_gpus"], node_info["gpus"] - faulty_count)
+def _format_free_capacity(node_info: Node) -> list[str]:
+    """Return the cores, GPUs and GiB that a new job could get, each out of the node's total."""
     free_and_total = [
         (node_info["free_cpus"], node_info["cpus"]),
-        (free_gpus, node_info["gpus"]),
+        (node_info["free_gpus"], node_info["gpus"]),
         (node_info["free_memory_gb"], node_info["memory_gb"]),
     ]
-    lacks_storage = any(c["type"] == "StorageNotShared" for c in node_info["conditions"])
-    if node_info["wish"] != "schedulable" or lacks_storage:  # it takes no jobs, so nothing is free
-        free_and_total = [(0, total) for _, total in free_and_total]
-    cpus, gpus, memory = (
-        f"{round(free, 1):.4g}/{round(total, 1):.4g}" for free, total in free_and_total
-    )
-    return [cpus, f"{gpus} ({faulty_count} faulty)" if faulty_count else gpus, memory]
+    return [
+        f"{round(free, 1) if node_info['takes_jobs'] else 0:.4g}/{round(total, 1):.4g}"
+        for free, total in free_and_total
+    ]
 
 
 def _format_labels(node_info: Node) -> str | None:

@@ -42,8 +42,6 @@ class NodeClient(BaseClient):
         ``deadline_s``: in how many seconds the machine goes away. Jobs that cannot move by then
         save and return to the queue.
         """
-        if deadline_s is None:
-            return self._post_node_action(node, "drain", reason)
         return self._post_node_action(node, "drain", reason, deadline_s=deadline_s)
 
     def uncordon(self, node: str, reason: str, force: bool = False) -> Node:
@@ -57,9 +55,9 @@ class NodeClient(BaseClient):
         """
         return self._post_node_action(node, "check", reason)
 
-    def clear_node(self, node: str, reason: str, condition: str | None = None) -> Node:
-        """End a node's conditions after a repair. ``condition``: only those of this type."""
-        return self._post_node_action(node, "clear", reason, condition=condition)
+    def clear_node(self, node: str, reason: str) -> Node:
+        """End a node's conditions after a repair, and have it checked."""
+        return self._post_node_action(node, "check", reason, clear=True)
 
     def _post_node_action(self, node: str, verb: str, reason: str, **fields: Any) -> Node:
         return cast(

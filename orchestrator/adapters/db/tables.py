@@ -329,32 +329,12 @@ NODES = Table(
     "nodes",
     METADATA,
     Column("name", Text, primary_key=True),
-    _json("seen"),
     _instant("seen_since"),
     _number("version"),
-    _json("ids"),
-    _text("wish"),  # follows from the next three
-    _json("manual"),
-    _json("automatic"),
-    _json_with_default("notice", "null"),
-    _instant("uncordoned_at", null=True),
-    _json("reported"),
-    _json("found"),
-    _json("ignored"),
-    _text("monitor_memory"),
-    _json("strikes"),
-    _number("incidents_seen"),
-    Column("avoided_at", Double, nullable=False, server_default=text("0")),
-    _json("losses"),
-    _json("returns"),
-    _json("pending_check"),
-    _json("pending_clear"),
-    _json("last_check"),
-    _number("checks_since_pass"),
+    _text("desired"),  # keeps a cordon if the record is damaged
     # The newest sample; it is not part of the record and does not change the version.
     _text("usage", null=True),
-    _instant("drill_at", null=True),
-    _text("drilled_job", null=True),
+    _json_with_default("record", "null"),
 )
 
 

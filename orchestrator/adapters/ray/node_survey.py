@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from orchestrator.adapters.ray.session import connect
-from orchestrator.adapters.storage.node_proofs import challenge_node
+from orchestrator.adapters.storage.node_check import challenge_node
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.errors import Unavailable
 from workers.health.admission import AdmissionError, Finding, check_clock, local_versions, run_check

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from orchestrator.core.ledger.prices import HourlyRate
-from orchestrator.core.model.entities import Attempt, Node, NodeState, Wish
+from orchestrator.core.model.entities import Attempt, DesiredNodeState, Node, NodeState
 from orchestrator.core.model.periods import HOUR
 from orchestrator.core.model.states import AttemptState
 
@@ -94,7 +94,7 @@ def count_gpus(nodes: Iterable[Node], attempts: Iterable[Attempt]) -> dict[Label
         if node.gpus and node.state is NodeState.READY:
             labels = tuple(sorted(node.labels.items()))
             idle = max(0, node.gpus - held_gpus[node.id])
-            cordoned = 0 if node.wish is Wish.SCHEDULABLE else idle
+            cordoned = 0 if node.desired is DesiredNodeState.SCHEDULABLE else idle
             of_node = GpuCapacity(node.gpus, idle, cordoned)
             by_labels[labels] = by_labels.get(labels, GpuCapacity()).plus(of_node)
     return by_labels

@@ -334,7 +334,7 @@ class NodeState(StrEnum):
     UNREACHABLE = "UNREACHABLE"
 
 
-class Wish(StrEnum):
+class DesiredNodeState(StrEnum):
     """What an operator, or KeepStep itself, wants a node to do."""
 
     SCHEDULABLE = "schedulable"
@@ -363,14 +363,12 @@ class Node:
     head: bool = False
     conditions: tuple[str, ...] = ()
     labels: dict[str, str] = field(default_factory=dict)
-    wish: Wish = Wish.SCHEDULABLE
+    desired: DesiredNodeState = DesiredNodeState.SCHEDULABLE
     deadline: float | None = None  # of a drain: the machine goes away then, Unix seconds
     shuts_down: bool = False  # its main process has got SIGTERM
     stopped_ids: tuple[str, ...] = ()  # of the earlier nodes of its name that shut down in this way
     # Only in a node's record:
     siblings: tuple[Node, ...] = ()  # the machine's other living workers
-    # It joined beside another worker, which may be its dead predecessor.
-    overlaps_since: float | None = None
 
     @property
     def is_server(self) -> bool:

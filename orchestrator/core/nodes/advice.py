@@ -1,41 +1,33 @@
-"""Explains a node to its operator: how it is, why, since when, what happens next, and what to do.
-
-PURE.
-
-In a node's record, ``seen`` is the node as Ray last listed it. It can have three cordons:
-``manual`` by a person, ``automatic`` by KeepStep, and ``notice`` by a cloud that takes it away. A
-fault is a condition that calls for a cordon. A latched condition stays until a reboot, or until a
-person clears it. KeepStep lifts its own cordon once the node has passed a check under load.
-"""
+"""Explains a node to its operator: how it is, why, what happens next, and what to do. PURE."""
 
 from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
-from orchestrator.core.model.entities import Wish
-from orchestrator.core.nodes.checks import MAX_RETURNS, count_returns, return_check_at
-from orchestrator.core.nodes.records import ClusterAlarms, NodeReason, NodeRecord, ServerCondition
-from workers.contract.health import CheckLevel, Condition, HealthAction
+from orchestrator.core.model.entities import DesiredNodeState
+from orchestrator.core.nodes.quarantine import MAX_RETURNS, count_returns, probation_ends_at
+from orchestrator.core.nodes.records import ClusterAlarms, NodeReason, NodeRecord, QuarantineState
 
-BREAKER_TRIPPED = (
-    "KeepStep cordoned half of the nodes in a short time, so it has stopped cordoning. "
-    "Newly sick nodes still get jobs. "
-    "Look for a common cause or a wrong health rule, then run `keepstep node reset-breaker -r "
-    "REASON`."
-)
-NO_NODE_LEFT = (
-    "Every node is cordoned, lost or without storage, so no job can start. "
-    "`keepstep node list` says what to do about each."
-)
+ALARM_MESSAGES = {
+    NodeReason.BREAKER_TRIPPED: (
+        "KeepStep cordoned half of the nodes in a short time, so it has stopped cordoning. "
+        "Newly sick nodes still get jobs. Look for a common cause or a wrong health rule, "
+        "then run `keepstep node reset-breaker -r REASON`."
+    ),
+    NodeReason.BREAKER_RESET: "all nodes are well again, so KeepStep resumes automatic cordons",
+    NodeReason.NO_NODE_LEFT: (
+        "Every node is cordoned, lost or without storage, so no job can start. "
+        "`keepstep node list` says what to do about each."
+    ),
+}
 HEAD_UNHEALTHY = "HeadUnhealthy"
 
 
 class NodeStatus(StrEnum):
-    """Wish and observation in one word."""
+    """The desired and the observed state in one word."""
 
     HEALTHY = "healthy"
     WARNING = "warning"  # it has a problem, but takes jobs
@@ -43,6 +35,57 @@ class NodeStatus(StrEnum):
     DRAINING = "draining"
     DRAINED = "drained"  # all jobs have left
     LOST = "lost"
+
+
+@dataclass(frozen=True)
+class Guidance:
+    """What follows from one situation of a node. ``remedy`` comes after that of its condition."""
+
+    next_step: str = ""
+    remedy: str = ""
+    needs_action: bool = False
+
+
+CLEAR = "`keepstep node clear {node} -r REASON`"
+CHECK = "`keepstep node check {node} -r REASON`"
+UNCORDON = "To put it back in service, run `keepstep node uncordon {node} -r REASON`"
+AFTER_REPAIR = f"If the problem is still listed afterwards, run {CLEAR}"
+
+HEALTHY = Guidance()
+WARNING = Guidance("It keeps taking jobs", AFTER_REPAIR)
+NOT_CORDONED = Guidance(
+    "It keeps taking jobs, because the circuit breaker has stopped automatic cordons",
+    AFTER_REPAIR,
+    needs_action=True,
+)
+NO_STORAGE = Guidance(
+    "It gets no new jobs, and returns by itself once it shares the storage", needs_action=True
+)
+SHUTTING_DOWN = Guidance("It stops once its jobs have saved or moved")
+ABSENT = Guidance(
+    "It takes jobs again when it rejoins", f"If it is gone for good, run {CLEAR}", needs_action=True
+)
+ABSENT_AND_CORDONED = Guidance(
+    "It stays cordoned when it rejoins",
+    "If it is gone for good, run `keepstep node uncordon --force {node} -r REASON`",
+    needs_action=True,
+)
+CHRONIC = Guidance(
+    f"It fell sick again after {MAX_RETURNS} returns within a week, "
+    "so it stays out for a day, unless a job needs it",
+    f"Have it serviced, then run {CHECK}",
+    needs_action=True,
+)
+QUARANTINE_GUIDANCE = {
+    QuarantineState.FAULTY: Guidance(
+        "After the repair, KeepStep checks it under load", AFTER_REPAIR, needs_action=True
+    ),
+    QuarantineState.PROBATION: Guidance(
+        "KeepStep checks it under load {when}", f"To check it now, run {CHECK}", needs_action=True
+    ),
+    QuarantineState.CHECKING: Guidance("KeepStep is checking it under load"),
+    QuarantineState.DRILL: Guidance("The drill ends by itself, seconds after its jobs have left"),
+}
 
 
 @dataclass(frozen=True)
@@ -57,275 +100,122 @@ class NodeAdvice:
     why: str | None = None
     next_step: str | None = None
     remedy: str | None = None
+    needs_action: bool = False
 
 
 def raised_alarms(alarms: ClusterAlarms, head: NodeRecord | None) -> list[tuple[str, str, float]]:
-    """Return the reason, message and start of each alarm that holds.
-
-    ``head``: the record of Ray's head.
-    """
-    raised: list[tuple[str, str, float]] = []
-    if alarms.breaker_since is not None:
-        raised.append((NodeReason.BREAKER_TRIPPED, BREAKER_TRIPPED, alarms.breaker_since))
-    if alarms.no_node_since is not None:
-        raised.append((NodeReason.NO_NODE_LEFT, NO_NODE_LEFT, alarms.no_node_since))
-    if head:
-        raised += [(HEAD_UNHEALTHY, message, since) for message, since in _head_problems(head)]
+    """Return the reason, message and start of each alarm that holds."""
+    starts = {
+        NodeReason.BREAKER_TRIPPED: alarms.breaker_since,
+        NodeReason.NO_NODE_LEFT: alarms.no_node_since,
+    }
+    raised = [(one.value, ALARM_MESSAGES[one], at) for one, at in starts.items() if at is not None]
+    # A head without jobs is in no list of nodes, but all jobs depend on it.
+    if head and head.seen.is_server and head.problems:
+        worst = head.problems[0]
+        details = _join_sentences(worst.message, worst.remedy, AFTER_REPAIR.format(node=head.name))
+        message = f"The cluster's head at {head.seen.address} has a problem: {details}"
+        raised.append((HEAD_UNHEALTHY, message, worst.since))
     return raised
-
-
-def _head_problems(head: NodeRecord) -> Iterator[tuple[str, float]]:
-    """Yield the message and the start of each problem of Ray's head that deserves an alarm.
-
-    A head without jobs is in no list of nodes, but all jobs depend on it.
-    """
-    problems = _list_problems(head)
-    # A head that also runs jobs shows its problems in the list of nodes instead.
-    if head.seen.is_server and problems:
-        worst = problems[0]
-        clear = f"Then run {format_node_command('clear', head.name)}" if worst.latched else ""
-        details = _join_sentences(worst.message, worst.remedy, clear)
-        yield f"The cluster's head at {head.seen.address} has a problem: {details}", worst.since
-
-
-def _list_problems(record: NodeRecord) -> list[Condition]:
-    """Return the node's conditions that deserve at least a warning, the worst first."""
-    return [one for one in record.conditions if one.action is not HealthAction.RECORD]
-
-
-def format_node_command(verb: str, name: str) -> str:
-    return f"`keepstep node {verb} {shlex.quote(name)} -r REASON`"
 
 
 def explain_node(record: NodeRecord, busy: bool, alarms: ClusterAlarms, now: float) -> NodeAdvice:
     """Return a node's status, with its cause and what to do. ``busy``: jobs hold the node."""
-    problems = _list_problems(record)
-    if not record.reachable:
-        return _explain_lost_node(record, problems)
-    if record.is_shutting_down:
-        return NodeAdvice(
-            status=NodeStatus.DRAINING if busy else NodeStatus.DRAINED,
-            since=now,
-            why=_join_sentences("It is shutting down", *_list_cordon_reasons(record)),
-            next_step=_join_sentences("It stops once its jobs have saved or moved"),
-        )
-    if record.cordon is not None:
-        return _explain_cordoned_node(record, record.cordon.at, problems, busy, now)
-    if record.lacks_storage:
-        return _explain_missing_storage(record)
-    check = record.pending_check
-    # A routine check is not worth mentioning.
-    checking = "A check is running" if check and not check.routine else ""
-    if not problems:
-        why = None
-        if record.unavailable_checks and record.seen.gpus:
-            why = (
-                "Some of its checks cannot work, so it may have faults that KeepStep does not see."
-            )
-        return NodeAdvice(
-            status=NodeStatus.HEALTHY,
-            since=max(record.seen_since, record.uncordoned_at or 0.0),
-            why=why,
-            next_step=_join_sentences(checking),
-        )
-    worst = problems[0]
-    clear = ""
-    # A latched condition may outlast the repair, and so may one that the server has found itself.
-    if worst.latched or worst in record.found:
-        clear = f"Then run {format_node_command('clear', record.name)}"
-    return NodeAdvice(
-        status=NodeStatus.WARNING,
-        since=worst.since,
-        why=_join_sentences(worst.message),
-        next_step=_join_sentences(_explain_no_cordon(record, worst, alarms), checking),
-        remedy=_join_sentences(worst.remedy, clear),
-    )
-
-
-def _explain_cordoned_node(
-    record: NodeRecord, since: float, problems: list[Condition], busy: bool, now: float
-) -> NodeAdvice:
-    """Explain a reachable node that is cordoned or drained. ``busy``: jobs hold it."""
-    if record.wish is Wish.CORDONED:
-        status = NodeStatus.CORDONED
-    elif busy:
-        status = NodeStatus.DRAINING
-    else:
-        status = NodeStatus.DRAINED
-    reasons = _list_cordon_reasons(record)
-    if problems and record.automatic is None:  # an automatic cordon names its fault already
-        reasons.append(problems[0].message)
-    how_it_returns, remedy = _explain_return(record, busy, now)
-    if busy and record.needs_repair:  # most repairs need a reboot, which would destroy snapshots
-        remedy = _join_sentences(_explain_wait_for_repair(record), remedy or "")
-    if record.seen.head:
-        remedy = _join_sentences(
-            "Keep it running: it is Ray's head, and all jobs restart if it stops", remedy or ""
-        )
-    if any(fault.is_fatal for fault in record.faults):
-        outlook = "Its jobs stop training here at once, and move their state away or save it"
-    elif record.deadline:
-        outlook = _JOB_OUTLOOK_WITH_DEADLINE
-    else:
-        outlook = _JOB_OUTLOOK_BY_WISH[record.wish]
-    next_step = _join_sentences(outlook if busy else "It gets no jobs", how_it_returns)
-    return NodeAdvice(status, since, _join_sentences(*reasons), next_step, remedy)
-
-
-def _explain_wait_for_repair(record: NodeRecord) -> str:
-    if record.wish is Wish.DRAINING:
-        return "First wait until its status is `drained`, because jobs still need their state there"
-    drain = format_node_command("drain", record.name)
-    return f"If the repair disturbs jobs, first run {drain} and wait until it is `drained`"
-
-
-_JOB_OUTLOOK_WITH_DEADLINE = (
-    "Its jobs move to other nodes. Those that cannot do so before its deadline save, "
-    "and return to the queue"
-)
-_JOB_OUTLOOK_BY_WISH = {
-    Wish.CORDONED: "Its jobs keep running, and it gets no new ones",
-    Wish.DRAINING: "Its jobs move as soon as other nodes are free, and run here until then",
-}
-
-
-def _explain_missing_storage(record: NodeRecord) -> NodeAdvice:
-    condition = next(c for c in record.found if c.type == ServerCondition.STORAGE_NOT_SHARED)
-    next_step = (
-        "It gets no new jobs, and returns by itself once it shares the storage"
-        if record.is_worker
-        else ""
-    )
-    head_remark = "It is Ray's head, so all jobs need the storage there" if record.seen.head else ""
-    return NodeAdvice(
-        NodeStatus.WARNING,
-        condition.since,
-        condition.message,
-        _join_sentences(next_step, head_remark),
-        condition.remedy,
-    )
-
-
-def _explain_lost_node(record: NodeRecord, problems: list[Condition]) -> NodeAdvice:
-    """Explain a node that has left the cluster, by a failure or by a shutdown."""
-    next_step = (
-        "It stays cordoned when it rejoins"
-        if record.cordon
-        else "It takes jobs again when it rejoins"
-    )
-    # A lost node stays in the list while it has a cordon, or for a day while it has conditions.
-    # This command removes it.
-    forget_command = format_node_command(
-        "uncordon --force" if record.cordon else "clear", record.name
-    )
+    guidance = _choose_guidance(record, alarms)
+    status, since = _find_status(record, busy, now)
+    is_out = record.reachable and record.cordon is not None
+    fields = {"node": shlex.quote(record.name), "when": _say_when_checked(record, busy, now)}
+    is_drill = record.quarantine_state is QuarantineState.DRILL
+    problem = record.problems[0] if record.problems and not is_drill else None
     remedy = _join_sentences(
-        *(problem.remedy for problem in problems if problem.type == ServerCondition.UNREACHABLE),
-        f"If it is gone for good, run {forget_command}",
+        # Most repairs need a reboot, which would destroy snapshots.
+        _say_how_to_empty(record) if busy and record.needs_repair else "",
+        "Keep it running: all jobs restart if it stops" if is_out and record.seen.head else "",
+        problem.remedy if problem else "",
+        guidance.remedy.format(**fields),
+        UNCORDON.format(**fields) if is_out and record.manual else "",
     )
-    if record.is_shut_down:
-        return NodeAdvice(
-            NodeStatus.DRAINED,
-            record.seen_since,
-            _join_sentences("It was shut down", *_list_cordon_reasons(record)),
-            _join_sentences(next_step),
-            remedy,
-        )
-    return NodeAdvice(
-        NodeStatus.LOST,
-        record.seen_since,
-        _join_sentences("It left the cluster", *_list_cordon_reasons(record)),
-        _join_sentences(next_step),
-        remedy,
+    next_step = _join_sentences(
+        _say_what_jobs_do(record, busy) if is_out else "", guidance.next_step.format(**fields)
     )
+    why = _join_sentences(*_list_causes(record))
+    return NodeAdvice(status, since, why, next_step, remedy, guidance.needs_action)
 
 
-def _list_cordon_reasons(record: NodeRecord) -> list[str]:
-    """Return why the node is cordoned, by the cloud, by KeepStep and by a person."""
-    reasons = [] if record.notice is None else [record.notice.reason]
-    if record.automatic is not None:
-        faults = record.faults
-        if faults:
-            clearing = "This fault is being cleared: " if record.pending_clear else ""
-            reasons.append(clearing + faults[0].message)
-        else:
-            reasons.append(f"It has not passed a check since this fault: {record.automatic.reason}")
-    if record.manual is not None:
-        reasons.append(
-            f"{'Drained' if record.manual.wish is Wish.DRAINING else 'Cordoned'} by "
-            f"{record.manual.owner}: {record.manual.reason}"
-        )
-    return reasons
+def _choose_guidance(record: NodeRecord, alarms: ClusterAlarms) -> Guidance:
+    state = record.quarantine_state
+    if not record.reachable:
+        return ABSENT_AND_CORDONED if record.cordon else ABSENT
+    if record.is_shutting_down:
+        return SHUTTING_DOWN
+    if state:
+        is_chronic = state is QuarantineState.PROBATION and count_returns(record) >= MAX_RETURNS
+        return CHRONIC if is_chronic else QUARANTINE_GUIDANCE[state]
+    if record.lacks_storage:
+        return NO_STORAGE
+    if record.cordon or not record.problems:
+        return HEALTHY
+    return NOT_CORDONED if record.faults and alarms.breaker_since is not None else WARNING
 
 
-def _explain_return(record: NodeRecord, busy: bool, now: float) -> tuple[str, str | None]:
-    """Return two texts: how a cordoned node returns, and what the operator must do for that.
+def _find_status(record: NodeRecord, busy: bool, now: float) -> tuple[NodeStatus, float]:
+    """Return the node's status, and since when it has it."""
+    draining = NodeStatus.DRAINING if busy else NodeStatus.DRAINED
+    if not record.reachable:
+        return NodeStatus.DRAINED if record.is_shut_down else NodeStatus.LOST, record.seen_since
+    if record.is_shutting_down:
+        return draining, now
+    if record.cordon:
+        is_drain = record.desired is DesiredNodeState.DRAINING
+        return draining if is_drain else NodeStatus.CORDONED, record.cordon.at
+    if record.problems:
+        return NodeStatus.WARNING, record.problems[0].since
+    return NodeStatus.HEALTHY, max(record.seen_since, record.uncordoned_at or 0.0)
 
-    The cases are: KeepStep has no cordon of its own on it, its monitor still reports a fault, a
-    check is under way, it has fallen sick too often, or its next check is still to come. ``busy``:
-    jobs hold the node, which postpones a check under load.
-    """
-    name = record.name
-    faults = record.faults
-    # A passed check lifts only KeepStep's cordon, not a person's.
+
+def _list_causes(record: NodeRecord) -> list[str]:
+    causes = []
+    if not record.reachable:
+        causes.append("It was shut down" if record.is_shut_down else "It left the cluster")
+    elif record.is_shutting_down:
+        causes.append("It is shutting down")
+    if record.notice:
+        causes.append(record.notice.reason)
+    if record.automatic and not record.faults:
+        causes.append(f"It has not passed a check since this fault: {record.automatic.reason}")
+    elif record.faults or (record.problems and record.reachable):
+        causes.append((record.faults or record.problems)[0].message)
     if record.manual:
-        uncordon = f"To put it back in service, run {format_node_command('uncordon', name)}"
-        if_passed = ""
-    else:
-        uncordon = ""
-        if_passed = ", and takes it back if it passes"
-    if record.automatic is None:
-        next_step = "A check is running" if record.pending_check else ""
-        return next_step, _join_sentences(uncordon)
-    if record.automatic.is_drill:
-        return "The drill ends by itself, seconds after its jobs have left", _join_sentences(
-            uncordon
-        )
-    if record.needs_repair and not record.pending_clear:
-        clear = ""
-        if any(fault.latched for fault in faults):
-            command = format_node_command("clear", name)
-            clear = f"If the fault is still listed afterwards, run {command}"
-        next_step = f"After the repair, KeepStep checks it under load{if_passed}"
-        return next_step, _join_sentences(faults[0].remedy, clear, uncordon)
-    has_load_check = record.pending_check and record.pending_check.level is CheckLevel.LOAD
-    if record.pending_clear or has_load_check:
-        when = "when it has no jobs" if busy else "now"
-        return f"KeepStep checks it under load {when}{if_passed}", _join_sentences(uncordon)
-    due_at = return_check_at(record)
-    check = format_node_command("check", name)
-    if count_returns(record, record.automatic.at) >= MAX_RETURNS:
-        next_step = (
-            f"It fell sick again after {MAX_RETURNS} returns within a week, "
-            "so it stays out for a day, unless a job needs it"
-        )
-        return next_step, _join_sentences(f"Have it serviced, then run {check}", uncordon)
-    shortcut = f"To check it now, run {check}"
-    if busy:
-        when = "when it has no jobs"
-        shortcut = f"To move its jobs now, run {format_node_command('drain', name)}"
-    elif due_at > now:
-        when = f"in {math.ceil((due_at - now) / 60)} min"
-    else:
-        when = "as soon as its monitor is ready"
-    repair = faults[0].remedy if faults else ""
-    next_step = f"KeepStep checks it under load {when}{if_passed}"
-    return next_step, _join_sentences(repair, shortcut, uncordon)
+        verb = "Drained" if record.manual.desired is DesiredNodeState.DRAINING else "Cordoned"
+        causes.append(f"{verb} by {record.manual.owner}: {record.manual.reason}")
+    if not causes and record.unavailable_checks and record.seen.gpus:
+        return ["Some of its checks cannot work, so it may have faults that KeepStep does not see"]
+    return causes
 
 
-def _explain_no_cordon(record: NodeRecord, worst: Condition, alarms: ClusterAlarms) -> str:
-    """Return why a node with a problem is not cordoned."""
-    if not record.is_worker:
-        return "It is not a worker, so KeepStep does not cordon it"
-    if record.faults and alarms.breaker_since is not None:
-        return "It keeps taking jobs, because the circuit breaker has stopped automatic cordons"
-    if (worst.type, worst.subject) in record.ignored:
-        return "It keeps taking jobs, because it was uncordoned with force"
-    if worst.type in (ServerCondition.SUSPECT, ServerCondition.FLAPPING):
-        return (
-            "It keeps taking jobs, because too few other nodes do, "
-            "or no check and no second job has confirmed the fault"
-        )
-    return "It keeps taking jobs"
+def _say_what_jobs_do(record: NodeRecord, busy: bool) -> str:
+    if not busy:
+        return "It gets no jobs"
+    if any(fault.is_fatal for fault in record.faults):
+        return "Its jobs stop training here at once, and move their state away or save it"
+    if record.deadline:
+        return "Its jobs move before its deadline, or else save and return to the queue"
+    if record.desired is DesiredNodeState.DRAINING:
+        return "Its jobs move as soon as other nodes are free, and run here until then"
+    return "Its jobs keep running, and it gets no new ones"
+
+
+def _say_how_to_empty(record: NodeRecord) -> str:
+    if record.desired is DesiredNodeState.DRAINING:
+        return "First wait until its status is `drained`, because jobs still need their state there"
+    return "If the repair disturbs jobs, first drain the node"
+
+
+def _say_when_checked(record: NodeRecord, busy: bool, now: float) -> str:
+    if busy or record.automatic is None:
+        return "when it has no jobs"
+    wait_s = probation_ends_at(record) - now
+    return f"in {math.ceil(wait_s / 60)} min" if wait_s > 0 else "as soon as its monitor is ready"
 
 
 def _join_sentences(*sentences: str) -> str | None:

@@ -1,10 +1,6 @@
 """Keeps jobs off nodes that are cordoned or in a check, and tells a waiting job about those nodes.
 
 PURE.
-
-``cluster`` is what the scheduler will see, and a record is what KeepStep stores about a
-machine. A node's ``wish`` says whether it is schedulable, cordoned or draining.
-``record.automatic`` is a cordon by KeepStep itself. A node flaps if it keeps leaving the cluster.
 """
 
 from __future__ import annotations
@@ -15,7 +11,7 @@ from functools import cache
 from itertools import islice
 
 from keepstep.common.formatting.units import format_names
-from orchestrator.core.model.entities import ClusterView, Job, Node, NodeState, Wish
+from orchestrator.core.model.entities import ClusterView, DesiredNodeState, Job, Node, NodeState
 from orchestrator.core.model.resources import (
     NodeRequirements,
     has_capacity,
@@ -24,10 +20,8 @@ from orchestrator.core.model.resources import (
 )
 from orchestrator.core.model.states import DesiredJobState
 from orchestrator.core.model.workloads import PlacementRequest
-from orchestrator.core.nodes.checks import awaits_first_check, is_blocking_jobs
-from orchestrator.core.nodes.former_names import find_former_records, inherit_record
+from orchestrator.core.nodes.checks import is_blocking_jobs
 from orchestrator.core.nodes.records import NodeRecord
-from orchestrator.core.nodes.shared_storage import StorageProof, awaits_proof
 from orchestrator.core.nodes.suspects import FLAPS, count_losses
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from workers.contract.health import GPU_DRILL, find_node_fault
@@ -39,51 +33,37 @@ def apply_cordons(
     cluster: ClusterView,
     records: Mapping[str, NodeRecord],
     now: float,
-    monitored: bool = False,
-    proofs: Mapping[str, StorageProof] | None = None,
 ) -> ClusterView:
     """Return ``cluster`` with the cordons, checks and faults that the nodes' ``records`` have.
 
     The result also names the nodes for whose check new jobs wait, those without the shared storage,
     and the ``sick`` ones that KeepStep drains for a fault.
-
-    ``monitored``: new nodes will get a check. ``proofs``: the tests of the shared storage, by node
-    id.
     """
     if cluster.nodes is None:
         return cluster
-    # A renamed machine keeps its cordons, even before its new record is saved.
-    renamed = {
-        name: inherit_record(name, former)
-        for name, former in find_former_records(records, cluster.nodes).items()
-    }
     nodes = []
     in_check = set()
     without_storage = set()
     sick = {}
     for node in cluster.nodes:
-        record = records.get(node.name) or renamed.get(node.name)
+        record = records.get(node.name)
         if record is None:
             nodes.append(node)
             continue
-        # New jobs wait for a pending check, a new node's first check, and its first storage test.
-        if (
-            is_blocking_jobs(record, now)
-            or (monitored and awaits_first_check(record, now))
-            or (proofs and awaits_proof(record, node.id, proofs))
-        ):
+        if is_blocking_jobs(record, now):
             in_check.add(node.id)
-        is_drained_by_us = record.automatic and record.automatic.wish is Wish.DRAINING
+        is_drained_by_us = (
+            record.automatic and record.automatic.desired is DesiredNodeState.DRAINING
+        )
         if is_drained_by_us and (fault := find_node_fault(record.faults)):
             is_drill = fault.drill == GPU_DRILL
             sick[node.id] = replace(fault, drilled_job=record.drilled_job) if is_drill else fault
-        if record.cordon:
-            node = replace(node, wish=record.wish, deadline=record.deadline)
+        desired = record.desired
         if record.lacks_storage:
             without_storage.add(node.id)
-            # Keep new jobs off the node, but do not weaken a drain to a cordon.
-            if node.wish is Wish.SCHEDULABLE:
-                node = replace(node, wish=Wish.CORDONED)
+            desired = desired if record.cordon else DesiredNodeState.CORDONED
+        if desired is not DesiredNodeState.SCHEDULABLE:
+            node = replace(node, desired=desired, deadline=record.deadline)
         nodes.append(node)
     return replace(
         cluster,
@@ -103,7 +83,7 @@ def _close_for_shutdowns(nodes: tuple[Node, ...]) -> tuple[Node, ...]:
         node.head and node.shuts_down and node.state is NodeState.READY for node in nodes
     )
     return tuple(
-        replace(node, wish=Wish.DRAINING) if head_stops or node.shuts_down else node
+        replace(node, desired=DesiredNodeState.DRAINING) if head_stops or node.shuts_down else node
         for node in nodes
     )
 
@@ -114,13 +94,11 @@ def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job], now:
     A job needs those that suit it if two things hold. The healthy nodes do not cover its full size
     plus one to fall back on. And with the doubtful nodes, it has at least its minimum size.
     """
-    # Leave out the machines that a person has cordoned, or that the cloud takes away (``notice``).
     usable = [
         record
         for record in records
-        if record.is_worker and record.manual is None and record.notice is None
+        if record.is_worker and not (record.manual or record.notice or record.lacks_storage)
     ]
-    usable = [record for record in usable if not record.lacks_storage]
     # The candidates are the machines that KeepStep itself has cordoned, or that keep being lost.
     doubtful = {
         record.name: record.workers
@@ -173,7 +151,7 @@ def name_closed_nodes(
         node
         for node in cluster.nodes or ()
         if node.state is NodeState.READY
-        and (node.wish is not Wish.SCHEDULABLE or node.id in cluster.nodes_in_check)
+        and (node.desired is not DesiredNodeState.SCHEDULABLE or node.id in cluster.nodes_in_check)
     ]
     if not closed:
         return answers
@@ -197,33 +175,20 @@ def name_closed_nodes(
 
 def _describe_closed_nodes(nodes: Sequence[Node], without_storage: Collection[str]) -> str:
     """Say why each of these nodes takes no jobs, with one clause per reason."""
-    stopping = []
-    unshared = []
-    cordoned = []
-    in_check = []
+    names_by_state: dict[str, dict[str, None]] = {}
     for node in nodes:
         if node.shuts_down:
-            stopping.append(node)
+            state = "shutting down"
         elif node.id in without_storage:
-            unshared.append(node)
-        elif node.wish is not Wish.SCHEDULABLE:
-            cordoned.append(node)
+            state = NOT_SHARED
+        elif node.desired is not DesiredNodeState.SCHEDULABLE:
+            state = "cordoned, see `keepstep node list`"
         else:
-            in_check.append(node)
-    return (
-        _describe_nodes(stopping, "shutting down")
-        + _describe_nodes(unshared, NOT_SHARED)
-        + _describe_nodes(cordoned, "cordoned, see `keepstep node list`")
-        + _describe_nodes(in_check, "in a health check")
+            state = "in a health check"
+        names_by_state.setdefault(state, {})[node.name] = None
+    return "".join(
+        f"node {format_names([*names])} is {state}; "
+        if len(names) == 1
+        else f"nodes {format_names([*names])} are {state}; "
+        for state, names in names_by_state.items()
     )
-
-
-def _describe_nodes(nodes: Sequence[Node], state: str) -> str:
-    """Return a clause that says that these nodes are in ``state``; empty if there are none."""
-    if not nodes:
-        return ""
-    machines = list(dict.fromkeys(node.name for node in nodes))
-    names = format_names(machines)
-    if len(machines) == 1:
-        return f"node {names} is {state}; "
-    return f"nodes {names} are {state}; "

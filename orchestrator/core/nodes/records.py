@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any
 
-from orchestrator.core.model.entities import Node, NodeState, Wish
+from orchestrator.core.model.entities import DesiredNodeState, Node, NodeState
 from workers.contract.health import (
     GPU_DRILL,
     CheckLevel,
@@ -29,7 +29,8 @@ from workers.contract.health import (
 KEEPSTEP = "keepstep"  # the owner of automatic cordons, and the actor of automatic events
 CLOUD = "the cloud"  # the owner of a spot notice
 DAY = 86400.0
-WISH_OF = {HealthAction.CORDON: Wish.CORDONED, HealthAction.DRAIN: Wish.DRAINING}
+FAULT_ACTIONS = (HealthAction.CORDON, HealthAction.DRAIN)
+SHARED_STORAGE_CHECK = "shared_storage"
 
 
 class ServerCondition(StrEnum):
@@ -45,7 +46,6 @@ class ServerCondition(StrEnum):
     CHECK_FAILED = "CheckFailed"  # one for each check, which is its subject
     CHECK_INCOMPLETE = "CheckIncomplete"
     STORAGE_NOT_SHARED = "StorageNotShared"
-    STORAGE_UNVERIFIED = "StorageUnverified"
 
     def condition(
         self,
@@ -59,7 +59,7 @@ class ServerCondition(StrEnum):
         """Return a condition of this type that begins ``now``. Its action sets its severity."""
         if action is HealthAction.RECORD:
             severity = Severity.INFO
-        elif action in WISH_OF or self is ServerCondition.UNREACHABLE:
+        elif action in FAULT_ACTIONS or self is ServerCondition.UNREACHABLE:
             # The action is a cordon or a drain, or the node is lost. So it is out of service.
             severity = Severity.CRITICAL
         else:
@@ -99,7 +99,10 @@ class NodeReason(StrEnum):
     NO_NODE_LEFT = "NoNodeLeft"
 
 
-EVENT_OF = {Wish.CORDONED: NodeReason.CORDONED, Wish.DRAINING: NodeReason.DRAINING}
+EVENT_OF = {
+    DesiredNodeState.CORDONED: NodeReason.CORDONED,
+    DesiredNodeState.DRAINING: NodeReason.DRAINING,
+}
 
 
 @dataclass(frozen=True)
@@ -115,15 +118,30 @@ class NodeEventRecord:
 
 @dataclass(frozen=True)
 class NodeCordon:
-    """An owner's wish to keep jobs off a node."""
+    """An owner's request to keep jobs off a node."""
 
-    wish: Wish
+    desired: DesiredNodeState
     owner: str
     reason: str
     at: float
     deadline: float | None = None  # of a drain: the machine goes away then
-    is_precaution: bool = False  # the node only flaps, and nothing on it was found broken
-    is_drill: bool = False  # its only faults were played by the drill ``gpu``
+
+
+class QuarantineState(StrEnum):
+    """Why KeepStep still keeps a node out. ``quarantine`` has the transitions."""
+
+    FAULTY = "faulty"  # its monitor reports a fault, which no check can overrule
+    PROBATION = "probation"  # it waits for a check under load
+    CHECKING = "checking"
+    DRILL = "drill"  # its only faults are played
+
+
+@dataclass(frozen=True)
+class Quarantine(NodeCordon):
+    """KeepStep's own cordon."""
+
+    state: QuarantineState = QuarantineState.FAULTY
+    entered_at: float = 0.0  # that state
 
 
 @dataclass(frozen=True)
@@ -136,26 +154,25 @@ class NodeStrike:
     program: str  # the job's code bundle, or its id if that is unknown
 
 
+class CheckTrigger(StrEnum):
+    """Why a node gets a check."""
+
+    JOINED = "joined"
+    FAILED_START = "failed_start"
+    STRIKE = "strike"
+    SUSPICION = "suspicion"
+    RETURN = "return"  # from quarantine
+    REQUEST = "request"  # of a person
+    RETRY = "retry"  # the last result may no longer hold
+    ROUTINE = "routine"
+
+
 @dataclass(frozen=True)
 class PendingCheck:
-    """A check that is due or running.
+    """A check that is due or running."""
 
-    ``network``: include an all-reduce with other nodes. ``jobs_wait``: new jobs wait for the
-    result.
-    """
-
+    trigger: CheckTrigger
     level: CheckLevel
-    at: float
-    network: bool = False
-    jobs_wait: bool = False
-    routine: bool = False  # its pass is left out of the history
-
-
-@dataclass(frozen=True)
-class PendingClear:
-    """A person's request that the monitor ends its conditions of one type. None: of all types."""
-
-    condition: str | None
     at: float
 
 
@@ -171,16 +188,25 @@ class FinishedCheck:
     @property
     def status(self) -> CheckStatus:
         """The worst of its results; UNKNOWN if all were skipped."""
-        statuses = {result.status for result in self.results}
-        for status in (
-            CheckStatus.FAILED,
-            CheckStatus.UNKNOWN,
-            CheckStatus.BUSY,
-            CheckStatus.PASSED,
-        ):
-            if status in statuses:
-                return status
-        return CheckStatus.UNKNOWN
+        return _find_worst_status(self.results)
+
+    @property
+    def clears_node(self) -> bool:
+        """Whether the node has passed under load, apart from what depends on other machines."""
+        own_results = [
+            result
+            for result in self.results
+            if result.name not in ("storage", SHARED_STORAGE_CHECK)
+            and (result.name, result.status) != ("network", CheckStatus.UNKNOWN)
+        ]
+        has_passed = _find_worst_status(own_results) is CheckStatus.PASSED
+        return has_passed and self.level is CheckLevel.LOAD
+
+
+def _find_worst_status(results: Collection[CheckResult]) -> CheckStatus:
+    statuses = {result.status for result in results}
+    worst_first = (CheckStatus.FAILED, CheckStatus.UNKNOWN, CheckStatus.BUSY, CheckStatus.PASSED)
+    return next((status for status in worst_first if status in statuses), CheckStatus.UNKNOWN)
 
 
 @dataclass(frozen=True)
@@ -197,11 +223,11 @@ class NodeRecord:
     version: int = 0  # detects conflicts; 0: not saved yet
     ids: tuple[str, ...] = ()  # its recent Ray ids, by which incidents and attempts name it
     manual: NodeCordon | None = None
-    automatic: NodeCordon | None = None
+    automatic: Quarantine | None = None
     notice: NodeCordon | None = None  # the cloud takes the machine away
     uncordoned_at: float | None = None
-    reported: tuple[Condition, ...] = ()  # the conditions that its monitor reports
-    found: tuple[Condition, ...] = ()  # the conditions that the server has found
+    monitor_conditions: tuple[Condition, ...] = ()
+    server_conditions: tuple[Condition, ...] = ()
     # Type and subject of conditions that a person overruled, until they end.
     ignored: tuple[tuple[str, str], ...] = ()
     monitor_memory: str = ""
@@ -211,11 +237,10 @@ class NodeRecord:
     losses: tuple[float, ...] = ()  # when Ray recently lost it
     returns: tuple[float, ...] = ()  # when KeepStep recently took it back
     pending_check: PendingCheck | None = None
-    pending_clear: PendingClear | None = None
+    clear_requested_at: float | None = None  # until its monitor has ended its conditions
     last_check: FinishedCheck | None = None
     checks_since_pass: int = 0  # checks in a row that it did not pass
-    # Ids of its workers whose first proof of the storage has ended.
-    storage_tried: tuple[str, ...] = ()
+    storage_mount: str | None = None  # see ``HealthReport``; None: not reported yet
     unavailable_checks: tuple[str, ...] = ()  # see ``HealthReport``
     drill_at: float | None = None  # since when its monitor should play the drill ``gpu``
     drilled_job: str | None = None  # id of the job that the newest such drill was for
@@ -245,12 +270,16 @@ class NodeRecord:
         A drain goes before a plain cordon. Among equals, the order is: the cloud, a person,
         KeepStep.
         """
-        return max(self.cordons, key=lambda cordon: cordon.wish is Wish.DRAINING, default=None)
+        return max(
+            self.cordons,
+            key=lambda cordon: cordon.desired is DesiredNodeState.DRAINING,
+            default=None,
+        )
 
     @property
-    def wish(self) -> Wish:
+    def desired(self) -> DesiredNodeState:
         cordon = self.cordon
-        return Wish.SCHEDULABLE if cordon is None else cordon.wish
+        return DesiredNodeState.SCHEDULABLE if cordon is None else cordon.desired
 
     @property
     def deadline(self) -> float | None:
@@ -264,7 +293,7 @@ class NodeRecord:
     @property
     def is_shut_down(self) -> bool:
         """Whether it has left the cluster on purpose."""
-        return any(condition.type == ServerCondition.SHUT_DOWN for condition in self.found)
+        return self.has_condition(ServerCondition.SHUT_DOWN)
 
     @property
     def is_shutting_down(self) -> bool:
@@ -286,15 +315,27 @@ class NodeRecord:
 
     @property
     def lacks_storage(self) -> bool:
-        return any(condition.type == ServerCondition.STORAGE_NOT_SHARED for condition in self.found)
+        return self.has_condition(ServerCondition.STORAGE_NOT_SHARED)
+
+    def has_condition(self, kind: ServerCondition) -> bool:
+        return any(condition.type == kind for condition in self.server_conditions)
+
+    @property
+    def quarantine_state(self) -> QuarantineState | None:
+        return self.automatic.state if self.automatic else None
 
     @property
     def conditions(self) -> list[Condition]:
         """All conditions, the worst first."""
         return sorted(
-            (*self.reported, *self.found),
+            (*self.monitor_conditions, *self.server_conditions),
             key=lambda condition: (-list(HealthAction).index(condition.action), condition.since),
         )
+
+    @property
+    def problems(self) -> list[Condition]:
+        """The conditions that deserve at least a warning, the worst first."""
+        return [one for one in self.conditions if one.action is not HealthAction.RECORD]
 
     @property
     def faults(self) -> list[Condition]:
@@ -302,7 +343,7 @@ class NodeRecord:
         return [
             condition
             for condition in self.conditions
-            if condition.action in WISH_OF
+            if condition.action in FAULT_ACTIONS
             and (condition.type, condition.subject) not in self.ignored
         ]
 
@@ -310,14 +351,20 @@ class NodeRecord:
     def suspicion(self) -> Condition | None:
         """Its condition Suspect, which may only warn."""
         return next(
-            (condition for condition in self.found if condition.type == ServerCondition.SUSPECT),
+            (
+                condition
+                for condition in self.server_conditions
+                if condition.type == ServerCondition.SUSPECT
+            ),
             None,
         )
 
     @property
     def needs_repair(self) -> bool:
         """Whether its monitor reports a fault that is no drill. No check can overrule that."""
-        return any(fault in self.reported and fault.drill != GPU_DRILL for fault in self.faults)
+        return any(
+            fault in self.monitor_conditions and fault.drill != GPU_DRILL for fault in self.faults
+        )
 
 
 @dataclass(frozen=True)
@@ -338,11 +385,10 @@ class NodeChange:
         self.now = now
         self.actor = actor
         self.events: list[NodeEventRecord] = []
-        self.former: tuple[NodeRecord, ...] = ()  # records under other names that this one replaces
 
     @property
     def changed(self) -> bool:
-        return bool(self.events or self.former) or self.record is not self.before
+        return bool(self.events) or self.record is not self.before
 
     def set(self, **fields: Any) -> None:
         """Update fields of the record. It stays the same object if no value differs."""
@@ -361,7 +407,7 @@ class NodeChange:
 
         ``kind`` and ``subject`` identify it. An update keeps its start time.
         """
-        conditions = {(c.type, c.subject): c for c in self.record.found}
+        conditions = {(c.type, c.subject): c for c in self.record.server_conditions}
         key = (kind.value, subject)
         if condition is not None:
             since = conditions[key].since if key in conditions else condition.since
@@ -370,4 +416,4 @@ class NodeChange:
             del conditions[key]
         else:
             return
-        self.set(found=tuple(conditions.values()))
+        self.set(server_conditions=tuple(conditions.values()))

@@ -97,7 +97,7 @@ def judge_node(
     """
     record = change.record
     now = change.now
-    if not (record.strikes or record.losses or record.found):
+    if not (record.strikes or record.losses or record.server_conditions):
         return
     strikes = tuple(strike for strike in record.strikes if now - strike.at < STRIKE_LIFE_S)
     losses = tuple(at for at in record.losses if now - at < FLAP_WINDOW_S)

@@ -30,7 +30,14 @@ from orchestrator.core.lifecycle.avoided_nodes import find_unwanted_node
 from orchestrator.core.lifecycle.group_spec import StorageLayout, build_group_spec
 from orchestrator.core.lifecycle.preemptibility import asks_again_at
 from orchestrator.core.model.claims import EvictionKind, PlannedEviction
-from orchestrator.core.model.entities import Attempt, ClusterView, Job, JobEvent, Node, Wish
+from orchestrator.core.model.entities import (
+    Attempt,
+    ClusterView,
+    DesiredNodeState,
+    Job,
+    JobEvent,
+    Node,
+)
 from orchestrator.core.model.holds import JobHold, find_hold
 from orchestrator.core.model.rule_errors import NO_JOB, guard_rule
 from orchestrator.core.placement.queue import QueueDecision
@@ -68,7 +75,7 @@ def grant_nodes(
     closing_node_ids = {
         node.id
         for node in cluster.nodes
-        if node.wish is not Wish.SCHEDULABLE or node.deadline is not None
+        if node.desired is not DesiredNodeState.SCHEDULABLE or node.deadline is not None
     }.union(cluster.fault_by_node)
     placed = queue_decision.schedule.placed if queue_decision.schedule else {}
     scheduled_job_ids = {*queue_decision.claims, *placed}
@@ -245,16 +252,22 @@ def _assign_nodes(
     It has the new nodes, the draining and the faulty ones. It takes back spares on cordoned nodes,
     and the reserves that the attempt no longer has.
     """
-    wishes = {
-        place.index: nodes[place.node_id].wish for place in attempt.nodes if place.node_id in nodes
+    desired_states = {
+        place.index: nodes[place.node_id].desired
+        for place in attempt.nodes
+        if place.node_id in nodes
     }
-    draining = frozenset(index for index, wish in wishes.items() if wish is Wish.DRAINING)
+    draining = frozenset(
+        index for index, state in desired_states.items() if state is DesiredNodeState.DRAINING
+    )
     faults = {
         place.index: _weigh_fault(sick[place.node_id], attempt)
         for place in attempt.nodes
         if place.node_id in sick
     }
-    cordoned_spares = {index for index in report.idle if wishes.get(index) is Wish.CORDONED}
+    cordoned_spares = {
+        index for index in report.idle if desired_states.get(index) is DesiredNodeState.CORDONED
+    }
     former_reserves = report.reserves - {place.index for place in attempt.nodes + attempt.reserves}
     return Assignment(
         nodes=unacknowledged_nodes(attempt, report),

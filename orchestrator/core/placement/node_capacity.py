@@ -7,11 +7,11 @@ from dataclasses import replace
 
 from orchestrator.core.model.entities import (
     Attempt,
+    DesiredNodeState,
     GroupPresence,
     GroupView,
     Node,
     NodeState,
-    Wish,
 )
 from orchestrator.core.model.resources import Capacity, make_capacity
 from orchestrator.core.model.states import AttemptState
@@ -39,7 +39,11 @@ def list_node_capacities(
     capacities = []
     for node in sorted(nodes, key=lambda n: n.id):
         # A head may have no cores.
-        if node.state is not NodeState.READY or node.wish is not Wish.SCHEDULABLE or node.cpus <= 0:
+        if (
+            node.state is not NodeState.READY
+            or node.desired is not DesiredNodeState.SCHEDULABLE
+            or node.cpus <= 0
+        ):
             continue
         free = _free_capacity(node, reserved.get(node.id, ()))
         capacities.append(
@@ -76,5 +80,5 @@ def _subtract(amounts: ResourceAmounts, attempt: Attempt) -> ResourceAmounts:
 
 def idle_pool(nodes: Iterable[Node]) -> NodePool:
     """Return the ready nodes as if they had no jobs and no cordons."""
-    uncordoned = (replace(node, wish=Wish.SCHEDULABLE) for node in nodes)
+    uncordoned = (replace(node, desired=DesiredNodeState.SCHEDULABLE) for node in nodes)
     return NodePool(list_node_capacities(uncordoned, attempts=(), groups={}))

@@ -15,7 +15,7 @@ from typing import Any
 from keepstep.protocol.reasons import Reason
 from orchestrator.core.lifecycle.inactive_jobs import waiting_since
 from orchestrator.core.lifecycle.preemptibility import cannot_save, has_overstayed
-from orchestrator.core.model.entities import Attempt, ClusterView, Job, Node, Wish
+from orchestrator.core.model.entities import Attempt, ClusterView, DesiredNodeState, Job, Node
 from orchestrator.core.model.node_labels import GPU_TYPE, NodeLabels, get_label
 from orchestrator.core.model.resources import node_requirements
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
@@ -182,7 +182,7 @@ def build_running_job(
     places = [
         place
         for place in attempt.nodes
-        if place.node_id in nodes and nodes[place.node_id].wish is not Wish.DRAINING
+        if place.node_id in nodes and nodes[place.node_id].desired is not DesiredNodeState.DRAINING
     ]
     # A stuck attempt may take long to end, so no other job should wait for its nodes.
     lacks_storage = job.reason == Reason.STORAGE_UNAVAILABLE

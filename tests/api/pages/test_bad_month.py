@@ -55,7 +55,7 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
     for change in returned:
         change.set(ids=(change.record.seen.id,))
     suspect = Condition("Suspect", "", ConditionStatus.TRUE, "FailedJobs", "Jobs fail on it", at, Severity.WARNING, HealthAction.WARN, "")
-    returned[0].set(found=(suspect,))
+    returned[0].set(server_conditions=(suspect,))
     control.store.nodes.save(NodePlan(returned, events=losses), fence)
 
     html = server.http.get("/feed").text

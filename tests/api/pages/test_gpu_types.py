@@ -11,7 +11,6 @@ from keepstep.client import Client
 from orchestrator.core.experiments.studies import rule
 from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
-from orchestrator.core.nodes.shared_storage import StorageProof
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import scrape
@@ -21,7 +20,7 @@ from tests.orchestrator import make
 from tests.orchestrator.core.nodes.fleet import fault
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
-from workers.contract.health import CheckStatus, GpuUsage, HealthReport, Usage
+from workers.contract.health import CheckResult, CheckStatus, GpuUsage, HealthReport, Usage
 
 
 @pytest.fixture
@@ -122,7 +121,7 @@ def test_a_dead_gpu_is_not_free_and_the_head_is_not_counted(server: Running, clu
     nodes = [*cluster.nodes(), make.node("head", cpus=0, head=True)]
     reports = {"node0": HealthReport((replace(fault(), subject="GPU 1"),), "", now)}
     store.save(plan_nodes(NodePlanInput(store.records(), nodes, reports=reports), now), None)
-    assert "0/4 (1 faulty)" in keepstep("node", "list").stdout
+    assert " 0/4 " in keepstep("node", "list").stdout
     page = visitor.get("/nodes").text
     assert "1 of 2 nodes needs you" in page
     assert "1 node is fine" in page
@@ -150,6 +149,7 @@ def test_a_node_says_what_it_cannot_check(server: Running, cluster: SimCluster, 
 
 
 def test_a_node_without_the_storage_needs_a_person(server: Running, cluster: SimCluster, visitor: Visitor) -> None:
-    store, proofs = server.control.store.nodes, {"node0": StorageProof(CheckStatus.FAILED, "It is not shared.", "Mount it.")}
-    store.save(plan_nodes(NodePlanInput(store.records(), cluster.nodes(), proofs=proofs), server.control.clock.now()), None)
+    store, failed = server.control.store.nodes, (CheckResult("shared_storage", CheckStatus.FAILED, "It is not shared."),)
+    Client().check_node("node0", "a test")
+    store.save(plan_nodes(NodePlanInput(store.records(), cluster.nodes(), checked={"node0": failed}), server.control.clock.now()), None)
     assert "1 of 2 nodes needs you" in visitor.get("/nodes").text

@@ -6,6 +6,7 @@ import html
 import re
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -13,10 +14,14 @@ from markupsafe import Markup
 
 from api.pages.charts.strips import draw_capacity_strip, draw_progress_bar
 from api.pages.views import job_list, nodes
-from orchestrator.core.model.entities import NodeState, Wish
+from api.rest.serializers.nodes import serialize_nodes
+from keepstep import schemas
+from orchestrator.core.model.entities import DesiredNodeState, NodeState
 from orchestrator.core.model.states import JobState
+from orchestrator.core.nodes.advice import explain_node
 from orchestrator.core.nodes.plan import NodePlan, NodePlanInput, plan_nodes
-from orchestrator.core.nodes.records import NodeCordon, NodeRecord
+from orchestrator.core.nodes.records import ClusterAlarms, NodeCordon, NodeRecord
+from orchestrator.services.node_service import NodeView
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor
 from tests.api.pages.histories import trained
@@ -87,7 +92,6 @@ def test_sick_nodes_come_first(server: Running, visitor: Visitor, cluster: SimCl
     server.control.nodes.acting_for(make.ANN).cordon("node1", "new fan")
     first = visitor.get("/nodes")
     assert re.search("1 of 3 nodes needs you.*node2.*fell off the bus.*by KeepStep.*Reboot.*node1.*new fan.*by ann", text(first))
-    assert link(first, "uncordon it") == "/nodes/node1/uncordon"
     assert "node0" not in text(first)
     assert "node0" in text(visitor.get(link(first, "Next page")))
     assert set(re.findall(r"node\d", text(visitor.get("/nodes?q=FAN")))) == {"node1"}
@@ -126,7 +130,7 @@ def test_a_sick_node_is_uncordoned_only_by_force(server: Running, visitor: Visit
 
 def test_the_breaker_is_reset_from_its_alarm(server: Running, visitor: Visitor) -> None:
     server.control.store.nodes.save(NodePlan(alarms={"breaker_since": 1.0}), None)
-    assert "then reset the breaker." in text(visitor.get("/nodes"))
+    assert "it has stopped cordoning" in text(visitor.get("/nodes"))
     (form,) = {link(visitor.get(path), "Reset the breaker") for path in ("/jobs", "/nodes")}
     assert [visitor.submit(form, reason=reason).status_code for reason in ("", "rule fixed")] == [422, 303]
     assert server.control.nodes.alarms().breaker_since is None
@@ -160,13 +164,18 @@ def test_what_a_row_says(state: str, facts: dict[str, Any], progress: str, why: 
     assert (job_list.describe_progress(job), job_list.explain_state(job)) == (progress, why)
 
 
+def serialize(*records: NodeRecord, usage: Usage | None = None) -> list[schemas.Node]:
+    views = [NodeView(record, [], explain_node(record, False, ClusterAlarms(), 0), False) for record in records]
+    return serialize_nodes(Mock(usage=lambda _: {"a": usage}), views)
+
+
 def test_capacity_counts_gpus_if_there_are_any() -> None:
-    records = [
+    records = serialize(
         NodeRecord("a", make.node("a", cpus=4, free_cpus=2.5), 0),
         NodeRecord("b", make.node("b", gpus=8, free_gpus=3), 0),
-        NodeRecord("c", make.node("c", gpus=8, free_gpus=6), 0, manual=NodeCordon(Wish.CORDONED, "ann", "fan", 0)),
+        NodeRecord("c", make.node("c", gpus=8, free_gpus=6), 0, manual=NodeCordon(DesiredNodeState.CORDONED, "ann", "fan", 0)),
         NodeRecord("d", make.node("d", gpus=4, state=NodeState.UNREACHABLE), 0),
-    ]
+    )
     assert nodes.summarize_capacity(records).total == {"used": 7, "free": 3, "sick": 6, "none": 4}
     assert nodes.summarize_capacity(records[:1]).total == {"used": 2, "free": 2}
 
@@ -174,10 +183,11 @@ def test_capacity_counts_gpus_if_there_are_any() -> None:
 def test_a_cell_shows_the_worst_condition_of_its_gpu() -> None:
     conditions = (fault("warn"), fault(), replace(fault("warn"), subject="GPU 1"), replace(fault("record"), subject="GPU 2"))
     usage = Usage(gpus=(GpuUsage(1, busy_percent=90), GpuUsage(2, busy_percent=0)))
-    cells = nodes.build_gpu_cells(NodeRecord("a", make.node("a", gpus=4), 0, reported=conditions), usage)
+    cells = nodes.build_gpu_cells(*serialize(NodeRecord("a", make.node("a", gpus=4), 0, monitor_conditions=conditions), usage=usage))
     assert [cell.text for cell in cells.values()] == ["fault", "90!", "0", "\N{EN DASH}"]
 
 
 def test_charts_stay_small() -> None:
-    assert len(draw_capacity_strip(nodes.summarize_capacity([NodeRecord(str(n), make.node("a", gpus=8), 0) for n in range(1000)]))) < 1000
+    many = serialize(*(NodeRecord(str(n), replace(make.node("a", gpus=8), name=str(n)), 0) for n in range(1000)))
+    assert len(draw_capacity_strip(nodes.summarize_capacity(many))) < 1000
     assert len(draw_progress_bar(9000, 10_000, range(9000))) < 1000

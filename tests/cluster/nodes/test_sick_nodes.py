@@ -69,7 +69,7 @@ def test_xid_79_drains_a_node_although_the_server_keeps_dying(site: Server, rece
     steps = job.noted(0)
     assert set(steps) == set(range(1, max(steps) + 1))
     assert len(steps) <= max(steps) + incident["lost_steps"] + 1  # the step that was interrupted may repeat too
-    assert site.post(f"/nodes/{name}/clear", {"reason": "reseated"}).status_code == 202
+    assert site.post(f"/nodes/{name}/check", {"reason": "reseated", "clear": True}).status_code == 202
     device.unlink()
     wait_node(site, name, pending_check="load")
     site.kill()

@@ -64,7 +64,7 @@ def test_a_node_gets_jobs_only_while_it_shares_the_storage(tmp_path: Path) -> No
         found = run_doctor(server)
 
         on_node("umount --lazy $0")
-        assert (job.wait()["state"], job.items("incidents")) == ("SUCCEEDED", [])
+        assert (job.wait(120)["state"], job.items("incidents")) == ("SUCCEEDED", [])
         wait_for("the routine check is over", lambda: node()["last_check"] and not node()["pending_check"])
         on_node("mount --bind -o ro $0 $0")
         wait_for("the node is out again", lambda: "is not shared with this machine (Read-only" in (node()["why"] or ""))

@@ -258,7 +258,7 @@ def test_another_jobs_drill_is_only_a_drain() -> None:
     start_drill(change, "another job")
     run.store.nodes.save(NodePlan([change]), None)
     run.wait(SOON_S)
-    assert run.store.nodes.records()["node0"].cordon.is_drill
+    assert run.store.nodes.records()["node0"].quarantine_state == "drill"
     assert (job(run).state, len(starts(run))) == (JobState.RUNNING, 1)
 
 

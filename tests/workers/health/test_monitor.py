@@ -111,7 +111,7 @@ def test_a_hanging_child_ends_with_a_killed_monitor() -> None:
 
 @pytest.mark.slow
 def test_a_recording_of_this_machine_can_be_played(tmp_path: Path) -> None:
-    command = [str(Path(sys.executable).with_name("keepstep")), "record", str(tmp_path / "node.yaml"), "--seconds", "0"]
+    command = [str(Path(sys.executable).with_name("keepstep")), "node", "record", str(tmp_path / "node.yaml"), "--seconds", "0"]
     subprocess.run(command, check=True)
     reading = play_back_until(load_recording(tmp_path / "node.yaml"), 1e6).reading
     assert 0 < reading["host"][""]["memory_percent"] <= 100

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.core.model.entities import ClusterView, NodeState, Wish
+from orchestrator.core.model.entities import ClusterView, DesiredNodeState, NodeState
 from orchestrator.core.nodes.availability import apply_cordons
 from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
 from orchestrator.core.nodes.records import NodeRecord
@@ -59,13 +59,13 @@ def test_the_firmware_names_the_cloud(tmp_path: Path, name: str, text: str, clou
 def test_notices_drain_any_number_of_nodes_until_these_are_gone() -> None:
     nodes, records = [node(f"n{number}") for number in range(4)], dict[str, NodeRecord]()
 
-    def look(notice: SpotNotice | None, now: float) -> list[tuple[Wish, float | None]]:
+    def look(notice: SpotNotice | None, now: float) -> list[tuple[DesiredNodeState, float | None]]:
         plan = plan_nodes(NodePlanInput(records, nodes, reports={n.name: HealthReport((), "", now, notice=notice) for n in nodes}), now)
         assert not plan.alarms
         records.update({change.record.name: change.record for change in plan.changes})
-        return [(n.wish, n.deadline) for n in apply_cordons(ClusterView((), {}, {}, tuple(nodes)), records, now).nodes or ()]
+        return [(n.desired, n.deadline) for n in apply_cordons(ClusterView((), {}, {}, tuple(nodes)), records, now).nodes or ()]
 
-    assert look(SpotNotice("it ends", 120), NOW) == look(None, NOW + 5) == [(Wish.DRAINING, NOW + 120)] * 4
+    assert look(SpotNotice("it ends", 120), NOW) == look(None, NOW + 5) == [(DesiredNodeState.DRAINING, NOW + 120)] * 4
     nodes[0] = replace(nodes[0], state=NodeState.UNREACHABLE)
-    assert look(None, NOW + 121)[:2] == [(Wish.SCHEDULABLE, None), (Wish.DRAINING, NOW + 120)]
-    assert look(None, NOW + 200) == [(Wish.SCHEDULABLE, None)] * 4
+    assert look(None, NOW + 121)[:2] == [(DesiredNodeState.SCHEDULABLE, None), (DesiredNodeState.DRAINING, NOW + 120)]
+    assert look(None, NOW + 200) == [(DesiredNodeState.SCHEDULABLE, None)] * 4

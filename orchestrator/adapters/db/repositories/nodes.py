@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from pydantic import TypeAdapter
-from sqlalchemy import Connection, Engine, Text, bindparam, delete, func, insert, select, update
+from sqlalchemy import Connection, Engine, Row, bindparam, delete, func, insert, select, update
 
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories.audit import add_entries
@@ -18,7 +18,7 @@ from orchestrator.adapters.db.repositories.gpu_history import add_samples, read_
 from orchestrator.adapters.db.repositories.leases import guard_lease
 from orchestrator.adapters.db.repositories.notifications import add_notifications
 from orchestrator.adapters.db.results import decode_readable_rows
-from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_for_text_column
+from orchestrator.adapters.db.rows import encode_json, encode_row, escape_for_text_column
 from orchestrator.adapters.db.statements import insert_new, upsert
 from orchestrator.adapters.db.tables import (
     ATTEMPTS,
@@ -30,7 +30,7 @@ from orchestrator.adapters.db.tables import (
 )
 from orchestrator.core.insights.gpu_use import GpuSample
 from orchestrator.core.ledger.idle_gpus import CapacityByHour
-from orchestrator.core.model.entities import Node, NodeState, Wish
+from orchestrator.core.model.entities import DesiredNodeState, Node, NodeState
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import (
@@ -55,16 +55,10 @@ _USAGE = TypeAdapter(Usage)
 
 # These run in every reconciler pass, and building a statement takes longer than running it.
 _VERSIONS = select(NODES.c.name, NODES.c.version, NODES.c.seen_since)
-# These two return one text. SQLite gives up the interpreter lock for each row, so many rows are
-# slow while the reconciler computes.
-_ALL_VERSIONS = select(
-    func.aggregate_strings(
-        NODES.c.name + " " + NODES.c.version.cast(Text) + " " + NODES.c.seen_since.cast(Text), ","
-    )
-)
 _IS_OPEN = ATTEMPTS.c.state.in_(
     [state.value for state in AttemptState if state is not AttemptState.ENDED]
 )
+# One text, because SQLite gives up the interpreter lock for each row.
 _PLACES = select(
     func.aggregate_strings('["' + ATTEMPTS.c.job_id + '",' + ATTEMPTS.c.nodes + "]", ",")
 ).where(_IS_OPEN)
@@ -84,39 +78,24 @@ _UPDATE = update(NODES).where(
 
 
 class SqlNodes:
-    """Stores nodes and their history. Implements orchestrator.ports.NodeStore. Thread-safe."""
+    """Stores nodes and their history. Thread-safe."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         # Records change rarely and are read often, so cache them by (name, version, seen_since).
         self._parsed: dict[tuple[object, ...], NodeRecord] = {}
-        # The last result of ``records``, after one text with the versions of all nodes at the time.
-        self._last_read: tuple[str | None, dict[str, NodeRecord]] = (None, {})
 
     def records(self) -> dict[str, NodeRecord]:
-        """Return all nodes by name. Only rows that have changed are fetched and parsed again.
-
-        There are two caches. If one text with all versions is unchanged, the last result still
-        holds. Otherwise each row is looked up by its name, version and ``seen_since``.
-        """
+        """Return all nodes by name. Only rows that have changed are fetched and parsed again."""
         cached = self._parsed
-        last_versions, last_records = self._last_read
         with read_transaction(self._engine) as connection:
-            versions = connection.execute(_ALL_VERSIONS).scalar()
-            if versions == last_versions:
-                return dict(last_records)
-            keys = [tuple(row) for row in connection.execute(_VERSIONS)]
+            keys = [tuple(row) for row in connection.execute(_VERSIONS).all()]
             parsed = {key: cached[key] for key in keys if key in cached}
-            changed_names = [
-                name for name, version, since in keys if (name, version, since) not in cached
-            ]
-            if changed_names:
+            if changed_names := [key[0] for key in keys if key not in cached]:
                 for row in connection.execute(select(NODES).where(NODES.c.name.in_(changed_names))):
-                    parsed[row.name, row.version, row.seen_since] = _decode_record(row._asdict())
-        records = {record.name: record for record in parsed.values()}
+                    parsed[row.name, row.version, row.seen_since] = _decode_record(row)
         self._parsed = parsed
-        self._last_read = (versions, records)
-        return dict(records)
+        return {record.name: record for record in parsed.values()}
 
     def alarms(self) -> ClusterAlarms:
         with read_transaction(self._engine) as connection:
@@ -203,9 +182,6 @@ class SqlNodes:
                 guard_lease(connection, fence)
             for change in plan.changes:
                 _write_record(connection, change.record)
-                # The node was known under other names before, and this record replaces those.
-                if change.former:
-                    _move_history(connection, change.former, change.record.name)
             for record in plan.forget:
                 connection.execute(
                     delete(NODES).where(
@@ -219,13 +195,6 @@ class SqlNodes:
                 ("key",),
             )
             _add_events(connection, plan.all_events)
-        # Cache what was written, so that the next read need not parse it.
-        saved = [
-            replace(change.record, version=change.record.version + 1) for change in plan.changes
-        ]
-        self._parsed = self._parsed | {
-            (record.name, record.version, record.seen_since): record for record in saved
-        }
 
 
 def _add_events(connection: Connection, events: Sequence[NodeEventRecord]) -> None:
@@ -240,7 +209,13 @@ def _add_events(connection: Connection, events: Sequence[NodeEventRecord]) -> No
 
 def _write_record(connection: Connection, record: NodeRecord) -> None:
     """Save a record with its next version. Raises VersionConflictError if its row has changed."""
-    columns = encode_row(NODES, record) | {"version": record.version + 1}
+    columns = {
+        "name": escape_for_text_column(record.name),
+        "version": record.version + 1,
+        "seen_since": record.seen_since,
+        "desired": record.desired.value,
+        "record": encode_json(record),
+    }
     if record.version:
         parameters = columns | {"node": record.name, "read": record.version}
         written = connection.execute(_UPDATE, parameters).rowcount == 1
@@ -250,51 +225,16 @@ def _write_record(connection: Connection, record: NodeRecord) -> None:
         raise VersionConflictError(f"node {record.name} has changed since version {record.version}")
 
 
-def _move_history(connection: Connection, former: Sequence[NodeRecord], name: str) -> None:
-    """Give the history of a renamed node to its new ``name``, and delete its ``former`` records.
-
-    Raises VersionConflictError.
-    """
-    connection.execute(
-        # The new record continues the first former one, so it gets only that one's GPU samples.
-        update(NODE_GPU_SAMPLES)
-        .where(NODE_GPU_SAMPLES.c.owner == former[0].name)
-        .values(owner=name)
-    )
-    for record in former:
-        connection.execute(
-            update(NODE_EVENTS).where(NODE_EVENTS.c.node == record.name).values(node=name)
-        )
-        deleted = connection.execute(
-            delete(NODES).where(NODES.c.name == record.name, NODES.c.version == record.version)
-        )
-        if deleted.rowcount != 1:
-            raise VersionConflictError(
-                f"node {record.name} has changed since version {record.version}"
-            )
-
-
-def _decode_record(columns: Mapping[str, Any]) -> NodeRecord:
-    """Return the record in a row, or a blank one if the row is damaged.
-
-    A damaged row must neither stop the rules for other nodes nor lose a cordon. So the blank record
-    keeps the plain column ``wish``, which says whether the node is cordoned or drained.
-    """
+def _decode_record(row: Row[Any]) -> NodeRecord:
+    """Return the record in a row. If that is damaged, return a blank one that keeps any cordon."""
     try:
-        return _RECORD.validate_python(decode_columns(NODES, columns))
+        return replace(_RECORD.validate_json(row.record), version=row.version)
     except ValueError:
-        name = columns["name"]
-        since = columns["seen_since"]
-        wish = Wish(columns["wish"])
-        _log.exception(
-            "the record of node %s cannot be read; KeepStep starts a new one and keeps any cordon",
-            name,
-        )
-        cordon = (
-            None
-            if wish is Wish.SCHEDULABLE
-            else NodeCordon(wish, "unknown", "the record with the reason was damaged", since)
-        )
-        # It has no id, address or capacity until the next pass observes the node again.
-        blank_node = Node("", name, "", NodeState.UNREACHABLE, 0, 0, 0, 0, 0, 0)
-        return NodeRecord(name, blank_node, since, columns["version"], manual=cordon)
+        _log.exception("the record of node %s cannot be read; KeepStep starts a new one", row.name)
+    cordon = None
+    if row.desired != DesiredNodeState.SCHEDULABLE:
+        reason = "the record with the reason was damaged"
+        cordon = NodeCordon(DesiredNodeState(row.desired), "unknown", reason, row.seen_since)
+    # It has no id, address or capacity until the next pass observes the node again.
+    blank_node = Node("", row.name, "", NodeState.UNREACHABLE, 0, 0, 0, 0, 0, 0)
+    return NodeRecord(row.name, blank_node, row.seen_since, row.version, manual=cordon)

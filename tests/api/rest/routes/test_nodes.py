@@ -70,9 +70,8 @@ def test_refusals(server: Running, cluster: SimCluster) -> None:
     server.control.reconciler.once()
     no_reason = [{}, {"reason": " "}, {"reason": "x" * 501}, {"reason": "a\x1bb"}]
     for path, body, status, named in [
-        *((f"node0/{verb}", body, 422, "reason") for verb in ("cordon", "uncordon", "drain", "check", "clear") for body in no_reason),
+        *((f"node0/{verb}", body, 422, "reason") for verb in ("cordon", "uncordon", "drain", "check") for body in no_reason),
         ("node0/cordon", {"reason": "x", "actor": "KeepStep"}, 422, "actor"),
-        ("node0/clear", {"reason": "x", "condition": "Xid"}, 422, "it has XidFatal"),
         ("node0/uncordon", {"reason": "x"}, 409, "node_unhealthy"),
         ("node1/check", {"reason": "x"}, 409, "node_not_checkable"),
         ("node9/drain", {"reason": "x"}, 404, "node_not_found"),

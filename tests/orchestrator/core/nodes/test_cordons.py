@@ -6,9 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.core.model.entities import ClusterView, NodeState, Wish
+from orchestrator.core.model.entities import ClusterView, DesiredNodeState, NodeState
 from orchestrator.core.nodes import operator_requests
-from orchestrator.core.nodes.checks import FRESH_S, JOBS_WAIT_S, MAX_RETURNS, RETRY_S, awaits_first_check, is_blocking_jobs
+from orchestrator.core.nodes.checks import FRESH_S, JOBS_WAIT_S, RETRY_S, is_blocking_jobs
+from orchestrator.core.nodes.quarantine import MAX_RETURNS
 from orchestrator.core.nodes.records import DAY
 from orchestrator.core.placement.queue import decide_queue
 from orchestrator.errors import RefusedError
@@ -31,7 +32,7 @@ def test_a_condition_leads_to_its_action_once(action: str, busy: bool, wish: str
     fleet = Fleet()
     fleet.busy = {"n0"} if busy else set()
     fleet.report(fault(action))
-    assert (fleet.n0.wish, fleet.advice.status, fleet.reasons[0]) == (wish, status, "ConditionBegan")
+    assert (fleet.n0.desired, fleet.advice.status, fleet.reasons[0]) == (wish, status, "ConditionBegan")
     if follows:
         assert fleet.advice.why == "GPU 0 fell off the bus."
         assert fleet.advice.next_step.startswith(follows)
@@ -46,7 +47,7 @@ def test_a_healed_node_returns_only_through_a_check_under_load() -> None:
     fleet.report(fault())
     assert fleet.n0.pending_check is None
     fleet.report(settled=False)
-    assert (fleet.n0.wish, fleet.n0.pending_check) == ("cordoned", None)
+    assert (fleet.n0.desired, fleet.n0.pending_check) == ("cordoned", None)
     fleet.busy = {"n0"}
     fleet.report()
     assert fleet.n0.pending_check is None
@@ -57,7 +58,7 @@ def test_a_healed_node_returns_only_through_a_check_under_load() -> None:
         assert fleet.n0.pending_check.level == "load"
         fleet.checked(results)
         fleet.look(pause - 1)
-        assert (fleet.n0.wish, fleet.n0.pending_check) == ("cordoned", None)
+        assert (fleet.n0.desired, fleet.n0.pending_check) == ("cordoned", None)
         fleet.look()
     fleet.checked(PASSED)
     assert (fleet.advice.status, fleet.reasons[-1]) == ("healthy", "NodeUncordoned")
@@ -81,33 +82,33 @@ def test_a_check_does_not_overrule_the_monitor() -> None:
     fleet.report(fault())
     fleet.ask(operator_requests.request_check, False)
     fleet.checked(PASSED)
-    assert (fleet.n0.wish, "NodeUncordoned" in fleet.reasons) == ("draining", False)
+    assert (fleet.n0.desired, "NodeUncordoned" in fleet.reasons) == ("draining", False)
 
 
 def test_a_persons_cordon_outlasts_a_fault_a_restart_and_a_check() -> None:
     fleet = Fleet()
-    fleet.ask(operator_requests.cordon_node, Wish.CORDONED)
+    fleet.ask(operator_requests.cordon_node, DesiredNodeState.CORDONED)
     fleet.report(fault())
-    assert (fleet.n0.wish, fleet.advice.why) == ("draining", "GPU 0 fell off the bus. Cordoned by ann: new fan.")
+    assert (fleet.n0.desired, fleet.advice.why) == ("draining", "GPU 0 fell off the bus. Cordoned by ann: new fan.")
     fleet.nodes["n0"] = replace(node("another-id"), name="n0")
     fleet.report()
     fleet.checked(PASSED)
-    assert (fleet.n0.wish, fleet.n0.cordon.owner, fleet.n0.automatic) == ("cordoned", "ann", None)
+    assert (fleet.n0.desired, fleet.n0.cordon.owner, fleet.n0.automatic) == ("cordoned", "ann", None)
 
 
 def test_only_force_uncordons_a_sick_node_and_only_for_that_fault() -> None:
     fleet = Fleet()
-    fleet.ask(operator_requests.cordon_node, Wish.CORDONED)
+    fleet.ask(operator_requests.cordon_node, DesiredNodeState.CORDONED)
     fleet.report(fault())
     fleet.ask(operator_requests.uncordon_node, False)
-    assert (fleet.n0.manual, fleet.n0.wish) == (None, "draining")
+    assert (fleet.n0.manual, fleet.n0.desired) == (None, "draining")
     with pytest.raises(RefusedError, match="keepstep node clear n0"):
         fleet.ask(operator_requests.uncordon_node, False)
     fleet.ask(operator_requests.uncordon_node, True)
-    assert (fleet.advice.status, "force" in fleet.advice.next_step) == ("warning", True)
+    assert fleet.advice.status == "warning"
     fleet.report()
     fleet.report(fault())
-    assert fleet.n0.wish == "draining"
+    assert fleet.n0.desired == "draining"
 
 
 def test_a_node_that_keeps_falling_sick_stays_out_and_asks_for_a_person() -> None:
@@ -125,15 +126,37 @@ def test_a_node_that_keeps_falling_sick_stays_out_and_asks_for_a_person() -> Non
     assert not fleet.cordoned
 
 
-@pytest.mark.parametrize("gpus", [0, 8])
-def test_jobs_wait_for_the_first_check_of_a_gpu_node_even_before_its_monitor_reports(gpus: int) -> None:
-    fleet = Fleet(gpus=gpus)
+@pytest.mark.parametrize("checked_first", [(), ("new",)])
+def test_jobs_wait_for_a_first_check_even_before_the_monitor_reports(checked_first: tuple[str, ...]) -> None:
+    fleet = Fleet()
     fleet.nodes["new"] = replace(fleet.nodes["n0"], id="new", name="new")
+    fleet.look(checked_first=checked_first)
+    assert is_blocking_jobs(fleet.records["new"], fleet.now) == bool(checked_first)
+    assert not is_blocking_jobs(fleet.records["new"], fleet.now + JOBS_WAIT_S), "a monitor that never starts must not block the node"
+
+
+def test_the_states_of_a_quarantine() -> None:
+    fleet = Fleet()
+    fleet.report(fault())
+    assert fleet.n0.quarantine_state == "faulty"
+    fleet.report(settled=False)
+    assert fleet.n0.quarantine_state == "probation"
+    fleet.report()
+    assert fleet.n0.quarantine_state == "checking"
+    fleet.checked(PASSED)
+    assert fleet.n0.quarantine_state is None
+
+
+def test_an_old_pass_does_not_return_a_node_that_is_lost_during_its_check() -> None:
+    fleet = Fleet()
+    for results in (PASSED, None):
+        fleet.report(fault())
+        fleet.report()
+        fleet.look(FRESH_S, checked={"n0": results} if results else {})
+    assert fleet.n0.quarantine_state == "checking"
+    del fleet.nodes["n0"]
     fleet.look()
-    new = fleet.records["new"]
-    assert (new.pending_check, awaits_first_check(new, fleet.now)) == (None, gpus > 0)
-    assert not awaits_first_check(new, fleet.now + JOBS_WAIT_S), "a monitor that never starts must not block the node"
-    assert not awaits_first_check(fleet.n0, fleet.now)
+    assert fleet.n0.quarantine_state == "probation"
 
 
 @pytest.mark.parametrize("gpus", [0, 8])
@@ -179,19 +202,19 @@ def test_all_nodes_fall_sick(size: int, apart_s: float, cordoned: int, alarms: l
         fleet.look(apart_s)
     fleet.look(DAY)
     assert (len(fleet.cordoned), [event.reason for event in fleet.events if event.node is None]) == (cordoned, alarms)
-    assert all(record.reported for record in fleet.records.values())
+    assert all(record.monitor_conditions for record in fleet.records.values())
 
 
 @pytest.mark.parametrize("cordoned", [False, True])
 def test_a_lost_node_is_forgotten_after_a_day_unless_it_is_cordoned(cordoned: bool) -> None:
     fleet = Fleet()
     if cordoned:
-        fleet.ask(operator_requests.cordon_node, Wish.CORDONED)
+        fleet.ask(operator_requests.cordon_node, DesiredNodeState.CORDONED)
     fleet.nodes["n0"] = node("n0", state=NodeState.UNREACHABLE, conditions=("no heartbeat",))
     fleet.look()
     del fleet.nodes["n0"]
     fleet.look(DAY - 1)
-    assert (fleet.advice.status, fleet.n0.found[0].evidence, fleet.reasons.count("NodeLost")) == ("lost", "no heartbeat", 1)
+    assert (fleet.advice.status, fleet.n0.server_conditions[0].evidence, fleet.reasons.count("NodeLost")) == ("lost", "no heartbeat", 1)
     fleet.look(2)
     assert ("n0" in fleet.records) == cordoned
 
@@ -248,10 +271,10 @@ def test_old_requests_are_dropped() -> None:
     fleet.ask(operator_requests.request_check, False)
     fleet.ask(operator_requests.uncordon_node, True)
     assert fleet.n0.pending_check is None
-    fleet.ask(operator_requests.request_clear, None)
+    fleet.ask(operator_requests.request_clear)
     del fleet.nodes["n0"]
     fleet.look()
-    assert fleet.n0.pending_clear is None
+    assert fleet.n0.clear_requested_at is None
 
 
 @pytest.mark.parametrize("gpus", [0, 8])

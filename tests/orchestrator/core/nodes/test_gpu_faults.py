@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from orchestrator.core.model.entities import ClusterView, Wish
+from orchestrator.core.model.entities import ClusterView, DesiredNodeState
 from orchestrator.core.nodes.availability import apply_cordons
-from orchestrator.core.nodes.checks import RETRY_S
+from orchestrator.core.nodes.checks import RETRY_S, is_blocking_jobs
 from orchestrator.core.nodes.operator_requests import cordon_node, request_clear, start_drill, uncordon_node
-from orchestrator.core.nodes.plan import DRILL_MAX_S, DRILL_MIN_S
+from orchestrator.core.nodes.quarantine import DRILL_MAX_S, DRILL_MIN_S
 from tests.orchestrator.core.nodes.fleet import PASSED, Fleet, fatal_fault, fault
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, NodeFault, find_node_fault
 from workers.health.config_files import load_config
@@ -34,7 +34,7 @@ def test_a_fatal_fault_reaches_jobs_despite_the_breaker() -> None:
 
 def test_a_fatal_fault_reaches_jobs_despite_a_plain_cordon() -> None:
     fleet = Fleet()
-    fleet.ask(cordon_node, Wish.CORDONED)
+    fleet.ask(cordon_node, DesiredNodeState.CORDONED)
     fleet.report(fatal_fault())
     assert sick(fleet) == {"n0": FATAL}
 
@@ -85,7 +85,7 @@ def test_gpus_that_a_job_held_are_checked_before_the_next_job() -> None:
     assert (fleet.n0.pending_check, fleet.n0.conditions) == (None, [])
     fleet.busy.clear()
     fleet.look()
-    assert fleet.n0.pending_check.jobs_wait
+    assert is_blocking_jobs(fleet.n0, fleet.now)
 
 
 def test_a_crash_soon_after_a_check_gets_its_check_later() -> None:
@@ -145,7 +145,7 @@ def test_the_drill_ends_although_a_job_stays() -> None:
 
 def test_a_clear_ends_the_drill() -> None:
     fleet = drilled()
-    fleet.ask(request_clear, None)
+    fleet.ask(request_clear)
     assert fleet.n0.drill_at is None
 
 

@@ -1,113 +1,96 @@
-"""A node that lacks the storage gets no job and no blame. The proofs are real; each node sees the storage at a path of its own."""
+"""A node that lacks the storage gets no job and no blame. The checks are real; each node sees the storage at a path of its own."""
 
 from __future__ import annotations
 
-import threading
-import time
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from keepstep.protocol.reasons import Reason
-from orchestrator.adapters.storage import node_proofs
 from orchestrator.adapters.storage.location_check import MARKERS_FOLDER
+from orchestrator.adapters.storage.node_check import SharedStorageCheck
 from orchestrator.core.model.entities import ClusterView
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.nodes.availability import apply_cordons
-from orchestrator.core.nodes.shared_storage import StorageProof, proof_trigger
+from orchestrator.core.nodes.checks import RETRY_S
 from orchestrator.core.placement.queue import decide_queue
 from orchestrator.core.plan import plan_jobs
-from tests.orchestrator.core.nodes.fleet import Fleet, failure
+from tests.orchestrator.core.nodes.fleet import PASSED, Fleet
 from tests.orchestrator.make import ABSENT, NOW, ROOTS, attempt, job, node, spec
+from workers.contract.health import CheckResult, CheckStatus
 from workers.contract.messages import Failure, FailureClass, Outcome
 from workers.health.storage_proof import respond
 
+SHARED, NOT_SHARED, UNTESTED = ((*PASSED, CheckResult("shared_storage", CheckStatus(one), "")) for one in ("passed", "failed", "skipped"))
 
-class Cluster:
-    def __init__(self, url: str, **mounts: str) -> None:
-        self.fleet, self.mounts, self.proofs = Fleet(4), mounts, dict[str, StorageProof]()
-        self.source = node_proofs.NodeProofs(url, lambda name, url, nonce: respond(mounts.get(name, url), nonce), False, lambda: None)
-        self.look()
 
-    def look(self) -> None:
-        fleet = self.fleet
-        occasions = {name: proof_trigger(fleet.records[name], fleet.reports[name]) for name in fleet.nodes}
-        self.proofs = self.source.proofs([*fleet.nodes.values()], occasions)
-        fleet.look(0, proofs=self.proofs)
+@pytest.mark.parametrize(
+    ("storage", "mount", "is_built_in", "status"),
+    [
+        pytest.param("{}", "{}", False, "passed", id="shared"),
+        pytest.param("{}", "/missing", False, "failed", id="not mounted"),
+        pytest.param("{}/outage", "/missing", False, "skipped", id="down for the server too"),
+        pytest.param("{}/" + MARKERS_FOLDER, "/missing", False, "skipped", id="the server's bare mount point"),
+        pytest.param("memory://bucket", "memory://another", True, "failed", id="another bucket"),
+        pytest.param("memory://bucket", "memory://another", False, "skipped", id="jobs may bring a login"),
+    ],
+)
+def test_the_result_of_the_check(tmp_path: Path, storage: str, mount: str, is_built_in: bool, status: str) -> None:
+    (tmp_path / MARKERS_FOLDER).mkdir()
+    check = SharedStorageCheck(storage.format(tmp_path), lambda _, __, nonce: respond(mount.format(tmp_path), nonce), is_built_in)
+    assert check.run("n0").status == status
 
-    def until(self, holds: Callable[[], object]) -> None:
-        deadline = time.monotonic() + 60
-        while not (holds() and all(proof.status for proof in self.proofs.values())):
-            assert time.monotonic() < deadline, self.proofs
-            time.sleep(0.005)
-            self.look()
 
-    @property
-    def obstacle(self) -> str:
-        """Why a job for all nodes waits; empty: it is placed."""
-        world = apply_cordons(
-            ClusterView((), {}, {}, (*self.fleet.nodes.values(),)), self.fleet.records, self.fleet.now, proofs=self.proofs
-        )
-        return getattr(decide_queue(world, [job(id="a", spec=spec(resources={"nodes": 4}))], NOW).answers["a"], "message", "")
+def test_the_servers_own_machine_needs_no_such_check() -> None:
+    nodes = [node("head", head=True), node("n0"), replace(node("n1"), address="10.0.0.9")]
+    assert SharedStorageCheck("/storage", lambda *_: None, True).find_remote_names(nodes) == {"n1"}
 
 
 @pytest.fixture
-def url(tmp_path: Path) -> str:
-    (tmp_path / MARKERS_FOLDER).mkdir()
-    return str(tmp_path)
+def unmounted() -> Fleet:
+    """Two jobs could not start on n0, and its check has found out why."""
+    fleet = Fleet()
+    fleet.blame("a", "b", cause="cannot_start")
+    fleet.checked(NOT_SHARED)
+    return fleet
 
 
-def test_new_nodes_get_jobs_once_they_share_the_storage(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_proofs, "RETRY_DELAYS_S", (0.05,))
-    cluster = Cluster(url, n0="/missing", n1="/missing", n2="/missing")
-    fleet = cluster.fleet
-    assert "in a health check" in cluster.obstacle
-    cluster.until(lambda: cluster.obstacle.startswith("nodes n0, n1, n2 are left out, because the storage is not shared"))
-    assert (fleet.cordoned, fleet.alarms.breaker_since, fleet.advice.status) == ([], None, "warning")
-    assert fleet.advice.why.startswith(f"The storage {url} is not shared")
-    cluster.mounts.clear()
-    cluster.until(lambda: not cluster.obstacle)
-    assert (fleet.advice.status, fleet.reasons) == ("healthy", ["ConditionBegan"] * 3 + ["ConditionEnded"] * 3)
+def test_a_node_without_the_storage_gets_no_job(unmounted: Fleet) -> None:
+    world = apply_cordons(ClusterView((), {}, {}, (*unmounted.nodes.values(),)), unmounted.records, unmounted.now)
+    answer = decide_queue(world, [job(id="a", spec=spec(resources={"nodes": 3}))], NOW).answers["a"]
+    assert answer.message.startswith("node n0 is left out, because the storage is not shared")
 
 
-@pytest.mark.parametrize("noticed_by", ["monitor", "job"])
-def test_a_lost_mount_leaves_no_strike(url: str, noticed_by: str) -> None:
-    cluster = Cluster(url)
-    fleet = cluster.fleet
-    cluster.until(lambda: not cluster.obstacle)
-    cluster.mounts["n0"] = "/missing"
-    if noticed_by == "monitor":
-        fleet.reports["n0"] = replace(fleet.reports["n0"], storage_mount="another")
-    else:
-        fleet.incidents.append(failure(cause="cannot_start"))
-    cluster.until(lambda: fleet.n0.lacks_storage)
-    fleet.incidents += [failure(name, cause="cannot_start") for name in "bcd"]
-    cluster.look()
-    assert (fleet.n0.strikes, fleet.n0.suspicion, fleet.cordoned) == ((), None, [])
+def test_a_lost_mount_leaves_no_strike(unmounted: Fleet) -> None:
+    unmounted.blame(*"cde", cause="cannot_start")
+    assert unmounted.n0.strikes == ()
+    assert unmounted.cordoned == []
 
 
-@pytest.mark.parametrize("storage", ["{}/outage", "{}", "memory://bucket"], ids=["outage", "server's bare mount point", "jobs' own login"])
-def test_what_all_nodes_lack_keeps_none_out(tmp_path: Path, storage: str) -> None:
-    cluster = Cluster(storage.format(tmp_path), **{f"n{n}": "/missing" for n in range(4)})
-    cluster.until(lambda: not cluster.obstacle)
-    assert ([c.type for c in cluster.fleet.n0.conditions], cluster.fleet.events) == (["StorageUnverified"], [])
+@pytest.mark.parametrize(("results", "takes_jobs"), [(SHARED, True), (NOT_SHARED, False), (UNTESTED, False)])
+def test_it_is_checked_each_minute_until_it_passes(unmounted: Fleet, results: tuple[CheckResult, ...], takes_jobs: bool) -> None:
+    for _ in range(3):
+        unmounted.look(RETRY_S)
+        unmounted.checked(NOT_SHARED)
+    unmounted.look(RETRY_S)
+    unmounted.checked(results)
+    assert unmounted.n0.takes_jobs == takes_jobs
 
 
-def test_a_node_needs_the_bucket_if_others_have_it() -> None:
-    cluster = Cluster("memory://bucket", n0="memory://another")
-    cluster.until(lambda: cluster.obstacle.startswith("node n0 is left out"))
+def test_a_new_mount_is_checked_at_once_also_beside_a_job() -> None:
+    fleet = Fleet()
+    fleet.busy = {"n0"}
+    fleet.reports["n0"] = replace(fleet.reports["n0"], storage_mount="another")
+    fleet.look()
+    assert fleet.n0.pending_check.level == "quick"
 
 
-def test_a_new_server_and_a_single_machine_delay_no_job(url: str) -> None:
-    cluster = Cluster(url)
-    cluster.until(lambda: not cluster.obstacle)
-    cluster.proofs = dict.fromkeys(cluster.proofs, StorageProof())
-    cluster.fleet.look(proofs=cluster.proofs)
-    assert not cluster.obstacle
-    built_in = node_proofs.NodeProofs(url, lambda _, url, nonce: respond(url, nonce), True, lambda: None)
-    assert built_in.proofs([node("head", head=True), node("n0")], {}) == {}
+def test_it_is_an_alarm_if_no_node_has_the_storage() -> None:
+    fleet = Fleet(1)
+    fleet.blame("a", cause="cannot_start")
+    fleet.checked(NOT_SHARED)
+    assert fleet.reasons[-1] == "NoNodeLeft"
 
 
 @pytest.mark.parametrize(("lacking", "charged"), [("n1", 1), ("n2", 2)])
@@ -118,23 +101,3 @@ def test_a_start_that_failed_for_the_storage_costs_no_budget(lacking: str, charg
     world = ClusterView((lost,), {lost.id: ended}, {key: ABSENT}, (), frozenset({key}), nodes_without_storage=frozenset({lacking}))
     (step,) = plan_jobs(world, NOW, ROOTS).updates
     assert (step.job.state, len(step.job.failures), step.job.stalled) == (JobState.PENDING, charged, charged)
-
-
-def test_it_is_an_alarm_if_no_node_has_the_storage(url: str) -> None:
-    cluster = Cluster(url, **{f"n{n}": "/missing" for n in range(4)})
-    cluster.until(lambda: True)
-    assert cluster.fleet.reasons[-1] == "NoNodeLeft"
-
-
-def test_a_node_without_the_bucket_is_not_excused_for_answering_first() -> None:
-    may_answer, answered = threading.Event(), threading.Semaphore(0)
-
-    def ask(name: str, url: str, nonce: str) -> str | None:
-        return respond(url, nonce) if name == "slow" and may_answer.wait(60) else "no login"
-
-    source, nodes = node_proofs.NodeProofs("memory://bucket", ask, False, answered.release), [node("fast"), node("slow")]
-    source.proofs(nodes, {})
-    for status in (None, "failed"):
-        assert answered.acquire(timeout=60)
-        assert source.proofs(nodes, {})["fast"].status == status
-        may_answer.set()

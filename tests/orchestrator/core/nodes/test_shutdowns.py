@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from keepstep.protocol.reasons import Reason
-from orchestrator.core.model.entities import ClusterView, NodeState, Wish
+from orchestrator.core.model.entities import ClusterView, DesiredNodeState, NodeState
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.nodes.availability import apply_cordons, name_closed_nodes
 from orchestrator.core.notifications.messages import build_node_notifications
@@ -38,7 +38,9 @@ def test_restarts_are_not_losses_whatever_the_server_sees_of_them(seen: tuple[No
 @pytest.mark.parametrize(("stops", "draining"), [("a", ["a"]), ("head", ["head", "a", "b"])])
 def test_only_the_head_drains_other_nodes(stops: str, draining: list[str]) -> None:
     nodes = tuple(replace(node(one), name="machine", head=one == "head", shuts_down=one == stops) for one in ("head", "a", "b"))
-    assert [one.id for one in apply_cordons(ClusterView((), {}, {}, nodes), {}, NOW).nodes if one.wish is Wish.DRAINING] == draining
+    assert [
+        one.id for one in apply_cordons(ClusterView((), {}, {}, nodes), {}, NOW).nodes if one.desired is DesiredNodeState.DRAINING
+    ] == draining
 
 
 @pytest.mark.parametrize(("stops", "who"), [("a", "node a"), ("head", "the cluster's head")])

@@ -11,8 +11,9 @@ import pytest
 from orchestrator.core.model.claims import SchedulingStatus
 from orchestrator.core.model.node_history import AvoidedNode, NodeHistory, NodeTrouble
 from orchestrator.core.nodes import availability
-from orchestrator.core.nodes.checks import MAX_RETURNS, PROBATION_S
+from orchestrator.core.nodes.checks import PROBATION_S
 from orchestrator.core.nodes.plan import BREAKER_CALM_S
+from orchestrator.core.nodes.quarantine import MAX_RETURNS
 from orchestrator.core.nodes.records import DAY
 from tests.orchestrator.core.nodes.fleet import PASSED, Fleet, fault
 from tests.orchestrator.make import job, spec
@@ -33,19 +34,15 @@ def test_flapping_never_takes_the_nodes_that_the_only_job_needs(size: int, nodes
     assert fleet.alarms.breaker_since is None
 
 
-@pytest.mark.parametrize(("nodes", "was_sick", "cordoned"), [(4, False, []), (4, True, ["n0"]), (1, False, ["n0"]), (9, False, ["n0"])])
-def test_only_a_needed_node_that_has_only_flapped_returns_unchecked(nodes: int, was_sick: bool, cordoned: list[str]) -> None:
+@pytest.mark.parametrize(("nodes", "state"), [(4, "checking"), (1, "probation"), (9, "probation")])
+def test_a_flapping_node_is_checked_at_once_if_a_job_needs_it(nodes: int, state: str) -> None:
     fleet = Fleet(4)
     for _ in range(3):
         restart(fleet, "n0")
-    if was_sick:
-        fleet.report(fault("cordon"))
-    fleet.report()
-    assert fleet.cordoned == ["n0"]
+    fleet.checked(PASSED)  # the quick one after its restart
     fleet.jobs = [job(spec=spec(resources={"nodes": nodes}))]
-    for _ in range(2):
-        fleet.look()
-        assert fleet.cordoned == cordoned
+    fleet.look()
+    assert fleet.n0.quarantine_state == state
 
 
 @pytest.mark.parametrize(("nodes", "wait_s"), [(1, DAY), (3, PROBATION_S)])

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.core.model.entities import ClusterView, NodeState, Wish
+from orchestrator.core.model.entities import ClusterView, DesiredNodeState, NodeState
 from orchestrator.core.nodes import operator_requests
 from orchestrator.core.nodes.advice import raised_alarms
 from orchestrator.core.nodes.availability import apply_cordons
-from orchestrator.core.nodes.observation import OVERLAP_S
+from orchestrator.core.nodes.suspects import FLAP_WINDOW_S
 from tests.orchestrator.core.nodes.fleet import Fleet, fault
 from tests.orchestrator.make import node
 
@@ -27,9 +27,9 @@ def leave(fleet: Fleet, node_id: str) -> None:
 
 def test_a_cordon_covers_a_new_worker_before_any_pass_has_seen_it() -> None:
     fleet = Fleet()
-    fleet.ask(operator_requests.cordon_node, Wish.CORDONED)
+    fleet.ask(operator_requests.cordon_node, DesiredNodeState.CORDONED)
     world = ClusterView((), {}, {}, (node("n0"), replace(node("pod"), name="n0", address="10.0.0.9"), node("n1")))
-    assert [one.wish for one in apply_cordons(world, fleet.records, fleet.now).nodes] == ["cordoned", "cordoned", "schedulable"]
+    assert [one.desired for one in apply_cordons(world, fleet.records, fleet.now).nodes] == ["cordoned", "cordoned", "schedulable"]
 
 
 def test_a_machine_returns_before_ray_has_noticed_its_loss() -> None:
@@ -41,13 +41,13 @@ def test_a_machine_returns_before_ray_has_noticed_its_loss() -> None:
 
 
 @pytest.mark.parametrize("lost", ["n0", "second"])
-def test_the_loss_of_one_worker_warns_until_another_joins(lost: str) -> None:
+def test_the_loss_of_one_worker_is_an_event(lost: str) -> None:
     fleet = Fleet()
     join(fleet, "second")
-    fleet.look(OVERLAP_S)
     for number in range(5):
+        fleet.look(FLAP_WINDOW_S)
         leave(fleet, lost)
-        assert (fleet.advice.status, fleet.reasons[-1], len(fleet.n0.workers)) == ("warning", "NodeLost", 1)
+        assert (fleet.advice.status, fleet.reasons[-1], len(fleet.n0.workers)) == ("healthy", "NodeLost", 1)
         del fleet.nodes[lost]
         join(fleet, lost := f"pod-{number}")
         assert (fleet.advice.status, len(fleet.n0.workers), fleet.look().changes) == ("healthy", 2, [])

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from orchestrator.core.model.entities import ClusterView, Job, Node, Wish
+from orchestrator.core.model.entities import ClusterView, DesiredNodeState, Job, Node
 from orchestrator.core.model.node_labels import RAY_GPU_TYPE, matches_gpu_type
 from orchestrator.core.placement.node_capacity import list_node_capacities
 from orchestrator.core.placement.queue import decide_queue
@@ -54,8 +54,8 @@ def cluster(*texts: str) -> list[Node]:
     nodes = []
     for number, (kind, *words) in enumerate(text.split() for text in texts):
         labels = dict(word.split("=") for word in words if "=" in word) | ({} if kind == "-" else {RAY_GPU_TYPE: kind})
-        wish = Wish.CORDONED if "cordoned" in words else Wish.SCHEDULABLE
-        nodes.append(node(str(number), gpus=1, free_gpus=float("busy" not in words), labels=labels, wish=wish))
+        wish = DesiredNodeState.CORDONED if "cordoned" in words else DesiredNodeState.SCHEDULABLE
+        nodes.append(node(str(number), gpus=1, free_gpus=float("busy" not in words), labels=labels, desired=wish))
     return nodes
 
 

@@ -9,7 +9,7 @@ import pytest
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.ledger.idle_gpus import GpuCapacity, count_gpus
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model.entities import ClusterView, NodeState, Wish
+from orchestrator.core.model.entities import ClusterView, DesiredNodeState, NodeState
 from orchestrator.core.model.periods import HOUR, AttemptMeter
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.nodes.records import DAY
@@ -29,7 +29,7 @@ MIDNIGHT = 1_800_057_600.0  # 2027-01-16
         (NODE, [HOLDER, HOLDER], (8, 2, 0)),
         (NODE, [replace(HOLDER, state=AttemptState.ENDED)], (8, 8, 0)),
         (NODE, [replace(HOLDER, meter=AttemptMeter((), gone=(0,)))], (8, 8, 0)),
-        (replace(NODE, wish=Wish.DRAINING), [HOLDER], (8, 5, 5)),
+        (replace(NODE, desired=DesiredNodeState.DRAINING), [HOLDER], (8, 5, 5)),
         (replace(NODE, state=NodeState.UNREACHABLE), [HOLDER], (0, 0, 0)),
     ],
 )

@@ -15,9 +15,9 @@ from orchestrator.adapters.db.repositories.leases import take_lease
 from orchestrator.adapters.db.repositories.nodes import SqlNodes
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import NODES
+from orchestrator.adapters.storage.node_check import SharedStorageCheck
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import ClusterView, Node
-from orchestrator.core.nodes.availability import apply_cordons
 from orchestrator.core.placement.queue import decide_queue
 from orchestrator.errors import LeaseLost, VersionConflictError
 from orchestrator.loop.node_pass import MAX_CALLS, NodePass
@@ -73,7 +73,7 @@ def test_the_server_may_die_after_any_pass(engine: Engine) -> None:
         site.sick = {"n0"}
         for number in range(7):
             if number == 2:
-                assert site.service.clear("n0", "rebooted").record.wish == "draining"
+                assert site.service.clear("n0", "rebooted").record.desired == "draining"
             site.look()
             site.sick = set()
             if number == dies_after:
@@ -101,7 +101,7 @@ def test_a_cordon_during_a_pass_is_kept(engine: Engine, known: bool) -> None:
     site.meanwhile = lambda: site.service.cordon("n1", "new fan")
     with pytest.raises(VersionConflictError):
         site.look()
-    assert [n.wish for n in site.look().nodes] == ["schedulable", "cordoned", "schedulable"]
+    assert [n.desired for n in site.look().nodes] == ["schedulable", "cordoned", "schedulable"]
 
 
 def test_the_breaker_stays_until_a_person_resets_it(engine: Engine) -> None:
@@ -109,10 +109,10 @@ def test_the_breaker_stays_until_a_person_resets_it(engine: Engine) -> None:
     site.sick = {"n0", "n1", "n2", "n3"}
     site.look()
     site.restart()
-    assert [n.wish for n in site.look().nodes].count("draining") == 3
+    assert [n.desired for n in site.look().nodes].count("draining") == 3
     assert "circuit breaker" in site.service.node("n3").advice.next_step
     site.service.reset_breaker("they are really broken")
-    assert ([n.wish for n in site.look().nodes].count("draining"), site.store.alarms().breaker_since) == (4, None)
+    assert ([n.desired for n in site.look().nodes].count("draining"), site.store.alarms().breaker_since) == (4, None)
     assert [(e.reason, e.actor) for e in site.store.history(None, 9)] == [("BreakerTripped", "keepstep"), ("BreakerReset", "ann")]
 
 
@@ -125,12 +125,21 @@ def test_checks_that_hang_are_few_and_hold_jobs_up_only_briefly(engine: Engine) 
     assert (site.look().nodes_in_check, len(started)) == (frozenset(), MAX_CALLS)
 
 
+def test_a_new_node_gets_no_job_unless_it_shares_the_storage(engine: Engine) -> None:
+    site = Site(engine, 2)
+    site.listed = (replace(site.listed[0], head=True), replace(site.listed[1], address="10.0.0.9"))
+    storage = SharedStorageCheck("memory://bucket", lambda *_: "no login", is_built_in=True)
+    site.server = NodePass(site.store, site, site.clock, threading.Event(), at_once, storage)
+    assert site.look().nodes_in_check == {"n1"}
+    assert site.look().nodes_without_storage == {"n1"}
+
+
 def test_a_damaged_record_keeps_its_cordon(engine: Engine) -> None:
     site = Site(engine)
     site.service.cordon("n0", "new fan")
     with engine.begin() as connection:
-        connection.execute(update(NODES).values(manual="{"))
-    assert site.look().nodes[0].wish == "cordoned"
+        connection.execute(update(NODES).values(record="{"))
+    assert site.look().nodes[0].desired == "cordoned"
     assert site.service.uncordon("n0", "done").advice.status == "healthy"
 
 
@@ -143,23 +152,6 @@ def test_blame_that_moves_gives_one_strike(engine: Engine, store: SqlStore) -> N
     assert {name: len(record.strikes) for name, record in site.store.records().items()} == {"n0": 0, "n1": 1, "n2": 0}
 
 
-@pytest.mark.parametrize("person_is_first", [False, True])
-def test_a_machine_keeps_its_record_when_it_gets_its_hosts_name(engine: Engine, person_is_first: bool) -> None:
-    site = Site(engine)
-    site.listed, site.sick = (node("local-1"),), {"local-1"}
-    site.look()
-    site.service.cordon("local-1", "new fan")
-    history = site.store.history("local-1", 100)
-    site.listed = (node("head", cpus=0, head=True), node("gpu-1"))
-    assert apply_cordons(ClusterView((), {}, {}, site.listed), site.store.records(), 0).nodes[1].wish == "draining"
-    if person_is_first:
-        site.service.check("gpu-1", "is it well?")
-    assert site.look().nodes[1].wish == "draining"
-    (record,) = site.service.stored_records()
-    assert (record.name, record.manual.reason, record.reported) == ("gpu-1", "new fan", (fault(),))
-    assert site.store.history("gpu-1", 100)[: len(history)] == [replace(event, node="gpu-1") for event in history]
-
-
 def test_all_workers_of_a_machine_are_stored_and_listed(engine: Engine) -> None:
     site = Site(engine)
     site.listed = tuple(replace(node(node_id, cpus=cpus), name="gpu-1") for node_id, cpus in (("a", 2), ("b", 6), ("api", 0)))
@@ -169,14 +161,10 @@ def test_all_workers_of_a_machine_are_stored_and_listed(engine: Engine) -> None:
     assert [worker.id for worker in SqlNodes(engine).records()["gpu-1"].workers] == ["a", "b"]
 
 
-def test_the_first_machine_keeps_its_record_when_the_cluster_closes_and_opens(engine: Engine) -> None:
+def test_the_local_node_is_not_lost_when_the_cluster_opens(engine: Engine) -> None:
     site = Site(engine)
-    opened = (node("head", cpus=0, head=True), node("gpu-1"), replace(node("gpu-2"), address="10.0.0.2"))
-    closed = tuple(replace(one, id=f"new-{one.id}", address="127.0.0.1") for one in (opened[0], node("local-1")))
-    site.listed = opened
+    site.listed = tuple(replace(one, address="127.0.0.1") for one in (node("head", cpus=0, head=True), node("local-1")))
     site.look()
-    site.service.cordon("gpu-1", "new fan")
-    for listed in (closed, opened):
-        site.listed = listed
-        assert site.look().nodes[1].wish == "cordoned"
-        assert {record.name for record in site.service.stored_records()} == {listed[1].name, "gpu-2"}
+    site.listed = (replace(node("head", cpus=0, head=True), id="new"), node("gpu-1"))
+    site.look()
+    assert [view.record.name for view in site.service.nodes()] == ["gpu-1"]
