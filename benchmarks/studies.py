@@ -20,6 +20,8 @@ from systems.keepstep import KeepStep
 from systems.system import SCRIPTS, end_in_order
 
 from keepstep import Client
+from keepstep.studies.runner import StudyRunner
+from keepstep.studies.study import Options
 
 BOUNDS = ("compute", "data", "communication")
 SAMPLES = 9600  # of a full run in the comparisons
@@ -42,7 +44,7 @@ def ended(client: Client, spec: Any) -> str:
 
 def measure(client: Client, bound: str, steps: int) -> None:
     def study(kind: str, **options: Any) -> dict[str, Any]:
-        return client.report(ended(client, client.study([job(bound, 10 * steps)], kind, steps=steps, **options)))["data"]
+        return dict(StudyRunner(client, kind, [job(bound, 10 * steps)], Options(steps=steps, **options)).run().data)
 
     named = study("preflight", repeats=1)["bottleneck"]
     for size in study("scaling", nodes=[1, 2])["sizes"]:
@@ -71,9 +73,9 @@ def compare_pairs(client: Client) -> bool:
         (paced_job("two-gpus", gpus=2), {"steps": 30}, "base"),  # 90, but it ends first
     ]
     jobs = [base, *(rival for rival, _, _ in pairs)]
-    studies = [client.study([base, rival], "compare", **options) for rival, options, _ in pairs]
+    studies = [StudyRunner(client, "compare", [base, rival], Options(**options), rival["name"]) for rival, options, _ in pairs]
     with ThreadPoolExecutor(len(jobs)) as pool:
-        reports = [client.report(study) for study in pool.map(partial(ended, client), studies)]
+        reports = [*pool.map(StudyRunner.run, studies)]
         ledgers = {client.get(run)["name"]: client.ledger(run) for run in pool.map(partial(ended, client), jobs)}
     costs = {name: ledger["cost"] or 0.0 for name, ledger in ledgers.items()}
 
@@ -81,15 +83,15 @@ def compare_pairs(client: Client) -> bool:
     print("|---" * 9 + "|")
     results = []
     for (rival, _, winner), report in zip(pairs, reports, strict=True):
-        named = report["data"]["winner"]
+        named = report.data["winner"]
         results.append(named == winner == min("base", rival["name"], key=lambda name: costs[name]))
-        for row in report["data"]["jobs"]:
+        for row in report.data["jobs"]:
             error = row["total_cost"] / costs[row["name"]] - 1
             results.append(abs(error) <= TOLERANCE)
             figures = f"{row['steps']} | {row['total_cost']:.2f} | {costs[row['name']]:.2f} | {100 * error:+.0f} %"
             start_s = sum(ledgers[row["name"]]["buckets"].get(bucket, 0.0) for bucket in ("startup", "first_step"))
             print(f"| {winner} | {named} | {row['name']} | {figures} | {row['first_step_seconds']:.1f} | {start_s:.1f} |")
-    print("", *(report["message"] for report in reports), sep="\n", flush=True)
+    print("", *(report.message for report in reports), sep="\n", flush=True)
     return all(results)
 
 

@@ -243,9 +243,7 @@ def assemble_control_plane(
     projects = ProjectService(store, wake, layout, unix_users)
     measurements = MeasurementReader(store, costs, folder_of)
     # A "set" is a sweep or a study. Sets have their own control loop beside the reconciler.
-    set_loop = ExperimentLoop(
-        store, service, drills, measurements, costs, clock, lambda: leadership.fence, wake
-    )
+    set_loop = ExperimentLoop(store, service, measurements, clock, lambda: leadership.fence, wake)
     reconciler = Reconciler(
         store,
         groups,

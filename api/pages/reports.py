@@ -21,11 +21,7 @@ from keepstep import schemas
 
 QUESTIONS = {
     "sweep": "Which values work best?",
-    "resume": "Does it resume exactly?",
-    "precision": "Is mixed precision safe?",
-    "scaling": "How many nodes pay off?",
-    "compare": "Which of these jobs should we run?",
-    "preflight": "Is it ready for a long run?",
+    "study": "What did its trials find?",
 }
 MemberRow = tuple[str, Sequence[str]]  # the id of its job or "", and its cells
 

@@ -52,10 +52,6 @@ TEXT_FIELDS: dict[str, type] = {
     ),
     "after": list,
     "sweep.parameters": dict,
-    "study.metric": str,
-    "study.nodes": list,
-    "study.hours": list,
-    "study.others": list,
 }
 QUOTED = re.compile(r"""(["']).*\1""", re.DOTALL)
 

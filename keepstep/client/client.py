@@ -90,7 +90,12 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
     # New jobs
 
-    def submit(self, job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> Job:
+    def submit(
+        self,
+        job: Mapping[str, Any] | Path | str | LoadedJobSpec,
+        *,
+        idempotency_key: str | None = None,
+    ) -> Job:
         """Submit a job and return it; it starts when there is free capacity.
 
         ``job``: the job spec as a dictionary, or the path of a job file. The folder ``working_dir``
@@ -98,8 +103,12 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         ``env`` or ``secrets`` takes its value from the environment. Raises BadInput for a file or
         folder that cannot be used, ApiError ``invalid_input`` with one entry of ``errors`` for each
         bad field.
+
+        ``idempotency_key``: if you have submitted the same job with this key before, you get that
+        job back, whatever its state.
         """
-        return cast("Job", self._post_job("/jobs", _read_job(job), key=uuid.uuid4().hex))
+        key = idempotency_key or uuid.uuid4().hex
+        return cast("Job", self._post_job("/jobs", _read_job(job), key))
 
     def submit_sweep(self, job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> Sequence[Job]:
         """Submit a job for each set of values in the spec's ``sweep``, and return them in order.
@@ -112,7 +121,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
         loaded = _read_job(job)
         sweep_jobs.expand_sweep(loaded.spec)  # refuse a bad sweep before the upload
-        code = self._upload_code(loaded.upload) if loaded.upload else {}
+        code = self.upload_code(loaded.upload) if loaded.upload else {}
         specs = sweep_jobs.expand_sweep(loaded.spec | code)
         # Other values can only make a command empty or a spec too large, so check the extremes.
         by_size = sorted(specs, key=lambda spec: len(str(spec)))
@@ -205,13 +214,13 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
             working_dir = job_file.survey_working_dir(working_dir)
         if working_dir is not None:
-            changed |= self._upload_code(working_dir)
+            changed |= self.upload_code(working_dir)
         fields = {"step": step, "set": changed, "command": None if command is None else [*command]}
         body = {name: value for name, value in fields.items() if value is not None}
         # With an Idempotency-Key, the request can be repeated safely after a connection error.
         return cast("Job", self._server.post(_job_path(job, "retry"), body, key=uuid.uuid4().hex))
 
-    def _upload_code(self, code: FolderSurvey) -> dict[str, Any]:
+    def upload_code(self, code: FolderSurvey) -> dict[str, Any]:
         """Upload code unless the server has it. Return the fields of a job spec that name it."""
         from keepstep.client.submission.bundle import pack_survey
 
@@ -719,40 +728,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
         return export_job(self, job, step, Path(target), ExportOptions(part, format, stage, rank))
 
-    # Sweeps and studies
-
-    def study(
-        self, jobs: Sequence[Mapping[str, Any] | Path | str], kind: str, **options: Any
-    ) -> LoadedJobSpec:
-        """Return a study as a job that you can ``plan`` and ``submit``.
-
-        ``options``: more fields of the spec's section ``study``. Only the kind "compare" takes
-        several jobs. It uploads the code of all but the first now. Raises BadInput.
-        """
-        # The study is the first job with a section `study`, which holds the specs of the other
-        # jobs.
-        first, *others = _read_compared_jobs(jobs) if len(jobs) > 1 else map(_read_job, jobs)
-        other_specs = []
-        secrets = dict(first.spec.get("secrets") or {})
-        for other in others:
-            spec = dict(other.spec)
-            # The study holds the secrets of all its jobs.
-            for name, value in (spec.pop("secrets", None) or {}).items():
-                if secrets.setdefault(name, value) != value:
-                    raise BadInput(
-                        f"secrets.{name}: has different values in the jobs, "
-                        "but all trials get the same; rename one"
-                    )
-            if other.upload is not None:
-                spec |= self._upload_code(other.upload)
-            other_specs.append(spec)
-        study: dict[str, Any] = {"kind": kind, **options}
-        if other_specs:
-            study["others"] = other_specs
-        # A spec cannot have both a study and a sweep, so drop the first job's sweep.
-        return replace(
-            first, spec={**first.spec, "secrets": secrets, "sweep": None, "study": study}
-        )
+    # Sweeps
 
     def report(self, job: str, limit: int | None = None) -> Report:
         """Return what a sweep or a study has found so far.
@@ -848,24 +824,6 @@ def _read_job(job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> LoadedJobS
     from keepstep.client.submission import job_file
 
     return job if isinstance(job, job_file.LoadedJobSpec) else job_file.read_job_file(job)
-
-
-def _read_compared_jobs(jobs: Sequence[Mapping[str, Any] | Path | str]) -> list[LoadedJobSpec]:
-    """Read the jobs of a comparison, and give a name to each job from a path that has none.
-
-    The name comes from the job's path, because compared jobs often share one script. It is the
-    name of the file, or of its folder if two files have the same name.
-    """
-    paths = {
-        number: Path(os.path.abspath(job))
-        for number, job in enumerate(jobs)
-        if isinstance(job, Path | str)
-    }
-    stems_differ = len({path.stem for path in paths.values()}) == len(paths)
-    loaded = [_read_job(job) for job in jobs]
-    for number, path in paths.items():
-        loaded[number].spec.setdefault("name", path.stem if stems_differ else path.parent.name)
-    return loaded
 
 
 def _job_path(job: str, *segments: str) -> str:

@@ -116,13 +116,12 @@ def prepare_comparison(trial: TrialConfig, may_seed: bool) -> None:
 
 
 def find_fp32_problem(parts: Mapping[str, Any]) -> str | None:
-    """Return why an fp32 trial is no reference for the other run, or None. Call it after a step."""
+    """Return which part of an fp32 trial still uses 16 bits, or None. Call it after a step."""
     for name, part in parts.items():
         half_dtypes = [dtype for dtype in _list_data_types(part) if dtype.endswith("float16")]
         if half_dtypes:
             return STILL_HALF.format(name=name, dtype=half_dtypes[0])
-    # ``switches`` is empty if we have found no mixed precision to turn off.
-    return None if switches else UNCHANGED
+    return None
 
 
 def _list_data_types(part: Any) -> list[str]:

@@ -26,6 +26,7 @@ NOTE_REASONS = frozenset(
         EventReason.COLD_START,
         EventReason.FP32_NOT_FORCED,
         EventReason.LOOP_STARTS_OVER,
+        EventReason.NO_MIXED_PRECISION,
         EventReason.RANKS_NOT_JOINED,
         EventReason.RECORD_INCOMPLETE,
         EventReason.RESIZE_REFUSED,

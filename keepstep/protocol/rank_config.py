@@ -52,7 +52,6 @@ class TrialConfig:
     last_step: int
     seed: int
     fp32: bool
-    fingerprints: bool = False
     pauses: tuple[int, ...] = ()  # by generation
 
 

@@ -139,8 +139,6 @@ class Reason(StrEnum):
     """ran longer than `timeouts.run_hours`"""
     MEMBERS_FAILED = "MembersFailed"
     """members of a sweep did not succeed. With `sweep.metric`: none has a result"""
-    INCONCLUSIVE = "Inconclusive"
-    """the trials of a study do not answer its question. The message says why"""
 
 
 class EventReason(StrEnum):
@@ -257,6 +255,8 @@ class EventReason(StrEnum):
     """KeepStep is not tested with this version of a library, or one of its patches does not fit"""
     FP32_NOT_FORCED = "Fp32NotForced"
     """`keepstep study precision` could not switch the script to fp32"""
+    NO_MIXED_PRECISION = "NoMixedPrecision"
+    """`keepstep study precision` found no mixed precision to turn off"""
     FINISHED_WITHOUT_PROGRESS = "FinishedWithoutProgress"
     """every rank exited with 0, but nothing shows that it trained"""
 

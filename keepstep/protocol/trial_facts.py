@@ -101,13 +101,12 @@ def read_probe(log: str) -> PreflightProbe | None:
     )
 
 
-def combine_probes(logs: Mapping[tuple[int, int], str], nodes: int) -> PreflightProbe:
+def combine_probes(logs: Mapping[int, str], nodes: int) -> PreflightProbe:
     """Return the probe's result of rank 0, with the least free shared memory of all ``nodes``.
 
-    ``logs`` are by (generation, rank), and the newest generation counts. The free memory is None
-    unless all nodes have reported.
+    ``logs`` are by rank. The free memory is None unless all nodes have reported.
     """
-    by_rank = {rank: probe for (_, rank), log in sorted(logs.items()) if (probe := read_probe(log))}
+    by_rank = {rank: probe for rank, log in logs.items() if (probe := read_probe(log))}
     reported_nodes = sum(probe.nodes or 0 for probe in by_rank.values())
     free_bytes = (
         probe.shared_memory_free_bytes

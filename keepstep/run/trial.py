@@ -7,8 +7,7 @@ import signal
 from typing import Any
 
 from keepstep.frameworks.base import FrameworkAdapter
-from keepstep.frameworks.data_positions import PREFETCHING
-from keepstep.frameworks.trials import find_fp32_problem, prepare_comparison, switches
+from keepstep.frameworks.trials import UNCHANGED, find_fp32_problem, prepare_comparison, switches
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import RankPhase
@@ -17,7 +16,7 @@ from keepstep.run.stop import StopState
 
 
 class TrialRun(Run):
-    """Logs fingerprints, pauses where the study disturbs it, and ends after its last step."""
+    """Pauses where the study disturbs it, and ends after its last step."""
 
     def __init__(self, config: RankConfig, adapter: FrameworkAdapter, may_seed: bool) -> None:
         super().__init__(config, adapter)
@@ -28,10 +27,8 @@ class TrialRun(Run):
         generation = config.position.generation
         self._pause_after = trial.pauses[generation] if generation < len(trial.pauses) else None
         self._has_paused = False
-        # Seed the random generators and set the precision, so that trials can be compared. Skip
-        # that in a trial with fingerprints, which tests whether the script resumes exactly: a real
-        # job gets no seed at this point.
-        if not trial.fingerprints:
+        # A trial that pauses tests how the job resumes, and a real job gets no seed at this point.
+        if not trial.pauses:
             prepare_comparison(trial, may_seed)
 
     @property
@@ -40,13 +37,12 @@ class TrialRun(Run):
         return self._trial.fp32
 
     def step(self, **values: Any) -> None:
-        """Finish a step like ``Run.step``, then log, pause or exit as the trial demands."""
+        """Finish a step like ``Run.step``, then pause or exit as the trial demands."""
         # A step after the pause means that the script ignores ``should_stop``. Kill it, because
         # fast steps could finish the trial within the grace period.
         if self._has_paused:
             os.kill(os.getpid(), signal.SIGKILL)
         training = self.training or self._count_without_restore()
-        _, metrics = training.split(values)
         super().step(**values)
         step = self.job_steps
         # A trial with forced fp32 is the reference for another trial. Check once, after a step has
@@ -55,9 +51,9 @@ class TrialRun(Run):
             problem = find_fp32_problem(self.parts)
             if problem:
                 self.warn(EventReason.FP32_NOT_FORCED, "", problem)
+            elif not switches:
+                self.warn(EventReason.NO_MIXED_PRECISION, "", UNCHANGED)
             self._checks_fp32 = False
-        if self._trial.fingerprints and step <= self._trial.last_step:
-            self._log_fingerprints(step, metrics)
         if step >= self._trial.last_step:
             # The rest of the script might publish a model that is barely trained.
             raise SystemExit(0)
@@ -69,42 +65,6 @@ class TrialRun(Run):
             and not training.window.steps
         ):
             self._wait_for_signal()
-
-    def _log_fingerprints(self, step: int, metrics: dict[str, Any]) -> None:
-        """Write fingerprints of the state and the metrics to the log, for the study to compare."""
-        # Only trials pay for this import.
-        from keepstep.run.reporting.fingerprints import fingerprint_state, format_fingerprints
-
-        trees: list[tuple[str, Any]] = []
-        if self.training:
-            # Take what a snapshot would hold: the replicated parts, this rank's own parts, its
-            # random state, and the extra state that KeepStep or a trainer has attached.
-            shared, rank_local = self.adapter.capture(self.parts)
-            # Leave out the state of prefetching, which may differ between runs that train alike.
-            attached = {
-                name: state()
-                for name, state in self.training.attached.items()
-                if name != PREFETCHING
-            }
-            trees = [
-                *shared.items(),
-                *rank_local.parts.items(),
-                ("random", rank_local.random),
-                ("attached", attached),
-            ]
-        numbers = {
-            name: float(value.item() if hasattr(value, "item") else value)
-            for name, value in metrics.items()
-        }
-        # The job's id and these folders differ between trials. So of a path in the state that
-        # contains one of them, only the file name goes into the fingerprint.
-        folders = [
-            os.environ[name] for name in ("KEEPSTEP_JOB_ID", "TMPDIR") if os.environ.get(name)
-        ]
-        fingerprints = fingerprint_state(trees, numbers, [*folders, os.getcwd()])
-        for line in format_fingerprints(step, fingerprints):
-            # Scripts replace sys.stderr, for example to silence all ranks but one.
-            os.write(2, line.encode())
 
     def _wait_for_signal(self) -> None:
         """Wait for SIGKILL or SIGTERM.

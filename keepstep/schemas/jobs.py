@@ -287,6 +287,10 @@ class Rank(TypedDict):
     step_at: Time | None
     step_seconds: float | None
     """Median duration of recent steps in seconds."""
+    mean_step_seconds: float | None
+    """Mean time per step since the rank's first one, with snapshots and evaluation, without
+    compiling. null until five steps are timed.
+    """
     own_work_seconds: float | None
     """Mean time per step for loading and computing. A slow rank has the most."""
     shares: StepShares | None
@@ -317,9 +321,9 @@ class Plan(TypedDict):
     code.
     """
     caveat: str
-    """A limit of the job's strategy or resources that your script must respect, and what a study
-    may cost. May be empty.
-    """
+    """A limit of the job's strategy or resources that your script must respect. May be empty."""
+    spec: dict[str, Any]
+    """The job spec with its defaults, as a job shows it."""
     chosen: dict[str, Any]
     """What the server chose because the spec left it out, by dotted name, such as
     `resources.processes_per_node`.

@@ -179,6 +179,10 @@ class Cluster(TypedDict):
     alarms: list[Alarm]
     history: list[NodeEvent]
     """The newest 100 alarms and resets, oldest first."""
+    failures: int
+    """Incidents of the last 30 days, without drills and errors of scripts."""
+    node_hours: float
+    """How long jobs held nodes in those days."""
 
 
 class Invitation(TypedDict):

@@ -22,6 +22,7 @@ def upgrade() -> None:
     op.add_column("attempts", sa.Column("reserves", sa.Text, nullable=False, server_default="[]"))
     _move_lease_to_meta()
     _migrate_specs()
+    _remove_studies_from_specs()
     _drop_claims()
     _merge_verification_steps()
     _migrate_targets()
@@ -146,6 +147,15 @@ def _migrate_spec(spec: dict[str, Any]) -> None:
     # Older jobs lack the sections and fields that came later.
     for section, field in REMOVED_FIELDS:
         spec.get(section, {}).pop(field, None)
+
+
+def _remove_studies_from_specs() -> None:
+    connection = op.get_bind()
+    for job_id in connection.scalars(sa.select(JOBS.c.id)).all():
+        spec = json.loads(connection.scalar(sa.select(JOBS.c.spec).filter_by(id=job_id)))
+        spec.pop("study", None)
+        (spec.get("trial") or {}).pop("fingerprints", None)
+        connection.execute(sa.update(JOBS).filter_by(id=job_id).values(spec=json.dumps(spec)))
 
 
 def _merge_verification_steps() -> None:

@@ -6,8 +6,6 @@ steers those jobs, as a user would, so the reconciler never waits for it.
 
 - Only the server that holds the lease runs passes, and a pass may crash anywhere.
 - Reads from storage run in the background. One set's hanging storage does not hold up another.
-- Studies conclude in the background too, because what their trials wrote decides how long that
-  takes.
 """
 
 from __future__ import annotations
@@ -15,8 +13,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from concurrent import futures
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
@@ -33,13 +30,11 @@ from orchestrator.core.experiments.decision import (
 )
 from orchestrator.core.experiments.rule import decide_experiment
 from orchestrator.core.experiments.sweep import has_result
-from orchestrator.core.experiments.trials import ClusterReliability, TrialResult
 from orchestrator.core.model.entities import AwaitedJob, Job, JobDependencies, JobEvent
 from orchestrator.core.model.experiment_state import MemberStatus
 from orchestrator.core.model.holds import find_hold
 from orchestrator.core.model.projects import Project
 from orchestrator.core.model.states import DesiredJobState, JobState
-from orchestrator.core.nodes.records import DAY
 from orchestrator.errors import (
     ForbiddenError,
     LeaseLost,
@@ -50,13 +45,11 @@ from orchestrator.errors import (
 )
 from orchestrator.ports import WallClock
 from orchestrator.services.event_log import log_events
-from orchestrator.services.jobs.drills import DrillService
-from orchestrator.services.jobs.results.costs import CostService
 from orchestrator.services.jobs.results.measurements import MeasurementReader
 from orchestrator.services.jobs.service import JobService
 from orchestrator.services.jobs.start_from import find_newest_valid
 from orchestrator.services.jobs.submission import new_job_id
-from workers.system.background import BoundedExecutor, background_loop, start_thread
+from workers.system.background import BoundedExecutor, background_loop
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -128,50 +121,6 @@ class _BackgroundReads:
         return result
 
 
-class _ConclusionRunner:
-    """Concludes studies whose trials have ended, in background threads.
-
-    The studies of one user run one at a time.
-    """
-
-    def __init__(self) -> None:
-        # By the study's id: the inputs of its latest call, and that call.
-        self._calls: dict[str, tuple[object, futures.Future[ExperimentUpdate]]] = {}
-        self._user_locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
-
-    def keep_only(self, job_ids: Collection[str]) -> None:
-        self._calls = {job_id: call for job_id, call in self._calls.items() if job_id in job_ids}
-
-    def get(
-        self, job: Job, inputs: object, conclude: Callable[[], ExperimentUpdate]
-    ) -> ExperimentUpdate | None:
-        """Run ``conclude`` in the background. Return its decision, or None until it has finished.
-
-        ``inputs`` are the facts that the decision depends on. Each pass asks again, but only
-        changed ``inputs`` start a new call of ``conclude``, even after an error.
-        """
-        lock = self._user_locks[job.user]
-
-        def run() -> ExperimentUpdate:
-            with lock:
-                return conclude()
-
-        # A call with outdated inputs runs to its end, but its result is never returned.
-        used_inputs, call = self._calls.get(job.id, (None, None))
-        if call is None or (call.done() and used_inputs != inputs):
-            used_inputs = inputs
-            call = start_thread(run)
-            self._calls[job.id] = used_inputs, call
-            futures.wait([call], RESULT_WAIT_S)
-        if used_inputs != inputs or not call.done():
-            return None
-        error = call.exception()
-        if error:
-            # Raising it again in each pass would grow its traceback.
-            raise RuntimeError("the conclusion failed") from error
-        return call.result()
-
-
 class ExperimentLoop:
     """Runs the control loop for sweeps and studies.
 
@@ -184,9 +133,7 @@ class ExperimentLoop:
         self,
         store: SqlStore,
         service: JobService,
-        drills: DrillService,
         measurements: MeasurementReader,
-        costs: CostService,
         clock: WallClock,
         fence: Callable[[], int | None],
         wake: threading.Event,
@@ -194,13 +141,10 @@ class ExperimentLoop:
         self._store = store
         self._service = service
         self._measurements = measurements
-        self._costs = costs
-        self._drills = drills
         self._clock = clock
         self._get_fence = fence
         self._wake = wake
         self._reads: dict[str, _BackgroundReads] = {}
-        self._conclusions = _ConclusionRunner()
         self._stopping = threading.Event()
         self._pass_due = threading.Event()
         self.errors = 0
@@ -226,7 +170,6 @@ class ExperimentLoop:
         sets = [] if fence is None else self._store.sets.open()
         # Drop the background work of sets that have ended.
         self._reads = {job.id: self._reads.get(job.id) or _BackgroundReads() for job in sets}
-        self._conclusions.keep_only({job.id for job in sets})
         # The jobs that a set must wait for before it starts.
         parents = self._store.sets.parents(sets)
         projects = self._store.projects.all() if sets else {}
@@ -280,15 +223,7 @@ class ExperimentLoop:
         now = self._clock.now()
         # Why KeepStep must keep the set suspended, such as a reached cost limit, or None.
         hold = find_hold(job, {}, projects, now)
-        decide = partial(decide_experiment, job, experiment, parents, hold, now)
-        # Once no trial is active, a study's decision can take long, so it runs in the background.
-        # Its result counts only while these inputs stay the same.
-        inputs = (job.version, hold, experiment.counts, set(experiment.trials), experiment.problem)
-        is_study_concluding = experiment.trials and not experiment.active
-        update = self._conclusions.get(job, inputs, decide) if is_study_concluding else decide()
-        if update is None:  # the conclusion still runs in the background
-            return
-        updated_job, decision = update
+        updated_job, decision = decide_experiment(job, experiment, parents, hold, now)
         # For a sweep with a best member, this is that member's id. Otherwise it is the set's own.
         best_id = updated_job.results_id
         if updated_job.state is JobState.SUCCEEDED and best_id != job.id:
@@ -322,11 +257,8 @@ class ExperimentLoop:
         if state.ending is not None or job.desired is DesiredJobState.CANCEL or job.chain.awaits:
             return experiment  # it is ending or waits for other jobs, so the counts are enough
         experiment = replace(experiment, active=sets.members(job.id, MemberStatus.ACTIVE))
-        experiment = (
-            self._observe_sweep(job, experiment, reads)
-            if job.spec.sweep
-            else self._observe_study(job, experiment, reads)
-        )
+        if job.spec.sweep:
+            experiment = self._observe_sweep(job, experiment, reads)
         return replace(experiment, problem=reads.problem)
 
     def _observe_sweep(
@@ -357,43 +289,6 @@ class ExperimentLoop:
             scores=scores,
             all_members=sets.list_all_members(job.id) if is_idle else (),
         )
-
-    def _observe_study(
-        self, job: Job, experiment: ExperimentView, reads: _BackgroundReads
-    ) -> ExperimentView:
-        """Add what the trials have measured and, once none is active, the cluster's failures.
-
-        The results of an ended trial are read from storage, once. Those of a running trial come
-        from the database. If the study has a target value for its metric (``until``), we also keep
-        reading each running trial's curve, to see whether the trial has reached the target.
-        """
-        study = job.spec.study
-        trials = dict[str, TrialResult]()
-        assert study is not None
-        for member, trial_job in self._store.sets.members(job.id):
-            if trial_job is None:
-                continue
-            if trial_job.state.final:
-                read_result = partial(self._measurements.read_ended_trial, trial_job, study.metric)
-                result = reads.get((trial_job.id, "all"), read_result)
-                if result is not None:
-                    trials[member.name] = result
-                continue
-            curve = None
-            if study.until is not None and trial_job.step:  # it may have reached the target
-                read_curve = partial(self._measurements.read_curve, trial_job, study.metric)
-                curve = reads.get((trial_job.id, "curve"), read_curve, once=True)
-            trials[member.name] = replace(
-                self._measurements.read_running_trial(trial_job), curve=curve or ()
-            )
-        if experiment.active:
-            return replace(experiment, trials=trials)
-        # No trial is active, so the study may conclude. For that it needs the cluster's failure
-        # rate.
-        now = self._clock.now()
-        recent_failures = self._store.ledger.failures(now - 30 * DAY, now)
-        reliability = ClusterReliability(*recent_failures, self._costs.currency)
-        return replace(experiment, trials=trials, cluster=reliability)
 
     def _build_member(self, job: Job, start: MemberStart, now: float) -> tuple[Job, JobEvent]:
         """Return a new, unsaved job for a member of the set ``job``, and its first event."""
@@ -450,10 +345,6 @@ class ExperimentLoop:
                     service.resume(job_id)
                 else:
                     service.suspend(job_id)
-        # Some studies kill a rank on purpose, to test or measure the recovery.
-        for job_id, rank in decision.kills.items():
-            with suppress(RefusedError, NotFoundError):
-                self._drills.drill(job_id, "kill", rank)
 
 
 def _inherit_warning(job: Job, warning: JobEvent, now: float) -> JobEvent:

@@ -12,7 +12,6 @@ import pytest
 
 import keepstep
 from keepstep.protocol.notes import read_notes
-from keepstep.run.reporting.fingerprints import FingerprintKey, FingerprintKind, parse_fingerprints
 from tests.accelerators.devices import PROGRAMS
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import staged, store_checkpoint
@@ -73,20 +72,13 @@ def test_metrics_come_back(simulated: Warm, shm: Path) -> None:
     assert rank["metrics="] == "[4.0, [1.0, 1.0, 1.0, 1.0]]"
 
 
-def test_warnings_and_studies_see_the_device(simulated: Warm, shm: Path) -> None:
-    trial = {"last_step": 3, "seed": 0, "fp32": False, "fingerprints": True}
+def test_warnings_and_trials_see_the_device(simulated: Warm, shm: Path) -> None:
+    trial = {"last_step": 3, "seed": 0, "fp32": False}
     (rank,) = simulated.run(shm, 1, f"{PROGRAMS}/device_watched.py", [0], KEEPSTEP_TRIAL=json.dumps(trial))
     assert (rank["drew="], rank["dtype="]) == ("True", "torch.bfloat16")
     assert "Stopped looking" not in simulated.text(0)
     assert sorted(text.split()[0] for _, _, text in read_notes(shm, ()).values()) == ["draw", "forgotten"]
-    states = parse_fingerprints(simulated.text(0))
-    for entry in (
-        FingerprintKey("saved/mean", FingerprintKind.ARRAY),
-        FingerprintKey("random/sim", FingerprintKind.DISCRETE),
-        FingerprintKey("metrics/loss", FingerprintKind.METRIC),
-    ):
-        assert states[2][entry] != states[3][entry]
-    trial |= {"fp32": True, "fingerprints": False, "last_step": 1}
+    trial |= {"fp32": True, "last_step": 1}
     assert simulated.run(shm, 1, f"{PROGRAMS}/device_watched.py", [0], KEEPSTEP_TRIAL=json.dumps(trial))[0]["dtype="] == "torch.float32"
 
 

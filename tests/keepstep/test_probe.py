@@ -45,7 +45,7 @@ def test_the_probe_as_a_job(request: pytest.FixtureRequest, shm: Path, tmp_path:
     else:
         request.addfinalizer((warm := Warm(tmp_path, framework=framework)).close)
     warm.run(shm, ranks, "run_probe.py", [0] * ranks, KEEPSTEP_FRAMEWORK=framework, CWD=str(work), **variables)
-    probe = combine_probes({(0, rank): warm.text(rank) for rank in range(ranks)}, nodes=1)
+    probe = combine_probes({rank: warm.text(rank) for rank in range(ranks)}, nodes=1)
     assert (probe.ranks, probe.nodes, probe.files, probe.total_bytes) == (ranks, 1, 1, 1000)
     assert probe.shared_memory_free_bytes == pytest.approx(free_bytes(shm), rel=0.4)
     if framework == "plain":
@@ -71,8 +71,8 @@ def test_a_slow_link_gets_no_large_exchange(monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.parametrize(("nodes", "least"), [(2, 5), (3, None)])
 def test_the_least_free_memory_counts_if_all_nodes_report(nodes: int, least: int | None) -> None:
-    free = {(0, 2): 1, (1, 0): 7, (1, 2): 5}
-    logs = {key: format_log_line(PreflightProbe(nodes=1, files=key[1], shared_memory_free_bytes=value)) for key, value in free.items()}
+    free = {0: 7, 2: 5}
+    logs = {key: format_log_line(PreflightProbe(nodes=1, files=key, shared_memory_free_bytes=value)) for key, value in free.items()}
     assert combine_probes(logs, nodes) == PreflightProbe(nodes=2, files=0, shared_memory_free_bytes=least)
 
 

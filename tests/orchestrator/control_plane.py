@@ -85,9 +85,7 @@ class Place:
     def restart(self) -> None:
         """Forget what the loops keep in memory."""
         self.loop = self.reconciler()
-        self.sets = ExperimentLoop(
-            self.store, self.service, self.drills, self.measurements, self.costs, self.clock, lambda: self.lease.fence, self.wake
-        )
+        self.sets = ExperimentLoop(self.store, self.service, self.measurements, self.clock, lambda: self.lease.fence, self.wake)
 
     def reconciler(self, **changes: Any) -> Reconciler:
         """Another one beside ``loop``, for the same lease."""

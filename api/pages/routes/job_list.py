@@ -14,7 +14,7 @@ from api.pages.rendering import render_page
 from api.pages.views import job_list, nodes
 from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.jobs import parse_labels
-from api.rest.serializers.nodes import serialize_cluster, serialize_nodes
+from api.rest.serializers.nodes import serialize_alarms, serialize_nodes
 from orchestrator.core.model.states import ACTIVE, JobState
 from orchestrator.use_cases import UseCases
 
@@ -92,6 +92,6 @@ def _summarize_cluster(use_cases: UseCases) -> dict[str, object]:
         "barcode": draw_capacity_strip(capacity),
         "uses": USES,
         "urgent": len({node["name"] for node in workers if node["needs_action"]}),
-        "alarms": serialize_cluster(use_cases.nodes)["alarms"],
+        "alarms": serialize_alarms(use_cases.nodes),
         "problem": use_cases.health.cluster_problem(),
     }

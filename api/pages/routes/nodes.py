@@ -16,7 +16,7 @@ from api.pages.views import nodes
 from api.pages.views.gpu_chart import build_gpu_chart
 from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.nodes import NodeRefParam, NodeRequest
-from api.rest.serializers.nodes import serialize_cluster, serialize_node, serialize_nodes
+from api.rest.serializers.nodes import serialize_alarms, serialize_node, serialize_nodes
 from keepstep import schemas
 from orchestrator.core.model.entities import DesiredNodeState
 from orchestrator.core.nodes.records import DAY
@@ -51,7 +51,7 @@ def nodes_page(
         urgent=sum(node["needs_action"] for node in machines),
         counts=Counter(map(nodes.rate_urgency, matching)),
         capacity=nodes.summarize_capacity(workers),
-        raised=serialize_cluster(use_cases.nodes)["alarms"],
+        raised=serialize_alarms(use_cases.nodes),
         cluster_problem=use_cases.health.cluster_problem(),
         q=q,
         cursor=cursor,

@@ -186,7 +186,7 @@ def _render_review(
     plan = serialize_plan(
         use_cases.planner.plan(complete_spec),
         origin,
-        complete_spec.caveat,
+        complete_spec,
         chosen_values(complete_spec, list_unset_fields(spec)),
         warnings,
     )

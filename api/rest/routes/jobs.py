@@ -178,7 +178,7 @@ async def _store_submitted_code(
     """Store the code that came with a submission, and return its spec and its idempotency key.
 
     Stored code is called a bundle, and unused bundles are removed after a while. So this also
-    renews each bundle that the spec names, including those of the other jobs that a study compares.
+    renews the bundle that the spec names.
     """
     spec = submitted.spec
     if submitted.code is not None:
@@ -191,9 +191,6 @@ async def _store_submitted_code(
         await ADMISSION.run(use_cases.validator.check_before_storing, spec, submitted.code.files)
         await store_code(use_cases, submitted.code)
     await _keep_bundle(use_cases, spec.bundle)
-    if spec.study:
-        for other_spec in spec.study.others:
-            await _keep_bundle(use_cases, other_spec.get("bundle"))
     return spec, key
 
 
@@ -332,7 +329,7 @@ def plan(use_cases: InjectedUseCases, submitted: SubmissionBody) -> schemas.Plan
     return serialize_plan(
         use_cases.planner.plan(spec),
         use_cases.validator.starts_from(spec),
-        use_cases.validator.caveat(spec),
+        spec,
         chosen,
         warnings,
     )

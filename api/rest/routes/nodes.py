@@ -197,7 +197,7 @@ def cluster(use_cases: InjectedUseCases) -> schemas.Cluster:
     """An alarm needs a person: the circuit breaker has stopped automatic cordons, cordons leave no
     node for jobs, or the cluster's head has a problem.
     """
-    return serialize_cluster(use_cases.nodes)
+    return serialize_cluster(use_cases.nodes, *use_cases.costs.count_recent_failures())
 
 
 @router.post(

@@ -25,10 +25,12 @@ from orchestrator.core.model.experiment_state import ExperimentState
 from orchestrator.core.model.states import JobState
 from orchestrator.core.placement.end_time import estimated_end, steps_per_second
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
-from orchestrator.core.spec.job_spec import dump_redacted_spec
+from orchestrator.core.spec.job_spec import JobSpec, dump_redacted_spec
 from orchestrator.core.submission.spec_defaults import chosen_values
 from workers.contract.messages import Incident, NodePlace, Origin, RankReport
 from workers.policy.diagnosis.incidents import describe_doubt
+
+FEWEST_TIMED_STEPS = 5
 
 
 def serialize_job(job: Job, warnings: Sequence[JobEvent], folder: str, now: float) -> schemas.Job:
@@ -106,7 +108,7 @@ def describe_protection(job: Job) -> dict[str, Any]:
 def serialize_plan(
     place: JobPlacement | WaitExplanation,
     origin: Origin | None,
-    caveat: str,
+    spec: JobSpec,
     chosen: dict[str, Any],
     warnings: list[str],
 ) -> schemas.Plan:
@@ -122,7 +124,8 @@ def serialize_plan(
             message=place.message,
             nodes=[],
             origin=_serialize_origin(origin),
-            caveat=caveat,
+            caveat=spec.caveat,
+            spec=dump_redacted_spec(spec),
             chosen=chosen,
             victims=[eviction.job_id for eviction in place.claim.evictions] if place.claim else [],
             warnings=warnings,
@@ -135,7 +138,8 @@ def serialize_plan(
         message=message,
         nodes=nodes,
         origin=_serialize_origin(origin),
-        caveat=caveat,
+        caveat=spec.caveat,
+        spec=dump_redacted_spec(spec),
         victims=[],
         chosen=chosen,
         warnings=warnings,
@@ -192,6 +196,7 @@ def serialize_rank(rank: RankReport) -> schemas.Rank:
         step=rank.step,
         step_at=format_optional_utc(rank.step_at),
         step_seconds=rank.step_seconds,
+        mean_step_seconds=_mean_step_seconds(rank.times),
         exit_code=rank.exit_code,
         signal=rank.signal,
         own_work_seconds=step.own_work if step else None,
@@ -309,6 +314,12 @@ def _serialize_loss(loss: WorkAtRisk | None) -> schemas.Loss | None:
         source=loss.source.value,
         shares_machine=loss.shares_machine,
     )
+
+
+def _mean_step_seconds(times: StepTimes | None) -> float | None:
+    if times is None or times.steps < FEWEST_TIMED_STEPS:
+        return None
+    return (times.seconds - times.compile) / times.steps
 
 
 def _serialize_shares(times: StepTimes | None) -> schemas.StepShares | None:

@@ -72,13 +72,20 @@ def _serialize_node(
     )
 
 
-def serialize_cluster(service: NodeService) -> schemas.Cluster:
-    alarms = [
+def serialize_alarms(service: NodeService) -> list[schemas.Alarm]:
+    return [
         schemas.Alarm(reason=reason, message=message, since=format_utc(since))
         for reason, message, since in service.raised_alarms()
     ]
-    history = service.history(None, MAX_HISTORY_EVENTS)
-    return schemas.Cluster(alarms=alarms, history=_serialize_events(history))
+
+
+def serialize_cluster(service: NodeService, failures: int, node_hours: float) -> schemas.Cluster:
+    return schemas.Cluster(
+        alarms=serialize_alarms(service),
+        history=_serialize_events(service.history(None, MAX_HISTORY_EVENTS)),
+        failures=failures,
+        node_hours=node_hours,
+    )
 
 
 def _serialize_condition(condition: Condition, by_server: bool) -> schemas.Condition:

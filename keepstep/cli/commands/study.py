@@ -1,15 +1,12 @@
-"""study: short trials that answer one question about a job.
-
-The server runs them, and these commands only wait.
-"""
+"""study: short trials that answer one question about a job."""
 
 from __future__ import annotations
 
-import signal
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypeVar
 
 import typer
 
@@ -23,17 +20,22 @@ from keepstep.cli.commands.options import (
     choose_file,
     connect,
 )
-from keepstep.cli.commands.reports import HtmlOption, follow_progress, print_report
 from keepstep.cli.output import show
-from keepstep.client.errors import ApiError, BadInput
+from keepstep.client.errors import BadInput
+from keepstep.common.formatting.units import format_money
+
+if TYPE_CHECKING:
+    from keepstep.studies.findings import Report
 
 HELP = """Answer a question about a job with short trials.
 
-A study first says what it may cost. It runs in the server, so it goes on if you close the terminal,
-and `keepstep report` shows its result later. Ctrl-C cancels it."""
+The trials are ordinary jobs with the label study=NAME, which this command submits one after the
+other. Ctrl-C cancels the current one. Run the same command again to continue, or to see the result
+again."""
 study = typer.Typer(help=HELP, no_args_is_help=True, rich_markup_mode=None)
 T = TypeVar("T")
 EXIT_CODES = {"differs": 1, "differ": 1, "problem": 1, "unknown": 3}
+BAR_WIDTH = 24  # characters
 
 StepsOption = Annotated[int, typer.Option(min=20, max=10**6, help="Steps of each trial.")]
 MinutesOption = Annotated[
@@ -50,13 +52,24 @@ MetricOption = Annotated[str, typer.Option(help="The metric of `run.step` to com
 TotalStepsOption = Annotated[
     int | None, typer.Option(min=1, help="Steps of the full run. Default: success.steps.")
 ]
-StudyDetachOption = Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")]
-DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only say what the study may cost.")]
+NameOption = Annotated[
+    str | None,
+    typer.Option(help="The study's name. A new one measures again. Default: JOB-KIND."),
+]
+HtmlOption = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FILE", help="Also write the report as one page with charts, which you can send on."
+    ),
+]
+DryRunOption = Annotated[
+    bool, typer.Option("--dry-run", help="Only say what the study may use at most.")
+]
 
 
-class _OutputOptions(NamedTuple):
+class _CommonOptions(NamedTuple):
     html: Path | None
-    detach: bool
+    name: str | None
     dry_run: bool
     as_json: bool
     state_dir: Path | None
@@ -67,27 +80,28 @@ def resume(
     file: FileArgument = None,
     file_option: FileOption = None,
     steps: Annotated[
-        int, typer.Option(min=3, max=2000, help="Steps of each trial, 3 to 2000.")
+        int,
+        typer.Option(min=3, max=10**6, help="Steps of the trial. The kill comes at 70 %."),
     ] = 100,
     seed: SeedOption = 0,
     minutes: MinutesOption = 30,
     html: HtmlOption = None,
-    detach: StudyDetachOption = False,
+    name: NameOption = None,
     dry_run: DryRunOption = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
     """Check that a job resumes exactly.
 
-    Runs the first steps of the job undisturbed, and again with a kill and a suspend. If they
-    differ, a second undisturbed trial shows how much of that is noise.
+    Runs the first steps of the job, and kills a rank. After the restart, the ranks repeat a step
+    and compare its result.
 
-    Exit codes: 0 exact, or as close as two undisturbed runs; 1 it differs; 3 the trials cannot be
-    compared; 2 not accepted.
+    Exit codes: 0 exact, or equal within rounding; 1 it differs; 3 the resume is not proven; 2 not
+    accepted.
     """
-    output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
+    common = _CommonOptions(html, name, dry_run, as_json, state_dir)
     _run_study(
-        [choose_file(file, file_option)], output, "resume", steps=steps, seed=seed, minutes=minutes
+        [choose_file(file, file_option)], common, "resume", steps=steps, seed=seed, minutes=minutes
     )
 
 
@@ -104,7 +118,7 @@ def precision(
     seed: SeedOption = 0,
     minutes: MinutesOption = 30,
     html: HtmlOption = None,
-    detach: StudyDetachOption = False,
+    name: NameOption = None,
     dry_run: DryRunOption = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -118,10 +132,10 @@ def precision(
     if not 0 < tolerance <= 100:
         raise BadInput(f"--tolerance: {tolerance:g} must be a percentage above 0, up to 100; try 2")
     files = [choose_file(file, file_option)]
-    output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
+    common = _CommonOptions(html, name, dry_run, as_json, state_dir)
     _run_study(
         files,
-        output,
+        common,
         "precision",
         steps=steps,
         tolerance=tolerance / 100,
@@ -147,7 +161,7 @@ def scaling(
     total_steps: TotalStepsOption = None,
     minutes: MinutesOption = 30,
     html: HtmlOption = None,
-    detach: StudyDetachOption = False,
+    name: NameOption = None,
     dry_run: DryRunOption = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -166,8 +180,8 @@ def scaling(
         "repeats": repeats,
         "total_steps": total_steps,
     }
-    output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
-    _run_study([choose_file(file, file_option)], output, "scaling", minutes=minutes, **options)
+    common = _CommonOptions(html, name, dry_run, as_json, state_dir)
+    _run_study([choose_file(file, file_option)], common, "scaling", minutes=minutes, **options)
 
 
 @study.command()
@@ -182,14 +196,18 @@ def compare(
     steps: Annotated[
         int | None,
         typer.Option(
-            min=20, help="The most steps of each trial. Default: 100, or 10000 with --until."
+            min=20,
+            max=10**6,
+            help="The most steps of each trial. Default: 100, or 10000 with --until.",
         ),
     ] = None,
     hours: Annotated[
         str | None,
         typer.Option(metavar="H,H,...", help="Hours of people's work that each job would need."),
     ] = None,
-    wage: Annotated[float | None, typer.Option(help="The cost of one such hour.")] = None,
+    wage: Annotated[
+        float | None, typer.Option(min=0, max=1e9, help="The cost of one such hour.")
+    ] = None,
     total_steps: Annotated[
         int | None,
         typer.Option(min=1, help="Steps of the first job's full run. Default: success.steps."),
@@ -204,7 +222,7 @@ def compare(
     seed: SeedOption = 0,
     minutes: MinutesOption = 30,
     html: HtmlOption = None,
-    detach: StudyDetachOption = False,
+    name: NameOption = None,
     dry_run: DryRunOption = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -217,8 +235,6 @@ def compare(
 
     Exit codes: 0 it has an answer, which may be a tie; 3 it has none; 2 not accepted.
     """
-    if not 2 <= len(files) <= 8:
-        raise BadInput(f"FILES: give 2 to 8 job files, not {len(files)}")
     options: dict[str, Any] = {
         "steps": steps or (10_000 if until else 100),
         "repeats": repeats,
@@ -233,9 +249,11 @@ def compare(
         options |= {"metric": metric, "until": target}
     options["batch"] = "fixed" if same_batch else None
     options["hours"] = _parse_numbers("--hours", hours, float) if hours else []
+    if not all(0 <= number <= 1e9 for number in (*options["hours"], wage or 0)):
+        raise BadInput("--hours: these and --wage must be numbers from 0 to 10^9")
     _run_study(
         files,
-        _OutputOptions(html, detach, dry_run, as_json, state_dir),
+        _CommonOptions(html, name, dry_run, as_json, state_dir),
         "compare",
         seed=seed,
         minutes=minutes,
@@ -253,7 +271,7 @@ def preflight(
     total_steps: TotalStepsOption = None,
     minutes: MinutesOption = 30,
     html: HtmlOption = None,
-    detach: StudyDetachOption = False,
+    name: NameOption = None,
     dry_run: DryRunOption = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -266,10 +284,10 @@ def preflight(
     Exit codes: 0 yes, perhaps with warnings; 1 no; 3 the job did not run; 2 not accepted.
     """
     files = [choose_file(file, file_option)]
-    output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
+    common = _CommonOptions(html, name, dry_run, as_json, state_dir)
     _run_study(
         files,
-        output,
+        common,
         "preflight",
         steps=steps,
         repeats=repeats,
@@ -289,56 +307,68 @@ def _parse_numbers(option: str, text: str, number_type: Callable[[str], T]) -> l
     raise BadInput(f"{option}: {text!r} must have {expected}, with commas between them")
 
 
-def _run_study(files: Sequence[Path], output: _OutputOptions, kind: str, **options: Any) -> None:
-    """Say what a study may cost, run it, print its report, and exit with its verdict's code."""
-    client = connect(output.state_dir)
-    study_spec = client.study(files, kind, **options)
-    plan = client.plan(study_spec)
-    # "chosen" has the settings that the job file left out and the server filled in.
-    if plan.get("chosen") and not output.as_json:
-        show.print_remark(f"chose {format_settings(plan['chosen'])}; change that in {files[0]}")
-    show_plan_warnings(plan, study_spec)
-    # For a study, the plan's "caveat" says what it may cost.
-    if output.dry_run:
-        if output.as_json:
-            show.print_json(plan)
-        else:
-            show.print_line(f"{plan['caveat']}.")
-        return
-    show.print_remark(f"{plan['caveat']}.")
-    # Ctrl-C or SIGTERM cancels the study, which needs its id. So only record the signal, and act on
-    # it after the submit has returned.
-    with _record_stop_signals() as received_signals:
-        job = client.submit(study_spec)
-        if not output.detach:
-            job = follow_progress(client, job, until=lambda: bool(received_signals))
-        if received_signals:
-            with suppress(ApiError):  # the study may have just ended
-                client.cancel(job["id"], force=True)
-            show.print_remark(f"\ncancelled study {job['id']}")
-            raise typer.Exit(show.INTERRUPTED)
-    if output.detach:
-        if output.as_json:
-            show.print_json(job)
-        else:
-            print(job["id"])
-        return
-    report = client.report(job["id"])
-    print_report(client, report, output.html, output.as_json)
-    raise typer.Exit(EXIT_CODES.get(report["verdict"], 0))
+def _run_study(files: Sequence[Path], common: _CommonOptions, kind: str, **options: Any) -> None:
+    """Say what a study may use, run it, print its report, and exit with its verdict's code."""
+    # Other commands start faster without these.
+    from keepstep.studies.page import render_page
+    from keepstep.studies.runner import StudyRunner
+    from keepstep.studies.study import Options
 
-
-@contextmanager
-def _record_stop_signals() -> Iterator[list[int]]:
-    """Yield a list that collects SIGINT and SIGTERM during the block. Ignored signals stay so."""
-    received: list[int] = []
-    previous_handlers = {
-        number: signal.signal(number, lambda number, _: received.append(number))
-        for number in (signal.SIGINT, signal.SIGTERM)
-        if signal.getsignal(number) is not signal.SIG_IGN
-    }
+    if not 0 < options["minutes"] <= 10_000:
+        raise BadInput(f"--minutes: {options['minutes']:g} must be above 0, up to 10000")
+    client = connect(common.state_dir)
+    runner = StudyRunner(client, kind, files, Options(**options), common.name, show.print_remark)
+    for file, (plan, loaded) in zip(files, runner.plans, strict=True):
+        if plan["chosen"] and not common.as_json:
+            show.print_remark(f"chose {format_settings(plan['chosen'])}; change that in {file}")
+        show_plan_warnings(plan, loaded)
+    limits = runner.describe_limits()
+    if common.dry_run:
+        if common.as_json:
+            show.print_json({"message": limits, "trials": [one["name"] for one in runner.planned]})
+        else:
+            show.print_line(limits)
+        return
+    show.print_remark(limits)
     try:
-        yield received
-    finally:
-        for number, handler in previous_handlers.items():
-            signal.signal(number, handler)
+        report = runner.run()
+    except KeyboardInterrupt:
+        show.print_remark("\ncancelled the current trial; run this command again to continue")
+        raise typer.Exit(show.INTERRUPTED) from None
+    if common.as_json:
+        show.print_json({**report.data, **asdict(report)})
+    else:
+        _print_report(report)
+    if common.html is not None:
+        try:
+            common.html.write_text(render_page(report), encoding="utf-8", errors="replace")
+        except OSError as error:
+            raise BadInput(
+                f"--html: {common.html} cannot be written ({error.strerror}); "
+                "run this command again with another file, which repeats no trial"
+            ) from error
+        show.print_remark(f"wrote {common.html}")
+    raise typer.Exit(EXIT_CODES.get(report.verdict, 0))
+
+
+def _print_report(report: Report) -> None:
+    for table in report.tables:
+        if report.kind == "preflight":  # its advice is too long for columns
+            show.print_facts(
+                (name, f"{verdict}: {figure} {advice}")
+                for name, verdict, figure, advice in table.rows
+            )
+        else:
+            headings = [text.upper() if text.islower() else text for text in table.columns]
+            show.print_table(headings, table.rows)
+        print()
+    if report.bars:
+        rows = [
+            (bar.name, "#" * max(1, round(BAR_WIDTH * bar.share)), bar.total) for bar in report.bars
+        ]
+        show.print_table(["JOB", "FULL RUN", "TOTAL COST"], rows)
+        print()
+    facts = [(report.verdict, report.message)]
+    if report.cost:
+        facts.append(("trials cost", format_money(report.cost, report.currency)))
+    show.print_facts([*facts, *(("note", note) for note in report.notes)])

@@ -57,6 +57,10 @@ def format_money_with_sign(amount: float, currency: str) -> str:
     return format_money(amount, currency)
 
 
+def format_quantity(amount: float, noun: str) -> str:
+    return f"{amount:g} {noun}{'' if amount == 1 else 's'}"
+
+
 def format_percent(share: float | None, decimals: int = 0, *, separator: str = " ") -> str:
     """Return 0.12 as 12 %. Empty if the share is unknown."""
     if share is None:

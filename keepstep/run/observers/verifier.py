@@ -111,9 +111,8 @@ class ResumeVerifier:
         self._unsampled_parts = training.trainer.unsampled_parts if training.trainer else ()
         self._place = config.position
         self._job_id = os.environ.get("KEEPSTEP_JOB_ID", "")
-        # Ranks with roles train asynchronously, so no step can be repeated. A trial makes its own
-        # comparison, or measures.
-        self._is_active = config.verifies and config.role is None and config.trial is None
+        # Ranks with roles train asynchronously, so no step can be repeated.
+        self._is_active = config.verifies and config.role is None
         self._has_stepped = False
         self._last_verification: Verification | None = None
         self._expected_sketch: SketchFile | None = None  # for the step that will be repeated
@@ -242,9 +241,9 @@ class ResumeVerifier:
         """Sample the current state, which also shows whether the weights are NaN.
 
         Without verification, only the first snapshot and those for checkpoints need that. Ranks
-        with roles and the ranks of a study's trial take no samples.
+        with roles take no samples.
         """
-        if self._config.role is not None or self._config.trial is not None:
+        if self._config.role is not None:
             return
         if not (self._is_active and self._is_in_lockstep):
             # Discard the cached sample. Without verification, it may be of an earlier step. With

@@ -1,4 +1,4 @@
-"""Digests of whole arrays, with which we compare replicas, and the trials of a study."""
+"""Digests of whole arrays, with which we compare replicas."""
 
 from __future__ import annotations
 

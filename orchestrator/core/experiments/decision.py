@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from keepstep.schemas import Findings
-from orchestrator.core.experiments.trials import ClusterReliability, TrialResult
 from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.experiment_state import ExperimentMember, ExperimentState
 from orchestrator.core.model.states import DesiredJobState, JobState
@@ -37,7 +36,7 @@ class ExperimentView:
 
     Its size does not grow with the set, except once per rung.
 
-    ``scores`` (by number) and ``trials`` (by name) come from storage, so they arrive later.
+    ``scores`` (by number) come from storage, so they arrive later.
     ``problem``: why that takes long.
     """
 
@@ -46,8 +45,6 @@ class ExperimentView:
     due: Sequence[MemberObservation] = ()  # the first ``max_parallel``
     all_members: Sequence[ExperimentMember] = ()  # only for a sweep, while none is active or due
     scores: Mapping[int, MemberScore] = field(default_factory=dict)
-    trials: Mapping[str, TrialResult] = field(default_factory=dict)
-    cluster: ClusterReliability = field(default_factory=ClusterReliability)
     problem: str = ""
 
 
@@ -67,7 +64,7 @@ class MemberStart(NamedTuple):
 class ExperimentDecision:
     """One decision.
 
-    The store saves it in one transaction, except for ``requests`` and ``kills``, which follow.
+    The store saves it in one transaction, except for ``requests``, which follow.
     """
 
     state: ExperimentState
@@ -75,7 +72,6 @@ class ExperimentDecision:
     starts: list[MemberStart] = field(default_factory=list)
     promotions: dict[str, int | None] = field(default_factory=dict)  # job id -> its new ``stop_at``
     requests: dict[str, DesiredJobState] = field(default_factory=dict)  # by job id
-    kills: dict[str, int] = field(default_factory=dict)  # job id -> rank
     events: list[JobEvent] = field(default_factory=list)
     findings: Findings | None = None
     cancels_members: bool = False  # all members that have not ended

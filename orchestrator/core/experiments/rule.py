@@ -16,7 +16,6 @@ from dataclasses import replace
 from keepstep.protocol.reasons import Reason, mark_if_from_job
 from orchestrator.core.experiments import sweep
 from orchestrator.core.experiments.decision import ExperimentDecision, ExperimentView
-from orchestrator.core.experiments.studies import rule as study
 from orchestrator.core.lifecycle import chains
 from orchestrator.core.model.entities import AwaitedJob, Job, JobEvent
 from orchestrator.core.model.experiment_state import ExperimentOutcome, ExperimentState
@@ -54,16 +53,15 @@ def decide_experiment(
         update = chains.decide_chained_job(waiting, parents, now)
         decision.events += update.events
         return update.job, decision
-    if job.desired is DesiredJobState.CANCEL and decision.state.ending is None:
+    # A study of release 0.3 cannot go on.
+    is_cancelled = job.desired is DesiredJobState.CANCEL or job.spec.sweep is None
+    if is_cancelled and decision.state.ending is None:
         cancelled = ExperimentOutcome(_S.CANCELLED, Reason.CANCELLED, message="")
         decision.state = replace(decision.state, ending=cancelled)
     # Until the outcome is decided, the rule of the sweep or study adds its moves to ``decision``.
     if decision.state.ending is None:
         may_start = job.desired is DesiredJobState.RUN and hold is None
-        if job.spec.sweep:
-            sweep.advance_sweep(job, experiment, decision, may_start, now)
-        else:
-            study.advance_study(job, experiment, decision, may_start, now)
+        sweep.advance_sweep(job, experiment, decision, may_start, now)
     # The keys of ``counts`` are the states in which the set has members.
     have_all_ended = all(state.final for state in experiment.counts)
     decision.cancels_members = decision.state.ending is not None and not have_all_ended

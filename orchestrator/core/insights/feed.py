@@ -44,7 +44,6 @@ _FAILED = (
     Reason.RUN_TIMEOUT,
     Reason.CANNOT_START,
     Reason.MEMBERS_FAILED,
-    Reason.INCONCLUSIVE,
 )
 # By reason. A row here puts an event into the feed and its filter, and a warning also into the
 # summary.

@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import NamedTuple
 
+from keepstep.common.formatting.units import format_quantity
 from keepstep.protocol.reasons import EventReason
 from orchestrator.core.insights.bottleneck import USE_ALL_GPUS
 from orchestrator.core.model.entities import Attempt, ClusterView, IdleGpus, JobEvent, Node
-from orchestrator.core.model.resources import format_quantity
 from orchestrator.core.model.states import AttemptState, JobState
 from workers.contract.health import GpuUsage, Usage
 

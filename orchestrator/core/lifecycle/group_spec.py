@@ -146,7 +146,6 @@ def _build_trial(spec: JobSpec, first_step: int) -> TrialConfig | None:
         first_step + trial.steps,
         trial.seed,
         trial.fp32,
-        trial.fingerprints,
         tuple(first_step + steps for steps in trial.pauses),
     )
 

@@ -801,13 +801,6 @@ def _set_next_state(decision: JobDecision) -> None:
         decision.set_job_state(
             JobState.SUCCEEDED, Reason.COMPLETED, attempt.message, ended_at=attempt.ended_at
         )
-    elif job.state is JobState.CANCELLING and job.is_at_target:  # its own study has stopped it
-        decision.set_job_state(
-            JobState.SUCCEEDED,
-            Reason.COMPLETED,
-            "reached the target of its study",
-            ended_at=decision.now,
-        )
     elif job.state is JobState.CANCELLING:
         decision.set_job_state(
             JobState.CANCELLED,

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from decimal import ROUND_CEILING, Context
 
 WARN_AT = 0.8  # of the limit
 
@@ -66,9 +65,3 @@ def evaluate_limit(limit: CostLimit, spending: CurrentSpending) -> CostLimit:
         reached=limit.reached or spent_when_paused >= limit.amount,
         unpriced=limit.unpriced or bool(spending.missing),
     )
-
-
-def round_limit_up(amount: float) -> float:
-    """Return a limit to suggest, with two significant digits."""
-    exact = f"{amount:.9g}"  # drop float noise, or 1.1 * 100 would be rounded up to 120
-    return float(Context(prec=2, rounding=ROUND_CEILING).create_decimal(exact))

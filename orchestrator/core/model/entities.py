@@ -174,7 +174,7 @@ class Job:
     cost_limit: CostLimit | None = None
     set_state: ExperimentState | None = None  # None unless it is a sweep or a study
     member_of: str = ""  # id of its set
-    # The step of its next rung; for a trial, the one by which it had reached its target.
+    # The step of its next rung.
     stop_at: int | None = None
     message_source: str = CONTROL  # as for an event
     protection: ProtectionState = field(default_factory=ProtectionState)
@@ -190,7 +190,7 @@ class Job:
     def kind(self) -> Literal["job", "sweep", "study"]:
         if self.spec.sweep:
             return "sweep"
-        return "study" if self.spec.study else "job"
+        return "study" if self.set_state else "job"
 
     @property
     def results_id(self) -> str:
@@ -199,19 +199,6 @@ class Job:
         For a sweep, that is its best member.
         """
         return self.set_state.best.job_id if self.set_state and self.set_state.best else self.id
-
-    @property
-    def is_at_target(self) -> bool:
-        """Whether it is a trial that its study stops because it has reached the target.
-
-        ``stop_at`` alone does not show that. A member also has one if it must pause at a rung, a
-        step at which the members are compared. But such a member also has ``success.steps``.
-        """
-        return (
-            self.spec.trial is not None
-            and self.stop_at is not None
-            and self.spec.success.steps is None
-        )
 
     @property
     def is_suspended_by_keepstep(self) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 
+from keepstep.common.formatting.units import format_quantity
 from orchestrator.core.model.node_labels import GPU_TYPE, NodeSelector
 from orchestrator.core.spec.sections import Resources
 
@@ -47,10 +48,6 @@ def describe_capacity(have: Capacity, need: Capacity) -> str:
         memory = math.floor(10 * (memory + ROUNDING)) / 10
     gpus = f", {format_quantity(have[GPUS], 'GPU')}" if need[GPUS] else ""
     return f"{format_quantity(have[CPUS], 'CPU')}{gpus} and {memory:g} GiB of memory"
-
-
-def format_quantity(amount: float, noun: str) -> str:
-    return f"{amount:g} {noun}{'' if amount == 1 else 's'}"
 
 
 @dataclass(frozen=True)

@@ -191,11 +191,8 @@ def _list_end(update: JobUpdate) -> Iterator[_JobNews]:
         text = f"{subject} is suspended until you act. See `keepstep get {job.id}`."
         yield _JobNews(at, NoticeEvent.NEEDS_ACTION, text)
     elif job.state is JobState.SUCCEEDED:
-        # A study runs trials to answer a question. Studies and sweeps have a ``set_state``, and
-        # their results are in a report.
-        result = "has its answer" if job.spec.study else "succeeded"
         command = "report" if job.set_state else "get"
-        text = f"{subject} {result}. See `keepstep {command} {job.id}`."
+        text = f"{subject} succeeded. See `keepstep {command} {job.id}`."
         yield _JobNews(at, NoticeEvent.JOB_SUCCEEDED, text)
 
 

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from keepstep.common.formatting.units import format_quantity
 from keepstep.protocol.reasons import Reason
 from orchestrator.core.model.node_labels import GPU_TYPE, RAY_GPU_TYPE, NodeSelector
 from orchestrator.core.model.resources import (
     NodeRequirements,
     describe_capacity,
-    format_quantity,
     node_requirements,
 )
 from orchestrator.core.scheduling.outcomes import Obstacle, WaitExplanation

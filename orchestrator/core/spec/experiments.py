@@ -1,4 +1,4 @@
-"""The sections of the job spec that are about several jobs: ``after``, ``sweep`` and ``study``.
+"""The sections of the job spec that are about several jobs: ``after`` and ``sweep``.
 
 PURE.
 """
@@ -8,11 +8,11 @@ from __future__ import annotations
 import math
 import re
 from contextlib import suppress
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
-from pydantic import BeforeValidator, Field, field_validator, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 
-from orchestrator.core.spec.sections import MAX_NODES, SpecSection
+from orchestrator.core.spec.sections import SpecSection
 from orchestrator.core.spec.value_types import EnvName, make_spec_error
 
 MAX_MEMBERS = 20_000
@@ -218,149 +218,4 @@ class Sweep(SpecSection):
                 "is required for halving; for example, use {name: loss, goal: minimize}",
                 "sweep.metric",
             )
-        return self
-
-
-class Study(SpecSection):
-    """Short trials that answer one question about the job. `keepstep study` fills this in."""
-
-    kind: Literal["resume", "precision", "scaling", "compare", "preflight"] = Field(
-        description="resume, precision, scaling, compare or preflight."
-    )
-    steps: int = Field(
-        default=100,
-        ge=1,
-        le=10**6,
-        description="The most steps of each trial, 1 to 10^6; for resume, 3 to 2000.",
-    )
-    minutes: float = Field(
-        default=30,
-        gt=0,
-        le=10_000,
-        description="The longest run of each trial, above 0, up to 10000.",
-    )
-    seed: int = Field(
-        default=0, ge=0, lt=2**32, description="The seed of the trials, 0 to 2^32 - 1."
-    )
-    repeats: int = Field(
-        default=3,
-        ge=1,
-        le=10,
-        description="How often each variant runs to measure its speed, 1 to 10.",
-    )
-    metric: str = Field(
-        default="loss",
-        min_length=1,
-        max_length=200,
-        description="The metric to compare, 1 to 200 characters.",
-    )
-    tolerance: float = Field(
-        default=0.02,
-        gt=0,
-        le=1,
-        description="For precision: the largest relative difference, above 0, up to 1.",
-    )
-    nodes: tuple[Annotated[int, Field(ge=1, le=MAX_NODES)], ...] = Field(
-        default=(),
-        strict=False,
-        max_length=8,
-        description=f"For scaling: 2 to 8 numbers of nodes, each 1 to {MAX_NODES}.",
-    )
-    batch: Literal["fixed", "grows"] | None = Field(
-        default=None,
-        description=(
-            "Whether the global batch is fixed, or for scaling grows with the nodes; "
-            "null: KeepStep finds out."
-        ),
-    )
-    # Admission validates these. With JsonValue, each error would copy all names above it.
-    others: tuple[dict[str, Any], ...] = Field(
-        default=(),
-        strict=False,
-        max_length=7,
-        description="For compare: 1 to 7 more job specs. They get the secrets of this one.",
-    )
-    until: float | None = Field(
-        default=None,
-        description="For compare: the value of `metric` to reach, any number; null: only speed.",
-    )
-    total_steps: int | None = Field(
-        default=None,
-        ge=1,
-        le=10**12,
-        description="Steps of the full run, 1 to 10^12; null: `success.steps`.",
-    )
-    hours: tuple[Annotated[float, Field(ge=0, le=10**6)], ...] = Field(
-        default=(),
-        strict=False,
-        max_length=8,
-        description="For compare: hours of people's work for each job, 0 to 10^6.",
-    )
-    wage: float | None = Field(
-        default=None,
-        ge=0,
-        le=10**9,
-        description="For compare: the cost of one such hour, 0 to 10^9.",
-    )
-
-    @field_validator("nodes")
-    @classmethod
-    def _in_order(cls, value: tuple[int, ...]) -> tuple[int, ...]:
-        return tuple(sorted(set(value)))
-
-    @model_validator(mode="after")
-    def _fits_its_kind(self) -> Study:
-        """Refuse settings that this kind of study lacks, or cannot use."""
-        # Each rule has the field, whether the rule is broken, and the message. The validator of
-        # ``nodes`` has already removed its duplicates.
-        rules = (
-            (
-                "nodes",
-                self.kind == "scaling" and len(self.nodes) < 2,
-                "needs at least two different numbers, such as [1, 2, 4]",
-            ),
-            (
-                "nodes",
-                self.kind != "scaling" and self.nodes,
-                "works only for the kind scaling; remove it",
-            ),
-            (
-                "others",
-                self.kind == "compare" and not self.others,
-                "needs at least one job to compare with",
-            ),
-            (
-                "others",
-                self.kind != "compare" and self.others,
-                "works only for the kind compare; remove it",
-            ),
-            (
-                "others",
-                any(other.get("secrets") for other in self.others),
-                "must have no secrets; put them into `secrets` of this job",
-            ),
-            (
-                "steps",
-                self.kind == "resume" and not 3 <= self.steps <= 2000,
-                "must be 3 to 2000 for the kind resume",
-            ),
-            (
-                "steps",
-                self.kind in ("scaling", "compare", "preflight") and self.steps < 20,
-                "must be at least 20 to measure a speed",
-            ),
-            (
-                "hours",
-                self.hours and len(self.hours) != len(self.others) + 1,
-                f"needs one number for each job: {len(self.others) + 1}",
-            ),
-            (
-                "wage",
-                bool(self.hours) != (self.wage is not None),
-                "works only together with hours; give both or none",
-            ),
-        )
-        for field, is_broken, text in rules:
-            if is_broken:
-                raise make_spec_error(text, f"study.{field}")
         return self

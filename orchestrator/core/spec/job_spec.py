@@ -33,7 +33,7 @@ from keepstep.frameworks.registry import (
 from keepstep.launcher.command.command_line import add_arguments
 from keepstep.launcher.command.translation import BadCommand, parse_launch
 from keepstep.system.accelerators.confinement import confinement_caveat
-from orchestrator.core.spec.experiments import After, Study, Sweep
+from orchestrator.core.spec.experiments import After, Sweep
 from orchestrator.core.spec.inputs import InputLocation, InputName
 from orchestrator.core.spec.runtime import Runtime
 from orchestrator.core.spec.sections import (
@@ -262,9 +262,6 @@ class JobSpec(SpecSection):
     sweep: Sweep | None = Field(
         default=None,
         description="{parameters, ...}: run many jobs that differ in variables; null: one job.",
-    )
-    study: Hidden[Study | None] = Field(
-        default=None, description="{kind, ...}: run trials instead of the job; null: run the job."
     )
     max_cost: float | None = Field(
         default=None,
@@ -572,11 +569,7 @@ class JobSpec(SpecSection):
 
     @model_validator(mode="after")
     def _the_set_can_run(self) -> JobSpec:
-        """Check the rules of a study or a sweep that involve other sections."""
-        if self.study and (self.sweep or self.trial):
-            raise make_spec_error(
-                "a study runs trials of one job; remove it", "sweep" if self.sweep else "trial"
-            )
+        """Check the rules of a sweep that involve other sections."""
         if self.sweep is None:
             return self
         both = sorted(self.sweep.parameters.keys() & self.secrets.keys())
@@ -666,8 +659,5 @@ def dump_redacted_spec(spec: JobSpec) -> dict[str, Any]:
     Use it for output to people, which ends up in tickets and chats.
     """
     document = dump_spec(spec)
-    # A study can contain the specs of other jobs to compare with, each with its own ``env``.
-    compared_specs = document["study"]["others"] if spec.study else ()
-    for dumped in (document, *compared_specs):
-        dumped["env"] = dumped["env"] | dict.fromkeys(find_secrets(dumped["env"]))
+    document["env"] = document["env"] | dict.fromkeys(find_secrets(document["env"]))
     return document

@@ -2,6 +2,8 @@
 
 # By dotted name. A migration removes the same fields from stored specs.
 REMEDY_BY_REMOVED_FIELD: dict[str, str] = {
+    "study": "run `keepstep study KIND FILE`, which submits ordinary jobs",
+    "trial.fingerprints": "`keepstep study resume` now reads the `verification` of an incident",
     "restart.keep_gb": (
         "KeepStep no longer copies a script's files. Save under new names, "
         "or forbid restarts with restart.enabled: false"

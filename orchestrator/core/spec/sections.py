@@ -550,10 +550,6 @@ class Trial(SpecSection):
         default=False,
         description="True: turn off autocast and Keras's mixed policies, and set `run.force_fp32`.",
     )
-    fingerprints: bool = Field(
-        default=False,
-        description="True: each rank logs fingerprints of its state and metrics after every step.",
-    )
     pauses: tuple[Annotated[int, Field(ge=1, le=10**9)], ...] = Field(
         default=(),
         strict=False,

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
 from keepstep.client.transfer.upload_manifest import SCHEME
-from orchestrator.core.experiments.studies.compare import build_compared_specs
 from orchestrator.core.spec.inputs import JobOutput
 from orchestrator.core.spec.job_spec import JobSpec
 from workers.contract.messages import Origin
@@ -47,44 +46,36 @@ class DependentJob:
     kind: ReferenceKind
 
 
-def with_compared_specs(spec: JobSpec) -> Iterable[JobSpec]:
-    """Return the spec, and those that its study compares it with."""
-    return build_compared_specs(spec, spec.study).values() if spec.study else (spec,)
-
-
 def list_named_references(spec: JobSpec, origin: Origin | None) -> Iterator[DataReference]:
     """Yield the references to data that a job names by id.
 
-    ``origin`` is the checkpoint that the job starts from. The specs that a study compares count
-    too.
+    ``origin`` is the checkpoint that the job starts from.
     """
     if origin is not None and origin.job_id:
         yield DataReference(ReferenceKind.START_FROM, origin.job_id, posixpath.basename(origin.url))
-    for variant in with_compared_specs(spec):
-        if variant.bundle is not None:
-            yield DataReference(ReferenceKind.BUNDLE, variant.bundle)
-        for source in variant.inputs.values():
-            if isinstance(source, JobOutput):
-                yield DataReference(ReferenceKind.INPUT, source.job)
-            elif source.startswith(SCHEME):  # an upload
-                yield DataReference(ReferenceKind.INPUT, source)
+    if spec.bundle is not None:
+        yield DataReference(ReferenceKind.BUNDLE, spec.bundle)
+    for source in spec.inputs.values():
+        if isinstance(source, JobOutput):
+            yield DataReference(ReferenceKind.INPUT, source.job)
+        elif source.startswith(SCHEME):  # an upload
+            yield DataReference(ReferenceKind.INPUT, source)
 
 
 def list_paths(spec: JobSpec, origin: Origin | None) -> Iterator[tuple[ReferenceKind, str]]:
     """Yield the data that a job names by path or URL instead of by id.
 
     Only a look into storage can tell which job owns such data. ``origin`` is the checkpoint that
-    the job starts from. The specs that a study compares count too.
+    the job starts from.
     """
     if origin is not None and not origin.job_id:
         yield ReferenceKind.START_FROM, origin.url
-    for variant in with_compared_specs(spec):
-        if variant.checkpoint.storage is not None:
-            yield ReferenceKind.STORAGE, variant.checkpoint.storage
-        for source in variant.inputs.values():
-            # The outputs of jobs and uploads, which begin with SCHEME, are named by id.
-            if isinstance(source, str) and not source.startswith(SCHEME):
-                yield ReferenceKind.INPUT, source
+    if spec.checkpoint.storage is not None:
+        yield ReferenceKind.STORAGE, spec.checkpoint.storage
+    for source in spec.inputs.values():
+        # The outputs of jobs and uploads, which begin with SCHEME, are named by id.
+        if isinstance(source, str) and not source.startswith(SCHEME):
+            yield ReferenceKind.INPUT, source
 
 
 def explain_missing_pin(job_id: str, state: str, step: int) -> str:

@@ -9,12 +9,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from urllib.parse import unquote
 
 from keepstep.client.transfer.upload_manifest import SCHEME
+from keepstep.common.formatting.units import format_quantity
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.core.access.permissions import ALL_PROJECTS, Permission
 from orchestrator.core.lifecycle.group_spec import build_storage_layout, storage_url
 from orchestrator.core.model.node_labels import matches_gpu_type
 from orchestrator.core.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
-from orchestrator.core.model.resources import format_quantity
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.core.spec.job_spec import JOB_ID, JobSpec
 from orchestrator.principal import Principal

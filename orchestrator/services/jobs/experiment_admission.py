@@ -8,14 +8,11 @@ wait for each other with ``after``.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from pydantic import ValidationError
 
 from orchestrator.adapters.db.repositories.queries import JobQueries
-from orchestrator.core.experiments.studies.compare import require_length
-from orchestrator.core.experiments.studies.rule import plan_study_trials
 from orchestrator.core.model.cost_limits import CostLimit
 from orchestrator.core.model.entities import Job, JobDependencies
 from orchestrator.core.model.experiment_state import ExperimentState
@@ -26,9 +23,7 @@ from orchestrator.core.spec.job_spec import JobSpec, dump_spec, split_secret_val
 from orchestrator.core.spec.sweep_values import expanded_bytes, find_extreme_values, with_values
 from orchestrator.core.spec.value_types import MAX_TEXT_BYTES, SUBMITTED
 from orchestrator.core.submission.references import explain_unknown_job
-from orchestrator.services.jobs.known_nodes import KnownNodes
 
-FORBIDDEN_IN_COMPARED_SPECS = ("sweep", "study", "trial", "after", "start_from")
 CODE_FIELDS = ("command", "env", "bundle", "inputs", "runtime")
 # Of the specs of a sweep's active members, which the control loop holds in memory.
 MAX_MEMBERS_BYTES = 16 * 1024**2
@@ -62,44 +57,11 @@ def resolve_awaited_jobs(spec: JobSpec, queries: JobQueries) -> JobSpec:
     return spec.model_copy(update={"after": tuple(after)})
 
 
-def admit_members(
-    spec: JobSpec, admitted: Callable[[JobSpec], JobSpec], nodes: KnownNodes
-) -> JobSpec:
-    """Refuse a set whose members would be refused, or whose trials no node can run.
-
-    ``admitted`` checks and completes the spec of one job. Return the set's spec, with the compared
-    jobs of a study completed. Raises InvalidSpecError.
-    """
+def admit_members(spec: JobSpec) -> None:
+    """Raise InvalidSpecError for a sweep whose members would be refused."""
     if spec.sweep:
         without_secrets, _ = split_secret_values(spec)
         _check_members(without_secrets, spec.sweep)
-    study = spec.study
-    if study is None:
-        return spec
-    compared_specs = tuple(
-        dump_spec(_admit_compared_spec(other, spec, f"study.others.{number}.", admitted))
-        for number, other in enumerate(study.others)
-    )
-    study = study.model_copy(update={"others": compared_specs})
-    spec = spec.model_copy(update={"study": study})
-    if study.kind == "compare":
-        require_length(spec, study)  # something must say where the full run ends
-    if compared_specs:  # its trials were admitted above
-        return spec
-    # Check one trial for each number of nodes.
-    without_secrets, _ = split_secret_values(spec)
-    trials = plan_study_trials(without_secrets).values()
-    one_trial_per_size = {trial.resources.nodes: trial for trial in trials}
-    for trial in one_trial_per_size.values():
-        # A trial has no ``after`` of its own. Lend it the study's, because an input may come from
-        # an unfinished job only if the spec waits for that job.
-        admitted(trial.model_copy(update={"after": spec.after}))
-        unfit = nodes.explain_never_fits(trial.resources) if study.nodes else None
-        if unfit is not None:
-            raise InvalidSpecError(
-                FieldError("study.nodes", f"a trial {unfit.message}; leave that size out")
-            )
-    return spec
 
 
 def _check_members(spec: JobSpec, sweep: Sweep) -> None:
@@ -133,43 +95,6 @@ def _check_members(spec: JobSpec, sweep: Sweep) -> None:
             raise InvalidSpecError(FieldError("sweep.max_parallel", text))
 
 
-def _admit_compared_spec(
-    given: Mapping[str, object], study: JobSpec, prefix: str, admitted: Callable[[JobSpec], JobSpec]
-) -> JobSpec:
-    """Check and return the spec of one of the other jobs that a study compares.
-
-    ``prefix`` goes before the names of fields in errors. Raises InvalidSpecError.
-    """
-    other = _validate_spec({**given, "project": study.project}, prefix)
-    # ``start_from`` is also refused if the study's own spec has it.
-    forbidden_fields = [
-        name
-        for name in FORBIDDEN_IN_COMPARED_SPECS
-        if getattr(other, name) or (name == "start_from" and study.start_from)
-    ]
-    if forbidden_fields:
-        raise InvalidSpecError(
-            FieldError(
-                prefix + forbidden_fields[0],
-                "does not work in a comparison; remove it from the jobs",
-            )
-        )
-    duplicates = sorted(other.env.keys() & study.secrets.keys())
-    if duplicates:
-        raise InvalidSpecError(
-            FieldError(
-                f"{prefix}env",
-                f"{', '.join(duplicates)[:200]}: also in secrets; remove it from one of the two",
-            )
-        )
-    try:
-        return admitted(other)
-    except InvalidSpecError as error:
-        raise InvalidSpecError(
-            *(replace(problem, field=prefix + problem.field) for problem in error.problems)
-        ) from error
-
-
 def _validate_spec(spec: dict[str, object], prefix: str) -> JobSpec:
     """Parse a spec like a submitted one. ``prefix`` goes before the names of fields in errors."""
     try:
@@ -190,20 +115,15 @@ def initialize_job(job: Job, original: Job | None) -> Job:
     """
     spec = job.spec
     state = None  # it stays None for a single job
-    if spec.sweep or spec.study:
-        state = ExperimentState(spec.sweep.size if spec.sweep else len(plan_study_trials(spec)))
+    if spec.sweep:
+        state = ExperimentState(spec.sweep.size)
     # The retry of a sweep goes on where the original has stopped.
     if original and original.set_state and _can_keep_results(spec, original):
         state = replace(original.set_state, counts={}, ending=None)
     if state and spec.sweep:
         state = replace(state, parallel=spec.sweep.parallel)
-    # In a study, ``max_cost`` is the budget of the full run, and no limit for the study itself.
-    limit = None if spec.max_cost is None or spec.study else CostLimit(spec.max_cost)
-    if (
-        original
-        and not (original.spec.study or spec.study)
-        and spec.max_cost == original.spec.max_cost
-    ):
+    limit = None if spec.max_cost is None else CostLimit(spec.max_cost)
+    if original and spec.max_cost == original.spec.max_cost:
         # The retry asks for no new limit. Take the current one, which someone may have changed.
         limit = original.cost_limit and CostLimit(original.cost_limit.amount)
     awaited_ids = tuple(dict.fromkeys(dependency.job for dependency in spec.after))

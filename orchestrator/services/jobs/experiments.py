@@ -4,19 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from keepstep.common.formatting.units import format_money, format_number
 from keepstep.schemas import Findings, Report
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.experiments.decision import MemberObservation
 from orchestrator.core.experiments.findings import build_findings
-from orchestrator.core.experiments.studies.rule import plan_study_trials
 from orchestrator.core.experiments.sweep_report import CURVES, sweep_findings
 from orchestrator.core.experiments.trials import TrialCurve
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.periods import HardwareShare
-from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.errors import RefusedError
-from orchestrator.services.jobs.known_nodes import KnownNodes
 from orchestrator.services.jobs.results.costs import CostService
 from orchestrator.services.jobs.results.measurements import MeasurementReader
 from workers.system.background import BoundedExecutor
@@ -66,7 +61,7 @@ class ReportService:
             **findings,
             job_id=job.id,
             name=job.name,
-            kind=job.spec.study.kind if job.spec.study else job.kind,
+            kind=job.kind,
             state=job.state.value,
             cost=self._costs.sum_by_job([job.id])[job.id].cost() if self._costs.currency else None,
             currency=self._costs.currency,
@@ -104,39 +99,3 @@ class ReportService:
             for member, member_job in best
             if member_job is not None
         }
-
-
-def describe_max_cost(spec: JobSpec, nodes: KnownNodes, costs: CostService, now: float) -> str:
-    """Return a sentence that says what a study costs at most.
-
-    A study runs a series of short jobs, its trials. We assume that every trial runs into its time
-    limit, on the most expensive nodes that suit it.
-    """
-    assert spec.study is not None
-    trials = [trial.resources for trial in plan_study_trials(spec).values()]
-    hours = spec.study.minutes / 60
-    gpu_hours = hours * sum(trial.nodes * trial.gpus_per_node for trial in trials)
-    node_hours = hours * sum(trial.nodes for trial in trials)
-    amount = (
-        f"{format_number(gpu_hours)} GPU hours"
-        if gpu_hours
-        else f"{format_number(node_hours)} node hours"
-    )
-    rates_by_trial = []  # each trial's rate on each kind of node that suits it
-    for trial in trials:
-        gpus = trial.nodes * trial.gpus_per_node
-        cpus = trial.nodes * trial.cpus_per_node
-        shares = [HardwareShare(gpus, cpus, labels) for labels in nodes.labels(trial)]
-        rates_by_trial.append([costs.rate((share,), now) for share in shares])
-    # Name an amount of money only if no price is missing.
-    are_all_priced = all(
-        rates and not any(rate.missing for rate in rates) for rates in rates_by_trial
-    )
-    if are_all_priced:
-        hourly = sum(max(rate.hourly or 0.0 for rate in rates) for rates in rates_by_trial)
-        amount += f" or {format_money(hours * hourly, costs.currency)}"
-    text = (
-        f"The study runs up to {len(trials)} trials, one after the other. "
-        f"Each ends after {spec.study.steps:,} steps"
-    )
-    return f"{text} or {spec.study.minutes:g} min. Besides their starts, they cost at most {amount}"

@@ -110,12 +110,7 @@ class JobService(ScopedService):
         def mark_cancelled(job: Job) -> tuple[Job, str]:
             is_already_requested = job.desired is DesiredJobState.CANCEL
             if force and not job.state.final:
-                # A study also comes here, to end a trial that has reached its target value.
-                text = (
-                    "its study stops it at the target"
-                    if job.is_at_target
-                    else f"{who} cancelled the job without a final checkpoint"
-                )
+                text = f"{who} cancelled the job without a final checkpoint"
                 return replace(job, desired=DesiredJobState.CANCEL, grace_s=0.0, forced=True), text
             current_grace_s = job_grace_s(job, self._queries.attempt(job.id, job.attempt))
             if is_already_requested and (

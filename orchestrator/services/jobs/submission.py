@@ -20,14 +20,12 @@ from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.access.user_limits import UserLimits
-from orchestrator.core.experiments.trials import study_name
 from orchestrator.core.lifecycle.allowed_requests import JobVerb
 from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.changes import with_changes
 from orchestrator.core.spec.job_spec import JobSpec, dump_spec, split_secret_values
-from orchestrator.core.submission.references import with_compared_specs
 from orchestrator.core.submission.spec_defaults import list_unset_fields, reopen_resources
 from orchestrator.errors import KeyReusedError, Locked, RefusedError, SourceDeletedError
 from orchestrator.ports import WallClock
@@ -145,7 +143,7 @@ class SubmissionService(ScopedService):
             source = self._queries.job(origin.job_id) if wants_latest and origin.job_id else None
             if source:
                 message += self._origins.explain_skipped(source)
-        caveat = self._validator.caveat(job.spec)
+        caveat = job.spec.caveat
         return f"{message}. {caveat}" if caveat else message
 
     def retry(
@@ -190,9 +188,8 @@ class SubmissionService(ScopedService):
         spec = self._admit_retry(spec, parent)
         origin = self._origins.find_retry_origin(parent, step)
         now = self._clock.now()
-        # The parent keeps its own code from being deleted. So check only new code, and a study,
-        # whose compared jobs may have code of their own.
-        if spec.bundle != parent.spec.bundle or spec.study:
+        # The parent keeps its own code from being deleted, so check only new code.
+        if spec.bundle != parent.spec.bundle:
             self._validator.check_bundle(spec)
 
         job = new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen)
@@ -247,8 +244,7 @@ class SubmissionService(ScopedService):
         job = replace(job, project=job.spec.project or DEFAULT_PROJECT, user=self.principal.user)
         key = self._scope_key(key)
         # The project's other users may now use the job's code and uploads too.
-        for spec in with_compared_specs(job.spec):
-            self._ownership.add_project_as_owner(spec, job.project)
+        self._ownership.add_project_as_owner(job.spec, job.project)
         if job.parent is not None:
             # Choose a retry's Unix user now. The choice depends on who wrote the parent's code, and
             # the parent may soon be deleted.
@@ -349,10 +345,9 @@ def _hash_retry_request(parent: Job, spec: JobSpec, step: int | None) -> str:
 
 def new_job(job_id: str, spec: JobSpec, now: float, **facts: Any) -> Job:
     """Return a PENDING job that is not saved yet. ``facts``: its other fields."""
-    name = study_name(spec, spec.study) if spec.study else spec.name
     return Job(
         job_id,
-        name,
+        spec.name,
         spec,
         JobState.PENDING,
         str(Reason.SUBMITTED),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
@@ -11,9 +10,9 @@ from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
-from orchestrator.core.spec.job_spec import JobSpec, split_secret_values
+from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.submission.missing_script import explain_missing, find_script
-from orchestrator.core.submission.references import DataReference, list_paths, with_compared_specs
+from orchestrator.core.submission.references import DataReference, list_paths
 from orchestrator.core.submission.spec_defaults import apply_defaults
 from orchestrator.errors import RefusedError
 from orchestrator.ports import WallClock
@@ -22,7 +21,6 @@ from orchestrator.services.accounts.ownership import OwnershipService
 from orchestrator.services.jobs.admission import admit_job
 from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from orchestrator.services.jobs.experiment_admission import admit_members, resolve_awaited_jobs
-from orchestrator.services.jobs.experiments import describe_max_cost
 from orchestrator.services.jobs.inputs import InputChecks
 from orchestrator.services.jobs.known_nodes import KnownNodes
 from orchestrator.services.jobs.references import DataReferences
@@ -89,9 +87,7 @@ class SpecValidator(ScopedService):
         ``new_storage``: also check that ``checkpoint.storage`` is usable, and is not inside another
         job's folder or an upload. Raises InvalidSpecError, RefusedError ``storage_unusable``.
         """
-        # A cost limit needs prices. In a study, ``max_cost`` is only the budget of the later full
-        # run, and limits nothing.
-        if spec.max_cost is not None and spec.study is None:
+        if spec.max_cost is not None:
             self._costs.require_prices()
         spec = admit_job(
             self.with_defaults(spec),
@@ -106,25 +102,10 @@ class SpecValidator(ScopedService):
         spec = self._inputs.resolve_inputs(
             resolve_awaited_jobs(spec, self._queries), self._queries, self._ownership
         )
-        # For a sweep or study, also check the jobs that it will run.
-        spec = admit_members(spec, partial(self.admit, new_storage=False), self._known_nodes)
+        admit_members(spec)
         if new_storage:
             self._references.refuse_nested_storage(spec)
         return spec
-
-    def caveat(self, spec: JobSpec) -> str:
-        """Return what the submitter should know, such as what a study may cost.
-
-        Raises like ``admit``.
-        """
-        spec = self.with_defaults(spec)
-        if spec.study is None:
-            return spec.caveat
-        # A study runs a series of short trial jobs. Complete its spec, to work out what they cost
-        # at most.
-        admitted, _ = split_secret_values(self.admit(spec))
-        cost = describe_max_cost(admitted, self._known_nodes, self._costs, self._clock.now())
-        return ". ".join(filter(None, (cost, spec.caveat)))
 
     def check_before_storing(self, spec: JobSpec, files: list[str]) -> None:
         """Validate a job before its bundle is stored.
@@ -140,22 +121,16 @@ class SpecValidator(ScopedService):
         Raises InvalidSpecError where a missing script deserves more than a warning. ``files``: the
         names in ``spec.bundle``, if that is not stored yet.
         """
-        warnings = []
-        # A study may compare several jobs, each with its own code.
-        specs = with_compared_specs(self.admit(spec)) if spec.study else [spec]
-        for job_spec in specs:
-            script = find_script(job_spec)
-            if script is None:
-                continue
-            is_given = files is not None and job_spec.bundle == spec.bundle
-            code_files = files if is_given else self._list_code(job_spec)
-            missing = None if code_files is None else explain_missing(job_spec, script, code_files)
-            if missing is None:
-                continue
-            if missing.refuses:
-                raise InvalidSpecError(FieldError("command", missing.message))
-            warnings.append(missing.message)
-        return warnings
+        script = find_script(spec)
+        if script is None:
+            return []
+        files = self._list_code(spec) if files is None else files
+        missing = None if files is None else explain_missing(spec, script, files)
+        if missing is None:
+            return []
+        if missing.refuses:
+            raise InvalidSpecError(FieldError("command", missing.message))
+        return [missing.message]
 
     def _list_code(self, spec: JobSpec) -> list[str] | None:
         """Return the names in the job's bundle; None if the principal cannot know them."""
@@ -198,8 +173,7 @@ class SpecValidator(ScopedService):
         references = self._references.resolve_paths(paths)
         # A path into a job that was deleted since ``admit`` has given no reference, and no error.
         # So check again that the inputs and the starting checkpoint exist.
-        for spec in with_compared_specs(job.spec):
-            self._inputs.resolve_inputs(spec, self._queries, self._ownership)
+        self._inputs.resolve_inputs(job.spec, self._queries, self._ownership)
         # ``origin`` is the checkpoint that the job starts from. It has no job id if the spec names
         # it by a path.
         starts_from_path = job.origin is not None and not job.origin.job_id
@@ -212,8 +186,7 @@ class SpecValidator(ScopedService):
 
     def check_bundle(self, spec: JobSpec) -> None:
         """Raise RefusedError ``bundle_not_found`` unless the principal has the job's code."""
-        for job_spec in with_compared_specs(spec):
-            bundle = job_spec.bundle
-            if bundle and not self._has_bundle(bundle):
-                text = f"{bundle} was not uploaded; PUT /api/v1/bundles/{bundle} first"
-                raise RefusedError("bundle_not_found", text, "bundle")
+        bundle = spec.bundle
+        if bundle and not self._has_bundle(bundle):
+            text = f"{bundle} was not uploaded; PUT /api/v1/bundles/{bundle} first"
+            raise RefusedError("bundle_not_found", text, "bundle")

@@ -1,4 +1,4 @@
-"""Sweeps and studies that have ended, in a server without a cluster."""
+"""Sweeps that have ended, in a server without a cluster."""
 
 from __future__ import annotations
 
@@ -8,11 +8,8 @@ from dataclasses import replace
 import numpy as np
 
 from orchestrator.core.actions import JobUpdate
-from orchestrator.core.experiments.decision import ExperimentDecision
 from orchestrator.core.model.states import JobState
-from orchestrator.core.spec.job_spec import JobSpec
 from tests.api.conftest import Running
-from tests.orchestrator.core.experiments.made_trials import Figures, concluded, study
 from workers.metrics.history import SegmentStore
 from workers.metrics.series import build_series
 
@@ -32,22 +29,3 @@ def swept(server: Running, text: str = "tune") -> str:
     while control.set_loop.once():
         assert time.monotonic() < deadline
     return str(job_id)
-
-
-def studied(server: Running, kind: str, text: str = "llama", has_bars: bool = True) -> str:
-    """Return the id of a study of the kind scaling, compare or preflight. A stored report may have no bars."""
-
-    def figures(trial: JobSpec) -> Figures:
-        nodes = trial.resources.nodes
-        return Figures(compute=(0.8 if trial.framework == "jax" else 1) / nodes, communication=0.03 * (nodes - 1))
-
-    others = [{"name": f"{text}-jax", "framework": "jax"}] * (kind == "compare")
-    fields = {"scaling": {"nodes": [1, 2, 4, 8]}, "compare": {"until": 2.0}}.get(kind, {})
-    found, _ = concluded(study(kind, *others, job={"name": text}, **fields), figures)
-    if not has_bars:
-        del found["bars"]  # type: ignore[misc]
-    job = server.control.service.job(server.submit(name=text, study={"kind": "preflight"})["id"])
-    assert job.set_state is not None
-    ended = replace(job, state=JobState.SUCCEEDED, message=found["message"], ended_at=server.control.clock.now())
-    server.control.store.sets.save(ended, ExperimentDecision(job.set_state, findings=found), [], server.control.leadership.require())
-    return job.id

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from keepstep.client import Client
-from orchestrator.core.experiments.studies import rule
 from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
 from tests.api.cli.calls import job_file, keepstep
@@ -126,16 +125,6 @@ def test_a_dead_gpu_is_not_free_and_the_head_is_not_counted(server: Running, clu
     assert "1 of 2 nodes needs you" in page
     assert "1 node is fine" in page
     assert "/nodes/head" not in page
-
-
-def test_each_job_of_a_comparison_gets_its_own_defaults(server: Running, cluster: SimCluster) -> None:
-    see_nodes(server, cluster)
-    common = {"framework": "pytorch", "command": "python /train.py", "success": {"steps": 1000}}
-    first, second = (common | {"resources": {"gpus_per_node": gpus}} for gpus in (2, 4))
-    answer = server.http.post("/api/v1/jobs", json=first | {"study": {"kind": "compare", "others": [second]}})
-    assert answer.status_code == 201, answer.text
-    trials = rule.plan_study_trials(server.control.service.job(answer.json()["id"]).spec).values()
-    assert {trial.resources.processes_per_node for trial in trials} == {2, 4}
 
 
 def test_a_node_says_what_it_cannot_check(server: Running, cluster: SimCluster, visitor: Visitor) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-import re
 import subprocess
 import tarfile
 import tempfile
@@ -20,7 +19,6 @@ from orchestrator.core.model.states import JobState
 from tests.api.archives import zip_of, zipped
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
-from tests.api.curl_guide import ROOT
 from tests.api.server_state import change_job
 from workers.preparation.bundle import unpack_bundle
 
@@ -215,13 +213,6 @@ def test_new_code_is_no_refusal_in_the_audit_log(server: Running, tmp_path: Path
     keepstep("retry", job, "-d", "--step", "latest", "--working-dir", str(folder))
     entries = server.http.get("/api/v1/audit").json()["items"]
     assert [(entry["action"], entry["status"]) for entry in entries] == [("JobRetry", 201), ("BundleUpload", 200), ("JobSubmit", 201)]
-
-
-def test_the_line_of_the_guide_starts_a_study(server: Running) -> None:
-    (line,) = re.findall(r"^study: .*", (ROOT / "docs/how-to/studies.md").read_text(), re.MULTILINE)
-    study = post(server, SPEC + line).json()
-    report = server.http.get(f"{JOBS}/{study['id']}/report").json()
-    assert (report["kind"], report["verdict"]) == ("preflight", "running")
 
 
 @pytest.mark.parametrize("how", ["spec", "form", "retry"])

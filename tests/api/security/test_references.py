@@ -100,10 +100,6 @@ def refusal(server: Running, **fields: Any) -> str:
     return answer.text
 
 
-def comparison(server: Running, **other: Any) -> dict[str, Any]:
-    return {"study": {"kind": "compare", "steps": 20, "total_steps": 100, "others": [server.spec(**other)]}}
-
-
 def test_a_path_into_a_job_keeps_it_from_deletion_and_expiry(server: Running, source: SourceJob, tmp_path: Path) -> None:
     end(server, source.id)
     (tmp_path / "into").symlink_to(source.folder.relative_to(tmp_path))
@@ -115,7 +111,6 @@ def test_a_path_into_a_job_keeps_it_from_deletion_and_expiry(server: Running, so
         *({"inputs": {"data": str(path)}} for path in paths),
         {"start_from": {"path": source.newest}},
         {"start_from": {"path": source.newest}, "sweep": {"parameters": {"X": [1, 2]}}},
-        comparison(server, inputs={"data": str(source.folder)}),
     ):
         reader = server.submit(**fields)["id"]
         assert reader in conflict(source.delete())
@@ -131,7 +126,7 @@ def test_a_path_into_a_job_keeps_it_from_deletion_and_expiry(server: Running, so
 def test_storage_inside_a_job_is_refused(server: Running, source: SourceJob, tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(source.folder)
     nested = {"checkpoint": {"storage": str(source.folder / "own")}}
-    for fields in (nested, {"checkpoint": {"storage": str(tmp_path / "link/new/own")}}, comparison(server, **nested)):
+    for fields in (nested, {"checkpoint": {"storage": str(tmp_path / "link/new/own")}}):
         assert f"inside the folder of {source.id}" in refusal(server, **fields)
 
 
@@ -236,7 +231,7 @@ def test_a_job_and_its_retry_know_that_their_checkpoint_is_of_another_project(se
 def test_a_name_in_a_spec_means_a_job_of_its_project(server: Running, source: SourceJob) -> None:
     end(server, source.id)
     inputs = {"inputs": {"data": {"job": "base", "output": "model"}}}
-    uses = (inputs, {"start_from": {"job": "base"}}, {"after": [{"job": "base"}]}, comparison(server, **inputs))
+    uses = (inputs, {"start_from": {"job": "base"}}, {"after": [{"job": "base"}]})
     for fields in uses:
         assert "'base' in project default" in refusal(server, **fields)
         assert "'base' in project default" in server.http.post("/api/v1/jobs/plan", json=server.spec(**fields)).text

@@ -105,7 +105,6 @@ def test_sets_count_with_their_parallel_members(server: Running, team: Team) -> 
     ann = team.add("ann", "submitter", "default")
     sweep = server.spec(sweep={"parameters": {"A": {"range": [1, 20_000]}}, "max_parallel": 1000})
     assert [ann.post("/jobs", json=sweep).status_code for _ in range(6)] == [201] * 5 + [409]
-    assert ann.post("/jobs", json=server.spec(study={"kind": "resume"})).json()["code"] == "too_many_jobs"
 
 
 def announce(client: httpx.Client, data: bytes) -> httpx.Response:

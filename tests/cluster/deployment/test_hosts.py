@@ -5,7 +5,9 @@ No second copy of a rank ever runs beside the first, and no state says that rank
 
 from __future__ import annotations
 
+import json
 import os
+import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -15,7 +17,7 @@ from functools import partial
 import psutil
 import pytest
 
-from tests.cluster.conftest import ROUND_STEPS, SCRIPTS, Job, Server, wait_for
+from tests.cluster.conftest import EXAMPLES, ROUND_STEPS, SCRIPTS, Job, Server, wait_for
 from tests.cluster.deployed import BUCKET, STATE_DIR, Deployed
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 from tests.cluster.moving import assert_replaced, assert_undisturbed, moving, node_of, wait_event
@@ -83,12 +85,11 @@ def test_a_training_with_checkpoints_in_s3_survives_a_kill_a_crashed_server_and_
 
 
 def test_a_scaling_study_on_a_slow_network_names_communication(hosts: Hosts, server: Deployed) -> None:
-    study = {"kind": "scaling", "nodes": [1, 2], "steps": 30, "repeats": 1}
+    shutil.copytree(EXAMPLES / "char_lm", hosts.shared / "char_lm")
     with hosts.slow("10mbit"):
-        job = server.example("char_lm", ["python", "train.py"], study=study)
-        assert job.wait(300)["state"] == "SUCCEEDED"
-    report = server.get(f"/jobs/{job.id}/report")
-    assert (report["data"]["recommended_nodes"], report["data"]["sizes"][1]["cause"]) == (1, "communication"), report["message"]
+        output = server.run(1, "keepstep study scaling /srv/char_lm/job.yaml --nodes 1,2 --steps 30 --repeats 1 --json 2>/dev/null")
+    report = json.loads(output)
+    assert (report["recommended_nodes"], report["sizes"][1]["cause"]) == (1, "communication"), report["message"]
 
 
 def number_of(server: Server, node_id: str) -> int:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
-import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from tests.cluster.conftest import KEEPSTEP, Job, Server
+from tests.cluster.conftest import EXAMPLES, KEEPSTEP, Job, Server
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]
 # The gradients are too small for float16, so this learns nothing without a scaler.
@@ -64,27 +64,42 @@ def test_a_script_without_steps_is_cancelled(server: Server, tmp_path: Path) -> 
     spec = {"name": "silent", "framework": "plain", "command": ["sleep", "900"], "timeouts": {"start_s": 10}}
     (tmp_path / "job.json").write_text(json.dumps(spec))
     assert "no step within timeouts.start_s" in subprocess.run(call, capture_output=True, text=True, check=False).stdout
-    assert [job["state"] for job in server.get("/jobs", member_of="silent-precision")["items"]] == ["CANCELLED"]
+    assert [job["state"] for job in server.get("/jobs", label="study=silent-precision")["items"]] == ["CANCELLED"]
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_only_a_closed_terminal_leaves_a_study_running(server: Server, tmp_path: Path, number: int) -> None:
-    with subprocess.Popen(
-        command(server, tmp_path, "bfloat16", "--steps=100000"),
-        stderr=subprocess.PIPE,
-        preexec_fn=lambda: signal.signal(number, signal.SIG_DFL),  # a shell's background jobs ignore it
-    ) as process:
-        while b"trials: 1 " not in process.stderr.readline():
+def study(server: Server, folder: Path, kind: str, specs: list[dict[str, Any]], *options: str) -> list[str]:
+    files = [folder / f"{number}.json" for number in range(len(specs))]
+    for file, spec in zip(files, specs, strict=True):
+        file.write_text(json.dumps(spec))
+    return [KEEPSTEP, "study", kind, *map(str, files), "--json", "--state-dir", str(server.state_dir), *options]
+
+
+def answer_of(call: list[str]) -> dict[str, Any]:
+    done = subprocess.run(call, capture_output=True, text=True, check=False)
+    assert done.stdout, done.stderr
+    return json.loads(done.stdout)
+
+
+def falling(rate: float) -> dict[str, Any]:
+    return {"name": f"rate-{rate}", "framework": "plain", "command": ["python", "-c", FALLING, str(rate)]}
+
+
+@pytest.mark.parametrize(
+    ("number", "states"),
+    [(signal.SIGKILL, ["SUCCEEDED"] * 2), (signal.SIGINT, ["SUCCEEDED", "CANCELLED", "SUCCEEDED"])],
+    ids=["killed", "Ctrl-C"],
+)
+def test_an_interrupted_study_continues(server: Server, tmp_path: Path, number: int, states: list[str]) -> None:
+    name = f"interrupted-{number}"
+    call = study(server, tmp_path, "scaling", [falling(0.01)], "--nodes=1,2", "--repeats=1", "--steps=200", f"--name={name}")
+    # A shell's background jobs ignore SIGINT.
+    with subprocess.Popen(call, stderr=subprocess.PIPE, preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL)) as process:
+        while b"-2nodes1 " not in process.stderr.readline():
             assert process.poll() is None
         process.send_signal(number)
-        time.sleep(0.01)
-        process.send_signal(number)
         process.communicate()
-    study = Job(server, server.get("/jobs", limit=1)["items"][0]["id"])
-    if number == signal.SIGHUP:
-        study.wait_state("RUNNING")
-    else:
-        assert study.wait()["members"]["states"] == {"CANCELLED": 1}
+    assert [size["nodes"] for size in answer_of(call)["sizes"]] == [1, 2]
+    assert [job["state"] for job in server.get("/jobs", label=f"study={name}")["items"]] == states
 
 
 # Steps take a millisecond, and the script ends before the trial does. If asked to, it has other data after a restart.
@@ -108,41 +123,28 @@ while run.steps < 30 and not (run.should_stop and "stops" in sys.argv):
 """
 
 
-@pytest.mark.parametrize(
-    ("arguments", "code", "words"),
-    [
-        ("stops", 0, "identical up to step 30, with a kill after step 11 and a suspend after step 19"),
-        ("reseeds", 1, "At step 12, after the restart from step 11, metrics/loss is"),
-        ("fails", 1, "fails after a restart"),
-    ],
-)
-def test_resume(server: Server, tmp_path: Path, arguments: str, code: int, words: str) -> None:
-    spec = {"name": "small", "framework": "pytorch", "command": ["python", "-c", RESUMABLE, *arguments.split()]}
+@pytest.mark.parametrize(("argument", "verdict"), [("stops", "exact"), ("reseeds", "differs"), ("fails", "differs")])
+def test_resume(server: Server, tmp_path: Path, argument: str, verdict: str) -> None:
+    spec = {"name": "small", "framework": "pytorch", "command": ["python", "-c", RESUMABLE, argument]}
     spec |= {"resources": {"processes_per_node": 2}, "checkpoint": {"storage": str(tmp_path / "real")}}
-    (tmp_path / "job.json").write_text(json.dumps(spec))
-    call = [KEEPSTEP, "study", "resume", "--json", "-f", str(tmp_path / "job.json"), "--state-dir", str(server.state_dir)]
-    done = subprocess.run(call, capture_output=True, text=True, check=False)
-    assert done.returncode == code, done.stdout + done.stderr
-    answer = json.loads(done.stdout.splitlines()[-1])
-    assert (answer["verdict"], words in answer["message"]) == (("exact", "differs")[code], True), answer
-    assert Job(server, answer["disturbed_job"]).items("incidents")[0]["signal"] == signal.SIGKILL
+    answer = answer_of(study(server, tmp_path, "resume", [spec], "--steps=40"))
+    assert answer["verdict"] == verdict, answer["message"]
+    assert Job(server, answer["killed_job"]).items("incidents")[0]["signal"] == signal.SIGKILL
     assert not list(tmp_path.glob("real/*"))
 
 
-def test_preflight_measures_every_line(server: Server) -> None:
-    study = {"kind": "preflight", "steps": 30, "total_steps": 2000, "repeats": 2}
-    job = server.example("char_lm", ["python", "train.py", "--layers", "1"], study=study)
-    assert job.wait(300)["state"] == "SUCCEEDED"
-    verdicts = {check["name"]: check["verdict"] for check in server.get(f"/jobs/{job.id}/report")["data"]["checks"]}
-    assert (len(verdicts.keys() - {"waiting for ranks"}), verdicts["resume"], "unknown" in verdicts.values()) == (9, "ok", False), verdicts
+def test_preflight_measures_every_line(server: Server, tmp_path: Path) -> None:
+    spec = {"framework": "pytorch", "command": "python train.py --layers 1", "working_dir": str(EXAMPLES / "char_lm")}
+    spec |= {"resources": {"nodes": 2}, "env": {"OMP_NUM_THREADS": "1"}}
+    answer = answer_of(study(server, tmp_path, "preflight", [spec], "--steps=30", "--total-steps=2000", "--repeats=2"))
+    verdicts = {check["name"]: check["verdict"] for check in answer["checks"]}
+    assert len(verdicts.keys() - {"waiting for ranks"}) == 9
+    assert verdicts["resume"] == "ok", answer["checks"]
+    assert "unknown" not in verdicts.values(), answer["checks"]
 
 
-def test_compare_stops_at_the_target_and_kills_each_job_once(server: Server) -> None:
-    def job(rate: float) -> dict[str, object]:
-        return {"name": f"rate-{rate}", "framework": "plain", "command": ["python", "-c", FALLING, str(rate)], "resources": {"nodes": 1}}
-
-    study = server.submit({}, **job(0.02), study={"kind": "compare", "others": [job(0.1)], "until": 0.5, "steps": 10**5, "repeats": 1})
-    assert study.wait(300)["state"] == "SUCCEEDED"
-    jobs = server.get(f"/jobs/{study.id}/report")["data"]["jobs"]
-    assert [(each["steps_to_target"], each["recovery_seconds"] > 0) for each in jobs] == [(39, True), (12, True)]
-    assert {trial["state"] for trial in server.get("/jobs", member_of="rate-0.02-compare")["items"]} == {"SUCCEEDED"}
+def test_compare_stops_at_the_target_and_kills_each_job_once(server: Server, tmp_path: Path) -> None:
+    options = "--until=loss=0.5", "--steps=100000", "--repeats=1"
+    jobs = answer_of(study(server, tmp_path, "compare", [falling(0.02), falling(0.1)], *options))["jobs"]
+    assert [job["steps_to_target"] for job in jobs] == [39, 12]
+    assert all(job["recovery_seconds"] > 0 for job in jobs)

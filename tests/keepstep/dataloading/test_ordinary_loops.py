@@ -15,7 +15,6 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from keepstep.data import Batches, set_prefetch_depth
 from keepstep.run.api import Run
 from keepstep.snapshot.formats.slots import list_snapshots, pinned_steps
-from orchestrator.core.experiments.studies.resume import choose_pause_steps
 from tests.keepstep.dataloading.prefetchers import delayed, threaded
 from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
 
@@ -158,10 +157,6 @@ def test_the_first_step_after_a_restart_may_end_an_epoch(shm: Path, kind: Any) -
     train(plain_run(shm))
     train(resumed_run(shm, 2))
     assert newest(shm) == 2
-
-
-def test_a_study_kills_at_the_end_of_an_epoch_if_it_can() -> None:
-    assert (choose_pause_steps(30, range(3, 31, 3)), choose_pause_steps(30, [25])) == ((12, 19), (11, 19))
 
 
 def test_only_what_the_script_changes_in_place_is_restored_in_place(shm: Path) -> None:

@@ -27,8 +27,8 @@ def warm_jax(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Warm]:
         yield made
 
 
-def trial(warm: Warm, shm: Path, ranks: int, command: str, steps: int, fingerprints: bool = False, **variables: str) -> list[StepTimes]:
-    spec = json.dumps({"last_step": steps, "seed": 0, "fp32": False, "fingerprints": fingerprints})
+def trial(warm: Warm, shm: Path, ranks: int, command: str, steps: int, **variables: str) -> list[StepTimes]:
+    spec = json.dumps({"last_step": steps, "seed": 0, "fp32": False})
     warm.run(shm, ranks, command, [0] * ranks, KEEPSTEP_TRIAL=spec, KEEPSTEP_SNAPSHOT_EVERY="auto", **variables)
     return [times_of(shm, rank) for rank in range(ranks)]
 

@@ -11,8 +11,6 @@ import pytest
 from keepstep.protocol.notes import read_notes
 from keepstep.protocol.status_page import StatusPage
 from keepstep.snapshot.formats.slots import pinned_steps
-from orchestrator.core.experiments.studies.resume import judge_traces
-from tests.keepstep.client.traces import trace_of
 from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
@@ -248,14 +246,3 @@ def test_another_number_of_ranks_is_refused(script: Script, library: str) -> Non
 def test_refused(script: Script, library: str, option: str, ranks: int, error: str) -> None:
     replace(script, min_protection="snapshots").run(f"{library} {option}", ranks, code=1)
     assert error in script.launcher.text(0)
-
-
-@pytest.mark.exhaustive
-@both
-def test_a_study_finds_no_difference_in_the_records_of_a_trainer(script: Script, library: str) -> None:
-    traces = []
-    for name, ends in (("undisturbed", [8]), ("disturbed", [3, 5, 8])):
-        variables = {"OUT": str(script.out / name), "KEEPSTEP_JOB_ID": name, "TORCHELASTIC_RUN_ID": "test"}
-        (script.out / name).mkdir()
-        traces.append(trace_of(script.launcher, script.shm, 1, f"train_trainers.py {library} average", ends, **variables))
-    assert (answer := judge_traces(*traces)).verdict == "exact", answer.message

@@ -100,8 +100,6 @@ def find_exemption(group: Group, restore: RestoreOrder) -> str:
     good_steps = [rollback.good_step for rollback in group.protection.rollbacks]
     if restore.source is Source.STORAGE and restore.step in good_steps:
         return "A rollback has abandoned the steps after this checkpoint, so they may differ"
-    if group.spec.trial:
-        return "The job is a trial of a study"
     if group.spec.roles:
         return "Ranks with roles train asynchronously, so no step can be repeated"
     if restore.source is Source.NONE:

@@ -35,8 +35,7 @@ from orchestrator.core.ledger.totals import (
 )
 from orchestrator.core.model.cost_limits import CostLimit
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.node_labels import GPU_TYPE, get_label
-from orchestrator.core.model.periods import HardwareShare, WaitTimes
+from orchestrator.core.model.periods import HOUR, HardwareShare, WaitTimes
 from orchestrator.core.model.projects import Project
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.ports import WallClock
@@ -171,15 +170,10 @@ class CostService(ScopedService):
     def sum(self, query: LedgerQuery) -> LedgerTotals:
         return sum_entries(self._read_priced_entries(query))
 
-    def gpu_types(self, job_id: str) -> frozenset[str]:
-        """Return the known types of the GPUs that a job has held."""
-        shares = (
-            share
-            for entry, _ in self._read_priced_entries(LedgerQuery(job_ids=[job_id]))
-            for share in entry.shares
-            if share.gpus
-        )
-        return frozenset(get_label(dict(share.labels), GPU_TYPE) for share in shares) - {""}
+    def count_recent_failures(self) -> tuple[int, float]:
+        """Return the cluster's failures of the last 30 days, and the node hours of its jobs."""
+        now = self._clock.now()
+        return self._store.ledger.failures(now - 30 * 24 * HOUR, now)
 
     def rate(self, shares: tuple[HardwareShare, ...], at: float) -> HourlyRate:
         """Return the price of an hour at ``at`` (Unix seconds)."""

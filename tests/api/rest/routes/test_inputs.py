@@ -216,14 +216,3 @@ def test_an_output_keeps_its_job_while_an_active_job_needs_it(server: Running, d
     with pytest.raises(ApiError, match=r"inputs\.data: no job has"):
         Client().retry(job["id"])
     assert Client().retry(job["id"], changes={"inputs.data": str(data)})["spec"]["inputs"] == {"data": str(data)}
-
-
-def test_all_trials_of_a_study_read_the_same_jobs_output(server: Running, tmp_path: Path) -> None:
-    spec = {"name": "study", "framework": "plain", "command": ["true"], "inputs": {"data": {"job": "pretrain", "output": "model"}}}
-    end(server, source := server.submit(name="pretrain", checkpoint={"storage": str(tmp_path)})["id"])
-    (tmp_path / source / "outputs").mkdir(parents=True)
-    (tmp_path / source / "outputs/model.json").touch()
-    study = Client().submit(Client().study([spec], "resume"))
-    server.submit(name="pretrain")
-    server.control.set_loop.once()
-    assert [trial["spec"]["inputs"]["data"]["job"] for trial in Client().list(member_of=study["id"])] == [source]

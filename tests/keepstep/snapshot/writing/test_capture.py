@@ -23,7 +23,6 @@ from keepstep.frameworks.pytorch.adapter import TorchAdapter
 from keepstep.frameworks.pytorch.state.modules import module_state
 from keepstep.frameworks.pytorch.state.sharded import tensor_to_node
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.run.reporting.fingerprints import fingerprint_state
 from keepstep.snapshot.formats.blocks import BLOCK
 from keepstep.snapshot.formats.layout import LARGE, plan_layout
 from keepstep.snapshot.formats.slots import list_snapshots
@@ -328,8 +327,6 @@ def test_every_change_of_a_sharded_state_is_in_the_next_snapshot(shm: Path) -> N
         saved = found.shared["model"] | found.own["parts"]["model"]
         assert same(sorted(saved.items()), sorted(with_nodes(model.state_dict()).items()))
         assert same(found.shared["optimizer"], with_nodes(optimizer.state_dict()))
-        if step == 0:  # the other reader of a captured state
-            assert fingerprint_state(shared.items(), {}, []) == fingerprint_state(found.shared.items(), {}, [])
     framework.close()
 
 

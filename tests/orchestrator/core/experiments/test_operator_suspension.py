@@ -29,7 +29,7 @@ def test_only_an_operator_resumes(lab: Lab, order: tuple[Principal, ...]) -> Non
         lab.look()
     owner.set_max_cost(job.id, 1e6)
     owner.make_preemptible(job.id)
-    for service in (owner, lab.service):  # the second one resumes the trials of a study
+    for service in (owner, lab.service):
         with pytest.raises(ForbiddenError, match=r"suspension by olga .* ask an operator"):
             service.resume(job.id)
     lab.look(2)

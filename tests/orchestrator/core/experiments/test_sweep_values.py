@@ -68,7 +68,6 @@ X = {"parameters": {"X": [1, 2]}}
         ({"sweep": X, "secrets": {"X": "x"}}, "sweep.parameters", "also in secrets"),
         ({"after": [{"job": "a", "state": "done"}]}, "after.0.state", "succeeded, failed, or ended"),
         ({"after": ["a"]}, "after.0", "must be a mapping"),
-        ({"study": {"kind": "scaling", "nodes": [2, 2]}}, "study.nodes", "at least two different"),
     ],
 )
 def test_refusals(fields: dict[str, Any], field: str, words: str) -> None:

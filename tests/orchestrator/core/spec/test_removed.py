@@ -10,9 +10,10 @@ from orchestrator.core.spec.removed import REMEDY_BY_REMOVED_FIELD
 
 @pytest.mark.parametrize(("name", "remedy"), REMEDY_BY_REMOVED_FIELD.items())
 def test_a_removed_field_is_refused_with_its_remedy(name: str, remedy: str) -> None:
-    section, field = name.split(".")
+    section, _, field = name.partition(".")
+    required = {"steps": 1} if section == "trial" else {}
     with pytest.raises(ValidationError) as refusal:
-        JobSpec.model_validate({"name": "old", "command": ["true"], section: {field: 1}})
+        JobSpec.model_validate({"name": "old", "command": ["true"], section: {field: 1, **required} if field else 1})
     assert list_field_errors(refusal.value) == [FieldError(name, f"was removed in 0.4; {remedy}")]
 
 

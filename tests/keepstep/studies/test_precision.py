@@ -11,12 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.core.experiments.studies.precision import compare_curves
-from orchestrator.core.experiments.trials import trial_spec
-from orchestrator.core.spec.experiments import Study
-from orchestrator.core.spec.job_spec import JobSpec
+from keepstep.studies.precision import compare_curves
+from keepstep.studies.trial import NoAnswerError
 from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted
 from tests.keepstep.group import CLEAN
+from tests.keepstep.studies.made_trials import Figures, concluded
 from tests.keepstep.warm import Warm
 
 FALLING = {step: 4 * 0.9**step for step in range(1, 102)}
@@ -105,21 +104,30 @@ def test_fp32_can_be_forced(request: pytest.FixtureRequest, script: str, launche
         (lambda step, loss: loss + (step == 35), "differ", 31, "agree again after step 40"),
         (lambda step, loss: loss if step < 47 else nan, "differ", 41, "NaN or infinite at step 47"),
         (lambda step, loss: inf * (-1) ** step, "differ", 1, "NaN or infinite at step 1."),
-        (lambda step, loss: loss, "unknown", None, "run.force_fp32"),
     ],
 )
 def test_verdicts(change: Callable[[int, float], float], verdict: str, parts_at: int | None, words: str) -> None:
     result = compare_curves(FALLING, {step: change(step, loss) for step, loss in FALLING.items()}, 0.02)
-    assert (result.verdict, result.parts_at) == (verdict, parts_at)
+    assert (result.verdict, result.data["parts_at"]) == (verdict, parts_at)
     assert words in result.message
 
 
-def test_odd_references() -> None:
-    assert compare_curves({1: nan}, {1: 1.0}, 0.02).verdict == compare_curves({1: 1.0}, {2: 1.0}, 0.02).verdict == "unknown"
+@pytest.mark.parametrize(
+    ("fp32", "mixed", "words"),
+    [({1: nan}, {1: 1.0}, "Even the fp32"), ({1: 1.0}, {2: 1.0}, "different steps"), (FALLING, FALLING, "identical")],
+)
+def test_curves_that_prove_nothing(fp32: dict[int, float], mixed: dict[int, float], words: str) -> None:
+    with pytest.raises(NoAnswerError, match=words):
+        compare_curves(fp32, mixed, 0.02)
+
+
+def test_a_reference_of_zero_can_differ() -> None:
     assert compare_curves({1: 0.0}, {1: 1.0}, 0.02).verdict == "differ"
 
 
 def test_a_trial_need_not_finish_the_job() -> None:
-    job = {"name": "n" * 200, "framework": "pytorch", "command": ["x"], "success": {"steps": 9000}, "restart": {"stop_on_nan": True}}
-    spec = trial_spec(JobSpec.model_validate(job | {"resources": {"nodes": 4, "min_nodes": 2}}), Study(kind="precision", steps=5), "mixed")
-    assert (spec.success.steps, spec.restart.stop_on_nan, spec.resources.nodes, spec.resources.min_nodes) == (None, False, 4, None)
+    job = {"restart": {"stop_on_nan": True}, "resources": {"nodes": 4, "min_nodes": 2}}
+    _, (spec, _) = concluded("precision", lambda spec: Figures(learns=1 + spec["trial"]["fp32"]), job=job)
+    assert spec["success"]["steps"] is None
+    assert spec["restart"]["stop_on_nan"] is False
+    assert (spec["resources"]["nodes"], spec["resources"]["min_nodes"]) == (4, None)

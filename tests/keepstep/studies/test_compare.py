@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.experiments.trials import UnusableTrialError
-from orchestrator.core.spec.job_spec import JobSpec
-from tests.orchestrator.core.experiments.made_trials import Figures, concluded, study
+from keepstep.studies.study import Spec
+from keepstep.studies.trial import NoAnswerError
+from tests.keepstep.studies.made_trials import Figures, concluded
 
 BASE = Figures(learns=60)
 FAST = replace(BASE, compute=0.5)
@@ -23,8 +23,8 @@ def with_gpus(count: int) -> dict[str, Any]:
 
 
 def compare(b: Figures, a: Figures = BASE, rival: dict[str, Any] | None = None, **fields: Any) -> dict[str, Any]:
-    found, _ = concluded(study("compare", RIVAL | (rival or {}), **fields), lambda trial: b if trial.framework == "jax" else a)
-    return {**found, **found["data"]}
+    found, _ = concluded("compare", lambda spec: b if spec["framework"] == "jax" else a, RIVAL | (rival or {}), **fields)
+    return {**vars(found), **found.data}
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_the_lowest_total_for_equal_work_wins(b: Figures, fields: dict[str, Any]
         (Figures(compute=0.97), {}, "tie", "b (JAX) is within the noise of a"),
         (Figures(compute=0.5, learns=900), TARGET, "winner", "b did not reach loss 2 in every trial, and may cost more"),
         (BASE, {"a": Figures(learns=900), **TARGET}, "winner", "Use b (JAX): its full run costs 100.10 USD"),
-        (Figures(compute=0.1, batch=8, learns=480), TARGET, "unknown", "`keepstep retry a-compare --set study.steps="),
+        (Figures(compute=0.1, batch=8, learns=480), TARGET, "unknown", "allow more than --steps 100"),
         (FAST, {"until": 0.1}, "unknown", "a and b did not reach loss 0.1"),
         (replace(FAST, is_priced=False), {"job": with_gpus(1), "rival": with_gpus(4)}, "winner", "against 5.57 GPU hours for b"),
         (Figures(is_priced=False, gpu_type="T4"), {"job": with_gpus(1), "rival": with_gpus(1)}, "unknown", "a price is missing"),
@@ -73,14 +73,14 @@ def test_message(b: Figures, fields: dict[str, Any], verdict: str, words: str) -
 
 def test_ranges_that_overlap_are_a_tie() -> None:
     step_s = {"a-compare-b1": 0.5, "a-compare-b2": 0.6, "a-compare-b3": 1.1}
-    found, _ = concluded(study("compare", RIVAL), lambda trial: Figures(step_s.get(trial.name, 1.0)))
-    assert (found["verdict"], found["data"]["winner"]) == ("tie", None)
+    found, _ = concluded("compare", lambda spec: Figures(step_s.get(spec["name"], 1.0)), RIVAL)
+    assert (found.verdict, found.data["winner"]) == ("tie", None)
 
 
 @pytest.mark.parametrize(
     ("given", "fields", "words", "trials"),
     [
-        (UNSEEN, {}, "study.batch=fixed", 1),
+        (UNSEEN, {}, "--same-batch", 1),
         (BASE, {"until": 50.0}, "harder target", 1),
         (BASE, {"job": {"success": {}}, "until": 50.0}, "harder target", 1),
     ],
@@ -88,18 +88,18 @@ def test_ranges_that_overlap_are_a_tie() -> None:
 def test_it_refuses_as_early_as_it_can(given: Figures, fields: dict[str, Any], words: str, trials: int) -> None:
     started = []
 
-    def run_trial(trial: JobSpec) -> Figures:
+    def run_trial(trial: Spec) -> Figures:
         started.append(trial)
         return given
 
-    with pytest.raises(UnusableTrialError, match=words):
-        concluded(study("compare", RIVAL, **fields), run_trial)
+    with pytest.raises(NoAnswerError, match=words):
+        concluded("compare", run_trial, RIVAL, **fields)
     assert len(started) == trials
 
 
 def test_a_bar_names_hardware_and_price() -> None:
     bar = compare(FAST, rival={"resources": {"nodes": 2, "gpus_per_node": 4}})["bars"][-1]
-    assert bar["detail"] == "10,001 steps on 2 nodes with 4 H100 GPUs each, at 288.00 USD per hour"
+    assert bar.detail == "10,001 steps on 2 nodes with 4 H100 GPUs each, at 288.00 USD per hour"
 
 
 @pytest.mark.parametrize(

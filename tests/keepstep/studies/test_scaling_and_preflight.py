@@ -8,16 +8,14 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.trial_facts import PreflightProbe
-from orchestrator.core.experiments.findings import build_findings
-from orchestrator.core.experiments.studies import resume
-from orchestrator.core.experiments.studies.equal_work import find_target_index
-from orchestrator.core.experiments.trials import ClusterReliability, CurvePoint, UnusableTrialError
-from tests.orchestrator.core.experiments.made_trials import Figures, concluded, study
+from keepstep.studies.study import Reliability
+from keepstep.studies.trial import CurvePoint, NoAnswerError, Target
+from tests.keepstep.studies.made_trials import Figures, concluded
 
 
 def scaled(figures: Callable[[int], Figures], **fields: Any) -> dict[str, Any]:
-    found, ran = concluded(study("scaling", nodes=[1, 2, 4, 8], **fields), lambda trial: figures(trial.resources.nodes))
-    return {**found, **found["data"], "ran": ran}
+    found, ran = concluded("scaling", lambda spec: figures(spec["resources"]["nodes"]), nodes=[1, 2, 4, 8], **fields)
+    return {**vars(found), **found.data, "ran": ran}
 
 
 def test_scaling_projects_time_and_cost_and_recommends_the_last_efficient_size() -> None:
@@ -59,35 +57,39 @@ def test_a_size_that_fails_runs_once_and_is_named() -> None:
     found = scaled(lambda nodes: Figures(compute=1 / nodes, fails=nodes == 1))
     assert (len(found["ran"]), found["verdict"], found["recommended_nodes"]) == (10, "limited", 8)
     assert "With 1 node: a-scaling-1nodes1 ended as FAILED: out of memory" in found["message"]
-    with pytest.raises(UnusableTrialError, match="out of memory"):
+    with pytest.raises(NoAnswerError, match="out of memory"):
         scaled(lambda nodes: Figures(fails=nodes > 1))
 
 
 @pytest.mark.parametrize(("kind", "fields"), [("scaling", {"nodes": [1, 2]}), ("preflight", {})])
 def test_no_study_invents_a_length(kind: str, fields: dict[str, Any]) -> None:
-    found, _ = concluded(study(kind, job={"success": {}}, **fields), lambda trial: Figures())
-    figures = found["data"]["sizes"][0] if kind == "scaling" else found["data"]
+    found, _ = concluded(kind, lambda spec: Figures(), job={"success": {}}, **fields)
+    figures = found.data["sizes"][0] if kind == "scaling" else found.data
     assert (figures["steps"], figures["seconds"], figures["cost"]) == (None, None, None)
-    assert "--total-steps" in " ".join([found["message"], *found["notes"]])
+    assert "--total-steps" in " ".join([found.message, *found.notes])
 
 
 def test_all_studies_give_one_job_the_same_cost() -> None:
-    specs = study("scaling", nodes=[1, 2]), study("compare", {"name": "b"}), study("preflight")
-    scaling, compare, preflight = (concluded(spec, lambda trial: Figures())[0]["data"] for spec in specs)
+    scaling = concluded("scaling", lambda spec: Figures(), nodes=[1, 2])[0].data
+    compare = concluded("compare", lambda spec: Figures(), {"name": "b"})[0].data
+    preflight = concluded("preflight", lambda spec: Figures())[0].data
     assert scaling["sizes"][0]["cost"] == compare["jobs"][0]["total_cost"] == preflight["cost"]
 
 
 def test_the_failure_rate_moves_from_the_published_one_to_the_clusters_own() -> None:
-    assert [round(1 / ClusterReliability(*seen).failures_per_node_hour) for seen in ((0, 0), (999, 1e6))] == [3692, 1004]
+    assert [round(Reliability(*seen).node_hours_per_failure) for seen in ((0, 0), (999, 1e6))] == [3692, 1004]
 
 
-def test_one_lucky_step_does_not_reach_the_target() -> None:
-    losses = [3.0] * 10 + [0.0] + [3.0] * 10 + [1.0] * 10
-    assert find_target_index([CurvePoint(step, 0.0, loss) for step, loss in enumerate(losses)], "loss", 2.0) == 25
-    assert (
-        find_target_index([CurvePoint(100 * step, 0.0, accuracy) for step, accuracy in enumerate([0.1, None, 0.95])], "accuracy", 0.9) == 2
-    )
-    assert find_target_index([CurvePoint(100, 0.0, 2.1), CurvePoint(200, 0.0, 3.0)], "val_loss", 2.2) == 0
+@pytest.mark.parametrize(
+    ("target", "values", "gap", "step"),
+    [
+        pytest.param(Target("loss", 2.0), [3.0] * 10 + [0.0] + [3.0] * 10 + [1.0] * 10, 1, 25, id="one lucky step is not enough"),
+        pytest.param(Target("accuracy", 0.9), [0.1, None, 0.95], 100, 200, id="another metric may rise"),
+        pytest.param(Target("val_loss", 2.2), [2.1, 3.0], 100, 0, id="a loss must fall"),
+    ],
+)
+def test_the_step_at_which_a_target_is_reached(target: Target, values: list[float | None], gap: int, step: int) -> None:
+    assert target.find_window([CurvePoint(gap * index, 0.0, value) for index, value in enumerate(values)])[-1].step == step
 
 
 FAST = {"ranks": 2, "nodes": 2, "bus_bytes_per_second": 1e11, "latency_seconds": 1e-5, "files": 3, "walk_complete": True}
@@ -107,14 +109,15 @@ FAST = {"ranks": 2, "nodes": 2, "bus_bytes_per_second": 1e11, "latency_seconds":
         ({"data_wait": 1.0}, {"files": 10**6, "median_file_bytes": 5000}, {}, "small files", "problem", "1,000,000 files"),
         ({}, {"shared_memory_free_bytes": 10**9}, {}, "memory for snapshots", "problem", "up to 9 GB"),
         ({}, {}, {}, "checkpoint interval", "problem", "wrote no checkpoint"),
-        ({}, {}, {}, "resume", "problem", "no fingerprints"),
+        ({"kill": {"verification": "unverified"}}, {}, {}, "resume", "problem", "could not verify"),
+        ({"events": ("NoMixedPrecision",)}, {}, {}, "mixed precision", "ok", "found no mixed precision"),
         ({}, {}, {"max_cost": 200}, "time and cost", "problem", "cost 200.20 USD"),
     ],
 )
 def test_preflight(figures: dict[str, Any], probe: dict[str, Any], job: dict[str, Any], check: str, verdict: str, words: str) -> None:
     given = Figures(**figures, probe=PreflightProbe(**FAST | probe))
-    found, _ = concluded(study("preflight", job={"resources": {"nodes": 2}, **job}), lambda trial: given)
-    [row] = [row for row in found["tables"][0]["rows"] if row[0] == check]
+    found, _ = concluded("preflight", lambda spec: given, job={"resources": {"nodes": 2}, **job})
+    [row] = [row for row in found.tables[0].rows if row[0] == check]
     assert (row[1], words in " ".join(row)) == (verdict, True), row
 
 
@@ -126,15 +129,12 @@ def test_preflight(figures: dict[str, Any], probe: dict[str, Any], job: dict[str
         (95, "problem", "No,", "Raise max_cost from 95 to 160."),
     ],
 )
-def test_preflight_answers_with_a_range_and_a_limit(
-    max_cost: int | None, verdict: str, answer: str, advice: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(resume, "conclude_study", lambda trials: build_findings("exact", ""))  # the given trials have no fingerprints
+def test_preflight_answers_with_a_range_and_a_limit(max_cost: int | None, verdict: str, answer: str, advice: str) -> None:
     step_s = {"a-preflight-speed2": 0.9, "a-preflight-speed3": 1.2}
-    found, _ = concluded(study("preflight", job={"max_cost": max_cost}), lambda trial: Figures(step_s.get(trial.name, 1.0), saves=True))
-    assert (found["verdict"], found["message"].split()[0]) == (verdict, answer)
-    assert "cost 100.10 USD (90.10 to 120.10) on 1 node with 1 CPU, at 36.00 USD per hour" in found["message"]
-    assert advice in found["message"]
+    found, _ = concluded("preflight", lambda spec: Figures(step_s.get(spec["name"], 1.0), saves=True), job={"max_cost": max_cost})
+    assert (found.verdict, found.message.split()[0]) == (verdict, answer)
+    assert "cost 100.10 USD (90.10 to 120.10) on 1 node with 1 CPU, at 36.00 USD per hour" in found.message
+    assert advice in found.message
 
 
 @pytest.mark.parametrize(
@@ -143,4 +143,4 @@ def test_preflight_answers_with_a_range_and_a_limit(
 )
 def test_preflight_tells_uneven_computing_from_a_slow_network(wait: float, bandwidth: float, named: str) -> None:
     given = Figures(communication=wait, probe=PreflightProbe(**FAST | {"bus_bytes_per_second": bandwidth}))
-    assert concluded(study("preflight", job={"resources": {"nodes": 2}}), lambda trial: given)[0]["data"]["bottleneck"] == named
+    assert concluded("preflight", lambda spec: given, job={"resources": {"nodes": 2}})[0].data["bottleneck"] == named

@@ -1,1 +1,0 @@
-"""PURE: studies run short trials that answer one question about a job. Start with ``rule``."""

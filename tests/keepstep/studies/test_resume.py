@@ -1,0 +1,49 @@
+"""What the study resume concludes from the incident of its kill."""
+
+from __future__ import annotations
+
+import pytest
+
+from keepstep.protocol.reasons import EventReason
+from tests.keepstep.studies.made_trials import Figures, concluded
+
+
+@pytest.mark.parametrize(
+    ("given", "verdict"),
+    [
+        (Figures(), "exact"),
+        (Figures(kill={"verification": "close"}), "close"),
+        (Figures(kill={"verification": "differs"}, events=(EventReason.RESUME_DIFFERS,)), "differs"),
+        (Figures(events=(EventReason.LOOP_STARTS_OVER,)), "differs"),
+        (Figures(kill={"restored_from": "none", "verification": "unverified"}), "differs"),
+        (Figures(fails=True), "differs"),
+        (Figures(kill={"verification": "unverified"}), "unknown"),
+        (Figures(kill={"warnings": [{"reason": EventReason.STATE_NOT_SAVED}]}), "unknown"),
+        (Figures(fails=True, last_step=1), "unknown"),
+        (Figures(last_step=2), "unknown"),
+    ],
+)
+def test_verdict(given: Figures, verdict: str) -> None:
+    found, ran = concluded("resume", lambda spec: given)
+    assert found.verdict == verdict
+    assert len(ran) == 1
+
+
+def test_a_script_that_ends_before_its_kill_gets_an_earlier_one() -> None:
+    found, ran = concluded("resume", lambda spec: Figures(last_step=30))
+    assert [spec["trial"]["pauses"] for spec in ran] == [[69], [21]]
+    assert found.verdict == "exact"
+
+
+@pytest.mark.parametrize("steps", range(3, 12))
+def test_the_kill_has_two_steps_before_it_and_one_after(steps: int) -> None:
+    _, [spec] = concluded("resume", lambda spec: Figures(), steps=steps)
+    assert 2 <= spec["trial"]["pauses"][0] < steps
+
+
+def test_the_trial_verifies_its_resume_outside_the_storage_of_the_job() -> None:
+    job = {"checkpoint": {"storage": "/real"}, "restart": {"verification": "skip"}, "outputs": {"model": "out"}}
+    _, [spec] = concluded("resume", lambda spec: Figures(), job=job)
+    assert spec["restart"]["verification"] == "warn"
+    assert spec["checkpoint"]["storage"] is None
+    assert spec["outputs"] == {}
