@@ -135,8 +135,8 @@ class MonitorBackend(Protocol):
         """
         ...
 
-    def clear(self, node: str, condition_type: str | None) -> HealthReport:
-        """End the node's conditions of one type, or all, and return the new report.
+    def clear(self, node: str) -> HealthReport:
+        """End the node's conditions, and return the new report.
 
         A fault that persists raises its condition again.
         Raises Unavailable if the monitor does not respond.

@@ -278,7 +278,7 @@ class NodePass:
         if self._monitors is None:
             raise Unavailable("the node has no monitor")
         if not isinstance(request, PendingCheck):
-            return self._monitors.clear(name, None)
+            return self._monitors.clear(name)
         results = self._monitors.check(name, request.level)
         if self._storage and name in remote:
             results += merge_checks([self._storage.run(worker.id)] for worker in record.workers)

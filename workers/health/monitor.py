@@ -173,11 +173,11 @@ class NodeMonitor:
         self._recorded = None
         self._failing_checks = ()
 
-    def clear(self, now: float, condition_type: str | None) -> Answer:
-        """End the conditions of this type, or all with None, and return the new report."""
+    def clear(self, now: float) -> Answer:
+        """End all conditions, and return the new report."""
         with self._lock:
             real, recorded = (
-                tracking.clear_conditions(state, condition_type, self._config.rules)
+                tracking.clear_conditions(state, self._config.rules)
                 for state in (self._memory.real, self._memory.recorded)
             )
             self._memory = replace(self._memory, real=real, recorded=recorded)

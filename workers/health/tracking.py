@@ -389,14 +389,12 @@ def _make_onset(rule: Rule, signal: HealthSignal, now: float) -> ConditionOnset:
     )
 
 
-def clear_conditions(
-    state: HealthState, condition_type: str | None, rules: HealthRules
-) -> HealthState:
-    """End conditions of one type, or all.
+def clear_conditions(state: HealthState, rules: HealthRules) -> HealthState:
+    """End all conditions.
 
     If one was about missing hardware, the node as it is now becomes the standard.
     """
-    ended = {(name, subject) for name, subject in state.onsets if condition_type in (None, name)}
+    ended = state.onsets.keys()
     # A rule about missing hardware tests a value such as "gpus_missing". Once the inventory forgets
     # the highest count behind that value, nothing is missing any more.
     inventory_to_forget = {
@@ -414,7 +412,7 @@ def clear_conditions(
         inventory={
             key: count for key, count in state.inventory.items() if key not in inventory_to_forget
         },
-        onsets={key: onset for key, onset in state.onsets.items() if key not in ended},
+        onsets={},
         events={key: times for key, times in state.events.items() if key not in ended},
         streaks={key: polls for key, polls in state.streaks.items() if key not in ended},
     )

@@ -94,8 +94,8 @@ class MonitorClient:
         self._cached_files = files
         return {node: content for (node, _, _), content in files.items()}
 
-    def clear(self, node: str, condition_type: str | None) -> HealthReport:
-        return self._monitors.clear(node, condition_type)
+    def clear(self, node: str) -> HealthReport:
+        return self._monitors.clear(node)
 
     def check(self, node: str, level: CheckLevel) -> tuple[CheckResult, ...]:
         return self._monitors.check(node, level)

@@ -101,7 +101,7 @@ def test_a_latched_condition_survives_every_kill_until_it_is_cleared(installatio
     wait_until_gone(everyone)
     with installation.serving():
         assert installation.recorded("local-2") == [fault]
-        assert fault not in installation.monitors.clear("local-2", fault.type).conditions
+        assert fault not in installation.monitors.clear("local-2").conditions
         installation.monitor("local-2").kill()
         assert installation.recorded("local-2") == []  # although the new monitor reads the same line
 

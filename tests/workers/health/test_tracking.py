@@ -60,8 +60,8 @@ class Node:
         self.restart_monitor()
         self.booted_at, self.lines = self.now, []
 
-    def clear(self, condition_type: str | None = None) -> None:
-        self.state = tracking.clear_conditions(self.state, condition_type, self.rules)
+    def clear(self) -> None:
+        self.state = tracking.clear_conditions(self.state, self.rules)
 
 
 @pytest.fixture
@@ -162,10 +162,10 @@ def test_doubt_ends_when_the_signal_cannot_be_read(node: Node) -> None:
 
 def test_a_new_monitor_does_not_count_lines_again(node: Node) -> None:
     node.log(xid(79), xid(13))
-    node.clear("XidNeedsReboot")
+    node.clear()
     node.restart_monitor()
     node.now += 1000
-    assert node.poll() == {"XidApplication": "record"}
+    assert node.poll() == {}
     assert node.log(xid(79), xid(13)) == {"XidApplication": "record", "XidRepeated": "warn", "XidNeedsReboot": "drain"}
 
 

@@ -193,13 +193,11 @@ class RayMonitors:
             if (report := report_machine(workers)) is not None
         }
 
-    def clear(self, name: str, condition_type: str | None) -> HealthReport:
-        """End a machine's conditions of one type, or (None) all, and return its new report."""
+    def clear(self, name: str) -> HealthReport:
+        """End a machine's conditions, and return its new report."""
         reports = {}
         for node, actor in self._await_monitors(name):
-            (cleared,) = _await_answers(
-                [actor.clear.remote(time.time(), condition_type)], RESPONSE_S
-            )
+            (cleared,) = _await_answers([actor.clear.remote(time.time())], RESPONSE_S)
             self._accept_answer(node, actor, cleared)
             reports[node.node_id] = cleared.report
         return machine_reports.merge_reports(reports)

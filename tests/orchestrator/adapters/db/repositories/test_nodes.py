@@ -55,7 +55,7 @@ class Site:
         sick, healthy = HealthReport((fault(),), "latched", 0), HealthReport((), "", 0, Usage(cpu_percent=50))
         return {n.name: sick if n.name in self.sick or n.name in memories else healthy for n in self.listed}
 
-    def clear(self, node: str, condition_type: str | None) -> HealthReport:
+    def clear(self, node: str) -> HealthReport:
         return HealthReport((), "", 0)
 
     def check(self, node: str, level: CheckLevel) -> tuple[CheckResult, ...]:
