@@ -258,7 +258,7 @@ def assemble_control_plane(
         node_pass=NodePass(store.nodes, monitors, clock, wake, storage=storage_check),
         config=config,
         with_user=unix_users.with_user,
-        cost_pass=CostPass(store.limits, costs),
+        cost_pass=CostPass(store, costs),
         member_ended=set_loop.hurry,
     )
     return ControlPlane(

@@ -47,10 +47,16 @@ class Totals(TypedDict):
     """null without a cost or without steps."""
     steps: int
     """New steps. Repeated steps count once."""
+    basis: str
+    """What all shares refer to: `cost` if no price is missing, else `GPU hours` or `CPU hours`."""
     goodput: float | None
-    """The share of `productive` in `cost`, 0 to 1. If prices are missing, its share in `gpu_hours`,
-    or without GPUs in `cpu_hours`. null without steps.
-    """
+    """The share of `productive`, 0 to 1. null without steps."""
+    failure_share: float
+    """The share of `recovery` and `repeated_steps`."""
+    overhead_share: float
+    """The share of all other buckets, except `unmeasured`."""
+    share_by_bucket: dict[str, float]
+    """Adds up to 1, unless no nodes were held."""
     cost_by_bucket: dict[str, float] | None
     """Adds up to `cost`."""
     gpu_hours_by_bucket: dict[str, float]
@@ -128,8 +134,8 @@ class IdleReport(Idle):
     """The idle GPUs of the whole period."""
 
     unknown_seconds: float
-    """The rest of the period up to now, in which no server watched the nodes. Includes up to a
-    minute that is not saved yet.
+    """The rest of the period up to now, in which no server watched the nodes. Includes up to 30 s
+    that are not saved yet.
     """
     days: list[IdleDay]
     """Oldest first. Days without a record are left out."""

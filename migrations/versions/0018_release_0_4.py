@@ -32,12 +32,30 @@ def upgrade() -> None:
     op.execute("ALTER TABLE jobs DROP COLUMN estimated_start_at")
     _merge_node_columns()
     op.add_column("jobs", sa.Column("first_job_id", sa.Text))
+    _label_periods()  # last, because it copies the labels that other steps add
 
 
 def _move_lease_to_meta() -> None:
     op.execute("INSERT INTO meta (key, value) SELECT 'fence', CAST(fence AS TEXT) FROM leases")
     op.execute("INSERT INTO meta (key, value) SELECT 'cluster', coalesce(cluster, '') FROM leases")
     op.drop_table("leases")
+
+
+def _label_periods() -> None:
+    """Give each period the user and the labels of its job, also of a deleted one."""
+    op.add_column("periods", sa.Column("user", sa.Text))
+    op.add_column("periods", sa.Column("labels", sa.Text, nullable=False, server_default="{}"))
+    connection = op.get_bind()
+    query = """SELECT job_id, key, value FROM labels UNION ALL SELECT job_id, key, value FROM past_labels
+        UNION ALL SELECT id, '@user', jobs."user" FROM jobs"""
+    labels_by_job: dict[str, dict[str, str]] = {}
+    for job_id, key, value in connection.execute(sa.text(query)):
+        labels_by_job.setdefault(job_id, {})[key] = value
+    periods = sa.table("periods", sa.column("job_id"), sa.column("user"), sa.column("labels"))
+    for job_id, labels in labels_by_job.items():
+        user = labels.pop("@user", None) or None
+        connection.execute(sa.update(periods).filter_by(job_id=job_id).values(user=user, labels=json.dumps(labels)))
+    op.drop_table("past_labels")
 
 
 def _merge_outboxes() -> None:

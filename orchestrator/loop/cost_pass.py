@@ -6,16 +6,17 @@ pass only marks a limit as reached. The rules in ``core.model.holds`` then suspe
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 from keepstep.protocol.reasons import EventReason, Reason
-from orchestrator.adapters.db.repositories.cost_limits import OwnerT, SqlCostLimits
+from orchestrator.adapters.db.repositories.cost_limits import OwnerT
+from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.ledger.booking import BILLED_STATES, unbooked_s
 from orchestrator.core.ledger.cost_alerts import list_cost_alerts
+from orchestrator.core.ledger.idle_gpus import measure_gpus
 from orchestrator.core.ledger.totals import LedgerQuery
 from orchestrator.core.model.cost_limits import CostLimit, CurrentSpending, evaluate_limit
 from orchestrator.core.model.entities import Attempt, ClusterView, Job, JobEvent
@@ -27,12 +28,10 @@ from orchestrator.services.event_log import log_events
 from orchestrator.services.jobs.results.costs import CostService, build_limit_query
 
 PAUSE_DELAY_S = 2.0  # besides one step, from the pass before the limit until the ranks have paused
-# Near the limit, a sum that took longer than FAST_SUM_S is reused for REUSE_FACTOR times that long.
-FAST_SUM_S = 0.005
-REUSE_FACTOR = 50
-# How long a sum is reused at most while the limit is far away, and while nothing runs.
-FAR_REUSE_S = 30.0
+# How long a sum from the ledger is extrapolated while jobs run, and while none does.
+REUSE_S = 30.0
 IDLE_REUSE_S = 600.0
+COUNT_GPUS_S = 30.0  # between two counts of the idle GPUs
 _NOTICE_BY_REASON: dict[str, str] = {EventReason.COST_UNKNOWN: NoticeEvent.COST_WARNING}
 
 
@@ -41,17 +40,17 @@ class _CachedSpending(NamedTuple):
 
     spent: float
     at: float
-    valid_until: float
-    attempts: frozenset[tuple[str, int]]  # job id and number of each attempt that held nodes
+    hourly: float
 
 
 class CostPass:
     """Compares what jobs, sets and projects have spent with their limits."""
 
-    def __init__(self, store: SqlCostLimits, costs: CostService) -> None:
+    def __init__(self, store: SqlStore, costs: CostService) -> None:
         self._store = store
         self._costs = costs
         self._cached_spending: dict[tuple[str, CostLimit], _CachedSpending] = {}
+        self._counted_at = 0.0
 
     def run(self, cluster: ClusterView, fence: int, now: float) -> ClusterView:
         """Check each limit, save those that change, and return ``cluster`` with the new limits.
@@ -59,6 +58,7 @@ class CostPass:
         ``fence`` is the number of this server's lease. Saving raises LeaseLost if another server
         has taken over. Raises Unavailable too.
         """
+        self._count_idle_gpus(cluster, now)
         projects = cluster.scheduler_config.projects
         previous_spending = self._cached_spending
         self._cached_spending = {}  # keeps only the entries that this pass uses
@@ -109,6 +109,16 @@ class CostPass:
             ),
         )
 
+    def _count_idle_gpus(self, cluster: ClusterView, now: float) -> None:
+        """Record the GPUs that no job holds. Each count stands for the time since the last one."""
+        passed_s = now - self._counted_at
+        if cluster.nodes is None or 0 <= passed_s < COUNT_GPUS_S:
+            return
+        self._counted_at = now
+        if 0 < passed_s < 2 * COUNT_GPUS_S:  # a longer gap is unknown time
+            gpus = measure_gpus(cluster.nodes, cluster.attempts.values(), passed_s)
+            self._store.capacity.add(now, gpus)
+
     def _measure_spending(
         self,
         owner_key: str,
@@ -121,32 +131,25 @@ class CostPass:
         """Return what the owner of a limit has spent, and how fast it is spending.
 
         That is the sum in the ledger, plus the time of the ``running`` attempts that is not booked
-        there yet. The sum takes a query. So while the same attempts run, we extrapolate the
-        ``cached`` result of an earlier pass at their hourly price.
+        there yet. The sum takes a query. So while the price stays the same, we extrapolate the
+        ``cached`` result of an earlier pass.
         """
         # An attempt's newest ledger period describes the hardware that it holds now.
         rates = [
-            (attempt, self._costs.rate(attempt.meter.open[-1].shares, now))
+            (attempt, self._costs.rate(share, now))
             for attempt in running
             if attempt.meter
+            for share in attempt.meter.open[-1].shares
         ]
         hourly = sum(rate.hourly or 0.0 for _, rate in rates)
-        attempts = frozenset((attempt.job_id, attempt.number) for attempt in running)
-        if cached and cached.at <= now < cached.valid_until and cached.attempts == attempts:
-            spent = cached.spent + hourly * (now - cached.at) / HOUR
-            valid_until = cached.valid_until
-        else:
-            began = time.perf_counter()
-            booked = self._costs.sum(query).cost() or 0.0
-            spent = booked + sum(
+        reuse_s = REUSE_S if running else IDLE_REUSE_S
+        if cached is None or cached.hourly != hourly or not 0 <= now - cached.at < reuse_s:
+            unbooked = sum(
                 (rate.hourly or 0.0) * unbooked_s(attempt, now) / HOUR for attempt, rate in rates
             )
-            took_s = time.perf_counter() - began
-            # While the limit is far, later passes reuse this sum for FAR_REUSE_S. It counts as far
-            # if the owner would stay below it even after twice that time.
-            is_limit_far = spent + hourly * 2 * FAR_REUSE_S / HOUR < limit.amount
-            valid_until = now + _choose_reuse_s(bool(running), is_limit_far, took_s)
-        self._cached_spending[owner_key, limit] = _CachedSpending(spent, now, valid_until, attempts)
+            cached = _CachedSpending((self._costs.sum(query).cost() or 0.0) + unbooked, now, hourly)
+        self._cached_spending[owner_key, limit] = cached
+        spent = cached.spent + hourly * (now - cached.at) / HOUR
         # Jobs keep spending while they pause, so the limit must trigger earlier by this amount.
         cost_until_paused = sum(
             (rate.hourly or 0.0) * _estimate_pause_s(attempt) / HOUR for attempt, rate in rates
@@ -190,23 +193,11 @@ class CostPass:
             )
             for reason, text in alerts
         ]
-        saved = self._store.save(owner, new_limit, events, notifications, fence)
+        saved = self._store.limits.save(owner, new_limit, events, notifications, fence)
         if saved is None:
             return owner  # someone has just changed the limit
         log_events(*events)
         return saved
-
-
-def _choose_reuse_s(is_running: bool, is_limit_far: bool, sum_took_s: float) -> float:
-    """Return for how long later passes may extrapolate a sum from the ledger.
-
-    Near the limit, each pass sums again, unless the query is slow enough to hold up the loop.
-    """
-    if not is_running:
-        return IDLE_REUSE_S
-    if is_limit_far:
-        return FAR_REUSE_S
-    return REUSE_FACTOR * sum_took_s if sum_took_s > FAST_SUM_S else 0.0
 
 
 def _estimate_pause_s(attempt: Attempt) -> float:

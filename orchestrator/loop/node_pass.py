@@ -18,13 +18,6 @@ from typing import Any
 
 from orchestrator.adapters.db.repositories.nodes import SqlNodes
 from orchestrator.adapters.storage.node_check import SharedStorageCheck
-from orchestrator.core.ledger.idle_gpus import (
-    CapacityByHour,
-    GpuCapacity,
-    LabelPairs,
-    add_capacity_time,
-    count_gpus,
-)
 from orchestrator.core.model.entities import ClusterView, Node
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.nodes.availability import apply_cordons
@@ -47,9 +40,6 @@ from workers.health.machine_reports import merge_checks
 from workers.system.background import start_thread
 
 _log = logging.getLogger(__name__)
-# How often the cluster's GPUs are counted, and how often the counts are saved.
-COUNT_INTERVAL_S = 1.0
-SAVE_INTERVAL_S = 60.0
 # Passes that follow each other faster reuse the monitors' reports. Reading many takes longer.
 REUSE_S_PER_NODE = 0.001
 LONGEST_REUSE_S = 0.5
@@ -89,7 +79,6 @@ class NodePass:
         self._reports_at = 0.0
         self._last_settled_incident_id = 0
         self._newest_incident_id = 0
-        self._capacity = CapacityMeter(store)
         self._usage = UsageMeter(store)
 
     def run(self, cluster: ClusterView, fence: int) -> ClusterView:
@@ -113,8 +102,6 @@ class NodePass:
 
         self._start_calls(records, observed.busy, remote)
         cluster = apply_cordons(cluster, records, now)
-        # The rest is bookkeeping: the cluster's GPU time, and the use of GPUs.
-        self._capacity.update(cluster, fence, now)
         idle_gpus = self._usage.update(cluster, records, self._reports, fence, now)
         return replace(cluster, idle_gpus=idle_gpus)
 
@@ -305,39 +292,3 @@ def _list_pending_requests(
             checks.append((record, record.pending_check))
     checks.sort(key=lambda pair: (pair[1].trigger is CheckTrigger.ROUTINE, pair[1].at))
     return [*clears, *checks]
-
-
-class CapacityMeter:
-    """Records how many GPUs the cluster has, and how many of them no job holds.
-
-    Collects in memory, and saves every ``SAVE_INTERVAL_S``. What a server had not saved when it
-    stopped is unknown time.
-    """
-
-    def __init__(self, store: SqlNodes) -> None:
-        self._store = store
-        self._fence: int | None = None
-        self._gpus: dict[LabelPairs, GpuCapacity] = {}
-        self._unsaved: CapacityByHour = {}
-        self._counted_at = 0.0
-        self._saved_at = 0.0
-
-    def update(self, cluster: ClusterView, fence: int, now: float) -> None:
-        """Count the GPUs and save their time, when due. Raises LeaseLost, Unavailable."""
-        if fence != self._fence:  # another server may have recorded the time since the last look
-            self._fence = fence
-            self._gpus = {}
-            self._saved_at = now
-        elif abs(now - self._counted_at) < COUNT_INTERVAL_S:
-            return
-        # The previous count stands for the time since it was made.
-        self._unsaved = add_capacity_time(self._unsaved, self._gpus, self._counted_at, now)
-        self._gpus = count_gpus(cluster.nodes or (), cluster.attempts.values())
-        self._counted_at = now
-        if self._unsaved and abs(now - self._saved_at) >= SAVE_INTERVAL_S:
-            # Clear the time before the write. One that fails may still have been committed, so a
-            # second try could count it twice.
-            hours = self._unsaved
-            self._unsaved = {}
-            self._saved_at = now
-            self._store.add_capacity(hours, fence)

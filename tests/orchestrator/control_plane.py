@@ -90,7 +90,7 @@ class Place:
     def reconciler(self, **changes: Any) -> Reconciler:
         """Another one beside ``loop``, for the same lease."""
         parts = {"store": self.store, "secrets": self.secrets, "submit": at_once, "settle": self.inventory.refresh_after_attempt} | changes
-        parts["cost_pass"] = CostPass(self.store.limits, self.costs)
+        parts["cost_pass"] = CostPass(self.store, self.costs)
         return Reconciler(
             groups=self.cluster, nodes=self.cluster, clock=self.clock, layout=ROOTS, wake=self.wake, lease=self.lease, **parts
         )

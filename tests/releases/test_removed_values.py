@@ -49,3 +49,12 @@ def test_waiting_notifications_reach_the_outbox(tmp_path: Path) -> None:
             (0, 'NodeCordoned', 'other event', '["a"]');
     """
     assert upgrade_with(tmp_path, change, "SELECT text FROM outbox ORDER BY id") == ["handed over", "new"]
+
+
+def test_the_periods_of_a_deleted_job_keep_its_user_and_labels(tmp_path: Path) -> None:
+    change = """
+        UPDATE periods SET job_id = 'job-gone' WHERE job_id = 'job-kepdhrrybjeb';
+        INSERT INTO past_labels VALUES ('job-gone', '@user', 'ada'), ('job-gone', 'team', 'vision');
+    """
+    query = "SELECT DISTINCT user || ' ' || labels FROM periods WHERE job_id = 'job-gone'"
+    assert upgrade_with(tmp_path, change, query) == ['ada {"team": "vision"}']

@@ -33,6 +33,7 @@ from api.pages.views.timeline import (
     list_time_ranges,
 )
 from api.rest.dependencies import CursorParam, IncidentNumberParam, InjectedUseCases, JobRefParam
+from api.rest.serializers.costs import serialize_totals
 from orchestrator.core.insights import job_warnings
 from orchestrator.core.insights.failure_advice import advise_after_failure
 from orchestrator.core.insights.work_at_risk import (
@@ -295,6 +296,7 @@ def _render_overview(
         "job/page.html",
         job=job,
         ledger=ledger,
+        uses=performance.split_held_time(serialize_totals(ledger.totals, use_cases.costs.currency)),
         newest=ledger.newest,
         currency=use_cases.costs.currency,
         headline=build_headline(job, ledger.totals, rank_reports, now),

@@ -11,10 +11,11 @@ from collections.abc import Sequence
 from statistics import median_low
 from typing import NamedTuple
 
+from keepstep import schemas
 from keepstep.common.formatting.ledger_buckets import BUCKETS
 from keepstep.protocol.report import RankPhase
 from orchestrator.core.insights.bottleneck import BottleneckKind, mean_step
-from orchestrator.core.ledger.totals import FAILURES, WASTES, LedgerTotals
+from orchestrator.core.ledger.totals import FAILURES, WASTES
 from workers.contract.messages import RankReport, RankState
 from workers.contract.timesheet import Bucket
 from workers.policy.diagnosis.verdict import has_failed
@@ -72,28 +73,21 @@ class RankRow(NamedTuple):
     deviation: float | None
 
 
-def split_held_time(totals: LedgerTotals) -> list[TimeShareRow]:
-    """Return what the job did while it held nodes. The shares add up to 1."""
-    rows = []
-    for color, (name, buckets) in USES.items():
-        seconds = sum(totals.seconds.get(bucket, 0.0) for bucket in buckets)
-        rows.append(
-            TimeShareRow(
-                color,
-                name[0].upper() + name[1:],
-                _name_buckets(buckets, totals),
-                seconds,
-                totals.basis.share(buckets),
-            )
+def split_held_time(totals: schemas.Totals) -> list[TimeShareRow]:
+    """Return what jobs did while they held nodes, by color. The shares add up to 1."""
+    shares = totals["share_by_bucket"]
+    return [
+        TimeShareRow(
+            color,
+            name[0].upper() + name[1:],
+            # The rows of `keepstep usage` that this color combines.
+            "; ".join(BUCKETS[bucket] for bucket in buckets if shares[bucket] and len(buckets) > 1),
+            seconds=sum(totals["buckets"][bucket] for bucket in buckets),
+            share=sum(shares[bucket] for bucket in buckets),
         )
-    return [row for row in rows if row.share]
-
-
-def _name_buckets(buckets: Sequence[Bucket], totals: LedgerTotals) -> str:
-    """List the rows of `keepstep usage JOB` that a color combines; "" if it has only one."""
-    if len(buckets) <= 1:
-        return ""
-    return "; ".join(BUCKETS[bucket] for bucket in buckets if totals.basis.share([bucket]))
+        for color, (name, buckets) in USES.items()
+        if any(shares[bucket] for bucket in buckets)
+    ]
 
 
 def build_rank_rows(ranks: Sequence[RankReport]) -> list[RankRow]:

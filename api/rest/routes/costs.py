@@ -11,13 +11,13 @@ from api.http.errors import error_responses, validation_error
 from api.http.pagination import paginate
 from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
 from api.rest.serializers.costs import (
-    serialize_idle_report,
     serialize_ledger,
     serialize_totals,
     serialize_usage_group,
 )
 from keepstep import schemas
 from orchestrator.core.ledger.prices import parse_full_hour
+from orchestrator.use_cases import UseCases
 
 router = APIRouter(tags=["costs"])
 HOUR_HELP = "A date or a full hour in UTC, such as `2026-03-01` or `2026-03-01T14:00Z`."
@@ -66,30 +66,29 @@ def usage(
                 )
             ]
         )
-    check_grouping(group_by)
-    groups, totals = use_cases.costs.usage(group_by, start, end)
-    page, next_cursor = paginate(groups, limit, cursor)
-    items = [serialize_usage_group(group, use_cases.costs.currency) for group in page]
-    idle = use_cases.costs.idle(start, end)
-    total = serialize_totals(totals, use_cases.costs.currency)
-    return schemas.UsageReport(
-        items=items,
-        next_cursor=next_cursor,
-        total=total,
-        idle=serialize_idle_report(idle) if idle else None,
-    )
+    return report_usage(use_cases, group_by, start, end, limit, cursor)
 
 
-def check_grouping(group_by: str) -> None:
+def report_usage(
+    use_cases: UseCases,
+    group_by: str,
+    since: float | None,
+    until: float | None,
+    limit: int,
+    cursor: str | None = None,
+) -> schemas.UsageReport:
+    """Return one page of the usage between two Unix times. Raises HttpError 422."""
     if not re.fullmatch(r"job|day|project|user|label:[A-Za-z0-9._/-]{1,63}", group_by):
-        raise validation_error(
-            [
-                schemas.FieldProblem(
-                    field="group_by",
-                    message="must be job, day, project, user or label:NAME, such as label:team",
-                )
-            ]
-        )
+        message = "must be job, day, project, user or label:NAME, such as label:team"
+        raise validation_error([schemas.FieldProblem(field="group_by", message=message)])
+    groups, totals = use_cases.costs.usage(group_by, since, until)
+    page, next_cursor = paginate(groups, limit, cursor)
+    return schemas.UsageReport(
+        items=[serialize_usage_group(group, use_cases.costs.currency) for group in page],
+        next_cursor=next_cursor,
+        total=serialize_totals(totals, use_cases.costs.currency),
+        idle=use_cases.costs.idle(since, until),
+    )
 
 
 def parse_time_param(field: str, text: str | None) -> float | None:

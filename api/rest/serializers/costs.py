@@ -5,8 +5,7 @@ from __future__ import annotations
 from api.http.timestamps import format_utc
 from keepstep import schemas
 from orchestrator.core.insights.bottleneck import BottleneckVerdict
-from orchestrator.core.ledger.idle_gpus import IdleGpuReport, IdleGpuTime
-from orchestrator.core.ledger.totals import FAILURES, LedgerTotals, WasteFinding
+from orchestrator.core.ledger.totals import FAILURES, OVERHEAD, LedgerTotals, WasteFinding
 from orchestrator.core.model.entities import Attempt
 from orchestrator.core.model.periods import BucketAmounts
 from orchestrator.services.jobs.results.costs import JobLedger, UsageSubtotal
@@ -38,7 +37,11 @@ def serialize_totals(totals: LedgerTotals, currency: str | None) -> schemas.Tota
         cost_of_failures=None if cost is None else totals.cost(FAILURES),
         cost_per_1000_steps=totals.cost_per_1000_steps,
         steps=round(totals.steps),
+        basis=totals.basis,
         goodput=totals.goodput(),
+        failure_share=totals.share(FAILURES),
+        overhead_share=totals.share(OVERHEAD),
+        share_by_bucket={str(bucket): totals.share([bucket]) for bucket in Bucket},
         cost_by_bucket=None if cost is None else _fill_missing_buckets(totals.costs),
         gpu_hours_by_bucket=_fill_missing_buckets(totals.gpu_hours),
         cpu_hours_by_bucket=_fill_missing_buckets(totals.cpu_hours),
@@ -64,29 +67,6 @@ def serialize_ledger(ledger: JobLedger, currency: str | None) -> schemas.Ledger:
 
 def serialize_usage_group(group: UsageSubtotal, currency: str | None) -> schemas.UsageGroup:
     return {**serialize_totals(group.totals, currency), "key": group.key, "name": group.name}
-
-
-def serialize_idle_report(report: IdleGpuReport) -> schemas.IdleReport:
-    days: list[schemas.IdleDay] = [
-        {**_serialize_idle(idle), "day": day} for day, idle in report.days.items()
-    ]
-    return {
-        **_serialize_idle(report.total),
-        "unknown_seconds": round(report.unknown_s, DIGITS),
-        "days": days,
-    }
-
-
-def _serialize_idle(idle: IdleGpuTime) -> schemas.Idle:
-    return schemas.Idle(
-        gpu_hours=idle.gpu_hours,
-        cordoned_gpu_hours=idle.cordoned_gpu_hours,
-        capacity_gpu_hours=idle.capacity_gpu_hours,
-        share=idle.share,
-        cost=idle.cost,
-        missing_prices=sorted(idle.missing_prices),
-        recorded_seconds=round(idle.watched_s, DIGITS),
-    )
 
 
 def _serialize_attempt(attempt: Attempt, totals: schemas.Totals) -> schemas.AttemptTotals:

@@ -48,7 +48,7 @@ from orchestrator.adapters.db.repositories.experiments import (
 )
 from orchestrator.adapters.db.repositories.job_lists import build_job_filters
 from orchestrator.adapters.db.repositories.leases import guard_lease
-from orchestrator.adapters.db.repositories.ledger import SqlLedger, keep_labels, save_bookings
+from orchestrator.adapters.db.repositories.ledger import SqlLedger, save_bookings
 from orchestrator.adapters.db.repositories.nodes import SqlNodes
 from orchestrator.adapters.db.repositories.notifications import SqlOutbox, add_notifications
 from orchestrator.adapters.db.repositories.open_jobs import OpenJobCache
@@ -534,11 +534,7 @@ class SqlStore(JobQueries):
         """Delete a job with all its rows. Its usage stays."""
         is_job = JOBS.c.id == escape_for_text_column(job_id)
         with write_transaction(self._engine) as connection:
-            row = connection.execute(select(JOBS.c.id).where(is_job).with_for_update()).first()
-            if row is not None:  # else another deletion has archived it already
-                # Keep the job's labels for usage reports.
-                keep_labels(connection, escape_for_text_column(job_id))
-                connection.execute(delete(JOBS).where(is_job))
+            connection.execute(delete(JOBS).where(is_job))
 
     def installation(self) -> str:
         """Return the id of the KeepStep installation that owns this database.

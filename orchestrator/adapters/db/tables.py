@@ -415,13 +415,15 @@ PERIODS = Table(
     _double("steps"),
     *(_double(bucket.value) for bucket in TIMED_BUCKETS if bucket is not Bucket.PREPARING),
     Column("preparing", Double, nullable=False, server_default=text("0")),
+    _text("user", null=True),
+    _json_with_default("labels", "{}"),
     _project(),
     _member_of(),
     Index(None, "member_of"),
     Index(None, "start"),
 )
 
-# GPU seconds of the cluster in one hour, on the nodes with these labels. See ``GpuCapacity``.
+# GPU seconds of the cluster in one hour, on the nodes with these labels. See ``GpuSeconds``.
 CAPACITY = Table(
     "capacity",
     METADATA,
@@ -431,14 +433,6 @@ CAPACITY = Table(
     *map(_double, ("gpus", "idle", "cordoned", "watched")),
 )
 
-# Labels of deleted jobs, for usage reports.
-PAST_LABELS = Table(
-    "past_labels",
-    METADATA,
-    Column("job_id", Text, primary_key=True),
-    Column("key", Text, primary_key=True),
-    _text("value"),
-)
 
 # The key is inserted before its job, in the same transaction. Its primary key lets only one of
 # several identical requests make a job.

@@ -73,35 +73,28 @@ class HourlyRate:
     missing: frozenset[str] = frozenset()
 
 
-def compute_rate(prices: Sequence[Price], shares: Sequence[HardwareShare], at: float) -> HourlyRate:
-    """Return what ``shares`` cost per hour at the time ``at`` (Unix seconds).
+def compute_rate(prices: Sequence[Price], share: HardwareShare, at: float) -> HourlyRate:
+    """Return what GPUs and cores on one kind of node cost per hour at the Unix time ``at``.
 
-    A share is the GPUs and cores that a job holds on nodes with the same labels. Each of ``prices``
-    is a row of the price table, and applies to nodes that have all labels in its ``conditions``.
-    Of those rows, the one with the most conditions wins, then the newest, then the last listed.
-
-    Cores that come with GPUs need no price, because GPU prices usually include them.
+    Of the rows that apply to the node, the one with the most conditions wins, then the newest, then
+    the last listed. Cores that come with GPUs need no price, because GPU prices usually include
+    them.
     """
-    valid = sorted(
-        (p for p in prices if p.valid_from.timestamp() <= at),
-        key=lambda p: (len(p.conditions), p.valid_from),
-    )
-    amounts = []
-    missing = set()
-    for share in shares:
-        gpu_type = get_label(dict(share.labels), GPU_TYPE)
-        # A row names its GPU type by Ray's label, so put the node's effective type under that name.
-        node_labels = {*share.labels, (RAY_GPU_TYPE, gpu_type)}
-        # The best row comes first. GPUs and cores each take the first that has their price.
-        rows = [price for price in reversed(valid) if price.conditions <= node_labels]
-        gpu_price = next((price.gpu_hour for price in rows if price.gpu_hour is not None), None)
-        cpu_price = next((price.cpu_hour for price in rows if price.cpu_hour is not None), None)
-        if share.gpus and gpu_price is not None:
-            amounts.append(share.gpus * gpu_price)
-        if share.cpus and cpu_price is not None:
-            amounts.append(share.cpus * cpu_price)
-        if share.gpus and gpu_price is None:
-            missing.add(f"gpu_hour for {gpu_type or 'GPUs of unknown type'}")
-        elif not share.gpus and cpu_price is None:
-            missing.add("cpu_hour")
-    return HourlyRate(sum(amounts) if amounts else None, frozenset(missing))
+    gpu_type = get_label(dict(share.labels), GPU_TYPE)
+    # A row names its GPU type by Ray's label, so put the node's effective type under that name.
+    labels = {*share.labels, (RAY_GPU_TYPE, gpu_type)}
+    rows = [row for row in prices if row.valid_from.timestamp() <= at and row.conditions <= labels]
+    best_first = sorted(rows, key=lambda row: (len(row.conditions), row.valid_from))[::-1]
+    gpu_price = next((row.gpu_hour for row in best_first if row.gpu_hour is not None), None)
+    cpu_price = next((row.cpu_hour for row in best_first if row.cpu_hour is not None), None)
+    amounts = [
+        count * price
+        for count, price in ((share.gpus, gpu_price), (share.cpus, cpu_price))
+        if count and price is not None
+    ]
+    hourly = sum(amounts) if amounts else None
+    if share.gpus and gpu_price is None:
+        return HourlyRate(hourly, frozenset([f"gpu_hour for {gpu_type or 'GPUs of unknown type'}"]))
+    if not share.gpus and cpu_price is None:
+        return HourlyRate(hourly, frozenset(["cpu_hour"]))
+    return HourlyRate(hourly)

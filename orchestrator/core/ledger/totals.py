@@ -1,16 +1,11 @@
-"""Sums booked time, derives cost and goodput, and names the largest waste. PURE.
-
-A bucket is a use of time, such as new steps or recovery. An entry's ``shares`` are the hardware
-that a job held, grouped by node labels. A share with ``booked_as`` does not train, and its whole
-cost goes into that bucket.
-"""
+"""Sums booked time, derives cost and goodput, and names the largest waste. PURE."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, field
+from typing import Literal
 
-from keepstep.common.formatting.ledger_buckets import ShareBasis
 from keepstep.common.formatting.units import format_percent
 from orchestrator.core.insights.bottleneck import USE_ALL_GPUS
 from orchestrator.core.ledger.prices import HourlyRate
@@ -25,6 +20,9 @@ from orchestrator.core.model.periods import (
 from workers.contract.timesheet import Bucket
 
 FAILURES = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
+OVERHEAD = tuple(
+    bucket for bucket in Bucket if bucket not in (Bucket.PRODUCTIVE, Bucket.UNMEASURED, *FAILURES)
+)
 NOTABLE_SHARE = 0.05  # smaller shares get no advice
 # Kind of waste -> its buckets, what people call it, and the remedy. That is empty if the job's
 # owner can do nothing about it.
@@ -117,11 +115,6 @@ class LedgerEntry:
     buckets: BucketAmounts
     steps: float
 
-    @property
-    def booked_as(self) -> Bucket | None:
-        """The bucket of a part from ``split_entry`` whose hardware does not train."""
-        return self.shares[0].booked_as if self.shares else None
-
 
 @dataclass(frozen=True)
 class WasteFinding:
@@ -158,64 +151,52 @@ class LedgerTotals:
         return 1000 * cost / self.steps if cost is not None and round(self.steps) else None
 
     @property
-    def basis(self) -> ShareBasis:
-        """The measure in which shares of this time are given: cost, GPU hours or CPU hours."""
-        return ShareBasis.choose(
-            self.costs, self.gpu_hours, self.cpu_hours, bool(self.missing_prices)
-        )
+    def basis(self) -> Literal["cost", "GPU hours", "CPU hours"]:
+        """What all shares refer to: money if all prices are known, else GPU or CPU hours."""
+        if any(self.costs.values()) and not self.missing_prices:
+            return "cost"
+        return "GPU hours" if any(self.gpu_hours.values()) else "CPU hours"
+
+    def share(self, buckets: Iterable[Bucket]) -> float:
+        """Return the part of ``basis`` that ``buckets`` have together, from 0 to 1."""
+        by_basis = {"cost": self.costs, "GPU hours": self.gpu_hours, "CPU hours": self.cpu_hours}
+        amounts = by_basis[self.basis]
+        whole = sum(amounts.values())
+        return _sum_buckets(amounts, buckets) / whole if whole else 0.0
 
     def goodput(self) -> float | None:
-        """Return the share of ``basis`` that went into new steps (0 to 1); None without steps."""
+        """Return the share that went into new steps; None without steps."""
         has_steps = self.steps > 0 or Bucket.REPEATED_STEPS in self.seconds
-        return self.basis.share([Bucket.PRODUCTIVE]) if has_steps else None
+        return self.share([Bucket.PRODUCTIVE]) if has_steps else None
 
     @property
     def largest_waste(self) -> WasteFinding | None:
         """The largest waste with its remedy; None if no waste is notable."""
-        basis = self.basis
-        share, kind = max((basis.share(buckets), kind) for kind, (buckets, _, _) in WASTES.items())
+        share, kind = max((self.share(buckets), kind) for kind, (buckets, _, _) in WASTES.items())
         if share >= NOTABLE_SHARE:
             _, name, remedy = WASTES[kind]
-            message = f"{name} took {format_percent(share, decimals=1)} of the {basis.name}."
+            message = f"{name} took {format_percent(share, decimals=1)} of the {self.basis}."
             return WasteFinding(kind, message, remedy)
         return None
 
 
-def split_entry(entry: LedgerEntry) -> list[LedgerEntry]:
-    """Split an entry into parts that can each be priced by themselves.
-
-    The first is the hardware that trains. Each share that does not train, such as spare nodes,
-    follows with all the entry's time in its own bucket.
-    """
-    seconds = sum(entry.buckets.values())
-    extra = [
-        replace(entry, shares=(share,), buckets={share.booked_as: seconds}, steps=0)
-        for share in entry.shares
-        if share.booked_as
-    ]
-    if not extra:
-        return [entry]
-    training = tuple(share for share in entry.shares if share.booked_as is None)
-    return [replace(entry, shares=training), *extra]
-
-
-def sum_entries(priced: Iterable[tuple[LedgerEntry, HourlyRate]]) -> LedgerTotals:
-    """Sum up the time, GPU hours, CPU hours and cost of parts from ``split_entry``."""
-    result = LedgerTotals()
-    for entry, rate in priced:
-        gpus = sum(share.gpus for share in entry.shares)
-        cpus = sum(share.cpus for share in entry.shares)
-        if not entry.booked_as:  # otherwise the training part already has these seconds
-            # At a rate of ``HOUR`` per hour, the seconds stay seconds.
-            _add_at_rate(result.seconds, entry.buckets, per_hour=HOUR)
-        billed = _separate_idle_gpus(entry)
-        _add_at_rate(result.gpu_hours, billed, per_hour=gpus)
-        _add_at_rate(result.cpu_hours, billed, per_hour=cpus)
-        if rate.hourly is not None:
-            _add_at_rate(result.costs, billed, per_hour=rate.hourly)
-        result.steps += entry.steps
-        result.missing_prices |= rate.missing
-    return result
+def sum_entries(
+    entries: Iterable[LedgerEntry], find_rate: Callable[[HardwareShare, float], HourlyRate]
+) -> LedgerTotals:
+    """Sum up time, GPU hours, CPU hours and cost. ``find_rate``: of hardware at a Unix time."""
+    totals = LedgerTotals()
+    for entry in entries:
+        totals.seconds = add_buckets(totals.seconds, entry.buckets)
+        totals.steps += entry.steps
+        for share in entry.shares:
+            seconds = _divide_time(entry, share)
+            rate = find_rate(share, entry.start)
+            _add_at_rate(totals.gpu_hours, seconds, per_hour=share.gpus)
+            _add_at_rate(totals.cpu_hours, seconds, per_hour=share.cpus)
+            if rate.hourly is not None:
+                _add_at_rate(totals.costs, seconds, per_hour=rate.hourly)
+            totals.missing_prices |= rate.missing
+    return totals
 
 
 def _add_at_rate(totals: BucketAmounts, buckets: BucketAmounts, per_hour: float) -> None:
@@ -224,18 +205,19 @@ def _add_at_rate(totals: BucketAmounts, buckets: BucketAmounts, per_hour: float)
         totals[bucket] = totals.get(bucket, 0.0) + seconds * per_hour / HOUR
 
 
-def _separate_idle_gpus(entry: LedgerEntry) -> BucketAmounts:
-    """Move the idle GPUs' share of the work to their own bucket.
+def _divide_time(entry: LedgerEntry, share: HardwareShare) -> BucketAmounts:
+    """Return the seconds of one part of an entry's hardware, by bucket.
 
-    A failure or a wait keeps its whole cost, because it is the cause.
+    Idle GPUs take their share of the work. A failure or a wait keeps its whole cost.
     """
-    idle = sum(share.idle_gpus for share in entry.shares)
-    if not idle:
+    if share.booked_as:
+        return {share.booked_as: sum(entry.buckets.values())}
+    if not share.idle_gpus:
         return entry.buckets
     work = {
         bucket: entry.buckets.get(bucket, 0.0) for bucket in (Bucket.PRODUCTIVE, Bucket.UNMEASURED)
     }
-    wasted = scale_buckets(work, idle / sum(share.gpus for share in entry.shares))
+    wasted = scale_buckets(work, share.idle_gpus / share.gpus)
     return add_buckets(
         subtract_buckets(entry.buckets, wasted), {Bucket.IDLE_GPUS: sum(wasted.values())}
     )

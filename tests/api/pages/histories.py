@@ -9,7 +9,7 @@ import numpy as np
 
 from keepstep.protocol.report import RankPhase, Source, StepTimes
 from orchestrator.core.actions import JobUpdate
-from orchestrator.core.ledger.idle_gpus import GpuCapacity
+from orchestrator.core.ledger.idle_gpus import GpuSeconds
 from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.pace import JobPace, ProgressTotals
 from orchestrator.core.model.periods import HOUR, HardwareShare, LedgerPeriod, extend_periods, scale_buckets
@@ -86,6 +86,6 @@ def warn(server: Running, job: Job, *events: tuple[str, str, int]) -> Job:
 
 def add_capacity(server: Running, hours: int, **gpus: int) -> None:
     """Record that the cluster had these GPUs in the last full ``hours``."""
-    this_hour, seconds = server.control.clock.now() // HOUR * HOUR, GpuCapacity().plus(GpuCapacity(**gpus, watched=1), HOUR)
-    recorded = {(this_hour - HOUR * back, ()): seconds for back in range(1, hours + 1)}
-    server.control.store.nodes.add_capacity(recorded, server.control.leadership.require())
+    seconds = GpuSeconds(**{name: count * HOUR for name, count in gpus.items()}, watched=HOUR)
+    for back in range(1, hours + 1):
+        server.control.store.capacity.add(server.control.clock.now() - HOUR * back, {(): seconds})

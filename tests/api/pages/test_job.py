@@ -39,7 +39,7 @@ def test_a_running_job_and_its_incident(server: Running) -> None:
     job = trained(server)
     assert "no price set" in page_text(server, job.id)
     set_prices(server, Price(gpu_hour=3))
-    expected = ("Running at step 2,000 of 4,000", "in 2 h", "$600.00 of about $1,200.00", "72.0%", "Rank 22 slows", "Rank 1 hung", "$9.00")
+    expected = ("Running at step 2,000 of 4,000", "in 2 h", "$600.00", "72.0%", "Rank 22 slows", "Rank 1 hung", "$9.00")
     assert not missing(page_text(server, job.id), *expected)
     assert not missing(page_text(server, job.id), "Waiting for data took 14.0% of the cost", "Use more data loader workers")
     expected = ("back after 36 s and lost 3 steps", "$9.00", "26.5 s", "Total36 s", "Rank 1, blamed", "Rank 0, like 2 others")

@@ -26,9 +26,8 @@ def text(server: Running, path: str, token: str = "") -> str:
 def test_page_rest_and_command_agree_on_usage(server: Running) -> None:
     assert not missing(text(server, "/usage"), "No job ran in this period.", "Unknown: KeepStep has no record")
     trained(server, text=HOSTILE)
-    assert "idle GPUs unknown" in " ".join(keepstep("usage").stdout.split())
     add_capacity(server, 2, gpus=125, idle=25, cordoned=5)
-    assert not missing(text(server, "/usage"), "Jobs used 200.00 GPU hours. Failures wasted 6.00 GPU hours", "No prices are set")
+    assert not missing(text(server, "/usage"), "Jobs used 200.00 GPU hours.", "Prices are missing")
     set_prices(server, Price(gpu_hour=3))
     lead = "Jobs cost $600.00. Failures wasted $18.00 of that. GPUs sat idle 20.0% of the recorded time, which cost $150.00 on top."
     for group_by, row in {
@@ -39,11 +38,11 @@ def test_page_rest_and_command_agree_on_usage(server: Running) -> None:
         "day": "Total",
     }.items():
         assert not missing(
-            text(server, f"/usage?group_by={group_by}"), lead, f"{row} $600.00 100% 200.00$18.00 $150.00 72.0%", "These figures cover 2 h."
+            text(server, f"/usage?group_by={group_by}"), lead, f"{row} $600.00 200.00 3.0% 25.0% 72.0%", "These figures cover 2 h,"
         )
     idle = server.http.get("/api/v1/usage").json()["idle"]
     assert [idle[name] for name in ("gpu_hours", "cordoned_gpu_hours", "share", "cost", "recorded_seconds")] == [50, 10, 0.2, 150, 7200]
-    assert not missing(keepstep("usage", "--group-by", "day").stdout, "150.00 USD for 50.00 GPU hours (20.0 % of the cluster)", "RECORDED")
+    assert not missing(keepstep("usage", "--group-by", "day").stdout, "150.00 USD for 50.00 GPU hours (20.0 % of the cluster in 2 h)")
 
 
 def test_people_see_only_their_projects(server: Running) -> None:

@@ -71,10 +71,9 @@ def test_rest_and_prometheus(server: Running) -> None:
 @pytest.mark.parametrize("command", [("usage", JOB), ("usage",)])
 def test_commands(command: tuple[str, ...]) -> None:
     text = read_output(*command)
-    assert "goodput 60.0 % of the cost went into new steps lost to failures 7.00 USD (7.0 %) other overhead 13.00 USD (13.0 %)" in text
+    assert "goodput 60.0 % of the cost went into new steps lost to failures 7.0 % (7.00 USD) other overhead 13.0 %" in text
     assert "training new steps 5 min 60.00 60.0 %" in text
     assert "spare nodes - 10.00 10.0 % recovering from failures 10 s 7.00 7.0 %" in text
-    assert "total 7 min 5 s 100.00" in text
 
 
 @pytest.mark.parametrize(
@@ -84,7 +83,7 @@ def test_commands(command: tuple[str, ...]) -> None:
         (f"/jobs/{JOB}/incidents/1/0", ["Cost $7.00"]),
         (f"/jobs/{JOB}/attempts", ["7 min 5 s", "60.0% $100.00"]),
         ("/jobs", ["60.0% 0 $100.00"]),
-        (USAGE, ["Goodput 60.0%", "Training new steps $60.00 60.0%", "Lost to failures 7.0% $7.00", "$7.00 $13.00 60.0%"]),
+        (USAGE, ["Goodput 60.0%", "Training new steps 60.0% 5 min", "Failures wasted $7.00", "7.0% 13.0% 60.0%"]),
     ],
 )
 def test_pages(visitor: Visitor, path: str, figures: list[str]) -> None:

@@ -3,44 +3,35 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
-from typing import NamedTuple
+from collections.abc import Collection, Mapping
 
-from sqlalchemy import Connection, Engine, case, func, insert, select, update
+from sqlalchemy import Engine, case, func, insert, select, update
 
-from orchestrator.adapters.db.engine import read_transaction
+from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.tables import CAPACITY, PERIODS
-from orchestrator.core.ledger.idle_gpus import CapacityByHour, GpuCapacity, LabelPairs
+from orchestrator.core.ledger.idle_gpus import GpuSeconds, LabelPairs
 from orchestrator.core.model.periods import HOUR
 from orchestrator.core.nodes.records import DAY
 
-_AMOUNTS = tuple(vars(GpuCapacity()))
-
-
-class CapacitySum(NamedTuple):
-    """The hours of one day with the same labels and prices. ``start``: of the first."""
-
-    start: float
-    labels: LabelPairs
-    seconds: GpuCapacity
+_AMOUNTS = tuple(vars(GpuSeconds()))
 
 
 class SqlCapacity:
-    """Reads the cluster's recorded GPU seconds. Thread-safe. Raises Unavailable."""
+    """Records the cluster's GPU seconds. Thread-safe. Raises Unavailable."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
 
     def sums(
         self, since: float, until: float, price_changes: Collection[float]
-    ) -> list[CapacitySum]:
-        """Return the GPU seconds by day and node labels, oldest first.
+    ) -> list[tuple[float, LabelPairs, GpuSeconds]]:
+        """Return the GPU seconds by day and node labels, oldest first, each with its first hour.
 
         Each sum gets one price, so a day is split at each of ``price_changes``. Times are Unix
         seconds.
         """
         start = CAPACITY.c.start
-        # ``_AMOUNTS`` names the columns of seconds, in the order of the fields of GpuCapacity.
+        # ``_AMOUNTS`` names the columns of seconds, in the order of the fields of GpuSeconds.
         query = select(
             func.min(start), CAPACITY.c.labels, *(func.sum(CAPACITY.c[name]) for name in _AMOUNTS)
         )
@@ -56,7 +47,7 @@ class SqlCapacity:
         with read_transaction(self._engine) as connection:
             rows = connection.execute(query).all()
         return [
-            CapacitySum(at, tuple(json.loads(labels).items()), GpuCapacity(*amounts))
+            (at, tuple(json.loads(labels).items()), GpuSeconds(*amounts))
             for at, labels, *amounts in rows
         ]
 
@@ -70,15 +61,12 @@ class SqlCapacity:
             ]
         return min((start // HOUR * HOUR for start in starts if start is not None), default=None)
 
-
-def add_hours(connection: Connection, hours: CapacityByHour) -> None:
-    """Add GPU seconds to the rows of these hours.
-
-    Only the leading server calls this, so no other can insert the same row.
-    """
-    for (start, labels), seconds in hours.items():
-        key = {"start": start, "labels": json.dumps(dict(labels))}
-        increased = {name: CAPACITY.c[name] + amount for name, amount in vars(seconds).items()}
-        updated = connection.execute(update(CAPACITY).filter_by(**key).values(increased))
-        if not updated.rowcount:
-            connection.execute(insert(CAPACITY), key | vars(seconds) | {"day": start // DAY * DAY})
+    def add(self, at: float, by_labels: Mapping[LabelPairs, GpuSeconds]) -> None:
+        """Add GPU seconds to the hour that contains the Unix time ``at``."""
+        with write_transaction(self._engine) as connection:
+            for labels, seconds in by_labels.items():
+                key = {"start": at // HOUR * HOUR, "labels": json.dumps(dict(labels))}
+                sums = {name: CAPACITY.c[name] + amount for name, amount in vars(seconds).items()}
+                if not connection.execute(update(CAPACITY).filter_by(**key).values(sums)).rowcount:
+                    row = key | vars(seconds) | {"day": at // DAY * DAY}
+                    connection.execute(insert(CAPACITY), row)

@@ -11,29 +11,24 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from functools import lru_cache
-from typing import Any
 
 from pydantic import TypeAdapter
+from pydantic_core import from_json
 from sqlalchemy import (
-    ColumnElement,
     Connection,
     Double,
     Engine,
-    FromClause,
     case,
     func,
-    insert,
-    literal,
     literal_column,
     null,
     select,
-    union_all,
 )
 
 from orchestrator.adapters.db.engine import read_transaction
-from orchestrator.adapters.db.rows import encode_row, escape_for_text_column
+from orchestrator.adapters.db.rows import encode_json, encode_row, escape_for_text_column
 from orchestrator.adapters.db.statements import upsert
-from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS, LABELS, PAST_LABELS, PERIODS
+from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, PERIODS
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.ledger.totals import LedgerEntry, LedgerQuery
 from orchestrator.core.model.entities import Job
@@ -49,11 +44,6 @@ from workers.contract.messages import FailureClass
 from workers.contract.timesheet import TIMED_BUCKETS
 
 TINY_STEPS = 1e-6  # above the rounding error of steps that are spread over periods
-# Keeps the submitter of a deleted job among its past labels; no label can have this name.
-_USER_KEY = "@user"
-_USERS = select(
-    JOBS.c.id.label("job_id"), literal(_USER_KEY).label("key"), JOBS.c.user.label("value")
-).where(JOBS.c.user != "")
 _SHARES = TypeAdapter(tuple[HardwareShare, ...])
 _GROUP_KEYS = {
     "job": case(
@@ -63,6 +53,8 @@ _GROUP_KEYS = {
     "attempt": PERIODS.c.attempt,
     "day": PERIODS.c.day,
     "project": PERIODS.c.project,
+    "user": PERIODS.c.user,
+    "label": PERIODS.c.labels,
 }
 _CLUSTER_FAILURE_CLASSES = (FailureClass.INFRASTRUCTURE.value, FailureClass.UNKNOWN.value)
 _SUMS = [func.sum(PERIODS.c[name]) for name in ("steps", *map(str, TIMED_BUCKETS))]
@@ -81,7 +73,8 @@ class SqlLedger:
 
         Each sum gets one price, so sums are also split at ``price_changes`` (Unix seconds).
         """
-        source, group_key = _choose_grouping(selection.group_by)
+        kind, _, label = (selection.group_by or "").partition(":")
+        group_key = _GROUP_KEYS.get(kind)
         # Each sum covers many periods, so ``min`` picks one name and the earliest start for it.
         query = select(
             null() if group_key is None else group_key,
@@ -89,7 +82,7 @@ class SqlLedger:
             func.min(PERIODS.c.start),
             PERIODS.c.shares,
             *_SUMS,
-        ).select_from(source)
+        )
         if group_key is not None:
             query = query.group_by(group_key)
         query = query.group_by(PERIODS.c.shares)
@@ -115,7 +108,8 @@ class SqlLedger:
         for group, name, start, shares, steps, *bucket_sums in rows:
             pairs = zip(TIMED_BUCKETS, bucket_sums, strict=True)
             buckets: BucketAmounts = {bucket: seconds for bucket, seconds in pairs if seconds}
-            entries.append(LedgerEntry(group, name, start, _parse_shares(shares), buckets, steps))
+            key = from_json(group).get(label) if label else group
+            entries.append(LedgerEntry(key, name, start, _parse_shares(shares), buckets, steps))
         return entries
 
     def failures(self, since: float, now: float) -> tuple[int, float]:
@@ -146,27 +140,6 @@ class SqlLedger:
                 failure_count.where(INCIDENTS.c.kind.in_(_CLUSTER_FAILURE_CLASSES))
             ).scalar_one()
             return failures, max(0.0, connection.execute(node_seconds).scalar() or 0.0) / HOUR
-
-
-def _choose_grouping(group_by: str | None) -> tuple[FromClause, ColumnElement[Any] | None]:
-    """Return what to select periods from, and the column that groups them, if any.
-
-    ``group_by``: a key of ``_GROUP_KEYS``, "user", or "label:NAME".
-    """
-    kind, _, label = (group_by or "").partition(":")
-    # Periods outlive their job. So its labels and its user come from the tables of present jobs, or
-    # else from PAST_LABELS, which keeps the user as a label too.
-    if label:
-        of_present = select(LABELS).where(LABELS.c.key == escape_for_text_column(label))
-        of_deleted = select(PAST_LABELS).where(PAST_LABELS.c.key == escape_for_text_column(label))
-        values = union_all(of_present, of_deleted).subquery()
-    elif kind == "user":
-        of_deleted = select(PAST_LABELS).where(PAST_LABELS.c.key == _USER_KEY)
-        values = union_all(_USERS, of_deleted).subquery()
-    else:
-        return PERIODS, _GROUP_KEYS.get(kind)
-    # The outer join keeps the periods of jobs that have no such value.
-    return PERIODS.outerjoin(values, values.c.job_id == PERIODS.c.job_id), values.c.value
 
 
 def save_bookings(connection: Connection, update: JobUpdate) -> None:
@@ -206,21 +179,6 @@ def _write_off(connection: Connection, job: Job, steps: float) -> None:
             return
 
 
-def keep_labels(connection: Connection, job_id: str) -> None:
-    """Save a job's labels and its submitter for usage reports.
-
-    Call it just before the job is deleted.
-    """
-    connection.execute(
-        insert(PAST_LABELS).from_select(
-            LABELS.columns.keys(), select(LABELS).where(LABELS.c.job_id == job_id)
-        )
-    )
-    connection.execute(
-        insert(PAST_LABELS).from_select(LABELS.columns.keys(), _USERS.where(JOBS.c.id == job_id))
-    )
-
-
 def _save_periods(
     connection: Connection, job: Job, attempt: int, periods: Sequence[LedgerPeriod]
 ) -> None:
@@ -232,6 +190,8 @@ def _save_periods(
         "attempt": attempt,
         "name": escape_for_text_column(name),
         "project": job.project,
+        "user": job.user or None,
+        "labels": encode_json(job.spec.labels),
         "member_of": job.member_of,
     }
     rows = [

@@ -13,7 +13,6 @@ from sqlalchemy import Connection, Engine, Row, bindparam, delete, func, insert,
 
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories.audit import add_entries
-from orchestrator.adapters.db.repositories.capacity import add_hours
 from orchestrator.adapters.db.repositories.gpu_history import add_samples, read_samples
 from orchestrator.adapters.db.repositories.leases import guard_lease
 from orchestrator.adapters.db.repositories.notifications import add_notifications
@@ -29,7 +28,6 @@ from orchestrator.adapters.db.tables import (
     NODES,
 )
 from orchestrator.core.insights.gpu_use import GpuSample
-from orchestrator.core.ledger.idle_gpus import CapacityByHour
 from orchestrator.core.model.entities import DesiredNodeState, Node, NodeState
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.nodes.plan import NodePlan
@@ -165,11 +163,6 @@ class SqlNodes:
     def gpu_history(self, name: str) -> list[GpuSample]:
         with read_transaction(self._engine) as connection:
             return read_samples(connection, NODE_GPU_SAMPLES, name)
-
-    def add_capacity(self, hours: CapacityByHour, fence: int) -> None:
-        with write_transaction(self._engine) as connection:
-            guard_lease(connection, fence)
-            add_hours(connection, hours)
 
     def save(self, plan: NodePlan, fence: int | None) -> None:
         """Save a plan's records, alarms and events. Raises VersionConflictError, LeaseLost.

@@ -16,12 +16,13 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import lru_cache, partial
 
+from keepstep import schemas
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.access.permissions import Permission
 from orchestrator.core.insights.bottleneck import BottleneckKind, BottleneckVerdict, find_bottleneck
 from orchestrator.core.ledger.advice import advise_on_speed, advise_on_waste
 from orchestrator.core.ledger.booking import waits_until
-from orchestrator.core.ledger.idle_gpus import GpuCapacity, IdleGpuReport, sum_idle_time
+from orchestrator.core.ledger.idle_gpus import GpuSeconds, sum_idle_time
 from orchestrator.core.ledger.incident_costs import share_failures
 from orchestrator.core.ledger.prices import HourlyRate, Price, compute_rate
 from orchestrator.core.ledger.totals import (
@@ -30,7 +31,6 @@ from orchestrator.core.ledger.totals import (
     LedgerQuery,
     LedgerTotals,
     WasteFinding,
-    split_entry,
     sum_entries,
 )
 from orchestrator.core.model.cost_limits import CostLimit
@@ -53,7 +53,6 @@ WASTE_BY_BOTTLENECK = {
 SET_VERDICT = BottleneckVerdict(
     BottleneckKind.UNKNOWN, "Only members have steps.", "Run `keepstep usage MEMBER`."
 )
-PricedEntries = list[tuple[LedgerEntry, HourlyRate]]
 
 
 @dataclass(frozen=True)
@@ -132,19 +131,20 @@ class CostService(ScopedService):
             return JobLedger(
                 job, totals, attempts=[], waits=WaitTimes(), verdict=verdict, newest=None
             )
-        priced = self._read_priced_entries(LedgerQuery("attempt", job_ids=[job.id]))
+        entries = self._read_entries(LedgerQuery("attempt", job_ids=[job.id]))
         attempts = self._store.attempts(job.id, brief=True)
-        entries_by_attempt = _group_by_key(priced)
+        entries_by_attempt = _group_by_key(entries)
         newest = self._store.attempt(job.id, attempts[-1].number) if attempts else None
         waits = waits_until(job, newest, self._clock.now())
         # The verdict needs step times, which the newest attempt may lack.
         timed_attempt = newest
         if newest is not None and not any(rank.recent_times for rank in newest.ranks):
             timed_attempt = self._store.last_timed_attempt(job.id) or newest
-        totals = sum_entries(priced)
+        totals = sum_entries(entries, self.rate)
         verdict = advise_on_speed(find_bottleneck(timed_attempt, job.spec), job, totals)
         attempt_totals = [
-            (attempt, sum_entries(entries_by_attempt[attempt.number])) for attempt in attempts
+            (attempt, sum_entries(entries_by_attempt[attempt.number], self.rate))
+            for attempt in attempts
         ]
         return JobLedger(job, totals, attempt_totals, waits, verdict, newest)
 
@@ -152,10 +152,10 @@ class CostService(ScopedService):
         """Return the totals of several jobs or sets."""
         # Each id may name a single job or a set, so ask for both.
         groups = _group_by_key(
-            self._read_priced_entries(LedgerQuery("member", job_ids=job_ids))
-            + self._read_priced_entries(LedgerQuery("job", set_ids=job_ids))
+            self._read_entries(LedgerQuery("member", job_ids=job_ids))
+            + self._read_entries(LedgerQuery("job", set_ids=job_ids))
         )
-        return {job_id: sum_entries(groups[job_id]) for job_id in job_ids}
+        return {job_id: sum_entries(groups[job_id], self.rate) for job_id in job_ids}
 
     def require_prices(self) -> None:
         """Raise InvalidSpecError if there are no prices, so no cost limit could be reached."""
@@ -168,19 +168,19 @@ class CostService(ScopedService):
             )
 
     def sum(self, query: LedgerQuery) -> LedgerTotals:
-        return sum_entries(self._read_priced_entries(query))
+        return sum_entries(self._read_entries(query), self.rate)
 
     def count_recent_failures(self) -> tuple[int, float]:
         """Return the cluster's failures of the last 30 days, and the node hours of its jobs."""
         now = self._clock.now()
         return self._store.ledger.failures(now - 30 * 24 * HOUR, now)
 
-    def rate(self, shares: tuple[HardwareShare, ...], at: float) -> HourlyRate:
+    def rate(self, share: HardwareShare, at: float) -> HourlyRate:
         """Return the price of an hour at ``at`` (Unix seconds)."""
         # Ask for the time at which the prices last changed, so that the cache has few keys.
         changes_before = bisect_right(self._price_change_times, at)
         valid_since = [float("-inf"), *self._price_change_times][changes_before]
-        return self._rate(shares, valid_since)
+        return self._rate(share, valid_since)
 
     def price_incidents(self, job_id: str) -> dict[tuple[int, int, int], float]:
         """Return what each incident of a job has cost, by its key. Empty without prices."""
@@ -202,18 +202,23 @@ class CostService(ScopedService):
 
         Deleted jobs count too. Days come in order, other groups with the most expensive first.
         """
-        priced = self._read_priced_entries(LedgerQuery(group_by, since, until))
-        groups = []
-        for key, entries in _group_by_key(priced).items():
-            first_entry, _ = entries[0]
-            name = first_entry.name if group_by == "job" else None
-            groups.append(UsageSubtotal(_format_key(key), name, sum_entries(entries)))
+        entries = self._read_entries(LedgerQuery(group_by, since, until))
+        groups = [
+            UsageSubtotal(
+                _format_key(key),
+                name=parts[0].name if group_by == "job" else None,
+                totals=sum_entries(parts, self.rate),
+            )
+            for key, parts in _group_by_key(entries).items()
+        ]
         groups.sort(key=lambda group: group.key or "")
         if group_by != "day":
             groups.sort(key=_rank_by_expense)
-        return groups, sum_entries(priced)
+        return groups, sum_entries(entries, self.rate)
 
-    def idle(self, since: float | None = None, until: float | None = None) -> IdleGpuReport | None:
+    def idle(
+        self, since: float | None = None, until: float | None = None
+    ) -> schemas.IdleReport | None:
         """Return the GPU time that no job held.
 
         None unless the principal may view all projects, because it reveals their usage.
@@ -221,50 +226,39 @@ class CostService(ScopedService):
         if not self.principal.may(Permission.MONITOR):
             return None
         now = self._clock.now()
-        days = defaultdict[str, list[tuple[GpuCapacity, HourlyRate]]](list)
-        start = since
-        if start is None:
-            start = self._store.capacity.first_record() or now
+        start = (self._store.capacity.first_record() or now) if since is None else since
         end = now if until is None else min(until, now)
-        for at, labels, capacity in self._store.capacity.sums(start, end, self._price_change_times):
+        days = defaultdict[str, list[tuple[GpuSeconds, HourlyRate]]](list)
+        for at, labels, seconds in self._store.capacity.sums(start, end, self._price_change_times):
             one_gpu = HardwareShare(gpus=1, cpus=0, labels=labels)
-            day = _format_key(at) or ""
-            days[day].append((capacity, self.rate((one_gpu,), at)))
-        total = sum_idle_time(pair for pairs in days.values() for pair in pairs)
-        # The time in which no server counted the GPUs.
-        unwatched_s = max(0.0, end - start - total.watched_s)
-        return IdleGpuReport(
-            total,
-            unwatched_s,
-            {day: sum_idle_time(pairs) for day, pairs in days.items()},
-        )
+            days[_format_key(at) or ""].append((seconds, self.rate(one_gpu, at)))
+        total = sum_idle_time([pair for pairs in days.values() for pair in pairs])
+        return {
+            **total,
+            "unknown_seconds": max(0.0, end - start - total["recorded_seconds"]),
+            "days": [{**sum_idle_time(pairs), "day": day} for day, pairs in days.items()],
+        }
 
     def overall(self) -> LedgerTotals:
         """Return the sum over all jobs ever. With a long history, it may be ``REUSE_S`` old."""
         began = self._clock.now()
         valid_until, totals = self._overall_cache.get(self.principal, (0.0, LedgerTotals()))
         if began >= valid_until:
-            totals = sum_entries(self._read_priced_entries(LedgerQuery()))
+            totals = self.sum(LedgerQuery())
             was_slow = self._clock.now() - began > SLOW_SUM_S
             valid_until = began + REUSE_S if was_slow else 0.0
             self._overall_cache[self.principal] = (valid_until, totals)
         return totals
 
-    def _read_priced_entries(self, query: LedgerQuery) -> PricedEntries:
-        """Return the selected ledger entries that the principal may view, each with its rate."""
+    def _read_entries(self, query: LedgerQuery) -> list[LedgerEntry]:
+        """Return the selected ledger entries that the principal may view."""
         visible = self.principal.list_permitted_projects(Permission.VIEW)
         projects = (
             query.projects if visible is None else visible.intersection(query.projects or visible)
         )
-        entries = self._store.ledger.entries(
+        return self._store.ledger.entries(
             replace(query, projects=projects), self._price_change_times
         )
-        # ``split_entry`` separates hardware that does not train, such as spare nodes.
-        return [
-            (part, self.rate(part.shares, part.start))
-            for entry in entries
-            for part in split_entry(entry)
-        ]
 
 
 def build_limit_query(owner: Job | Project, limit: CostLimit) -> LedgerQuery:
@@ -274,10 +268,10 @@ def build_limit_query(owner: Job | Project, limit: CostLimit) -> LedgerQuery:
     return LedgerQuery(set_ids=[owner.id]) if owner.set_state else LedgerQuery(job_ids=[owner.id])
 
 
-def _group_by_key(priced: PricedEntries) -> defaultdict[str | float | None, PricedEntries]:
-    groups: defaultdict[str | float | None, PricedEntries] = defaultdict(list)
-    for entry, rate in priced:
-        groups[entry.key].append((entry, rate))
+def _group_by_key(entries: list[LedgerEntry]) -> defaultdict[str | float | None, list[LedgerEntry]]:
+    groups: defaultdict[str | float | None, list[LedgerEntry]] = defaultdict(list)
+    for entry in entries:
+        groups[entry.key].append(entry)
     return groups
 
 

@@ -11,7 +11,7 @@ from keepstep.cli.commands import costs
 from keepstep.client import client
 from keepstep.common.formatting.ledger_buckets import BUCKETS
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.ledger.totals import FAILURES, WASTES
+from orchestrator.core.ledger.totals import WASTES
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.server_state import set_prices
@@ -51,7 +51,7 @@ def test_the_guide_shows_what_the_commands_print(used: Running) -> None:
 def test_missing_prices_are_named(used: Running) -> None:
     found = client.Client().ledger("plain")
     assert [found[name] for name in ("cost", "cost_of_failures", "currency", "goodput")] == [None] * 4
-    assert "1.00 GPU hours (5.0 %)" in keepstep("usage", "resnet").stdout
+    assert "lost to failures  5.0 %\n" in keepstep("usage", "resnet").stdout
     set_prices(used, Price(gpu_hour=3, valid_from="2027-01-16"))
     text = keepstep("usage", "--group-by", "day").stdout
     assert all(part in text for part in ("at least 60.00 USD", "missing: gpu_hour for H100", "2027-01-15  no price"))
@@ -62,7 +62,7 @@ def test_pages_and_times(used: Running, monkeypatch: pytest.MonkeyPatch) -> None
     assert [group["name"] for group in client.Client().usage()["items"]] == ["resnet", "plain"]
     first = client.Client().usage(since="2027-01-16", until="2027-01-16T01:00Z", limit=1)
     assert (len(first["items"]), first["total"]["held_seconds"]) == (1, pytest.approx(5400))
-    assert "No job held" in keepstep("usage", "--to", "2020-01-01").stdout
+    assert "none held any nodes" in keepstep("usage", "--to", "2020-01-01").stdout
 
 
 def test_csv_has_every_row_and_names_missing_prices(used: Running, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,5 +87,4 @@ def test_bad_queries_name_their_field(server: Running) -> None:
 
 def test_client_and_server_agree_on_the_buckets() -> None:
     assert {bucket for buckets, _, _ in WASTES.values() for bucket in buckets} == {*Bucket} - {Bucket.PRODUCTIVE}
-    assert costs.FAILURES == FAILURES
     assert set(costs.TIMED) == set(TIMED_BUCKETS)

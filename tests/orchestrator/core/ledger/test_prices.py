@@ -16,30 +16,30 @@ from tests.orchestrator.make import NOW
 SPOT, UNKNOWN, CORES = HardwareShare(2, 8, ((RAY_GPU_TYPE, "H100"), ("pool", "spot"))), HardwareShare(1, 4), HardwareShare(0, 4)
 ANY, H100 = Price(gpu_hour=1), Price(gpu_hour=3, gpu_type="H100")
 RATES = {
-    "no table": ([], [CORES], None, ["cpu_hour"]),
-    "cores come with GPUs": ([ANY], [SPOT], 2, []),
-    "unless they have a price": ([ANY, Price(cpu_hour=0.5)], [SPOT], 6, []),
-    "a core price does not cover GPUs": ([Price(cpu_hour=0.5)], [SPOT], 4, ["gpu_hour for H100"]),
-    "more conditions win": ([H100, Price(gpu_hour=9, valid_from="2027-01-01")], [SPOT], 6, []),
-    "then the newest": ([Price(gpu_hour=9, valid_from="2027-01-01"), ANY], [SPOT], 18, []),
-    "not yet valid": ([ANY, Price(gpu_hour=9, valid_from="2028-01-01")], [SPOT], 2, []),
-    "another label": ([ANY, Price(gpu_hour=9, labels={"pool": "own"})], [SPOT], 2, []),
-    "mixed nodes": ([H100], [SPOT, UNKNOWN], 6, ["gpu_hour for GPUs of unknown type"]),
-    "the operator's GPU type": ([ANY, H100], [HardwareShare(2, 8, (("gpu_type", "H100"),))], 6, []),
-    "free is a price": ([Price(cpu_hour=0)], [CORES], 0, []),
+    "no table": ([], CORES, None, ["cpu_hour"]),
+    "cores come with GPUs": ([ANY], SPOT, 2, []),
+    "unless they have a price": ([ANY, Price(cpu_hour=0.5)], SPOT, 6, []),
+    "a core price does not cover GPUs": ([Price(cpu_hour=0.5)], SPOT, 4, ["gpu_hour for H100"]),
+    "more conditions win": ([H100, Price(gpu_hour=9, valid_from="2027-01-01")], SPOT, 6, []),
+    "then the newest": ([Price(gpu_hour=9, valid_from="2027-01-01"), ANY], SPOT, 18, []),
+    "not yet valid": ([ANY, Price(gpu_hour=9, valid_from="2028-01-01")], SPOT, 2, []),
+    "another label": ([ANY, Price(gpu_hour=9, labels={"pool": "own"})], SPOT, 2, []),
+    "unknown GPU type": ([H100], UNKNOWN, None, ["gpu_hour for GPUs of unknown type"]),
+    "the operator's GPU type": ([ANY, H100], HardwareShare(2, 8, (("gpu_type", "H100"),)), 6, []),
+    "free is a price": ([Price(cpu_hour=0)], CORES, 0, []),
 }
 
 
 @pytest.mark.parametrize("case", RATES)
 def test_rates(case: str) -> None:
-    prices, shares, hourly, missing = RATES[case]
-    assert compute_rate(prices, shares, NOW) == HourlyRate(hourly, frozenset(missing))
+    prices, share, hourly, missing = RATES[case]
+    assert compute_rate(prices, share, NOW) == HourlyRate(hourly, frozenset(missing))
 
 
 def test_the_table_of_the_guide(tmp_path: Path) -> None:
     guide = (Path(__file__).parents[4] / "docs" / "how-to/costs.md").read_text()
     (tmp_path / "config.toml").write_text(guide.split("```toml")[1].split("```")[0])
-    assert compute_rate(load_server_settings(tmp_path).prices, [SPOT], NOW).hourly == pytest.approx(2 * 1.2 + 8 * 0.04)
+    assert compute_rate(load_server_settings(tmp_path).prices, SPOT, NOW).hourly == pytest.approx(2 * 1.2 + 8 * 0.04)
 
 
 @pytest.mark.parametrize(

@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.ledger.idle_gpus import GpuCapacity, count_gpus
+from orchestrator.core.ledger.idle_gpus import GpuSeconds, measure_gpus
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.model.entities import ClusterView, DesiredNodeState, NodeState
 from orchestrator.core.model.periods import HOUR, AttemptMeter
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.nodes.records import DAY
-from orchestrator.loop.node_pass import CapacityMeter
+from orchestrator.loop.cost_pass import CostPass
 from orchestrator.services.jobs.results.costs import CostService
 from tests.orchestrator import make
 from tests.simulation.clock import SimClock
@@ -34,19 +34,20 @@ MIDNIGHT = 1_800_057_600.0  # 2027-01-16
     ],
 )
 def test_which_gpus_are_idle(node, attempts, expected) -> None:
-    assert count_gpus([node], attempts) == {(): GpuCapacity(*expected, watched=1)}
+    assert measure_gpus([node], attempts, seconds=1) == {(): GpuSeconds(*expected, watched=1)}
 
 
 def test_only_watched_time_counts_and_each_node_has_its_price(store: SqlStore) -> None:
     world = ClusterView((), {"job": HOLDER}, {}, (NODE, replace(make.node("n2", gpus=4), labels={"pool": "spot"})))
-    meter, clock = CapacityMeter(store.nodes), SimClock()
+    clock = SimClock()
+    cost_pass = CostPass(store, CostService(store, clock))
     for second in (*range(-90, 91, 10), *range(600, 731, 10)):  # the server stands still in between
-        meter.update(world, 0, MIDNIGHT + second)
+        cost_pass.run(world, 0, MIDNIGHT + second)
     clock.at = MIDNIGHT + 730
     prices = [Price(gpu_hour=2), Price(gpu_hour=1, labels={"pool": "spot"}), Price(gpu_hour=4, valid_from="2027-01-16")]
     report = CostService(store, clock, prices).idle(MIDNIGHT - HOUR, MIDNIGHT + DAY)
-    assert {day: idle.watched_s for day, idle in report.days.items()} == {"2027-01-15": 90, "2027-01-16": 220}
-    assert (report.total.share, report.unknown_s) == pytest.approx((9 / 12, HOUR + 730 - 310))
-    assert report.total.cost == pytest.approx((90 * (5 * 2 + 4) + 220 * (5 * 4 + 4)) / HOUR)
-    partly = CostService(store, clock, prices[1:2]).idle().total
-    assert (partly.cost, partly.missing_prices) == (pytest.approx(310 * 4 / HOUR), {"gpu_hour for GPUs of unknown type"})
+    assert {day["day"]: day["recorded_seconds"] for day in report["days"]} == {"2027-01-15": 60, "2027-01-16": 240}
+    assert (report["share"], report["unknown_seconds"]) == pytest.approx((9 / 12, HOUR + 730 - 300))
+    assert report["cost"] == pytest.approx((60 * (5 * 2 + 4) + 240 * (5 * 4 + 4)) / HOUR)
+    partly = CostService(store, clock, prices[1:2]).idle()
+    assert (partly["cost"], partly["missing_prices"]) == (pytest.approx(300 * 4 / HOUR), ["gpu_hour for GPUs of unknown type"])
