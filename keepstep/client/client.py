@@ -38,7 +38,6 @@ if TYPE_CHECKING:
         Event,
         File,
         Incident,
-        IncidentCost,
         Job,
         JobState,
         Ledger,
@@ -272,13 +271,6 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     def incidents(self, job: str) -> Sequence[Incident]:
         """Return the failures of a job and how each was recovered, oldest first."""
         return self._list_all(job, "incidents")
-
-    def incident(self, job: str, attempt: int, generation: int) -> IncidentCost:
-        """Return the incident in which this generation failed, with its cost."""
-        return cast(
-            "IncidentCost",
-            self._server.get(f"{_job_path(job, 'incidents')}/{attempt:d}/{generation:d}"),
-        )
 
     def events(self, job: str) -> Sequence[Event]:
         """Return the history of a job, oldest first."""

@@ -85,16 +85,8 @@ class Incident(_Blame):
     """How much of a slow recovery the script itself took, and what would shorten it. Otherwise
     empty.
     """
-
-
-class IncidentCost(Incident):
-    """An incident and its cost."""
-
     cost: float | None
-    """Its part of the job's `cost_of_failures`, including a replacement node that warmed up. null
-    without prices.
-    """
-    currency: str | None
+    """Its part of the job's `cost_of_failures`, in the ledger's `currency`. null without prices."""
 
 
 # Step, time, value, min, max; a list in JSON.

@@ -69,7 +69,7 @@ def decide(job: Job, attempt: Attempt, report: Any) -> JobUpdate:
 
 def encode_answers(step: JobUpdate) -> bytes:
     answers = [serialize_attempt(step.attempt), *map(serialize_rank, step.attempt.ranks), *map(serialize_event, step.events)]
-    answers += [serialize_incident(incident, ()) for incident in step.incidents]
+    answers += [serialize_incident(incident, (), None) for incident in step.incidents]
     answers += [serialize_checkpoint(TrackedCheckpoint(**vars(record))) for record in step.checkpoints]
     return json.dumps(answers, allow_nan=False, ensure_ascii=False).encode()
 

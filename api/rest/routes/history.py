@@ -14,7 +14,6 @@ from api.http.streaming import EVENT_STREAM_TYPE, GuardedStreamResponse
 from api.rest import event_stream
 from api.rest.dependencies import (
     CursorParam,
-    IncidentNumberParam,
     InjectedUseCases,
     JobRefParam,
     LimitParam,
@@ -80,27 +79,11 @@ def incidents(
     job_id = use_cases.jobs.job(ref).id
     items, next_cursor = use_cases.queries.incidents(job_id, limit, cursor)
     warnings = use_cases.queries.warnings([job_id])[job_id]
+    costs = use_cases.costs.price_incidents(job_id) if items else {}
     return Page[schemas.Incident](
-        items=[serialize_incident(incident, warnings) for incident in items],
+        items=[serialize_incident(one, warnings, costs.get(one.key)) for one in items],
         next_cursor=next_cursor,
     )
-
-
-@router.get("/incidents/{attempt}/{generation}", summary="Get one incident")
-def incident(
-    use_cases: InjectedUseCases,
-    ref: JobRefParam,
-    attempt: IncidentNumberParam,
-    generation: IncidentNumberParam,
-) -> schemas.IncidentCost:
-    """The incident in which this generation of this attempt failed, and what it cost."""
-    record = use_cases.jobs.incident(use_cases.jobs.job(ref).id, attempt, generation)
-    fields = serialize_incident(record, use_cases.queries.warnings([record.job_id])[record.job_id])
-    return {
-        **fields,
-        "cost": use_cases.costs.price_incidents(record.job_id).get(record.key),
-        "currency": use_cases.costs.currency,
-    }
 
 
 @router.get(

@@ -207,7 +207,9 @@ def serialize_rank(rank: RankReport) -> schemas.Rank:
     )
 
 
-def serialize_incident(incident: Incident, warnings: Sequence[JobEvent]) -> schemas.Incident:
+def serialize_incident(
+    incident: Incident, warnings: Sequence[JobEvent], cost: float | None
+) -> schemas.Incident:
     """Return an incident as the REST API shows it.
 
     ``warnings``: all those of the job.
@@ -243,6 +245,7 @@ def serialize_incident(incident: Incident, warnings: Sequence[JobEvent]) -> sche
         "verification": incident.verification.value if incident.verification else None,
         "verification_detail": incident.verification_detail,
         "at_least": incident.at_least,
+        "cost": cost,
     }
 
 

@@ -56,7 +56,7 @@ def test_what_a_failure_would_cost(server: Running) -> None:
 def test_rest_has_the_same_facts(server: Running) -> None:
     set_prices(server, Price(gpu_hour=3))
     path = f"/api/v1/jobs/{trained(server).id}"
-    found = Client().incident("gpu", 1, 1)
+    found = Client().incidents("gpu")[0]
     assert (found["cost"], found["blamed_node_name"]) == (pytest.approx(9), "gpu")
     assert server.http.get(f"{path}/events?newest_first=true").json()["items"] == server.http.get(f"{path}/events").json()["items"][::-1]
 

@@ -63,7 +63,7 @@ def read_output(*words: str) -> str:
 def test_rest_and_prometheus(server: Running) -> None:
     for totals in (server.http.get(f"/api/v1/jobs/{JOB}/ledger").json(), server.http.get("/api/v1/usage").json()["total"]):
         assert [totals[name] for name in ("cost", "goodput", "cost_of_failures", "held_seconds")] == pytest.approx([100, 0.6, 7, 425])
-    assert server.http.get(f"/api/v1/jobs/{JOB}/incidents/1/0").json()["cost"] == pytest.approx(7)
+    assert server.http.get(f"/api/v1/jobs/{JOB}/incidents").json()["items"][0]["cost"] == pytest.approx(7)
     costs = dict(re.findall(r'keepstep_cost\{bucket="(\w+)".* (.+)', server.http.get("/metrics").text))
     assert [float(costs[name]) for name in ("productive", "recovery", "spare")] == pytest.approx([60, 7, 10])
 

@@ -30,7 +30,7 @@ def test_openapi_has_the_docstrings_of_fields_and_their_figures_are_true(server:
         ("Cluster", "history", f"newest {MAX_HISTORY_EVENTS} alarms"),
         ("LogLine", "text", f"{MAX_CHARACTERS} characters"),
         ("Problem", "errors", f"at most {MAX_PROBLEMS}."),
-        ("IncidentCost", "class", "restart budget"),
+        ("Incident", "class", "restart budget"),
     ):
         assert words in schemas[name]["properties"][field]["description"], name
     assert schemas["Job"]["properties"]["created_at"]["format"] == "date-time"
