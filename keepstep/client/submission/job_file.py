@@ -58,10 +58,12 @@ class _NumbersAsTextLoader(RestrictedYamlLoader):
     """Loads numbers and booleans as they are written."""
 
 
+def _construct_text(loader: _NumbersAsTextLoader, node: Any) -> str:
+    return loader.construct_scalar(node)
+
+
 for _tag in ("int", "float", "bool"):
-    _NumbersAsTextLoader.add_constructor(
-        f"tag:yaml.org,2002:{_tag}", lambda loader, node: loader.construct_scalar(node)
-    )
+    _NumbersAsTextLoader.add_constructor(f"tag:yaml.org,2002:{_tag}", _construct_text)
 
 
 @dataclass(frozen=True)
