@@ -289,6 +289,7 @@ def format_protection(job: Mapping[str, Any]) -> str:
     """
     level: str = job["protection"] or ""
     if level in ("", "snapshots"):
-        return f"{level}. {job['protection_cost']}" if job["rank_loss"] else level
+        # The events of a followed log have no ``rank_loss``.
+        return f"{level}. {job['protection_cost']}" if job.get("rank_loss") else level
     explanation = ". ".join(filter(None, (job["protection_reason"], job["protection_remedy"])))
     return f"{level}. {job['protection_cost']}. {mark_if_from_job(explanation)}"
