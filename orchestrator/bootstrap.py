@@ -31,7 +31,6 @@ from orchestrator.adapters.storage.bundles import BundleStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.storage.location_check import require_home, require_marker
 from orchestrator.adapters.storage.node_check import SharedStorageCheck
-from orchestrator.adapters.storage.uploads import UploadStore
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.access.isolation import DEFAULT_UIDS
 from orchestrator.core.access.user_limits import UserLimits
@@ -423,7 +422,6 @@ def run_control_loops(control: ControlPlane, keep_days: float | None) -> Iterato
             control.references,
             control.store,
             control.bundles,
-            UploadStore(control.layout.uploads),
             control.clock,
             leads,
             keep_days,

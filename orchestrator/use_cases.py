@@ -12,7 +12,6 @@ from typing import Protocol
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.storage.bundles import BundleStore
 from orchestrator.adapters.storage.logs import LogStore
-from orchestrator.adapters.storage.uploads import UploadStore
 from orchestrator.core.access.permissions import AuditRecord
 from orchestrator.core.lifecycle.group_spec import StorageLayout, storage_url
 from orchestrator.core.model.entities import Job
@@ -91,10 +90,6 @@ class UseCases:
     reports: ReportService
     receivers: ReceiverService
     storage_quota: StorageQuota
-
-    @property
-    def uploads(self) -> UploadStore:
-        return UploadStore(self.layout.uploads)
 
     def folder_of(self, job: Job) -> str:
         """Return the URL of the job's folder; for a sweep, that of its best member."""

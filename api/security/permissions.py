@@ -43,9 +43,6 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "DELETE /jobs/{ref}/execs/{id}": (RUN, ""),
     "PUT /bundles/{target}": (RUN, "BundleUpload"),
     "HEAD /bundles/{target}": (RUN, ""),
-    "PUT /uploads/{target}": (RUN, "Upload"),
-    "PUT /uploads/{target}/parts/{checksum}": (RUN, ""),
-    "DELETE /uploads/{target}": (RUN, "UploadDelete"),
     **{
         f"POST /nodes/{{target}}/{verb}": (OPERATE, f"Node{verb.title()}")
         for verb in ("cordon", "drain", "uncordon", "check", "clear")
@@ -69,10 +66,7 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "POST /logout": (VIEW, "Logout"),
     "GET /metrics": (MONITOR, ""),
     **{f"GET /{path}": (ADMINISTER, "") for path in ("users", "audit", "audit/export", "admin")},
-    **{
-        f"GET /{path}": (VIEW, "")
-        for path in ("", "version", "me", "tokens", "usage", "cluster", "uploads")
-    },
+    **{f"GET /{path}": (VIEW, "") for path in ("", "version", "me", "tokens", "usage", "cluster")},
     **{f"GET /{path}": (VIEW, "") for path in ("feed", "curves")},
     **{
         f"GET /{name}{below}": (VIEW, "")

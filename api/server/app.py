@@ -36,7 +36,6 @@ from api.rest.routes import (
     projects,
     receivers,
     reports,
-    uploads,
     users,
 )
 from api.security.auth import AuthMiddleware
@@ -59,7 +58,6 @@ ROUTERS = (
     nodes.router,
     join.router,
     bundles.router,
-    uploads.router,
     projects.router,
     receivers.router,
     users.router,

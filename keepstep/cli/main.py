@@ -36,7 +36,6 @@ from keepstep.cli.commands import (
     run,
     study,
     top,
-    uploads,
     watch,
 )
 from keepstep.cli.output import show, terminal
@@ -69,7 +68,7 @@ SECTIONS = {
         "exec",
         "drill",
     ),
-    "Data and results": ("upload", "files", "download"),
+    "Data and results": ("files", "download"),
     "Nodes": ("node", "join", "top"),
     "Team": ("login", "logout", "project", "user", "token", "target", "audit"),
     "Server": ("up", "down", "demo", "doctor", "db"),
@@ -225,7 +224,6 @@ COMMANDS: list[Callable[..., None]] = [
     jobs.drill,
     top.top,
     live.stacks,
-    uploads.upload,
     files.files,
     files.download,
     accounts.login,

@@ -24,7 +24,6 @@ from keepstep.client.resources.accounts import AccountClient
 from keepstep.client.resources.base import PAGE
 from keepstep.client.resources.nodes import NodeClient
 from keepstep.client.resources.receivers import ReceiverClient
-from keepstep.client.resources.uploads import UploadClient
 from keepstep.client.transport import StreamEvent
 
 if TYPE_CHECKING:
@@ -56,7 +55,7 @@ RECONNECT_S = 1.0
 CheckpointStep = int | Literal["latest"]  # "latest" is the newest intact checkpoint
 
 
-class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
+class Client(NodeClient, AccountClient, ReceiverClient):
     """Talks to a KeepStep server.
 
     ``Client()`` takes the server that KEEPSTEP_SERVER and KEEPSTEP_TOKEN name, else the one that

@@ -79,7 +79,6 @@ from keepstep.schemas.nodes import (
 from keepstep.schemas.problems import FieldProblem, Problem
 from keepstep.schemas.receivers import NewTarget, Target, TargetTest
 from keepstep.schemas.reports import Bar, Chart, Findings, Line, Report, Table
-from keepstep.schemas.uploads import Upload, UploadProgress
 
 __all__ = [
     "AffectedJobs",
@@ -152,8 +151,6 @@ __all__ = [
     "TargetTest",
     "Token",
     "Totals",
-    "Upload",
-    "UploadProgress",
     "Usage",
     "UsageGroup",
     "UsageReport",

@@ -105,7 +105,7 @@ class AuditEntry(TypedDict):
     action: str
     """A stable name such as `JobCancel`."""
     target: str
-    """The job, node, user, token, project or upload."""
+    """The job, node, user, token, project or bundle."""
     project: str
     reason: str
     """Why, in the user's words."""

@@ -29,6 +29,7 @@ def upgrade() -> None:
     _merge_outboxes()
     op.drop_table("past_jobs")
     op.drop_table("past_failures")
+    _turn_uploads_into_paths()
     op.execute("ALTER TABLE jobs DROP COLUMN estimated_start_at")
     _merge_node_columns()
     op.add_column("jobs", sa.Column("first_job_id", sa.Text))
@@ -146,6 +147,21 @@ def _rename_wish(part: dict[str, Any]) -> dict[str, Any]:
     if "wish" in part and ("owner" in part or "address" in part):  # a cordon or a worker
         part["desired"] = part.pop("wish")
     return part
+
+
+def _turn_uploads_into_paths() -> None:
+    """Name each upload by its path. Its owners stay, but it no longer counts toward a limit."""
+    op.drop_table("deleted_uploads")
+    op.execute("DELETE FROM data_references WHERE source LIKE 'upload%'")
+    op.execute("DELETE FROM owners WHERE owner LIKE 'sender%'")
+    op.execute("DELETE FROM stored_items WHERE item LIKE '%-%'")  # a bundle's hash has no dash
+    connection = op.get_bind()
+    storage = connection.scalar(sa.text("SELECT value FROM meta WHERE key = 'storage'"))
+    if storage is None:  # no server has written to any storage
+        return
+    folder = json.dumps(f"{storage.rstrip('/')}/uploads/", ensure_ascii=False).removesuffix('"')
+    renamed = sa.func.replace(JOBS.c.spec, '"upload://', folder)
+    connection.execute(sa.update(JOBS).where(JOBS.c.spec.contains('"upload://')).values(spec=renamed))
 
 
 def _migrate_specs() -> None:

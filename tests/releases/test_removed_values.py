@@ -58,3 +58,12 @@ def test_the_periods_of_a_deleted_job_keep_its_user_and_labels(tmp_path: Path) -
     """
     query = "SELECT DISTINCT user || ' ' || labels FROM periods WHERE job_id = 'job-gone'"
     assert upgrade_with(tmp_path, change, query) == ['ada {"team": "vision"}']
+
+
+def test_an_upload_becomes_a_path(tmp_path: Path) -> None:
+    change = """
+        UPDATE jobs SET spec = json_set(spec, '$.inputs.data', 'upload://data-0123456789abcdef');
+        UPDATE meta SET value = 's3://bucket/keepstep/' WHERE key = 'storage';
+    """
+    inputs = upgrade_with(tmp_path, change, "SELECT DISTINCT json_extract(spec, '$.inputs.data') FROM jobs")
+    assert inputs == ["s3://bucket/keepstep/uploads/data-0123456789abcdef"]

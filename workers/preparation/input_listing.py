@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import gzip
 import json
+from collections.abc import Mapping
 
+from keepstep.common.validation.file_paths import find_file_above
+
+MAX_PATH = 4096  # characters; Linux allows as many bytes
 InputListing = dict[str, tuple[int, str]]  # bytes and version, by relative path
 
 
@@ -43,3 +47,18 @@ def describe_difference(before: InputListing, now: InputListing) -> str | None:
     elif other_count > 1:
         text += f", and {other_count} more files differ"
     return text
+
+
+def check_paths(files: Mapping[str, object]) -> None:
+    """Raise ValueError unless all keys can be the paths of files in one folder."""
+    for path in files:
+        if len(path) > MAX_PATH:
+            raise ValueError(
+                f"the path of the file {path[:60]!r}... has more than {MAX_PATH} characters; "
+                "shorten it"
+            )
+        if any(name in ("", ".", "..") or "\0" in name for name in path.split("/")):
+            raise ValueError(f"{path!r} cannot be the name of a file in a folder")
+        folder = find_file_above(path, files)
+        if folder is not None:
+            raise ValueError(f"{folder!r} is both a file and a folder")

@@ -8,6 +8,8 @@ Listing and copying raise UnusableJob and errors of storage.
 
 from __future__ import annotations
 
+import hashlib
+import json
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -18,13 +20,12 @@ from typing import Any, Protocol
 import fsspec
 import xxhash
 
-from keepstep.client.transfer import upload_manifest
-from keepstep.client.transfer.folder_walk import walk_files
 from keepstep.protocol.node_files import open_job_file
 from keepstep.state.tree import StateError
 from workers.contract.group_spec import InputSpec
 from workers.files.outputs import read_manifest
 from workers.preparation.context import UnusableJob
+from workers.preparation.folder_walk import walk_files
 from workers.preparation.input_listing import InputListing
 from workers.storage.folders import CHUNK, local_path, open_folder, read_small_file
 
@@ -42,6 +43,7 @@ VERSIONS = (
     "LastModified",
     "last_modified",
 )
+MAX_UPLOAD_MANIFEST = 128 << 20  # bytes
 S3 = ("s3://", "s3a://")
 S3_RANGES = 16  # at a time, over all files; s3fs holds each in memory, 50 MiB
 S3_OPTIONS = {
@@ -218,7 +220,11 @@ class _OutputSource(_PathSource):
 
 
 class _UploadSource:
-    """The parts that ``keepstep upload`` has stored."""
+    """A folder that release 0.3 has stored with ``keepstep upload``.
+
+    Its files lie end to end, cut into parts of equal size. Each part is named after its SHA-256,
+    and the folder's name ends with that of its manifest.
+    """
 
     in_place: Path | None = None
 
@@ -226,54 +232,47 @@ class _UploadSource:
         self._folder = open_folder(url)
         self._id = url.rpartition("/")[2]
 
-    def _read_manifest(self) -> upload_manifest.UploadManifest:
-        data = read_small_file(self._folder, upload_manifest.MANIFEST, upload_manifest.MAX_MANIFEST)
-        if not upload_manifest.matches_upload_id(self._id, data):
+    def _read_manifest(self) -> Any:
+        data = read_small_file(self._folder, "manifest.json", MAX_UPLOAD_MANIFEST)
+        if not self._id.endswith(hashlib.sha256(data).hexdigest()[:16]):
             raise self._make_damage_error("its list of files")
-        return upload_manifest.UploadManifest.parse(data)
+        return json.loads(data)
 
     def listing(self) -> InputListing:
         try:
-            return {path: (size, self._id) for path, size in self._read_manifest().files.items()}
+            return {path: (size, self._id) for path, size in self._read_manifest()["files"].items()}
         except FileNotFoundError:
             return {}
 
     def tasks(self, listing: InputListing, into: Path) -> Iterator[CopyTask]:
-        """Yield a download for each part of the upload, with the pieces of files that it holds."""
-        manifest = self._read_manifest()
-        for part, spans in zip(
-            manifest.parts,
-            upload_manifest.split_into_parts(manifest.files, manifest.part_bytes),
-            strict=True,
-        ):
-            yield partial(self._copy_part, part, spans, into)
+        yield partial(self._unpack, into)
 
-    def _copy_part(
-        self, part: str, spans: list[upload_manifest.FileSpan], into: Path, advance: ByteCallback
-    ) -> None:
-        """Download a part, which is named after its checksum, and spread it over its files."""
-        try:
-            data = b"".join(self._folder.child(upload_manifest.PARTS).read(part))
-        # A missing part fails the checksum below, and so is reported as damage.
-        except FileNotFoundError:
-            data = b""
-        if upload_manifest.part_checksum(data) != part:
-            first_path, _, _ = spans[0]
-            raise self._make_damage_error(repr(first_path))
-        unwritten = memoryview(data)
-        # A part holds pieces of several files, one after the other. ``spans`` says where each goes.
-        for path, offset, length in spans:
-            # The file exists already. Don't truncate it, because other parts write to it too.
+    def _unpack(self, into: Path, advance: ByteCallback) -> None:
+        manifest = self._read_manifest()
+        parts = iter(manifest["parts"])
+        unwritten = memoryview(b"")
+        for path, size in manifest["files"].items():
             with (into / path).open("r+b") as file:
-                file.seek(offset)
-                file.write(unwritten[:length])
-            unwritten = unwritten[length:]
-        advance(len(data))
+                while file.tell() < size:
+                    if not unwritten:
+                        unwritten = memoryview(self._read_part(next(parts), path))
+                        advance(len(unwritten))
+                    count = file.write(unwritten[: size - file.tell()])
+                    unwritten = unwritten[count:]
+
+    def _read_part(self, checksum: str, path: str) -> bytes:
+        try:
+            data = b"".join(self._folder.child("parts").read(checksum))
+        except FileNotFoundError:
+            raise self._make_damage_error(repr(path)) from None
+        if not hashlib.sha256(data).hexdigest().startswith(checksum):
+            raise self._make_damage_error(repr(path))
+        return data
 
     def _make_damage_error(self, what: str) -> UnusableJob:
         return UnusableJob(
             f"upload {self._id} is damaged at {what}; "
-            f"run `keepstep upload --delete {self._id}`, and upload it again"
+            "copy the data to a shared disk or a bucket, and name that place in `inputs`"
         )
 
 

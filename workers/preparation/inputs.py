@@ -30,8 +30,6 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from keepstep.client.transfer.folder_walk import walk_files
-from keepstep.client.transfer.upload_manifest import check_paths
 from keepstep.common.formatting.units import format_mib_or_gib
 from keepstep.protocol.node_files import read_job_text
 from workers.contract.group_spec import InputSpec
@@ -43,8 +41,10 @@ from workers.preparation.context import (
     PreparationContext,
     UnusableJob,
 )
+from workers.preparation.folder_walk import walk_files
 from workers.preparation.input_listing import (
     InputListing,
+    check_paths,
     decode_listing,
     describe_difference,
     encode_listing,

@@ -1,1 +1,1 @@
-"""The methods of ``Client`` for nodes, accounts, receivers and uploads."""
+"""The methods of ``Client`` for nodes, accounts and receivers."""

@@ -99,7 +99,7 @@ def _describe_largest(files: tuple[IncludedFile, ...]) -> str:
     listed = ", ".join(f"{name} {format_mib(size)}" for name, size in largest)
     return (
         f"Largest: {listed}. Leave what the job does not need out with .keepstepignore; "
-        "send data with `keepstep upload`"
+        "name data in `inputs`"
     )
 
 

@@ -1,1 +1,1 @@
-"""Uploads data to the server, and downloads a job's files."""
+"""Downloads a job's files."""

@@ -73,7 +73,7 @@ def insert_job(
 ) -> None:
     """Insert a new job with its labels, its first event and its encrypted (``sealed``) secrets.
 
-    ``references`` are the checkpoints, outputs, uploads and bundles that the job needs.
+    ``references`` are the checkpoints, outputs and bundles that the job needs.
     """
     connection.execute(insert(JOBS), encode_row(JOBS, job))
     insert_references(connection, job.id, references)

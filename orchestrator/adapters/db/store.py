@@ -189,7 +189,7 @@ class SqlStore(JobQueries):
         Return (existing job, False) if ``idempotency_key`` has already made one, or if an equal
         retry is still active.
 
-        ``sealed``: the job's encrypted secrets. ``by_path``: the data of other jobs and uploads
+        ``sealed``: the job's encrypted secrets. ``by_path``: the data of other jobs
         that the paths in its spec lead to. Raises KeyReusedError, and like ``lock_sources`` and
         ``enforce_user_limits``.
         """
@@ -672,4 +672,12 @@ def _rewrite_urls(connection: Connection, old_prefix: str, new_prefix: str) -> N
         update(JOBS)
         .where(JOBS.c.origin.contains(old_json, autoescape=True))
         .values(origin=func.replace(JOBS.c.origin, old_json, new_json))
+    )
+    # Specs name the uploads of release 0.3 by their paths.
+    old_json = to_json(f"{old_prefix}uploads/").decode().removesuffix('"')
+    new_json = to_json(f"{new_prefix}uploads/").decode().removesuffix('"')
+    connection.execute(
+        update(JOBS)
+        .where(JOBS.c.spec.contains(old_json, autoescape=True))
+        .values(spec=func.replace(JOBS.c.spec, old_json, new_json))
     )

@@ -187,8 +187,6 @@ REFERENCES = Table(
     Index(None, "source"),
 )
 
-# A submit may have seen such an upload in storage just before its deletion.
-DELETED_UPLOADS = Table("deleted_uploads", METADATA, Column("id", Text, primary_key=True))
 
 REPORTS = Table("reports", METADATA, _job_id(primary_key=True), _json("report"))  # of studies
 
@@ -493,7 +491,7 @@ TOKENS = Table(
     UniqueConstraint("sha256"),
 )
 
-# Who may use a bundle or an upload.
+# Who may use a bundle, or an upload of release 0.3.
 OWNERS = Table(
     "owners",
     METADATA,
@@ -501,7 +499,7 @@ OWNERS = Table(
     Column("owner", Text, primary_key=True),
 )
 
-# The bundles and uploads that count against each user's limit.
+# The bundles that count against each user's limit.
 STORED_ITEMS = Table(
     "stored_items",
     METADATA,

@@ -1,1 +1,1 @@
-"""The server's access to storage: code bundles, uploads, logs and checkpoints."""
+"""The server's access to storage: code bundles, logs and checkpoints."""

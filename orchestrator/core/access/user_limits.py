@@ -42,7 +42,7 @@ class UserLimits:
         if total_bytes <= self.storage_gb * GB:
             return None
         return (
-            f"user {user} would have {total_bytes / GB:g} GB of uploads, code and checkpoints, "
+            f"user {user} would have {total_bytes / GB:g} GB of code and checkpoints, "
             f"and the limit is {self.storage_gb:g} GB. "
-            "Delete old jobs or uploads, or ask an admin to raise the setting user_storage_gb"
+            "Delete old jobs, or ask an admin to raise the setting user_storage_gb"
         )

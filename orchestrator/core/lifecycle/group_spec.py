@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
-from keepstep.client.transfer.upload_manifest import SCHEME
 from keepstep.protocol.rank_config import TrialConfig
 from orchestrator.core.actions import CreateGroup
 from orchestrator.core.model.entities import Attempt, Job, JobDependencies
@@ -25,6 +25,7 @@ from workers.contract.group_spec import (
 )
 
 T = TypeVar("T")
+UPLOAD_ID = re.compile(r"[A-Za-z0-9_-]+-[0-9a-f]{16}")
 
 
 @dataclass(frozen=True)
@@ -34,10 +35,11 @@ class StorageLayout:
     jobs: str
     bundles: str
 
-    @property
-    def uploads(self) -> str:
-        """The folder of uploaded inputs, which lies beside that of the bundles."""
-        return f"{self.bundles.rpartition('/')[0]}/uploads"
+    def find_upload(self, url: str) -> str | None:
+        """Return the id of the upload of release 0.3 that has this path; None for other places."""
+        folder, _, name = url.rpartition("/")
+        uploads = f"{self.bundles.rpartition('/')[0]}/uploads"
+        return name if folder == uploads and UPLOAD_ID.fullmatch(name) else None
 
     def folder_of(self, job: Job) -> str:
         return storage_url(job.id, job.spec, self)
@@ -124,7 +126,7 @@ def build_group_spec(job: Job, attempt: Attempt, layout: StorageLayout) -> Group
 def _build_input_spec(
     name: str, source: str | JobOutput, chain: JobDependencies, layout: StorageLayout
 ) -> InputSpec:
-    """Resolve an input to its URL. It is another job's output, an upload, or already a path.
+    """Resolve an input to its URL. It is another job's output, or already a path.
 
     The output of a sweep is that of its best member.
     """
@@ -132,9 +134,7 @@ def _build_input_spec(
         producer = chain.winners.get(source.job, source.job)
         jobs_folder = (source.storage or layout.jobs).rstrip("/")
         return InputSpec(name, f"{jobs_folder}/{producer}/outputs/{source.output}", "output")
-    if source.startswith(SCHEME):
-        return InputSpec(name, f"{layout.uploads}/{source.removeprefix(SCHEME)}", "upload")
-    return InputSpec(name, source)
+    return InputSpec(name, source, "upload" if layout.find_upload(source) else "place")
 
 
 def _build_trial(spec: JobSpec, first_step: int) -> TrialConfig | None:

@@ -7,7 +7,6 @@ from typing import Annotated
 
 from pydantic import BeforeValidator, Field, StringConstraints, ValidationError, ValidationInfo
 
-from keepstep.client.transfer.upload_manifest import SCHEME, UPLOAD_ID
 from keepstep.common.validation.secret_detection import has_url_secret
 from orchestrator.core.spec.sections import SpecSection
 from orchestrator.core.spec.value_types import STORED, make_spec_error
@@ -38,7 +37,7 @@ class JobOutput(SpecSection):
 
 
 def _parse_source(value: object, info: ValidationInfo) -> object:
-    """Validate where an input comes from: a path, a URL, an upload, or another job's output.
+    """Validate where an input comes from: a path, a URL, or another job's output.
 
     This reports one error, where pydantic would report one for each form that it might have.
     """
@@ -51,14 +50,17 @@ def _parse_source(value: object, info: ValidationInfo) -> object:
     # fsspec would take "::" for a chain of URLs.
     if not _PATH_OR_URL.fullmatch(value) or "::" in value:
         raise make_spec_error(
-            f"{_FORMS}; to use a folder of your own machine, run `keepstep upload FOLDER`"
+            f"{_FORMS}; to use a folder of your own machine, copy it to a shared disk or a bucket"
         )
-    if value.startswith(SCHEME) and not re.fullmatch(UPLOAD_ID, value.removeprefix(SCHEME)):
-        raise make_spec_error("is not an upload; `keepstep upload --list` shows them")
+    if value.startswith("upload://") and info.context != STORED:
+        raise make_spec_error(
+            "cannot start with upload:// any more; name an existing upload by its path, "
+            "STORAGE/uploads/ID, and put new data on a shared disk or into a bucket"
+        )
     if value.startswith(("http://", "https://")):
         raise make_spec_error(
             "must not be a web address, because KeepStep cannot list it or notice changes; "
-            "download it, then `keepstep upload` it"
+            "download it to a shared disk or a bucket"
         )
     # A spec from the database may be older than this rule, and must still load.
     if has_url_secret(value) and info.context != STORED:

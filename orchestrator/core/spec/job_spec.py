@@ -198,7 +198,7 @@ class JobSpec(SpecSection):
         description=(
             "Data to read under `inputs/NAME`: at most 64 names of up to 100 letters, "
             "digits and . _ -, each with an absolute path, a URL such as `s3://bucket/folder`, "
-            "what `keepstep upload` printed, or `{job: id or name, output: name}`."
+            "or `{job: id or name, output: name}`."
         ),
     )
     start_from: StartFrom | None = Field(

@@ -1,4 +1,4 @@
-"""References: which job needs which checkpoint, output, upload or bundle. PURE."""
+"""References: which job needs which checkpoint, output or bundle. PURE."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
-from keepstep.client.transfer.upload_manifest import SCHEME
 from orchestrator.core.spec.inputs import JobOutput
 from orchestrator.core.spec.job_spec import JobSpec
 from workers.contract.messages import Origin
@@ -26,9 +25,9 @@ class ReferenceKind(StrEnum):
 
 @dataclass(frozen=True)
 class DataReference:
-    """A job's need for a checkpoint, output, upload or bundle.
+    """A job's need for a checkpoint, output or bundle.
 
-    ``source``: a job's id, ``upload://ID`` or a bundle's sha256. ``checkpoint``: the name of a
+    ``source``: a job's id or a bundle's sha256. ``checkpoint``: the name of a
     checkpoint's folder in that job, or ALL_CHECKPOINTS.
     """
 
@@ -58,8 +57,6 @@ def list_named_references(spec: JobSpec, origin: Origin | None) -> Iterator[Data
     for source in spec.inputs.values():
         if isinstance(source, JobOutput):
             yield DataReference(ReferenceKind.INPUT, source.job)
-        elif source.startswith(SCHEME):  # an upload
-            yield DataReference(ReferenceKind.INPUT, source)
 
 
 def list_paths(spec: JobSpec, origin: Origin | None) -> Iterator[tuple[ReferenceKind, str]]:
@@ -73,8 +70,7 @@ def list_paths(spec: JobSpec, origin: Origin | None) -> Iterator[tuple[Reference
     if spec.checkpoint.storage is not None:
         yield ReferenceKind.STORAGE, spec.checkpoint.storage
     for source in spec.inputs.values():
-        # The outputs of jobs and uploads, which begin with SCHEME, are named by id.
-        if isinstance(source, str) and not source.startswith(SCHEME):
+        if isinstance(source, str):
             yield ReferenceKind.INPUT, source
 
 

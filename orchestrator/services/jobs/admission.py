@@ -8,11 +8,10 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from urllib.parse import unquote
 
-from keepstep.client.transfer.upload_manifest import SCHEME
 from keepstep.common.formatting.units import format_quantity
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.core.access.permissions import ALL_PROJECTS, Permission
-from orchestrator.core.lifecycle.group_spec import build_storage_layout, storage_url
+from orchestrator.core.lifecycle.group_spec import StorageLayout, build_storage_layout, storage_url
 from orchestrator.core.model.node_labels import matches_gpu_type
 from orchestrator.core.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
@@ -41,7 +40,7 @@ def admit_job(
         foreign_paths = [
             path for other in projects.values() if other is not project for path in other.paths
         ]
-        for field, url in _list_places(spec):
+        for field, url in _list_places(spec, build_storage_layout(closed[0])):
             problem = _explain_forbidden_place(url, project, closed, foreign_paths, queries)
             if not problem and field == "checkpoint.storage":
                 problem = _explain_forbidden_storage(url, project, queries)
@@ -133,10 +132,11 @@ def _largest_quota(project: Project, types: Sequence[str]) -> int:
     return max((gpus for name, gpus in project.quota.items() if may_apply(name)), default=0)
 
 
-def _list_places(spec: JobSpec) -> Iterator[tuple[str, str]]:
+def _list_places(spec: JobSpec, layout: StorageLayout) -> Iterator[tuple[str, str]]:
     """Yield the field and the value of each path or URL that KeepStep opens for the job."""
     for name, url in spec.inputs.items():
-        if isinstance(url, str) and not url.startswith(SCHEME):  # neither an output nor an upload
+        # ``InputChecks`` decides who may read an output or an upload.
+        if isinstance(url, str) and not layout.find_upload(url):
             yield f"inputs.{name}", url
     start_from = spec.start_from
     if start_from is not None and start_from.path is not None and not start_from.in_working_dir:

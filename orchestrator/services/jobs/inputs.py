@@ -7,9 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from keepstep.client.transfer.upload_manifest import SCHEME
 from orchestrator.adapters.db.repositories.queries import JobQueries
-from orchestrator.adapters.storage.uploads import UploadStore
 from orchestrator.core.lifecycle.group_spec import StorageLayout, storage_url
 from orchestrator.core.model.entities import Job
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
@@ -53,9 +51,8 @@ class InputChecks:
             try:
                 if isinstance(source, JobOutput):
                     inputs[name] = self._resolve_output(source, spec, queries)
-                elif source.startswith(SCHEME):
-                    self._check_upload(source.removeprefix(SCHEME), ownership)
                 else:
+                    self._check_upload(source, ownership)
                     self._check_path_or_url(source, spec)
             except (_UnusableInputError, NotFoundError) as error:
                 problems.append(FieldError(f"inputs.{name}", str(error)))
@@ -98,22 +95,13 @@ class InputChecks:
         self._ask_storage(check)
         return JobOutput(job=job.id, output=wanted.output, storage=job.spec.checkpoint.storage)
 
-    def _check_upload(self, upload_id: str, ownership: OwnershipService) -> None:
-        """Refuse an upload that is incomplete, or that the user may not use."""
-        # Another user's upload looks like a missing one.
-        if not ownership.may_use(upload_id):
+    def _check_upload(self, url: str, ownership: OwnershipService) -> None:
+        """Refuse an upload of release 0.3 that belongs to others."""
+        upload_id = self._layout.find_upload(url)
+        if upload_id and not ownership.may_use(upload_id):
             raise _UnusableInputError(
-                f"upload {upload_id} does not exist; `keepstep upload --list` shows yours"
+                f"{url} is not an upload of you or your projects; correct the path"
             )
-
-        def check() -> None:
-            if not UploadStore(self._layout.uploads).get(upload_id).complete:
-                raise _UnusableInputError(
-                    f"upload {upload_id} is incomplete; "
-                    "run `keepstep upload` with the same folder again to finish it"
-                )
-
-        self._ask_storage(check)
 
     def _ask_storage(self, check: Callable[[], None]) -> None:
         """Run a check with a time limit. Raise a failure of storage as Unavailable."""
@@ -145,7 +133,7 @@ class InputChecks:
             remedy = (
                 "correct the URL"
                 if path is None
-                else "correct the path, or send a folder of your own machine with `keepstep upload`"
+                else "correct the path, or copy the data to a shared disk or a bucket"
             )
             raise _UnusableInputError(f"{url} does not exist; {remedy}")
 

@@ -1,6 +1,6 @@
 """Finds out whose data the paths of a job lead to, and refuses to give up data that a job needs.
 
-A "reference" records that a job needs some data. Its source is another job's folder, an upload or a
+A "reference" records that a job needs some data. Its source is another job's folder or a
 bundle of code. The jobs that still need some data are its "dependents".
 """
 
@@ -11,7 +11,6 @@ import os
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from keepstep.client.transfer.upload_manifest import SCHEME
 from keepstep.snapshot.formats.checkpoint_format import FOLDER, parse_folder_name
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.access.permissions import Permission
@@ -63,7 +62,7 @@ class DataReferences(ScopedService):
         self._calls = BoundedExecutor(64)
 
     def resolve_paths(self, paths: Iterable[tuple[ReferenceKind, str]]) -> set[DataReference]:
-        """Return a reference for each job, upload or bundle that a path leads into or through.
+        """Return a reference for each job or bundle that a path leads into or through.
 
         ``paths``: each path or URL with the way in which a job uses it.
         """
@@ -87,10 +86,7 @@ class DataReferences(ScopedService):
         }
 
     def _find_sources(self, kind: ReferenceKind, place: str) -> Iterator[DataReference]:
-        """Yield a reference for each upload, bundle or job folder that contains ``place``."""
-        names = _split_below(place, self._layout.uploads)
-        if names:
-            yield DataReference(kind, SCHEME + names[0])
+        """Yield a reference for each bundle or job folder that contains ``place``."""
         names = _split_below(place, self._layout.bundles)
         if names:
             yield DataReference(ReferenceKind.BUNDLE, names[0].removesuffix(".zip"))
@@ -104,7 +100,7 @@ class DataReferences(ScopedService):
                 yield DataReference(kind, owner.id, _find_checkpoint(kind, names))
 
     def refuse_nested_storage(self, spec: JobSpec) -> None:
-        """Raise InvalidSpecError if the job's storage is in another job's folder or an upload."""
+        """Raise InvalidSpecError if the job's storage is in another job's folder."""
         storages = [
             (kind, url) for kind, url in list_paths(spec, None) if kind is ReferenceKind.STORAGE
         ]
@@ -123,16 +119,6 @@ class DataReferences(ScopedService):
         Also raises RefusedError ``checkpoint_pinned``, ``member_in_use``.
         """
         self._refuse_if_needed(f"delete job {job_id}", self._store.begin_delete(job_id, now))
-
-    def begin_upload_deletion(self, upload_id: str) -> None:
-        """Close an upload to new jobs, until ``reopen_upload``."""
-        self._refuse_if_needed(
-            f"delete upload {upload_id}", self._store.references.begin_upload_deletion(upload_id)
-        )
-
-    def reopen_upload(self, upload_id: str) -> None:
-        """Let new jobs use an upload that was sent again after its deletion."""
-        self._store.references.reopen_upload(upload_id)
 
     def begin_unpin(self, checkpoint: TrackedCheckpoint) -> None:
         """Mark a checkpoint as unpinned. Only then may its pin leave storage."""

@@ -1,4 +1,4 @@
-"""Deletes ended jobs after ``keep_days``, code bundles that no job uses, and abandoned uploads.
+"""Deletes ended jobs after ``keep_days``, and code bundles that no job uses.
 
 Also finishes interrupted deletions.
 
@@ -18,7 +18,6 @@ from contextlib import AbstractContextManager
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.bundles import BundleStore
-from orchestrator.adapters.storage.uploads import UploadStore
 from orchestrator.errors import NotFoundError, RefusedError, Unavailable, UnreadableRecordError
 from orchestrator.ports import WallClock
 from orchestrator.services.jobs.deletion import DeletionService
@@ -29,11 +28,10 @@ _log = logging.getLogger(__name__)
 INTERVAL_S = 600.0
 UNUSED_S = 24 * 3600.0
 DAY = 24 * 3600.0
-ABANDONED_S = 7 * DAY  # for an incomplete upload
 
 
 class RetentionLoop:
-    """Deletes old jobs, unused bundles and abandoned uploads.
+    """Deletes old jobs and unused bundles.
 
     ``keep_days``: None keeps ended jobs forever. ``leads`` returns whether this server is the
     leader.
@@ -45,7 +43,6 @@ class RetentionLoop:
         references: DataReferences,
         store: SqlStore,
         bundles: BundleStore,
-        uploads: UploadStore,
         clock: WallClock,
         leads: Callable[[], bool],
         keep_days: float | None,
@@ -55,7 +52,6 @@ class RetentionLoop:
         self._store = store
         self._bundles = bundles
         self._clock = clock
-        self._uploads = uploads
         self._is_leader = leads
         self._keep_days = keep_days
         self._stopping = threading.Event()
@@ -72,11 +68,6 @@ class RetentionLoop:
             expired_ids = self._store.ended_before(now - self._keep_days * DAY)
             self._delete_jobs(expired_ids, f"it ended more than {self._keep_days:g} days ago")
         self._remove_unused_bundles(untouched_since=now - UNUSED_S)
-        # Remove the abandoned uploads that no job refers to, and then the records of their owners
-        # and sizes.
-        needed = self._references.list_needed_sources()
-        removed_uploads = self._uploads.remove_incomplete(now - ABANDONED_S, needed)
-        self._store.projects.forget(removed_uploads)
 
     def _remove_unused_bundles(self, untouched_since: float) -> None:
         """Remove unneeded bundles and partial files that are untouched since a Unix time."""

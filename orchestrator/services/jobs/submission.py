@@ -238,12 +238,12 @@ class SubmissionService(ScopedService):
         ``key`` is the idempotency key. ``request_hash`` does not cover the ``secret_values``.
         """
         script_warnings = self._validator.check_script(job.spec)
-        # The job's paths may lead to uploads or to other jobs' data. Record those, so that they are
+        # The job's paths may lead to other jobs' data. Record those, so that they are
         # not deleted.
         path_references = self._validator.resolve_paths(job)
         job = replace(job, project=job.spec.project or DEFAULT_PROJECT, user=self.principal.user)
         key = self._scope_key(key)
-        # The project's other users may now use the job's code and uploads too.
+        # The project's other users may now use the job's code too.
         self._ownership.add_project_as_owner(job.spec, job.project)
         if job.parent is not None:
             # Choose a retry's Unix user now. The choice depends on who wrote the parent's code, and

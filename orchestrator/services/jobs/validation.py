@@ -85,7 +85,7 @@ class SpecValidator(ScopedService):
 
         References to other jobs, whose outputs it reads or which it awaits, become job ids.
         ``new_storage``: also check that ``checkpoint.storage`` is usable, and is not inside another
-        job's folder or an upload. Raises InvalidSpecError, RefusedError ``storage_unusable``.
+        job's folder. Raises InvalidSpecError, RefusedError ``storage_unusable``.
         """
         if spec.max_cost is not None:
             self._costs.require_prices()
@@ -162,7 +162,7 @@ class SpecValidator(ScopedService):
         )
 
     def resolve_paths(self, job: Job) -> set[DataReference]:
-        """Return a reference to each job, upload or bundle that a new job's paths lead into.
+        """Return a reference to each job or bundle that a new job's paths lead into.
 
         Saved references keep that data from being deleted. Raises InvalidSpecError if it is gone
         already.

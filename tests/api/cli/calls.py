@@ -80,6 +80,6 @@ def server_commands(folder: Path, runs: str, ended: str) -> dict[str, list[str]]
         "retry": [ended, "-d"], "wait": [ended], "drill": [runs, "kill"], "cancel": [runs], "delete": [ended],
         "top": ["--once"], "metrics": [runs], "usage": [], "open": [runs, "--no-browser"],
         "stacks": [runs], "exec": [runs, "true"], "run": ["-d", "--set", "working_dir=null", "true"],
-        "files": [runs], "download": [runs, "work", "-o", str(folder)], "upload": ["--list"],
+        "files": [runs], "download": [runs, "work", "-o", str(folder)],
         "report": [runs], "set": [runs, "--max-cost", "none"],
     }  # fmt: skip

@@ -106,7 +106,7 @@ def test_only_these_print_around_the_guard() -> None:
     around = re.compile(r"\braw_stream\(|\.buffer\b|__stdout__|__stderr__|os\.write\(")
     found = {str(path.relative_to(top)) for top in CLI for path in top.rglob("*.py") if around.search(path.read_text())}
     output = {"output/terminal.py", "output/show.py", "output/follow.py"}
-    commands = ("checkpoints", "live", "uploads", "files")
+    commands = ("checkpoints", "live", "files")
     assert found == {"demo.py", *output, *(f"commands/{name}.py" for name in commands)}
 
 

@@ -43,7 +43,6 @@ def check_client(python: str, system: str, server: Running, folder: Path) -> Non
         "submit": f"submit -d -f {code}/job.json --set env.LR=1e-4",
         "run": "run -d --set working_dir=null ls -l",
         "ls": "ls",
-        "upload": f"upload {code}",
         "download": f"download {job} model -o {folder}/got",
         "export": f"checkpoints export {job} --part w -o {folder}/w.safetensors",
         "mistake": "ls --json --limit many",

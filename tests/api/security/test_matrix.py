@@ -13,7 +13,7 @@ from tests.api.conftest import Running
 from tests.api.security.conftest import Team
 
 ROLES = ("viewer", "submitter", "operator", "admin")
-VALUES = {"sha256": "a" * 64, "upload_id": f"data-{'a' * 16}", "checksum": "a" * 32, "name": "x", "token_id": "x", "exec_id": "x"}
+VALUES = {"sha256": "a" * 64, "name": "x", "token_id": "x", "exec_id": "x"}
 NODE_VERBS = ("cordon", "drain", "uncordon", "check", "clear")
 
 

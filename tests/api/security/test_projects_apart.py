@@ -11,11 +11,9 @@ import httpx
 import pytest
 
 from api.security import auth
-from keepstep.client import Client
-from keepstep.client.transfer.upload_manifest import PART_BYTES, UploadManifest, make_upload_id, part_checksum
 from orchestrator.core.model.states import JobState
 from tests.api.archives import zipped
-from tests.api.conftest import TOKEN
+from tests.api.old_uploads import write_upload
 from tests.api.pages.histories import trained
 from tests.api.security.conftest import Team
 from tests.api.server_state import change_job, store_checkpoints
@@ -109,28 +107,13 @@ def test_knowing_the_hash_of_a_bundle_is_not_enough(team: Team, ann: httpx.Clien
     assert eve.post("/jobs", files={"spec": json.dumps(team.server.spec()), "code": code}).status_code == 201
 
 
-def test_nor_the_id_of_an_upload(team: Team, ann: httpx.Client, eve: httpx.Client, tmp_path_factory: pytest.TempPathFactory) -> None:
-    ((folder := tmp_path_factory.mktemp("data")) / "a.txt").write_text("secret")
-    upload = Client(team.server.address, team.tokens["ann"]).upload(folder)
-    assert [len(client.get("/uploads").json()["items"]) for client in (ann, eve)] == [1, 0]
-    assert refused(submit(team, eve, inputs={"x": upload["input"]})) == ["inputs.x"]
-    assert [client.delete(f"/uploads/{upload['id']}").status_code for client in (eve, ann)] == [404, 204]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("eve_is_first", [False, True])
-def test_nor_its_manifest(team: Team, eve: httpx.Client, tmp_path: Path, eve_is_first: bool) -> None:
-    (file := tmp_path / "data").write_bytes(b"secret")
-    manifest = UploadManifest({"data": 6}, PART_BYTES, [part_checksum(b"secret")]).encode()
-    route = f"/uploads/{make_upload_id('data', manifest)}"
-    if eve_is_first:
-        eve.put(route, content=manifest).raise_for_status()
-    upload = Client(team.server.address, TOKEN).upload(file)
-    assert eve.put(route, content=manifest).json()["upload"]["id"] == upload["id"]
-    assert refused(submit(team, eve, inputs={"x": upload["input"]})) == ["inputs.x"]
-    assert eve.delete(route).status_code == 403
-    Client(team.server.address, team.tokens["eve"]).upload(file)
-    assert submit(team, eve, inputs={"x": upload["input"]}).status_code == 201
+def test_nor_the_id_of_an_upload(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
+    upload = write_upload(team.server.state_dir / "storage", {"a.txt": b"secret"})
+    project = submit(team, ann).json()["project"]
+    team.server.control.store.projects.add_owner([upload.name], f"project:{project}")
+    assert submit(team, ann, inputs={"x": str(upload)}).status_code == 201
+    for path in (upload, upload / "parts", upload.parent):
+        assert refused(submit(team, eve, inputs={"x": str(path)})) == ["inputs.x"]
 
 
 @pytest.mark.slow

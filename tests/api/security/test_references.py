@@ -15,7 +15,6 @@ from sqlalchemy import update
 from keepstep.client import Client
 from orchestrator.adapters.db.statements import insert_job
 from orchestrator.adapters.db.tables import EVENTS
-from orchestrator.adapters.storage.uploads import UploadStore
 from orchestrator.core.model.states import JobState
 from orchestrator.core.submission.references import list_named_references, list_paths
 from orchestrator.services.jobs.retention import RetentionLoop
@@ -73,7 +72,6 @@ def expire(server: Running) -> None:
         control.references,
         control.store,
         control.bundles,
-        UploadStore(control.layout.uploads),
         control.clock,
         lambda: True,
         1,
@@ -146,16 +144,6 @@ def test_a_bundle_stays_for_its_code_and_for_a_checkpoint_in_it(server: Running)
     store_job(server, Origin("", f"{checkpoint}/a.tar", 5), bundle=code.stem)  # a retry with new code
     expire(server)
     assert sorted(code.parent.iterdir()) == [code, checkpoint]
-
-
-def test_a_path_into_an_upload_keeps_it_and_a_deleted_one_can_come_back(server: Running, source: SourceJob) -> None:
-    upload = Client().upload(source.folder / "outputs")
-    reader = server.submit(inputs={"data": f"{server.control.layout.uploads}/{upload['id']}"})["id"]
-    assert reader in conflict(server.http.delete(f"/api/v1/uploads/{upload['id']}"))
-    end(server, reader)
-    Client().delete_upload(upload["id"])
-    Client().upload(source.folder / "outputs")
-    server.submit(inputs={"data": upload["input"]})
 
 
 def test_a_needed_checkpoint_stays_pinned_and_is_not_pruned(server: Running, source: SourceJob) -> None:

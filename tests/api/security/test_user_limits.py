@@ -12,11 +12,9 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import Any
 
-import httpx
 import pytest
 from sqlalchemy import update
 
-from keepstep.client.transfer.upload_manifest import UploadManifest, make_upload_id, part_checksum
 from orchestrator.adapters.db.engine import write_transaction
 from orchestrator.adapters.db.tables import JOBS
 from tests.api.conftest import TOKEN, Running
@@ -107,52 +105,6 @@ def test_sets_count_with_their_parallel_members(server: Running, team: Team) -> 
     assert [ann.post("/jobs", json=sweep).status_code for _ in range(6)] == [201] * 5 + [409]
 
 
-def announce(client: httpx.Client, data: bytes) -> httpx.Response:
-    manifest = UploadManifest({"a": len(data)}, len(data), [part_checksum(data)]).encode()
-    return client.put(f"/uploads/{make_upload_id('a', manifest)}", content=manifest)
-
-
-def send_part(client: httpx.Client, upload: str, data: bytes) -> httpx.Response:
-    return client.put(f"/uploads/{upload}/parts/{part_checksum(data)}", content=data)
-
-
-def test_uploads_count_until_they_are_deleted(server: Running, team: Team) -> None:
-    set_limits(server, storage_gb=100 * KB_IN_GB)
-    ann = team.add("ann", "submitter", "default")
-    first, second = b"1" * 60_000, b"2" * 60_000
-    upload = announce(ann, first).json()["upload"]["id"]
-    send_part(ann, upload, first).raise_for_status()
-    assert announce(ann, first).json()["missing"] == []
-    assert announce(ann, second).json()["code"] == "storage_limit"
-    assert announce(team.add("boss", "admin"), first + second).is_success
-    ann.delete(f"/uploads/{upload}").raise_for_status()
-    assert announce(ann, second).is_success
-
-
-@pytest.mark.slow
-def test_data_that_is_sent_again_counts_once(server: Running, team: Team) -> None:
-    set_limits(server, storage_gb=100 * KB_IN_GB)
-    data = b"1" * 40_000
-    for name in ("ann", "bob"):
-        user = team.add(name, "submitter", "default")
-        upload = announce(user, data).json()["upload"]["id"]
-        for _ in range(2):
-            send_part(user, upload, data).raise_for_status()
-        assert announce(user, data).json()["missing"] == []
-        assert announce(user, b"2" * 50_000).is_success
-
-
-@pytest.mark.slow
-def test_parts_count_whatever_the_manifest_says(server: Running, team: Team) -> None:
-    set_limits(server, storage_gb=100 * KB_IN_GB)
-    ann = team.add("ann", "submitter", "default")
-    upload = announce(ann, b"x").json()["upload"]["id"]
-    send_part(ann, upload, b"1" * 60_000).raise_for_status()
-    assert send_part(ann, upload, b"2" * 60_000).json()["code"] == "storage_limit"
-    announce(ann, b"x").raise_for_status()
-    assert send_part(ann, upload, b"2" * 60_000).json()["code"] == "storage_limit"
-
-
 def pack(content: bytes) -> bytes:
     packed = io.BytesIO()
     with zipfile.ZipFile(packed, "w") as archive:
@@ -184,7 +136,7 @@ def test_checkpoints_above_the_limit_refuse_only_new_work(server: Running, team:
     ]  # fmt: skip
     server.control.store.relist(job_id, records, [])
     assert ann.post("/jobs", json=server.spec()).status_code == 409
-    assert "12000 GB" in announce(ann, b"x").json()["detail"]
+    assert "12000 GB" in ann.post("/jobs", json=server.spec()).json()["detail"]
     assert ann.get(f"/jobs/{job_id}").json()["state"] == "PENDING"
     server.control.store.relist(job_id, [], [records[0].url])
     assert ann.post("/jobs", json=server.spec()).status_code == 201

@@ -17,7 +17,6 @@ from sqlalchemy import func, insert, select, update
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import EVENTS, JOBS
-from orchestrator.adapters.storage.uploads import UploadStore
 from orchestrator.bootstrap import run_control_loops
 from orchestrator.core.actions import JobUpdate
 from orchestrator.services.jobs import retention
@@ -40,9 +39,8 @@ class Yard:
 
     def look(self, keep_days: float | None) -> None:
         control = self.server.control
-        uploads = UploadStore(control.layout.uploads)
         RetentionLoop(
-            control.deletion, control.references, control.store, control.bundles, uploads, SteadyClock(), lambda: self.leads, keep_days
+            control.deletion, control.references, control.store, control.bundles, SteadyClock(), lambda: self.leads, keep_days
         ).once()
 
     def ended_job(self, days_ago: float, **spec: object) -> str:

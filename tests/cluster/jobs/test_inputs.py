@@ -9,6 +9,7 @@ import fsspec
 import pytest
 
 from keepstep.client.client import Client
+from tests.api.old_uploads import write_upload
 from tests.cluster.conftest import Job, Server, wait_for
 from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401
 
@@ -20,7 +21,7 @@ def test_a_job_reads_its_inputs_and_only_its_retry_accepts_a_change(server: Serv
     client, bucket = Client(state_dir=server.state_dir), fsspec.filesystem("s3")
     (tmp_path / "a").write_text("a")
     bucket.pipe_file("bucket/data/b", b"b")
-    inputs = {"sent": client.upload(tmp_path)["input"], "bucket": "s3://bucket/data/", "path": str(tmp_path)}
+    inputs = {"sent": str(write_upload(server.state_dir / "storage", {"a": b"a"})), "bucket": "s3://bucket/data/", "path": str(tmp_path)}
     secrets = {"AWS_ACCESS_KEY_ID": "id-of-the-job", "AWS_SECRET_ACCESS_KEY": "key-of-the-job"}
     spec = {"name": "reads", "framework": "plain", "command": ["sh", "-ec", SCRIPT], "inputs": inputs, "secrets": secrets}
     spec |= {"env": {"AWS_ENDPOINT_URL": os.environ["AWS_ENDPOINT_URL"]}, "resources": {"nodes": 2, "cpus_per_node": 0.5, "memory_gb": 0.5}}

@@ -15,8 +15,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from keepstep.client.client import Client
 from keepstep.system.cgroups import memory_folder
+from tests.api.old_uploads import write_upload
 from tests.cluster.conftest import KEEPSTEP, SCRIPTS, Job, Server, agent_of, kill, running_for_users, wait_for
 from tests.users import needs_root
 from workers.system import memory_limits
@@ -78,7 +78,7 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     script = {"train.py": SHOWS_VARIABLES + (SCRIPTS / "trains.py").read_text()}
     victim = site.submit(script, project="vision", secrets={"KEY": SECRET}, resources=resources, env={"STEP_S": "0.1"})
     wait_for("a checkpoint", lambda: victim.items("checkpoints"), 180)
-    uid, client = uid_of(site, "vision"), Client(state_dir=site.state_dir)
+    uid = uid_of(site, "vision")
     launcher = psutil.Process(victim.pid(0)).ppid()
     everyone = [launcher, victim.pid(0), victim.pid(1), *victim.actors("Agent"), *victim.actors("Coordinator")]
     assert {psutil.Process(pid).uids() for pid in everyone} == {(uid, uid, uid)}
@@ -88,11 +88,11 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     if memory_limits.find_cgroup_problem() is None:
         assert victim.id in str(memory_folder(victim.pid(0)))
 
-    (tmp_path / "a.txt").write_text("uploaded")
+    upload = write_upload(Path(victim.get()["folder"]).parents[1], {"a.txt": b"uploaded"})
     files = {"train.py": (SCRIPTS / "hostile.py").read_text(), "targets.json": json.dumps(targets(site, victim))}
     small = {"project": "speech", **SMALL}
     runtime = {"inherit": True, "setup": ["sh", "-c", 'id -u > "$VIRTUAL_ENV/builder"']}
-    hostile = site.submit(files, inputs={"data": client.upload(tmp_path)["input"]}, runtime=runtime, **small)
+    hostile = site.submit(files, inputs={"data": str(upload)}, runtime=runtime, **small)
     assert hostile.wait(180)["state"] == "SUCCEEDED", hostile.get()["message"]
     account = pwd.getpwnam("bin")
     assert json.loads(hostile.log(0)) == {"uids": [account.pw_uid] * 2, "groups": [account.pw_gid], "data": "uploaded", "got": []}

@@ -75,13 +75,11 @@ class SqlAccounts:
     def remove_user(self, name: str) -> None:
         """Remove a user with all tokens, and the targets for their own jobs.
 
-        Also forget which bundles and uploads the user owns or has begun to send, so that a later
-        user of that name does not inherit them.
+        Also forget which bundles and uploads the user owns, so that a later user of
+        that name does not inherit them.
         """
         with write_transaction(self._engine) as connection:
-            connection.execute(
-                delete(OWNERS).where(OWNERS.c.owner.in_([f"user:{name}", f"sender:{name}"]))
-            )
+            connection.execute(delete(OWNERS).where(OWNERS.c.owner == f"user:{name}"))
             connection.execute(delete(STORED_ITEMS).where(STORED_ITEMS.c.user == name))
             connection.execute(delete(TARGETS).where(TARGETS.c.user == name))
             connection.execute(delete(TOKENS).where(TOKENS.c.user == name))

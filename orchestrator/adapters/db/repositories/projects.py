@@ -158,14 +158,8 @@ class SqlProjects:
             for (owner,) in self._read_rows(select(OWNERS.c.owner).where(OWNERS.c.item == item))
         }
 
-    def items_of(self, owners: Collection[str]) -> set[str]:
-        return {
-            item
-            for (item,) in self._read_rows(select(OWNERS.c.item).where(OWNERS.c.owner.in_(owners)))
-        }
-
     def forget(self, items: Collection[str]) -> None:
-        """Drop the owners and the counted bytes of bundles or uploads that were deleted."""
+        """Drop the owners and the counted bytes of bundles that were deleted."""
         if items:
             with write_transaction(self._engine) as connection:
                 connection.execute(delete(OWNERS).where(OWNERS.c.item.in_(items)))

@@ -1,6 +1,6 @@
 """The table of references. Whatever removes or damages data asks it first.
 
-A reference records that a job needs some data. Its ``source`` is another job's id, an upload or a
+A reference records that a job needs some data. Its ``source`` is another job's id or a
 bundle of code. A job's "dependents" are the jobs with a reference to it that still holds. A "set"
 is a sweep or a study.
 
@@ -18,15 +18,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from pydantic import TypeAdapter
-from sqlalchemy import ColumnElement, Connection, Engine, and_, delete, func, or_, select, update
+from sqlalchemy import ColumnElement, Connection, Engine, and_, or_, select, update
 
-from keepstep.client.transfer.upload_manifest import SCHEME
 from keepstep.snapshot.formats.checkpoint_format import parse_folder_name
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories.queries import FINAL_STATES
 from orchestrator.adapters.db.rows import decode_columns, escape_for_text_column
-from orchestrator.adapters.db.statements import insert_new
-from orchestrator.adapters.db.tables import CHECKPOINTS, DELETED_UPLOADS, JOBS, MEMBERS, REFERENCES
+from orchestrator.adapters.db.tables import CHECKPOINTS, JOBS, MEMBERS, REFERENCES
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.experiment_state import ExperimentState
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
@@ -113,19 +111,6 @@ class SqlReferences:
                 )
         return dependents
 
-    def begin_upload_deletion(self, upload_id: str) -> list[DependentJob]:
-        """Close an upload to new jobs. If jobs need it, return them and change nothing."""
-        with write_transaction(self._engine) as connection:
-            _lock_upload(connection, upload_id)
-            dependents = _find_dependents(connection, REFERENCES.c.source == SCHEME + upload_id)
-            if not dependents:
-                insert_new(connection, DELETED_UPLOADS, [{"id": upload_id}], ("id",))
-        return dependents
-
-    def reopen_upload(self, upload_id: str) -> None:
-        with write_transaction(self._engine) as connection:
-            connection.execute(delete(DELETED_UPLOADS).filter_by(id=upload_id))
-
 
 def _parse_definition(columns: Mapping[str, Any]) -> JobDefinition | None:
     try:
@@ -157,7 +142,7 @@ def lock_sources(connection: Connection, references: Collection[DataReference], 
     """Lock the data that a new job needs until the transaction ends, and check that it stays.
 
     Raises SourceDeletedError if a job that it needs or retries is deleted. Raises InvalidSpecError
-    if an upload is deleted, or if a needed checkpoint may be pruned.
+    if a needed checkpoint may be pruned.
     """
     sources = sorted({reference.source for reference in references})
     job_ids = {source for source in sources if JOB_ID.fullmatch(source)}
@@ -168,9 +153,6 @@ def lock_sources(connection: Connection, references: Collection[DataReference], 
         raise SourceDeletedError(
             f"job {min(missing)} was deleted, with its checkpoints and outputs"
         )
-    for source in sources:
-        if source.startswith(SCHEME):
-            _require_upload(connection, source.removeprefix(SCHEME))
     awaited = {after.job for after in job.spec.after}
     for reference in references:
         _require_pin(connection, reference)
@@ -178,26 +160,6 @@ def lock_sources(connection: Connection, references: Collection[DataReference], 
         # new job waits for that end.
         if reference.checkpoint == ALL_CHECKPOINTS and reference.source not in awaited:
             _require_ended(connection, reference)
-
-
-def _lock_upload(connection: Connection, upload_id: str) -> None:
-    """Lock an upload until the transaction ends.
-
-    It has no row, so PostgreSQL takes an advisory lock. SQLite has only one writer at a time.
-    """
-    if connection.dialect.name == "postgresql":
-        connection.execute(select(func.pg_advisory_xact_lock(func.hashtext(upload_id))))
-
-
-def _require_upload(connection: Connection, upload_id: str) -> None:
-    """Lock an upload, and raise InvalidSpecError if its deletion has begun."""
-    _lock_upload(connection, upload_id)
-    if connection.scalar(select(DELETED_UPLOADS).filter_by(id=upload_id)):
-        raise InvalidSpecError(
-            FieldError(
-                "inputs", f"upload {upload_id} was deleted; send it again with `keepstep upload`"
-            )
-        )
 
 
 def _require_ended(connection: Connection, reference: DataReference) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from pydantic import TypeAdapter
-from sqlalchemy import Connection, Double, Engine, cast, func, select, update
+from sqlalchemy import Connection, Double, Engine, cast, func, select
 
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories.queries import OPEN_STATES
-from orchestrator.adapters.db.statements import insert_new, upsert
+from orchestrator.adapters.db.statements import upsert
 from orchestrator.adapters.db.tables import CHECKPOINTS, JOBS, STORED_ITEMS, USERS
 from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.model.entities import Job
@@ -23,7 +23,7 @@ _KEY = ("user", "item")
 class SqlStoredBytes:
     """Counts the bytes that each user stores.
 
-    An item is the sha256 of a bundle or the id of an upload. Thread-safe. Raises Unavailable.
+    An item is the sha256 of a bundle. Thread-safe. Raises Unavailable.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -42,16 +42,6 @@ class SqlStoredBytes:
     def set(self, user: str, item: str, size: int) -> None:
         with write_transaction(self._engine) as connection:
             upsert(connection, STORED_ITEMS, [{"user": user, "item": item, "bytes": size}], _KEY)
-
-    def add(self, user: str, item: str, size: int) -> None:
-        """Add ``size`` bytes to the user's count for ``item``, which starts at 0 if it is new."""
-        with write_transaction(self._engine) as connection:
-            insert_new(connection, STORED_ITEMS, [{"user": user, "item": item, "bytes": 0}], _KEY)
-            connection.execute(
-                update(STORED_ITEMS)
-                .filter_by(user=user, item=item)
-                .values(bytes=STORED_ITEMS.c.bytes + size)
-            )
 
 
 def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) -> None:
@@ -88,7 +78,7 @@ def _count_waiting_jobs(connection: Connection, user: str) -> int:
 
 
 def _sum_stored_bytes(connection: Connection, user: str) -> float:
-    """Return the bytes of a user's bundles, uploads and checkpoints."""
+    """Return the bytes of a user's bundles and checkpoints."""
     item_bytes = select(func.sum(STORED_ITEMS.c.bytes)).where(STORED_ITEMS.c.user == user)
     # The jobs themselves report the sizes of checkpoints, so we cannot trust those. Add them as
     # floats, because a sum of integers could overflow, and leave out negative ones.

@@ -33,11 +33,6 @@ def delete_set(store: SqlStore) -> Removal:
     return DataReference(ReferenceKind.INPUT, add_job(store, member_of=set_id)), partial(store.begin_delete, set_id, T0)
 
 
-def delete_upload(store: SqlStore) -> Removal:
-    upload_id = f"{new_job_id()}-0123456789abcdef"
-    return DataReference(ReferenceKind.INPUT, f"upload://{upload_id}"), partial(store.references.begin_upload_deletion, upload_id)
-
-
 def unpin(store: SqlStore) -> Removal:
     job_id = add_job(store)
     url = f"/{job_id}/checkpoints/{CHECKPOINT}"
@@ -47,7 +42,7 @@ def unpin(store: SqlStore) -> Removal:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("prepare", [delete_set, delete_upload, unpin])
+@pytest.mark.parametrize("prepare", [delete_set, unpin])
 def test_either_the_submit_or_the_removal_wins(store: SqlStore, prepare: Callable[[SqlStore], Removal]) -> None:
     start = Barrier(2)
 

@@ -35,10 +35,9 @@ def test_concurrent_submits_cannot_pass_the_limit(store: SqlStore, engine: Engin
 
 
 def test_an_item_counts_for_each_sender_until_it_is_removed(store: SqlStore) -> None:
-    store.stored_bytes.add("ann", "upload", 2**40)
-    store.stored_bytes.add("ann", "upload", 2**40)
+    store.stored_bytes.set("ann", "large", 2**41)
     store.stored_bytes.set("ann", "bundle", 5)
-    store.stored_bytes.set("bob", "upload", 7)
+    store.stored_bytes.set("bob", "large", 7)
     assert [store.stored_bytes.total(user) for user in ("ann", "bob")] == [2**41 + 5, 7]
-    store.projects.forget(["upload"])
+    store.projects.forget(["large"])
     assert [store.stored_bytes.total(user) for user in ("ann", "bob")] == [5, 0]

@@ -3,35 +3,30 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 
-def walk_files(
-    top: Path, broken: Callable[[str], None] = lambda path: None
-) -> Iterator[tuple[str, os.stat_result]]:
+def walk_files(top: Path) -> Iterator[tuple[str, os.stat_result]]:
     """Yield the relative path and the status of each regular file.
 
     If ``top`` is a file, yield its name. Raises OSError.
-
-    ``broken`` is called with each link that leads nowhere.
     """
     if top.is_file():
         yield top.name, top.stat()
     else:
-        yield from _walk_folder(str(top), "", frozenset(), broken)
+        yield from _walk_folder(str(top), "", frozenset())
 
 
 def _walk_folder(
     folder: str,
     prefix: str,
     ancestor_inodes: frozenset[tuple[int, int]],
-    on_broken_link: Callable[[str], None],
 ) -> Iterator[tuple[str, os.stat_result]]:
     """Yield (``prefix`` + relative path, status) for each file below ``folder``, in name order.
 
     ``ancestor_inodes`` has the (device, inode) of each folder that we have entered on the way here,
-    so that a circular link ends the descent. Pipes, sockets and devices are skipped.
+    so that a circular link ends the descent. Only regular files count.
     """
     info = os.stat(folder)
     inode = (info.st_dev, info.st_ino)
@@ -41,10 +36,6 @@ def _walk_folder(
         entries = sorted(listed, key=lambda entry: entry.name)
     for entry in entries:
         if entry.is_dir():
-            yield from _walk_folder(
-                entry.path, f"{prefix}{entry.name}/", ancestor_inodes | {inode}, on_broken_link
-            )
+            yield from _walk_folder(entry.path, f"{prefix}{entry.name}/", ancestor_inodes | {inode})
         elif entry.is_file():
             yield prefix + entry.name, entry.stat()
-        elif entry.is_symlink() and not os.path.exists(entry.path):
-            on_broken_link(entry.path)
