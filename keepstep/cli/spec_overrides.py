@@ -48,7 +48,7 @@ TEXT_FIELDS: dict[str, type] = {
         list,
     ),
     **dict.fromkeys(
-        ("left_out", "env", "secrets", "labels", "inputs", "outputs", "resources.node_labels"), dict
+        ("env", "secrets", "labels", "inputs", "outputs", "resources.node_labels"), dict
     ),
     "after": list,
     "sweep.parameters": dict,

@@ -40,7 +40,6 @@ if TYPE_CHECKING:
         Job,
         JobState,
         Ledger,
-        LogSearch,
         Metric,
         Plan,
         Rank,
@@ -175,14 +174,13 @@ class Client(NodeClient, AccountClient, ReceiverClient):
 
         # Send the ignore rules that have left files out, so that the server can explain a missing
         # file.
-        spec = job.spec | {"left_out": job.upload.rules()}
         bundle = pack_survey(job.upload)
         with bundle.file:
             if self._server.has_bundle(bundle.sha256):
                 return self._server.post(
-                    path, spec | {"bundle": bundle.sha256}, key, idempotent=True
+                    path, job.spec | {"bundle": bundle.sha256}, key, idempotent=True
                 )
-            return self._server.post_with_code(path, spec, bundle.file, key)
+            return self._server.post_with_code(path, job.spec, bundle.file, key)
 
     def retry(
         self,
@@ -226,7 +224,7 @@ class Client(NodeClient, AccountClient, ReceiverClient):
         with bundle.file:
             if not self._server.has_bundle(bundle.sha256):
                 self._server.upload(bundle.sha256, bundle.file)
-        return {"bundle": bundle.sha256, "left_out": code.rules()}
+        return {"bundle": bundle.sha256}
 
     # What is there
 
@@ -350,29 +348,6 @@ class Client(NodeClient, AccountClient, ReceiverClient):
     def preparation_log(self, job: str) -> str:
         """Return what the nodes logged while they prepared the job, such as the output of uv."""
         return "".join(self._server.stream_text(_job_path(job, "logs") + "/preparation"))
-
-    def search_logs(
-        self,
-        job: str,
-        text: str,
-        rank: int | None = None,
-        generation: int | None = None,
-        limit: int = 100,
-    ) -> LogSearch:
-        """Return the newest log lines that contain ``text``, ignoring case.
-
-        ``limit``: at most 1,000.
-        """
-        return cast(
-            "LogSearch",
-            self._server.get(
-                _job_path(job, "logs", "search"),
-                text=text,
-                rank=rank,
-                generation=generation,
-                limit=limit,
-            ),
-        )
 
     def follow_logs(
         self,

@@ -1,4 +1,4 @@
-"""Answers about a job's history: incidents, metrics, checkpoints, files and logs."""
+"""Answers about a job's history: incidents, metrics, checkpoints and files."""
 
 from __future__ import annotations
 
@@ -144,24 +144,3 @@ class File(TypedDict):
     """Its XXH3 checksum of 64 bits, in hex. null in a list if the file lies where the script wrote
     it.
     """
-
-
-class LogLine(TypedDict):
-    """One line of a rank's log."""
-
-    attempt: int
-    generation: int
-    rank: int
-    at: Time | None
-    """When the line was finished; null if that is unknown."""
-    text: str
-    """Without the newline. A long line is cut to 1000 characters around the match."""
-
-
-class LogSearch(TypedDict):
-    """The lines that a search found."""
-
-    lines: list[LogLine]
-    """Newest first. Within a generation, the ranks take turns."""
-    complete: bool
-    """false if the search stopped at a limit, so older lines may match too."""

@@ -178,6 +178,7 @@ def _migrate_spec(spec: dict[str, Any]) -> None:
     checkpoint = spec.get("checkpoint", {})
     if checkpoint.get("every_steps") == 100 and checkpoint.get("every_seconds") is None:  # defaults
         checkpoint.update(every_steps=None, every_seconds="auto")
+    spec.pop("left_out", None)
     # Older jobs lack the sections and fields that came later.
     for section, field in REMOVED_FIELDS:
         spec.get(section, {}).pop(field, None)

@@ -36,8 +36,7 @@ def format_spec(spec: JobSpec) -> str:
     Secrets, and variables that look like secrets, are null.
     """
     public_spec, _ = split_secret_values(spec)
-    # ``left_out`` is the client's list of files that it did not upload, which is not for editing.
-    fields = public_spec.model_dump(mode="json", exclude_defaults=True, exclude={"left_out"})
+    fields = public_spec.model_dump(mode="json", exclude_defaults=True)
     # KeepStep chooses the resources in ``FOLLOW_GPUS`` if a spec leaves them out. So keep those
     # that the user has set, even if they equal the default.
     explicit_resources = spec.resources.model_dump(include=set(FOLLOW_GPUS), exclude_unset=True)
@@ -105,8 +104,6 @@ def _flatten_spec(spec: JobSpec) -> dict[str, Any]:
     """Return the spec's fields by dotted names, such as "resources.nodes"."""
     flat: dict[str, Any] = {}
     for name, value in dump_spec(spec).items():
-        if name == "left_out":  # the form does not show it
-            continue
         if isinstance(value, dict):
             for inner_name, inner_value in value.items():
                 flat[f"{name}.{inner_name}"] = inner_value

@@ -10,15 +10,12 @@ from fastapi.concurrency import run_in_threadpool
 from api.http import streaming, threads
 from api.http.errors import HttpError, error_responses, validation_error
 from api.http.streaming import EVENT_STREAM_TYPE, GuardedStreamResponse
-from api.http.timestamps import format_log_time
 from api.rest import log_stream
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 from keepstep import schemas
-from orchestrator.adapters.storage import log_search
 from orchestrator.adapters.storage.logs import read_preparation_log
 from orchestrator.core.model.entities import Job
 from orchestrator.core.spec.sections import MAX_WORLD_SIZE
-from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/jobs/{ref}", tags=["logs"])
 ANSWER = (
@@ -146,73 +143,6 @@ async def preparation(use_cases: InjectedUseCases, ref: JobRefParam) -> GuardedS
     # Read the first chunk now, while an error can still set the response's status.
     return GuardedStreamResponse(
         await log_stream.prefetch_first_chunk(source), media_type="text/plain; charset=utf-8"
-    )
-
-
-@router.get(
-    "/logs/search",
-    summary="Search a job's logs",
-    responses=error_responses(404, 409, 422),
-    description=(
-        "Searches the logs of all attempts from the end. "
-        f"Stops after `limit` lines, {log_search.MAX_BYTES // 1024**2} MiB or "
-        f"{log_search.MAX_S:g} s. To reach older lines, choose a rank or a generation."
-    ),
-)
-async def search_logs(
-    use_cases: InjectedUseCases,
-    ref: JobRefParam,
-    text: Annotated[
-        str,
-        Query(
-            max_length=200,
-            description="Plain text to find, at most 200 characters. Case is ignored.",
-        ),
-    ] = "",
-    rank: Annotated[
-        int | None,
-        Query(ge=0, lt=MAX_WORLD_SIZE, description=f"Only this rank, 0 to {MAX_WORLD_SIZE - 1}."),
-    ] = None,
-    generation: Annotated[
-        int | None, Query(ge=0, lt=10**9, description="Only this generation, 0 to 10^9 - 1.")
-    ] = None,
-    limit: Annotated[
-        int, Query(ge=1, le=log_search.MAX_LINES, description="Maximum number of lines, 1 to 1000.")
-    ] = 100,
-) -> schemas.LogSearch:
-    job = await run_in_threadpool(use_cases.jobs.job, ref)
-    result = await find_lines(use_cases, job, text, rank, generation, limit, threads.ANSWER_S)
-    lines = [
-        schemas.LogLine(
-            attempt=line.attempt,
-            generation=line.generation,
-            rank=line.rank,
-            at=format_log_time(line.at),
-            text=line.text,
-        )
-        for line in result.lines
-    ]
-    return schemas.LogSearch(lines=lines, complete=result.complete)
-
-
-async def find_lines(
-    use_cases: UseCases,
-    job: Job,
-    text: str,
-    rank: int | None,
-    generation: int | None,
-    limit: int,
-    wait_s: float,
-) -> log_search.LogSearchResult:
-    """Search a job's logs for ``text``, in the thread pool of its storage.
-
-    Raises HttpError 404, and Unavailable if that takes longer than ``wait_s``.
-    """
-    _require_rank_and_generation(job, rank, generation)
-    pool = threads.storage_lane(job.spec.checkpoint.storage)
-    return await pool.run_within(
-        wait_s,
-        lambda: log_search.search_logs(use_cases.logs_of(job), text, rank, generation, limit),
     )
 
 

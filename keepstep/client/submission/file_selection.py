@@ -31,7 +31,6 @@ MAX_IGNORED_ENTRIES = 20_000
 MAX_LISTED_PER_SUFFIX = 5  # more files of one kind in one folder are listed as one entry
 # How many ignored paths a job remembers.
 MAX_NAMED_PATHS = 100
-MAX_NAMED_BYTES = 8192
 # For the sizes of folders that are left out, which may hold millions of files.
 MEASURING_LIMIT_S = 1.0
 
@@ -74,22 +73,6 @@ class FolderSurvey:
     @property
     def size(self) -> int:
         return sum(file.size for file in self.files)
-
-    def rules(self) -> dict[str, str]:
-        """Return the ignore rule of each excluded path, for the job spec's ``left_out``.
-
-        It lists the largest paths, as many as fit the limits.
-        """
-        kept: dict[str, str] = {}
-        bytes_left = MAX_NAMED_BYTES
-        for item in self.left_out[:MAX_NAMED_PATHS]:
-            bytes_left -= len(item.name) + len(item.rule)
-            if bytes_left < 0:
-                break
-            # Skip names that are too long, unprintable, or have a backslash.
-            if _can_be_packed(item.name):
-                kept[item.name] = item.rule
-        return kept
 
     def summary(self) -> dict[str, Any]:
         """Return the totals and the largest excluded paths as JSON values."""

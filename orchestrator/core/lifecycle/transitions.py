@@ -32,7 +32,6 @@ from typing import Any
 
 from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.core.actions import AssignGroup, JobUpdate, RemoveGroup
-from orchestrator.core.insights.missing_files import explain_missing_files
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.group_spec import (
     StorageLayout,
@@ -156,9 +155,6 @@ def decide_job(
     if view.invalid is not None:  # why the group's report could not be used
         record_report_problem(decision, view.invalid)
     report = _find_new_report(view, attempt)
-    if report is not None:
-        # Add remedies to the incidents that a missing file has caused.
-        report = explain_missing_files(report, job)
     # A new coordinator sends only stale reports until it finds its agents, so it counts as silent.
     is_report_stale = view.presence is GroupPresence.PRESENT and report is None
     presence = GroupPresence.SILENT if is_report_stale else view.presence

@@ -30,7 +30,7 @@ from orchestrator.core.spec.job_spec import JobSpec, dump_spec, split_secret_val
 from orchestrator.core.spec.sections import FOLLOW_GPUS
 
 # Reset the first field if only the second one changes.
-BELONGS_TO = {"strategy": "framework", "left_out": "bundle"}
+BELONGS_TO = {"strategy": "framework"}
 LIVE_FIELDS = (
     "priority",
     "restart.max_user_errors",

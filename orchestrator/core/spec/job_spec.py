@@ -156,16 +156,6 @@ class JobSpec(SpecSection):
             "SHA-256 of an uploaded zip, 64 lower-case hex digits; null: no code is unpacked."
         ),
     )
-    left_out: Hidden[dict[str, Annotated[str, StringConstraints(max_length=2000)]]] = Field(
-        default_factory=dict,
-        max_length=100,
-        description=(
-            "Paths of `working_dir` that are not in `bundle`, "
-            "each with the rule that left it out; at most 100. "
-            "`keepstep submit` fills it in, so that an error about a missing file can name the "
-            "rule."
-        ),
-    )
     env: dict[EnvName, EnvValue] = Field(
         default_factory=dict,
         max_length=1000,

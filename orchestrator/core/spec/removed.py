@@ -4,6 +4,7 @@
 REMEDY_BY_REMOVED_FIELD: dict[str, str] = {
     "study": "run `keepstep study KIND FILE`, which submits ordinary jobs",
     "trial.fingerprints": "`keepstep study resume` now reads the `verification` of an incident",
+    "left_out": "remove it, or upgrade the client that has filled it in",
     "restart.keep_gb": (
         "KeepStep no longer copies a script's files. Save under new names, "
         "or forbid restarts with restart.enabled: false"

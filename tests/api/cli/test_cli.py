@@ -75,7 +75,6 @@ def test_submit_and_plan_summarize_the_upload(server: Running, tmp_path: Path) -
     job = json.loads(as_json.stdout)
     assert (as_json.stderr, job["upload"]["files"], job["upload"]["bytes"], job["upload"]["left_out_count"]) == ("", 1, 6, 7)
     assert job["upload"]["left_out"][0] == {"path": "6/x.bin", "bytes": 6144, "at_least": False, "rule": ".gitignore line 1 (*.bin)"}
-    assert job["spec"]["left_out"]["6/x.bin"] == ".gitignore line 1 (*.bin)"
 
 
 def test_plan_and_submit_name_the_limit_of_keras_3(server: Running, tmp_path: Path) -> None:

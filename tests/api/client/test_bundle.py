@@ -96,7 +96,6 @@ def test_each_excluded_file_names_its_rule(tmp_path: Path) -> None:
         (".git/", 10, "never uploaded"),
         ("sub/y.bin", 5, ".gitignore line 3 (*.bin)"),
     ]
-    assert found.rules()["data/"] == ".gitignore line 5 (data/)"
 
 
 def test_an_environment_that_is_left_out_brings_no_folders(tmp_path: Path) -> None:
@@ -104,14 +103,13 @@ def test_an_environment_that_is_left_out_brings_no_folders(tmp_path: Path) -> No
     assert names(tmp_path) == [".gitignore", "train.py", "venv/"]
 
 
-def test_the_saved_list_of_exclusions_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exclusions_are_grouped_and_sorted_by_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keepstep.client.submission.file_selection.MEASURING_LIMIT_S", 0.0)
     fill(tmp_path, _DOT_gitignore="*.bin\nbig\n", big__x="x", **{f"{n:03}__x_DOT_bin": "x" * n for n in range(300)})
     fill(tmp_path, **{f"many__{n}_DOT_bin": "x" * 100 for n in range(300)})
     found = survey_folder(tmp_path)
     assert len(found.left_out) == 302
-    assert len(found.rules()) == 100
-    assert list(found.rules())[:2] == ["many/*.bin", "299/x.bin"]
+    assert [item.name for item in found.left_out[:2]] == ["many/*.bin", "299/x.bin"]
     assert next(item for item in found.left_out if item.name == "big/").at_least
 
 

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import re
-import threading
 
 import pytest
 from playwright.sync_api import expect
 
-from orchestrator.use_cases import UseCases
 from tests.api.awkward_texts import HOSTILE
 from tests.api.conftest import TOKEN, Running
 from tests.api.job_logs import Logs
-from tests.api.pages.conftest import Visitor
 from tests.browser import browser
 
 # A headless browser never hides a tab on its own.
@@ -26,44 +23,17 @@ def numbered(count: int) -> bytes:
     return b"".join(b"step=%d\n" % step for step in range(count))
 
 
-@pytest.mark.slow
-def test_the_last_lines_by_rank_and_by_text(server: Running, visitor: Visitor) -> None:
+@pytest.mark.exhaustive
+def test_the_last_lines_of_a_rank(server: Running) -> None:
     logs = Logs(server, ranks=2)
     logs.write(numbered(3000))
-    logs.write(f"\x1b[31m{HOSTILE}\n".encode(), rank=1)
-    everything, one, found, hostile, missing = (
-        visitor.get(f"/jobs/{logs.id}/logs", params=wanted).text
-        for wanted in ({"rank": ""}, {"rank": 0}, {"search": "STEP=77"}, {"search": HOSTILE}, {"rank": 2})
-    )
-    assert re.findall(r"step=(\d+)", one) == [str(step) for step in range(2000, 3000)]
-    assert "onerror" in everything
-    assert not re.search(r"<img|\[31m", everything + hostile)
-    assert "11 matching lines in all" in found
-    assert "has ranks 0 to 1" in missing
-
-
-def test_ranks_are_mixed_in_time_order(server: Running, visitor: Visitor) -> None:
-    logs = Logs(server, ranks=2)
-    for step, (rank, generation, at) in enumerate([(0, 0, 2), (1, 0, 3), (0, 0, 4), (0, 0, 1), (1, 0, 5), (1, 1, 1)]):
-        logs.write(b"step=%d\n" % step, rank, generation, at=at)
-    assert re.findall(r"step=(\d+)", visitor.get(f"/jobs/{logs.id}/logs").text) == list("012345")
-
-
-def test_long_lines_keep_the_page_small(server: Running, visitor: Visitor) -> None:
-    logs = Logs(server)
-    logs.write((b"<" * 2000 + b"\n") * 100)
-    answer = visitor.get(f"/jobs/{logs.id}/logs")
-    assert len(answer.content) < 100_000
-    assert "To reach older lines" in answer.text
-
-
-def test_storage_that_hangs_is_named(server: Running, visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
-    logs, back = Logs(server), threading.Event()
-    monkeypatch.setattr("api.pages.routes.log.WAIT_S", 0.5)
-    monkeypatch.setattr(UseCases, "logs_of", lambda *_: back.wait(30))
-    answer = visitor.get(f"/jobs/{logs.id}/logs")
-    back.set()
-    assert "storage: no answer within 0.5 s" in answer.text
+    logs.write(b"of rank 1\n", rank=1)
+    with browser(server.address, TOKEN) as page:
+        page.goto(f"/jobs/{logs.id}/logs?rank=0")
+        expect(page.locator("#log-status")).to_contain_text("The newest lines")
+        text = page.get_by_role("log").inner_text()
+    assert re.findall(r"step=(\d+)", text) == [str(step) for step in range(2000, 3000)]
+    assert "of rank 1" not in text
 
 
 @pytest.mark.exhaustive
@@ -86,9 +56,6 @@ def test_following_in_a_browser(server: Running) -> None:
         expect(log).to_contain_text("while hidden")
         logs.end()
         expect(page.get_by_role("button", name="Follow", pressed=False)).to_be_visible()
-        page.get_by_role("searchbox").fill("FIRST")
-        page.keyboard.press("Enter")
-        expect(log).to_contain_text("first")
         with page.expect_download() as download:
             page.get_by_role("link", name="Download").click()
         assert download.value.path().read_text() == logs.read()

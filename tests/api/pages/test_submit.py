@@ -74,7 +74,7 @@ def test_errors_name_their_field_and_keep_the_text(server: Running, visitor: Vis
 def test_uploads_are_checked(visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
     form = visitor.get("/submit")
     assert "not a path inside the folder" in send(visitor, form, zipped("../x")).text
-    assert "nearest file is code/train.py" in send(visitor, form, zipped("code/train.py")).text
+    assert "train.py is not in the job" in send(visitor, form, zipped("code/train.py")).text
     assert "will not find train.py" in send(visitor, form, spec=SPEC).text
     assert send(visitor, form, zipped("x"), csrf="other").status_code == 403
     monkeypatch.setattr("api.http.body.CODE_LIMIT", DEFAULT_LIMIT)

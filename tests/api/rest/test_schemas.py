@@ -8,7 +8,6 @@ from api.rest.serializers.jobs import serialize_rank
 from api.rest.serializers.nodes import MAX_HISTORY_EVENTS
 from keepstep import schemas as answers
 from keepstep.protocol.report import ErrorReport
-from orchestrator.adapters.storage.log_search import MAX_CHARACTERS
 from orchestrator.core.spec.errors import MAX_PROBLEMS
 from orchestrator.core.spec.job_spec import JobSpec
 from tests.api.conftest import Running
@@ -28,7 +27,6 @@ def test_openapi_has_the_docstrings_of_fields_and_their_figures_are_true(server:
         ("Ledger", "buckets", ", ".join(Bucket)),
         ("Node", "history", f"newest {MAX_HISTORY_EVENTS} events"),
         ("Cluster", "history", f"newest {MAX_HISTORY_EVENTS} alarms"),
-        ("LogLine", "text", f"{MAX_CHARACTERS} characters"),
         ("Problem", "errors", f"at most {MAX_PROBLEMS}."),
         ("Incident", "class", "restart budget"),
     ):

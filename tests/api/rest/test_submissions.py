@@ -126,7 +126,7 @@ def test_a_bad_spec_stores_no_code(server: Running) -> None:
         (SPEC + f"bundle: {'a' * 64}", "not both"),
         (SPEC + "project: absent", "no project absent"),
         (SPEC + "start_from: {job: absent, step: latest}", "no job has"),
-        (SPEC.replace("train", "trian"), "nearest file is train.py"),
+        (SPEC.replace("train", "trian"), "trian.py is not in the job"),
         (r'{"\ud800": 1, "\ud800": 2}', "given twice"),
         ('{"x": ' + "[" * 900 + "]" * 900 + "}", "invalid_input"),
         (b"\xff", "UTF-8"),
@@ -199,7 +199,7 @@ def test_all_commands_name_a_missing_script(server: Running, tmp_path: Path, mon
     for words in (["submit", "-d", "-f", file], ["plan", "-f", file], ["run", "-d", "--", *typo], ["retry", "a", "-d", "--", *typo]):
         done = keepstep(*words)
         assert done.returncode == 2
-        assert "nearest file is train.py" in done.stderr
+        assert "trian.py is not in the job" in done.stderr
     for words in (["submit", "-d"], ["plan"]):
         assert "will not find trian.py" in keepstep(*words, "-f", file, "--set", "working_dir=null").stderr
 

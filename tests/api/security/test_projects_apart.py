@@ -101,7 +101,7 @@ def test_knowing_the_hash_of_a_bundle_is_not_enough(team: Team, ann: httpx.Clien
     assert [client.head(f"/bundles/{sha}").status_code for client in (ann, mate, eve)] == [200, 404, 404]
     assert [submit(team, client, bundle=sha).status_code for client in (ann, mate, eve)] == [201, 201, 422]
     typo = team.server.spec(bundle=sha, command=["python", "trian.py"])
-    assert ["train.py" in client.post("/jobs/plan", json=typo).text for client in (ann, eve)] == [True, False]
+    assert ["is not in the job" in client.post("/jobs/plan", json=typo).text for client in (ann, eve)] == [True, False]
     assert eve.put(f"/bundles/{sha}", content=b"other").status_code == 422
     assert refused(submit(team, eve, bundle=sha, start_from={"path": "checkpoint"})) == ["bundle"]
     assert eve.post("/jobs", files={"spec": json.dumps(team.server.spec()), "code": code}).status_code == 201

@@ -88,4 +88,4 @@ def test_a_conflict_and_a_missing_package_are_explained(server: Server) -> None:
     assert (ended["state"], ended["reason"], ended["attempt"]) == ("FAILED", "UserError", 1)
     assert "No solution found" in ended["message"]
     assert "No solution found" in preparation(conflict)
-    assert "add its package to `runtime.packages`" in missing.wait()["message"]
+    assert "No module named 'not_installed'" in missing.wait()["message"]

@@ -236,7 +236,7 @@ def test_limits_are_in_the_schema() -> None:
 
 
 def test_hidden_fields_are_valid_but_not_in_the_schema() -> None:
-    hidden = {"trial", "left_out"}
+    hidden = {"trial"}
     schema = JobSpec.model_json_schema()
     assert not hidden & schema["properties"].keys()
     assert list(schema["$defs"]["Success"]["properties"]) == ["steps"]
