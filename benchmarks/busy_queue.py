@@ -34,13 +34,12 @@ from orchestrator.adapters.db.repositories.leases import take_lease
 from orchestrator.adapters.db.rows import encode_row
 from orchestrator.adapters.db.schema import upgrade_schema
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import ATTEMPTS, JOBS, MEMBERS
+from orchestrator.adapters.db.tables import ATTEMPTS, JOBS
 from orchestrator.adapters.db.tables import PROJECTS as PROJECT_TABLE
 from orchestrator.bootstrap import assemble_control_plane
 from orchestrator.core.lifecycle.group_spec import build_storage_layout
 from orchestrator.core.model.claims import SchedulingStatus
 from orchestrator.core.model.entities import Attempt, ClusterView, GroupPresence, GroupView, Job, JobDependencies, Node, NodeState
-from orchestrator.core.model.experiment_state import ExperimentMember, ExperimentState, MemberStatus
 from orchestrator.core.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.model.workloads import SchedulerConfig
@@ -53,7 +52,7 @@ from workers.contract.messages import GroupPhase, GroupReport, NodePlace, NodeRe
 T = TypeVar("T")
 NOW = 2e9
 PROJECTS = "abcdefghij"
-KINDS = ("queued", "suspended", "awaiting", "at_rung")
+KINDS = ("queued", "suspended", "awaiting")
 
 
 @cache
@@ -139,25 +138,13 @@ def set_aside(world: ClusterView, kind: str) -> ClusterView:
     elif kind == "awaiting":
         after = JobSpec.model_validate(fields | {"after": [{"job": running[0].id}]})
         waiting = [replace(job, spec=after, reason="WaitingForJob", chain=JobDependencies((running[0].id,))) for job in waiting]
-    elif kind == "at_rung":  # the last member still runs
-        halving = {"parameters": {"X": {"range": [0, len(waiting)]}}, "metric": {"name": "loss"}, "halving": {"min_steps": 100}}
-        given = JobSpec.model_validate(fields | {"success": {"steps": 900}, "sweep": halving})
-        state = ExperimentState(len(waiting) + 1, len(waiting) + 1)
-        sweep = Job("job-sweep", "sweep", given, JobState.RUNNING, "Training", "", NOW - 1e5, set_state=state)
-        running[0] = replace(running[0], member_of=sweep.id, stop_at=100)
-        waiting = [sweep, *(replace(job, state=JobState.SUSPENDED, member_of=sweep.id, step=100, stop_at=100) for job in waiting)]
     return replace(world, jobs=(*running, *waiting))
 
 
 def save_world(engine: Engine, world: ClusterView) -> None:
     upgrade_schema(engine)
-    members = [
-        encode_row(MEMBERS, ExperimentMember(number, job.name, job.id, MemberStatus.ACTIVE if job.attempt else MemberStatus.SETTLED))
-        | {"set_id": job.member_of}
-        for number, job in enumerate(job for job in world.jobs if job.member_of)
-    ]
     records = {JOBS: world.jobs, ATTEMPTS: world.attempts.values(), PROJECT_TABLE: world.scheduler_config.projects.values()}
-    tables = {table: [encode_row(table, record) for record in found] for table, found in records.items()} | {MEMBERS: members}
+    tables = {table: [encode_row(table, record) for record in found] for table, found in records.items()}
     for table, rows in tables.items():
         for first in range(0, len(rows), 1000):
             with write_transaction(engine) as connection:
@@ -169,7 +156,7 @@ def measure_with_database(nodes: int, waiting: int, passes: int, url: str | None
 
     ``url``: of an empty database; None: SQLite. ``kind``: what the ``waiting`` jobs do, one of ``KINDS``."""
     world = set_aside(full_cluster(nodes, waiting), kind)
-    in_pass, in_sets, statements = list[float](), list[float](), list[int]()
+    in_pass, statements = list[float](), list[int]()
     with tempfile.TemporaryDirectory() as folder:
         engine = open_engine(url or f"sqlite:///{folder}/keepstep.db")
         save_world(engine, world)
@@ -185,11 +172,10 @@ def measure_with_database(nodes: int, waiting: int, passes: int, url: str | None
             executed.clear()
             timed(control.reconciler.once, in_pass)()
             statements.append(sum(not statement.startswith("BEGIN") for statement in executed))
-            timed(control.set_loop.once, in_sets)()
         control.reconciler.stop()
         engine.dispose()
-    assert (control.reconciler.work.passes, control.reconciler.errors, control.set_loop.errors) == (passes, 0, 0)
-    figures = {"with_database_s": in_pass, "set_loop_s": in_sets, "statements": statements}
+    assert (control.reconciler.work.passes, control.reconciler.errors) == (passes, 0)
+    figures = {"with_database_s": in_pass, "statements": statements}
     return {name: statistics.median(values) for name, values in figures.items()} | {"first_with_database_s": in_pass[0]}
 
 

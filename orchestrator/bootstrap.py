@@ -37,7 +37,6 @@ from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.lifecycle.group_spec import StorageLayout, build_storage_layout, bundle_url
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.loop.cost_pass import CostPass
-from orchestrator.loop.experiment_loop import ExperimentLoop
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler, ReconcilerStats
 from orchestrator.maintenance import end_cluster_at_other_host, upgrade_database
@@ -59,13 +58,11 @@ from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from orchestrator.services.jobs.checkpoints import CheckpointService
 from orchestrator.services.jobs.deletion import DeletionService
 from orchestrator.services.jobs.drills import DrillService
-from orchestrator.services.jobs.experiments import ReportService
 from orchestrator.services.jobs.inputs import InputChecks
 from orchestrator.services.jobs.live_inspection import LiveJobService
 from orchestrator.services.jobs.planning import JobPlanner
 from orchestrator.services.jobs.references import DataReferences
 from orchestrator.services.jobs.results.costs import CostService
-from orchestrator.services.jobs.results.measurements import MeasurementReader
 from orchestrator.services.jobs.retention import RetentionLoop
 from orchestrator.services.jobs.service import JobService
 from orchestrator.services.jobs.submission import SubmissionService
@@ -109,8 +106,6 @@ class ControlPlane:
     groups: GroupBackend
     users: UserService
     projects: ProjectService
-    reports: ReportService
-    set_loop: ExperimentLoop
     receivers: ReceiverService
     # Why this server is not connected to Ray; None: it is.
     cluster_problem: Callable[[], str | None] = lambda: None
@@ -145,7 +140,6 @@ class ControlPlane:
             projects=self.projects.acting_for(principal),
             ownership=OwnershipService(self.store.projects).acting_for(principal),
             audit=self.store.audit.page,
-            reports=self.reports,
             receivers=self.receivers.acting_for(principal),
             storage_quota=StorageQuota(self.store.stored_bytes, self.user_limits, principal),
         )
@@ -240,9 +234,6 @@ def assemble_control_plane(
     node_service = NodeService(store.nodes, nodes, clock, wake)
     drills = DrillService(service, references, node_service, store, clock, groups, wake)
     projects = ProjectService(store, wake, layout, unix_users)
-    measurements = MeasurementReader(store, costs, folder_of)
-    # A "set" is a sweep or a study. Sets have their own control loop beside the reconciler.
-    set_loop = ExperimentLoop(store, service, measurements, clock, lambda: leadership.fence, wake)
     reconciler = Reconciler(
         store,
         groups,
@@ -258,7 +249,6 @@ def assemble_control_plane(
         config=config,
         with_user=unix_users.with_user,
         cost_pass=CostPass(store, costs),
-        member_ended=set_loop.hurry,
     )
     return ControlPlane(
         service=service,
@@ -282,8 +272,6 @@ def assemble_control_plane(
         groups=groups,
         users=UserService(store.accounts, clock),
         projects=projects,
-        reports=ReportService(store, costs, measurements),
-        set_loop=set_loop,
         receivers=ReceiverService(store.outbox, FernetVault(keys), clock, webhook_url),
     )
 
@@ -429,5 +417,4 @@ def run_control_loops(control: ControlPlane, keep_days: float | None) -> Iterato
         stack.enter_context(retention.running(STOP_S))
         stack.callback(control.reconciler.stop, STOP_S)
         control.reconciler.start()
-        stack.enter_context(control.set_loop.running(STOP_S))
         yield

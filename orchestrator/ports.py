@@ -175,18 +175,6 @@ class ProjectStore(Protocol):
         ...
 
 
-class ExperimentStore(Protocol):
-    """The sweeps, studies and awaited jobs in the database."""
-
-    def open(self) -> list[Job]:
-        """Return the sweeps and studies that have not ended."""
-        ...
-
-    def parents(self, jobs: Sequence[Job]) -> dict[str, AwaitedJob]:
-        """Return by id the jobs that these jobs await."""
-        ...
-
-
 class JobStore(Protocol):
     """What the control loop needs of the database.
 
@@ -200,8 +188,7 @@ class JobStore(Protocol):
     @property
     def projects(self) -> ProjectStore: ...
 
-    @property
-    def sets(self) -> ExperimentStore: ...
+    def find_awaited_jobs(self, jobs: Sequence[Job]) -> dict[str, AwaitedJob]: ...
 
     def save_update(self, update: JobUpdate, fence: int) -> Job:
         """Save one decision with all its records, and return the job with its new version.

@@ -25,7 +25,6 @@ from orchestrator.services.accounts.users import UserService
 from orchestrator.services.jobs.checkpoints import CheckpointService
 from orchestrator.services.jobs.deletion import DeletionService
 from orchestrator.services.jobs.drills import DrillService
-from orchestrator.services.jobs.experiments import ReportService
 from orchestrator.services.jobs.live_inspection import LiveJobService
 from orchestrator.services.jobs.planning import JobPlanner
 from orchestrator.services.jobs.references import DataReferences
@@ -87,13 +86,12 @@ class UseCases:
     audit: Callable[
         [Mapping[str, str], float | None, int, str | None], tuple[list[AuditRecord], str | None]
     ]
-    reports: ReportService
     receivers: ReceiverService
     storage_quota: StorageQuota
 
     def folder_of(self, job: Job) -> str:
-        """Return the URL of the job's folder; for a sweep, that of its best member."""
-        return storage_url(job.results_id, job.spec, self.layout)
+        """Return the URL of the job's folder."""
+        return storage_url(job.id, job.spec, self.layout)
 
     def metrics_of(self, job: Job) -> MetricHistory:
         return MetricHistory(self.folder_of(job))

@@ -114,8 +114,8 @@ PROMISES = {
         "api/security/test_users.py::test_a_token_ends_with_its_sessions_and_links",
     ],
     "An operator's suspension, from the job's owner": [
-        "orchestrator/core/experiments/test_operator_suspension.py::test_only_an_operator_resumes",
-        "orchestrator/core/experiments/test_operator_suspension.py::test_a_sweep_and_a_retry_are_no_way_around",
+        "orchestrator/loop/test_operator_suspension.py::test_only_an_operator_resumes",
+        "orchestrator/loop/test_operator_suspension.py::test_a_retry_is_no_way_around",
     ],
     "Your job, from another project's job of the same name": [
         "api/security/test_references.py::test_a_name_in_a_spec_means_a_job_of_its_project",

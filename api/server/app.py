@@ -14,7 +14,6 @@ from api.http.body import BodyMiddleware
 from api.http.security_headers import SecurityHeaders
 from api.joining.gate import JoinGate
 from api.pages import app as pages
-from api.pages import reports as report_pages
 from api.rest import docs, examples
 from api.rest.dependencies import refuse_unknown_params
 from api.rest.routes import (
@@ -35,7 +34,6 @@ from api.rest.routes import (
     nodes,
     projects,
     receivers,
-    reports,
     users,
 )
 from api.security.auth import AuthMiddleware
@@ -52,8 +50,6 @@ ROUTERS = (
     logs.router,
     metric_history.router,
     costs.router,
-    reports.router,
-    report_pages.router,
     live_inspection.router,
     nodes.router,
     join.router,

@@ -32,7 +32,6 @@ from keepstep.cli.commands import (
     nodes,
     projects,
     receivers,
-    reports,
     run,
     study,
     top,
@@ -56,7 +55,7 @@ SECTIONS = {
         "delete",
         "open",
     ),
-    "Decide with numbers": ("study", "report", "usage"),
+    "Decide with numbers": ("study", "usage"),
     "Look inside a job": (
         "get",
         "logs",
@@ -229,7 +228,6 @@ COMMANDS: list[Callable[..., None]] = [
     accounts.login,
     accounts.logout,
     accounts.audit,
-    reports.report,
 ]
 SERVER_COMMANDS = (
     "up",

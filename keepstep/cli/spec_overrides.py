@@ -51,7 +51,6 @@ TEXT_FIELDS: dict[str, type] = {
         ("env", "secrets", "labels", "inputs", "outputs", "resources.node_labels"), dict
     ),
     "after": list,
-    "sweep.parameters": dict,
 }
 QUOTED = re.compile(r"""(["']).*\1""", re.DOTALL)
 
@@ -108,6 +107,8 @@ def _find_text_type(name: str) -> type | None:
         return str
     if name.startswith("sweep.parameters.") or name == "restart.resume.args":
         return list
+    if name == "sweep.parameters":  # only the client knows this section
+        return dict
     return TEXT_FIELDS.get(name)
 
 

@@ -43,7 +43,6 @@ if TYPE_CHECKING:
         Metric,
         Plan,
         Rank,
-        Report,
         Stack,
         UsageReport,
     )
@@ -234,19 +233,16 @@ class Client(NodeClient, AccountClient, ReceiverClient):
         labels: Sequence[str] = (),
         limit: int | None = None,
         project: str | None = None,
-        member_of: str | None = None,
         user: str | None = None,
     ) -> Sequence[Job]:
         """Return jobs, newest first.
 
-        ``labels``: texts ``name=value`` that must all match. ``limit``: how many at most. A sweep
-        or study is one item. ``member_of``: return its members instead. ``user``: only the jobs
-        that this user submitted.
+        ``labels``: texts ``name=value`` that must all match. ``limit``: how many at most.
+        ``user``: only the jobs that this user submitted.
         """
         filters = {
             "state": state,
             "project": project,
-            "member_of": member_of,
             "user": user,
             "label": [*labels] or None,
         }
@@ -474,7 +470,7 @@ class Client(NodeClient, AccountClient, ReceiverClient):
         return self._post_action(job, "resume")
 
     def change(self, job: str, changes: Mapping[str, Any]) -> Job:
-        """Change budgets, priority or secrets of an active job or sweep, such as
+        """Change budgets, priority or secrets of an active job, such as
         ``{"priority": 70, "secrets.HF_TOKEN": token}``.
         """
         return cast(
@@ -482,14 +478,14 @@ class Client(NodeClient, AccountClient, ReceiverClient):
         )
 
     def set_max_cost(self, job: str, amount: float | None) -> Job:
-        """Change the cost limit of a job or a sweep; None removes it.
+        """Change the cost limit of a job; None removes it.
 
         If the old limit has suspended the job, it resumes.
         """
         return cast("Job", self._server.post(_job_path(job), {"max_cost": amount}))
 
     def make_preemptible(self, job: str) -> Job:
-        """Let KeepStep stop a job or a sweep for other jobs, so that it may borrow GPUs.
+        """Let KeepStep stop a job for other jobs, so that it may borrow GPUs.
 
         You cannot undo this.
         """
@@ -693,24 +689,6 @@ class Client(NodeClient, AccountClient, ReceiverClient):
         from keepstep.client.checkpoint_export import ExportOptions, export_job
 
         return export_job(self, job, step, Path(target), ExportOptions(part, format, stage, rank))
-
-    # Sweeps
-
-    def report(self, job: str, limit: int | None = None) -> Report:
-        """Return what a sweep or a study has found so far.
-
-        ``limit``: the most members of a sweep, by default 100.
-        """
-        return cast("Report", self._server.get(_job_path(job, "report"), limit=limit))
-
-    def download_report(self, job: str, target: Path | str | None = None) -> Path:
-        """Write the report as one HTML page that needs no server, and return the file.
-
-        ``target``: a file or a folder.
-        """
-        return self._download(
-            _job_path(job, "report", "html"), f"{job.replace('/', '_')}.html", target
-        )
 
     # Costs
 

@@ -36,7 +36,6 @@ from keepstep.patches.patch import repeat_failures
 from keepstep.protocol.messages import LauncherConfig, StartRank
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import leave_note
-from keepstep.protocol.rank_config import STOP_VARIABLE
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
@@ -72,12 +71,8 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     files = NodeFiles(Path(config.shm))
     error_file = files.error(order.rank)
     try:
-        # Create the page on which the rank shows its steps to the agent. The order may already name
-        # a step after which the rank must pause.
-        with contextlib.closing(
-            StatusPage.create(files.status_page(order.rank), order.generation, os.getpid())
-        ) as status_page:
-            status_page.pause_request = int(order.env.get(STOP_VARIABLE, 0))
+        # Create the page on which the rank shows its steps to the agent.
+        StatusPage.create(files.status_page(order.rank), order.generation, os.getpid()).close()
         os.chdir(config.cwd)
     except OSError as error:  # not the user's fault: no user code has run
         _report_setup_error(error, error_file)

@@ -78,7 +78,6 @@ class RankConfig:
     role: str | None = None  # a key of ROLES
     # The job asks for no checkpoints, so it may train without memory for a snapshot.
     unprotected: bool = False
-    stop_at: int | None = None  # the launcher asks the rank to pause after this step
     min_protection: ProtectionLevel = ProtectionLevel.NONE  # the rank refuses to train with less
     verifies: bool = True  # the rank records sketches, and compares a repeated step
     failure_gap_s: float | None = None  # the mean time between the job's recent failures
@@ -188,7 +187,6 @@ class _EnvironmentVariable(NamedTuple):
 
 BACKGROUND_VARIABLE = "KEEPSTEP_BACKGROUND_MB"
 BACKGROUND_MB = 32
-STOP_VARIABLE = "KEEPSTEP_STOP_AT"
 RECORDS_VARIABLE = "KEEPSTEP_RECORDS_DIR"  # see ``keepstep.run.stages.records``
 ARRAY_VARIABLE = "KEEPSTEP_ARRAY_INDEX"
 # torchrun's variables for this rank as JSON, for a launch tool inside the job's command.
@@ -224,7 +222,6 @@ _VARIABLES = {  # by field of RankConfig
     ),
     "failure_gap_s": _EnvironmentVariable("KEEPSTEP_FAILURE_GAP_S", float),
     "role": _EnvironmentVariable("KEEPSTEP_ROLE"),
-    "stop_at": _EnvironmentVariable(STOP_VARIABLE, _parse_whole_number, _WHOLE_NUMBER),
     "min_protection": _EnvironmentVariable(
         "KEEPSTEP_MIN_PROTECTION", ProtectionLevel, default=ProtectionLevel.NONE
     ),

@@ -73,10 +73,8 @@ class Reason(StrEnum):
     # Stopped by KeepStep
     NEEDS_ACTION = "NeedsAction"
     """the job is suspended, because restarts don't help. The message says what to check"""
-    AT_RUNG = "AtRung"
-    """a member of a sweep with halving is suspended until all members have reached this step"""
     COST_LIMIT_REACHED = "CostLimitReached"
-    """the job, its sweep or its project has reached `max_cost`. Raise that to resume it"""
+    """the job or its project has reached `max_cost`. Raise that to resume it"""
     PARENT_ENDED = "ParentEnded"
     """the job is cancelled, because a job in its `after` ended in another way"""
 
@@ -137,8 +135,6 @@ class Reason(StrEnum):
     """the storage folder belongs to another job, or the job may not write it"""
     RUN_TIMEOUT = "RunTimeout"
     """ran longer than `timeouts.run_hours`"""
-    MEMBERS_FAILED = "MembersFailed"
-    """members of a sweep did not succeed. With `sweep.metric`: none has a result"""
 
 
 class EventReason(StrEnum):
@@ -260,9 +256,7 @@ class EventReason(StrEnum):
     FINISHED_WITHOUT_PROGRESS = "FinishedWithoutProgress"
     """every rank exited with 0, but nothing shows that it trained"""
 
-    # Sweeps and costs
-    PROMOTED = "Promoted"
-    """the best members of a sweep go on to the next rung"""
+    # Costs
     COST_WARNING = "CostWarning"
     """the job has spent 80 % of its `max_cost`"""
     GPU_IDLE = "GpuIdle"

@@ -45,7 +45,6 @@ from keepstep.schemas.jobs import (
     Job,
     JobState,
     Loss,
-    Members,
     NodeRef,
     Origin,
     Outcome,
@@ -76,7 +75,6 @@ from keepstep.schemas.nodes import (
 )
 from keepstep.schemas.problems import FieldProblem, Problem
 from keepstep.schemas.receivers import NewTarget, Target, TargetTest
-from keepstep.schemas.reports import Bar, Chart, Findings, Line, Report, Table
 
 __all__ = [
     "AffectedJobs",
@@ -85,10 +83,8 @@ __all__ = [
     "AttemptState",
     "AttemptTotals",
     "AuditEntry",
-    "Bar",
     "Budget",
     "ChangedUser",
-    "Chart",
     "Check",
     "CheckLevel",
     "CheckResult",
@@ -107,7 +103,6 @@ __all__ = [
     "FailureClass",
     "FieldProblem",
     "File",
-    "Findings",
     "GpuUsage",
     "Idle",
     "IdleDay",
@@ -117,9 +112,7 @@ __all__ = [
     "Job",
     "JobState",
     "Ledger",
-    "Line",
     "Loss",
-    "Members",
     "Metric",
     "MetricPoint",
     "NewTarget",
@@ -138,11 +131,9 @@ __all__ = [
     "Rank",
     "RankPhase",
     "RankState",
-    "Report",
     "Source",
     "Stack",
     "StepShares",
-    "Table",
     "Target",
     "TargetTest",
     "Token",

@@ -95,30 +95,11 @@ class Event(TypedDict):
     rank: int | None
 
 
-class Members(TypedDict):
-    """The members of a sweep or a study."""
-
-    total: int
-    """For a study: the most trials that it may need."""
-    started: int
-    states: dict[str, int]
-    """How many are in each state. A retry does not count those that it took over."""
-    best: str | None
-    """Id of the best member so far. The sweep's files, metrics and outputs are those of this
-    member.
-    """
-
-
 class Job(TypedDict):
-    """A job, or a sweep or study that runs jobs as its members."""
+    """A job, with its spec and its status."""
 
     id: str
     name: str
-    kind: Literal["job", "sweep", "study"]
-    members: Members | None
-    """null for the kind `job`."""
-    member_of: str | None
-    """Id of the sweep or study that runs this job."""
     max_cost: float | None
     """The cost limit as it is now. `spec` has the first one."""
     state: JobState

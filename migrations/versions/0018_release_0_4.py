@@ -1,6 +1,8 @@
 """Adapt the data of release 0.3 to what release 0.4 adds and removes."""
 
 import json
+import logging
+import time
 from typing import Any
 
 import sqlalchemy as sa
@@ -11,18 +13,20 @@ down_revision = "0017"
 
 JOBS = sa.table("jobs", sa.column("id"), sa.column("spec"))
 TARGETS = sa.table("targets", sa.column("id"), sa.column("events"))
+FINAL = ("SUCCEEDED", "FAILED", "CANCELLED")
 # Each is (section, field).
 REMOVED_FIELDS: list[tuple[str, str]] = [
     ("restart", "keep_gb"),
+    ("trial", "fingerprints"),
 ]
 
 
 def upgrade() -> None:
     _drop_stamps()
+    _dissolve_sweeps_and_studies()
     op.add_column("attempts", sa.Column("reserves", sa.Text, nullable=False, server_default="[]"))
     _move_lease_to_meta()
     _migrate_specs()
-    _remove_studies_from_specs()
     _drop_claims()
     _merge_verification_steps()
     _migrate_targets()
@@ -181,16 +185,7 @@ def _migrate_spec(spec: dict[str, Any]) -> None:
     spec.pop("left_out", None)
     # Older jobs lack the sections and fields that came later.
     for section, field in REMOVED_FIELDS:
-        spec.get(section, {}).pop(field, None)
-
-
-def _remove_studies_from_specs() -> None:
-    connection = op.get_bind()
-    for job_id in connection.scalars(sa.select(JOBS.c.id)).all():
-        spec = json.loads(connection.scalar(sa.select(JOBS.c.spec).filter_by(id=job_id)))
-        spec.pop("study", None)
-        (spec.get("trial") or {}).pop("fingerprints", None)
-        connection.execute(sa.update(JOBS).filter_by(id=job_id).values(spec=json.dumps(spec)))
+        (spec.get(section) or {}).pop(field, None)
 
 
 def _merge_verification_steps() -> None:
@@ -213,3 +208,100 @@ def _merge_verification_bucket(part: dict[str, Any]) -> dict[str, Any]:
     if part.get("pending") == "verification":
         part["pending"] = "repeated_steps"
     return part
+
+
+def _dissolve_sweeps_and_studies() -> None:
+    """Turn their members into labeled jobs, and their own rows into ended jobs without attempts."""
+    connection = op.get_bind()
+    owners = connection.execute(sa.text("SELECT * FROM jobs WHERE kind != 'job'")).all()
+    best_members = {owner.id: json.loads(owner.set_state)["best"] for owner in owners}
+    winners = {owner_id: best["job_id"] for owner_id, best in best_members.items() if best}
+    unfinished = [owner for owner in owners if owner.state not in FINAL]
+    for owner in owners:
+        for member in connection.execute(sa.text("SELECT * FROM jobs WHERE member_of = :id"), {"id": owner.id}).all():
+            _release_member(member, owner)
+    for owner in unfinished:
+        _end_unfinished(owner)
+    _detach_jobs(winners, {owner.id for owner in unfinished})
+    for owner_id, winner_id in winners.items():
+        # Keep the best member's outputs for the jobs that named its sweep.
+        has_both = "SELECT job_id FROM data_references WHERE source = :winner AND kind = 'inputs'"
+        move = f"UPDATE data_references SET source = :winner WHERE source = :owner AND kind = 'inputs' AND job_id NOT IN ({has_both})"
+        connection.execute(sa.text(move), {"owner": owner_id, "winner": winner_id})
+    op.execute("UPDATE attempts SET reason = 'SuspendRequested' WHERE reason = 'AtRung'")
+    op.drop_table("members")
+    op.drop_table("reports")
+    for index in ("kind_state", "member_of_created_at_id", "member_of_ended_at_id", "member_of_state_created_at_id_name"):
+        op.drop_index(f"ix_jobs_{index}")
+    for index in ("events_member_of_at", "events_member_of_reason_at", "periods_member_of"):
+        op.drop_index(f"ix_{index}")
+    for column in ("kind", "member_of", "set_state", "stop_at"):
+        op.execute(f"ALTER TABLE jobs DROP COLUMN {column}")
+    for table in ("events", "periods"):
+        op.execute(f"ALTER TABLE {table} DROP COLUMN member_of")
+    op.create_index("ix_events_at", "events", ["at"])
+    op.create_index("ix_events_reason_at", "events", ["reason", "at"])
+
+
+def _release_member(member: sa.Row[Any], owner: sa.Row[Any]) -> None:
+    """Give a member its label, and the limits and requests that its sweep or study applied to it."""
+    connection = op.get_bind()
+    spec = json.loads(member.spec)
+    sweep = json.loads(owner.spec).get("sweep")
+    label = {"job": member.id, "key": owner.kind, "value": owner.name}
+    connection.execute(sa.text("DELETE FROM labels WHERE job_id = :job AND key = :key"), label)
+    connection.execute(sa.text("INSERT INTO labels (job_id, key, value) VALUES (:job, :key, :value)"), label)
+    connection.execute(sa.text("UPDATE periods SET name = :name WHERE job_id = :job"), {"job": member.id, "name": member.name})
+    spec["labels"] = dict([*spec.get("labels", {}).items()][:63]) | {owner.kind: owner.name}  # a spec has at most 64
+    if sweep:
+        spec["max_parallel"] = {"label": "sweep", "jobs": sweep["max_parallel"]}
+    changes: dict[str, Any] = {"spec": json.dumps(spec)}
+    limit = json.loads(owner.cost_limit) or {}
+    if limit and member.cost_limit == "null":
+        changes["cost_limit"] = json.dumps({"amount": limit["amount"] / json.loads(owner.set_state)["total"]})
+    changes["parent"] = member.parent or owner.parent  # it shows whose code the job runs
+    changes["suspended_by"] = member.suspended_by or owner.suspended_by
+    if member.state not in FINAL and member.desired != "CANCEL":
+        # A trial is useless without its study. With halving, most members were not meant to run to their end.
+        if not sweep or owner.desired == "CANCEL":
+            changes["desired"] = "CANCEL"
+        elif sweep["halving"] or owner.desired == "SUSPEND" or limit.get("reached"):
+            changes["desired"] = "SUSPEND"
+            if member.state == "SUSPENDED":
+                changes |= {"reason": "Suspended", "message": "suspended until you resume it"}
+    _update_job(member.id, changes)
+
+
+def _end_unfinished(owner: sa.Row[Any]) -> None:
+    """Cancel the row of an unfinished sweep or study. Its message and the log say what is left to do."""
+    state = json.loads(owner.set_state)
+    message = "release 0.4 has cancelled this study; run `keepstep study` again"
+    if owner.kind == "sweep":
+        message = f"release 0.4 has turned this sweep into ordinary jobs with the label sweep={owner.name}"
+        if state["started"] < state["total"]:
+            message += f". Its jobs {state['started']} to {state['total'] - 1} were never created; submit their values again"
+    logging.getLogger(__name__).warning("%s (%s) of user %s: %s", owner.name, owner.id, owner.user, message)
+    ending = {"state": "CANCELLED", "desired": "CANCEL", "reason": "Cancelled", "message": message}
+    _update_job(owner.id, ending | {"ended_at": max(time.time(), owner.started_at or owner.created_at), "suspended_at": None})
+
+
+def _detach_jobs(winners: dict[str, str], unfinished_ids: set[str]) -> None:
+    """Remove both sections from all specs, and let an input from a sweep name its best member."""
+    connection = op.get_bind()
+    for job_id in connection.scalars(sa.select(JOBS.c.id)).all():
+        job = connection.execute(sa.text("SELECT spec, chain FROM jobs WHERE id = :id"), {"id": job_id}).one()
+        spec = {name: value for name, value in json.loads(job.spec).items() if name not in ("sweep", "study")}
+        for source in spec.get("inputs", {}).values():
+            if isinstance(source, dict):
+                source["job"] = winners.get(source["job"], source["job"])
+        for condition in spec.get("after", ()):
+            # The sweep's jobs may still run, so the end of its row must cancel a waiting job, and not start it.
+            if condition["job"] in unfinished_ids:
+                condition["state"] = "succeeded"
+        chain = {"awaits": json.loads(job.chain).get("awaits", [])}
+        _update_job(job_id, {"spec": json.dumps(spec), "chain": json.dumps(chain)})
+
+
+def _update_job(job_id: str, values: dict[str, Any]) -> None:
+    jobs = sa.table("jobs", sa.column("id"), *map(sa.column, values))
+    op.get_bind().execute(sa.update(jobs).filter_by(id=job_id).values(values))

@@ -74,7 +74,7 @@ def _only_waits(job: Job, cluster: ClusterView, now: float) -> bool:
     return (
         not job.attempt
         and is_waiting_for_nodes(job)
-        and not find_hold(job, cluster.experiments, cluster.scheduler_config.projects, now)
+        and not find_hold(job, cluster.scheduler_config.projects, now)
     )
 
 
@@ -169,7 +169,7 @@ def _decide_one_job(
     if job.chain.awaits and job.state is JobState.PENDING and job.desired is DesiredJobState.RUN:
         return chains.decide_chained_job(job, cluster.awaited_jobs, now)
     # A hold, such as a cost limit, keeps a job suspended although its user wants it to run.
-    hold = find_hold(job, cluster.experiments, cluster.scheduler_config.projects, now)
+    hold = find_hold(job, cluster.scheduler_config.projects, now)
     view = cluster.groups.get(group_key)
     is_removed = group_key in cluster.removed_groups
     removal_problem = cluster.removal_problems.get(group_key)

@@ -1,7 +1,7 @@
-"""Compares what jobs, sets and projects have spent with their limits, before each plan.
+"""Compares what jobs and projects have spent with their limits, before each plan.
 
-A "set" is a sweep or a study, and a limit's "owner" is the job, set or project that has it. This
-pass only marks a limit as reached. The rules in ``core.model.holds`` then suspend the jobs.
+A limit's "owner" is the job or project that has it. This pass only marks a limit as reached.
+The rules in ``core.model.holds`` then suspend the jobs.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class _CachedSpending(NamedTuple):
 
 
 class CostPass:
-    """Compares what jobs, sets and projects have spent with their limits."""
+    """Compares what jobs and projects have spent with their limits."""
 
     def __init__(self, store: SqlStore, costs: CostService) -> None:
         self._store = store
@@ -63,17 +63,15 @@ class CostPass:
         previous_spending = self._cached_spending
         self._cached_spending = {}  # keeps only the entries that this pass uses
         if not any(
-            owner.cost_limit
-            for owners in (cluster.jobs, cluster.experiments.values(), projects.values())
-            for owner in owners
+            owner.cost_limit for owners in (cluster.jobs, projects.values()) for owner in owners
         ):
             return cluster
-        # The attempts that hold nodes, by job, set and project.
+        # The attempts that hold nodes, by job and project.
         running_attempts: defaultdict[str, list[Attempt]] = defaultdict(list)
         for job in cluster.jobs:
             attempt = cluster.attempts.get(job.id)
             if attempt is not None and attempt.state in BILLED_STATES:
-                for key in (job.id, job.member_of, f"project {job.project}"):
+                for key in (job.id, f"project {job.project}"):
                     running_attempts[key].append(attempt)
 
         def check_limit(key: str, owner: OwnerT) -> OwnerT:
@@ -100,7 +98,6 @@ class CostPass:
         return replace(
             cluster,
             jobs=tuple(check_limit(job.id, job) if job.cost_limit else job for job in cluster.jobs),
-            experiments={key: check_limit(key, one) for key, one in cluster.experiments.items()},
             scheduler_config=replace(
                 cluster.scheduler_config,
                 projects={
@@ -173,7 +170,6 @@ class CostPass:
                 owner, limit, new_limit, spending, self._costs.currency
             )
         ]
-        # A set is a Job too, so any other owner is a project.
         job_id = owner.id if isinstance(owner, Job) else None
         project = owner.project if isinstance(owner, Job) else owner.name
         # A reached limit needs no event here, because the job's state will say so.

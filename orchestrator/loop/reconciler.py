@@ -88,7 +88,6 @@ class Reconciler:
         config: SchedulerConfig | None = None,
         with_user: UserAssigner = lambda spec: spec,
         cost_pass: CostPass | None = None,
-        member_ended: Callable[[], None] = lambda: None,
     ) -> None:
         """Assemble the loop. It runs only after ``start``.
 
@@ -96,7 +95,6 @@ class Reconciler:
         - ``submit`` runs an action in a thread. By default, our own thread pool does that.
         - ``ranks_may_outlive_ray``: ranks may keep running after their node has lost Ray.
         - ``with_user`` adds the job's Unix user to a spec.
-        - ``member_ended`` is called when a member of a sweep or study has ended.
         - ``node_pass`` and ``cost_pass`` are parts of a pass. None skips one.
         """
         self._store = store
@@ -121,7 +119,6 @@ class Reconciler:
         )
         self._node_pass = node_pass
         self._cost_pass = cost_pass
-        self._member_ended = member_ended
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
         self._errors = 0
@@ -266,9 +263,6 @@ class Reconciler:
                 if update.changed and not update.explanation_only:
                     self._store.save_update(update, fence)
                     log_events(*update.events)
-                    if update.job.member_of and update.job.state.final:
-                        # Its sweep or study may now start the next member.
-                        self._member_ended()
                 saved_updates.append(update)
             except VersionConflictError:
                 conflicts += 1

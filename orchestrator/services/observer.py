@@ -107,16 +107,13 @@ class ClusterObserver:
         orphaned_groups = frozenset[AttemptKey]()
         if nodes is not None:
             orphaned_groups = self._find_orphaned_groups({job.id: job for job in jobs}, attempts)
-        # "Sets" are sweeps and studies: jobs that consist of other jobs.
-        sets = {job.id: job for job in self._store.sets.open()}
         # A waiting job must not start if this server cannot decrypt its secrets.
         locked = self._secrets.find_locked_jobs(
             [job for job in jobs if job.state is JobState.PENDING]
         )
         config = self._scheduler_config
-        if jobs or sets:  # an idle server need not read the projects
-            sets_run_s = {job.id: job.set_state.run_s for job in sets.values() if job.set_state}
-            config = replace(config, projects=self._store.projects.all(), sets_run_s=sets_run_s)
+        if jobs:  # an idle server need not read the projects
+            config = replace(config, projects=self._store.projects.all())
         return ClusterView(
             tuple(jobs),
             attempts,
@@ -127,9 +124,8 @@ class ClusterObserver:
             secret_problems=locked,
             orphaned_groups=orphaned_groups,
             scheduler_config=config,
-            experiments=sets,
             # The jobs that these jobs name in ``after``, and so wait for.
-            awaited_jobs=self._store.sets.parents(jobs),
+            awaited_jobs=self._store.find_awaited_jobs(jobs),
         )
 
     def _observe_groups(

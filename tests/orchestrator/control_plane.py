@@ -18,7 +18,6 @@ from orchestrator.core.model.entities import Job
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.notifications.receivers import NotificationReceiver
 from orchestrator.loop.cost_pass import CostPass
-from orchestrator.loop.experiment_loop import ExperimentLoop
 from orchestrator.loop.reconciler import Reconciler
 from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from orchestrator.services.jobs.deletion import DeletionService
@@ -27,7 +26,6 @@ from orchestrator.services.jobs.inputs import InputChecks
 from orchestrator.services.jobs.planning import JobPlanner
 from orchestrator.services.jobs.references import DataReferences
 from orchestrator.services.jobs.results.costs import CostService
-from orchestrator.services.jobs.results.measurements import MeasurementReader
 from orchestrator.services.jobs.service import JobService
 from orchestrator.services.jobs.submission import SubmissionService
 from orchestrator.services.jobs.validation import SpecValidator
@@ -79,13 +77,11 @@ class Place:
         self.node_service = NodeService(store.nodes, self.cluster, self.clock, self.wake)
         self.drills = DrillService(self.service, references, self.node_service, store, self.clock, self.cluster, self.wake)
         self.lease = take_lease(store._engine, "cluster")
-        self.measurements = MeasurementReader(store, self.costs, folder_of)
         self.restart()
 
     def restart(self) -> None:
         """Forget what the loops keep in memory."""
         self.loop = self.reconciler()
-        self.sets = ExperimentLoop(self.store, self.service, self.measurements, self.clock, lambda: self.lease.fence, self.wake)
 
     def reconciler(self, **changes: Any) -> Reconciler:
         """Another one beside ``loop``, for the same lease."""

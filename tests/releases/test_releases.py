@@ -23,7 +23,7 @@ from workers.checkpoint import catalog
 pytestmark = pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
 CLOCK_FIELDS = {"suspended_seconds", "used"}  # of answers; they change while a job waits, as its restarts leave the window of a budget
 REMOVED_FIELDS = {"study", "ettr", "copy_holder", "copy_message", "verification_steps", "keep_gb"}  # the changelog names what replaces each
-REMOVED_FIELDS |= {"estimated_start_at", "cost_stop", "left_out"}
+REMOVED_FIELDS |= {"estimated_start_at", "cost_stop", "left_out", "kind", "members", "member_of", "sweep"}
 ADVICE = ("largest_waste.message", ".next_step", ".protection_cost")  # each release words these itself
 
 

@@ -129,8 +129,6 @@ class SimGroup:
             return
         before = min(rank.step for rank in ranks)
         after = min(self.total, before + max(1, int(seconds * self.rate)))
-        stop_at = self._launched.stop_at or math.inf
-        after = int(min(after, max(before + 1, stop_at)))
         if self.broken_step is not None and before < self.broken_step:
             after = min(after, self.broken_step)
         self._follow_nan(before, after)
@@ -156,7 +154,7 @@ class SimGroup:
         elif after >= self.total:
             for rank in ranks:
                 rank.end(now, exit_code=0)
-        elif after >= stop_at or (self.pause[0] in generations and after >= self.pause[1]):
+        elif self.pause[0] in generations and after >= self.pause[1]:
             for rank in ranks:
                 rank.paused_at = now
             for agent in self.agents:

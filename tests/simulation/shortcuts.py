@@ -14,8 +14,7 @@ from orchestrator.core import plan
 from orchestrator.core.actions import ReconcilePlan
 from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.model.entities import Attempt, ClusterView, Job
-from orchestrator.core.model.holds import is_paused_at_rung
-from orchestrator.core.model.states import AttemptState, DesiredJobState
+from orchestrator.core.model.states import AttemptState
 from orchestrator.core.placement import grants
 from orchestrator.core.plan import plan_jobs
 from orchestrator.loop import reconciler
@@ -48,11 +47,7 @@ def checked_read(store: SqlStore) -> tuple[list[Job], dict[str, Attempt]]:
     attempts = {(one.job_id, one.number): one for one in decode_readable_rows(Attempt, ATTEMPTS, store._rows(select(ATTEMPTS)))}
     live = {one.job_id for one in attempts.values() if one.state is not AttemptState.ENDED}
     jobs = decode_readable_rows(Job, JOBS, store._rows(select(JOBS).filter_by(kind="job").order_by(JOBS.c.created_at, JOBS.c.id)))
-    jobs = [
-        job
-        for job in jobs
-        if (job.id in live or not job.state.final) and (job.desired is DesiredJobState.CANCEL or not is_paused_at_rung(job))
-    ]
+    jobs = [job for job in jobs if job.id in live or not job.state.final]
     stored = jobs, {job.id: attempts[job.id, job.attempt] for job in jobs if (job.id, job.attempt) in attempts}
     if found != stored and repr(found) != repr(stored):  # NaN differs from itself
         raise Violation(f"the loop sees what is stored: {found} instead of {stored}")

@@ -180,7 +180,6 @@ class GroupSpec:
     success: Success = Success()
     outputs: dict[str, str] = field(default_factory=dict)  # name -> path in the working directory
     trial: TrialConfig | None = None
-    stop_at: int | None = None  # the ranks pause after this step; the group then saves and ends
     first_generation: int = 0  # generations are numbered across all attempts of a job
     # Failures of earlier attempts, which count towards budgets.
     prior_failures: tuple[Failure, ...] = ()

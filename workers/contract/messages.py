@@ -29,7 +29,7 @@ from workers.contract.names import short_id
 from workers.contract.protection import ProtectionState
 from workers.contract.timesheet import Timesheet
 
-SCHEMA = 8
+SCHEMA = 9
 
 # The server holds each field of a report to its type. ``sanitizing`` has the limits of those that
 # declare none.

@@ -238,7 +238,6 @@ def _rank_config(
         restore=None if restore.source == Source.NONE else restore_from,
         store_secret=order.store_secret,
         trial=spec.trial,
-        stop_at=spec.stop_at,
         # The size that a job which has shrunk would have with all its nodes.
         full_world_size=world_size if role else spec.resources.nodes * per_node,
         role=role,

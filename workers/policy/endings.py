@@ -44,9 +44,6 @@ def settle_ending(group: Group, problem: str | None, now: float) -> tuple[Group,
     """Return the attempt's final ending after its last save. ``problem``: why that has failed."""
     assert group.ending is not None
     ending = replace(group.ending, save=False)
-    if ending.reason is Reason.AT_RUNG:  # it ends even unsaved, or its ranks would pause again
-        unsaved = f"its newest state could not be saved: {problem}" if problem else ""
-        return group, replace(ending, message=unsaved)
     if problem is None:
         return _report_success(group, ending, now) if group.is_finishing else (group, ending)
     ending = replace(ending, unsaved=problem)

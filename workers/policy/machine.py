@@ -237,8 +237,6 @@ def _train(group: Group, observation: GroupObservation, now: float) -> Transitio
     ranks = _list_ranks(group, observation, now)
     if result := _interrupt_ranks(group, observation, ranks, now):
         return result
-    if have_paused(ranks, now):  # by themselves, at the step where their sweep compares its jobs
-        return finish_move(group, now, now)
     result = _watch_ranks(group, observation, ranks, now)
     if isinstance(result, Stop):
         return result

@@ -1,9 +1,9 @@
-"""PURE: ends an attempt so that its job returns to the queue, or waits at a rung of its sweep.
+"""PURE: ends an attempt so that its job returns to the queue.
 
 Its ranks pause inside ``run.step``, so the code after the script's loop never runs. If the save
 then fails, they restart in place, so a preemption never costs a step.
 
-To vacate is to give up nodes. A rung is the step at which a sweep stops its jobs to compare them.
+To vacate is to give up nodes.
 """
 
 from __future__ import annotations
@@ -13,8 +13,6 @@ from workers.contract.messages import Outcome
 from workers.policy.model.group import Group, Stop
 from workers.policy.model.observation import GroupObservation
 from workers.policy.model.states import Ending
-
-AT_RUNG = Ending(Outcome.STOPPED, Reason.AT_RUNG, "")
 
 
 def must_vacate(group: Group) -> bool:
@@ -32,14 +30,6 @@ def lacks_snapshot_memory(observation: GroupObservation) -> bool:
             if reason == EventReason.SNAPSHOTS_DEGRADED and COPIES_BLOCK not in text:
                 return True
     return False
-
-
-def is_at_rung(group: Group) -> bool:
-    """Return whether the ranks have reached the step at which their sweep compares them."""
-    stop_at = group.spec.stop_at
-    if stop_at is None:
-        return False
-    return max((rank.step or 0 for rank in group.ranks), default=0) >= stop_at
 
 
 def refuse_if_saving_would_fail(group: Group, observation: GroupObservation, now: float) -> Group:

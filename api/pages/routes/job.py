@@ -1,8 +1,8 @@
 """The page of one job, its long lists, and the page of one incident.
 
 An attempt is one placement of the job on nodes, and an incident is one failure with its recovery.
-The job's ledger has its attempts, each with its time and cost. Sweeps and studies are jobs that run
-other jobs. An open page polls: its script fetches the page again every few seconds.
+The job's ledger has its attempts, each with its time and cost. An open page polls: its script
+fetches the page again every few seconds.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from fastapi.concurrency import run_in_threadpool
 
 from api.http import threads
 from api.http.pagination import paginate
-from api.pages import rendering, reports
+from api.pages import rendering
 from api.pages.charts import bars, strips
 from api.pages.charts.timeline import SHAPES, TimelinePoint, draw_timeline
 from api.pages.views import performance
@@ -52,7 +52,6 @@ from workers.contract.messages import Incident
 # Rows on the job's page, and on the page of a list.
 OVERVIEW_ROWS = 5
 LIST_ROWS = 50
-MAX_MEMBERS = 100  # on the page of a sweep or a study
 TIMELINE_POINTS = 400
 TIMELINE_CHECKPOINTS = 200
 # How long to wait for storage. If the curve is too slow for the first paint, a poll adds it.
@@ -71,18 +70,12 @@ async def job_page(
     ref: JobRefParam,
     metric: str = "",
     span: Annotated[str, Query(alias="range")] = "all",
-    sort: Annotated[int | None, Query(ge=0, le=100)] = None,
-    descending: bool = False,
 ) -> Response:
-    """Show a job's overview, or the report of a sweep or a study.
+    """Show a job's overview.
 
     An unknown metric or range shows the default, because both come and go while a job runs.
     """
     job = await run_in_threadpool(use_cases.jobs.job, ref)
-    if job.set_state is not None:  # it is a sweep or a study
-        return await threads.storage_lane(job.spec.checkpoint.storage).run(
-            _render_experiment, request, use_cases, job, sort, descending
-        )
     ledger, incidents = await run_in_threadpool(_read_records, use_cases, job)
     attempts = [attempt for attempt, _ in ledger.attempts]
     time_ranges = (
@@ -113,28 +106,6 @@ async def job_page(
         time_ranges,
         span,
         outputs,
-    )
-
-
-def _render_experiment(
-    request: Request, use_cases: UseCases, job: Job, sort: int | None, descending: bool
-) -> Response:
-    """Render the report of a sweep or a study. ``sort``: the column to sort a sweep's table by."""
-    report = use_cases.reports.report(job, MAX_MEMBERS)
-    is_sweep = job.spec.sweep is not None
-    # One extra event tells the template that there are more.
-    events, _ = use_cases.queries.events(job.id, OVERVIEW_ROWS + 1, None, newest_first=True)
-    return _render_job_page(
-        request,
-        "report/page.html",
-        job=job,
-        **reports.build_report_context(report),
-        sort=sort,
-        descending=descending,
-        members=reports.sort_members(report, sort, descending) if is_sweep else [],
-        trials=[] if is_sweep else _list_trials(use_cases, job),
-        warnings=job_warnings.select_job_warnings(job, _read_warnings(use_cases, job)),
-        events=events,
     )
 
 
@@ -368,18 +339,3 @@ def _render_list(
         currency=use_cases.costs.currency,
         **more,
     )
-
-
-def _list_trials(use_cases: UseCases, study: Job) -> list[Job]:
-    """Return the newest trials of a study, which are the jobs that it has run, oldest first.
-
-    If their specs are large, a query returns fewer jobs than asked for, so this may take several.
-    """
-    trials, cursor = use_cases.queries.jobs(None, {}, MAX_MEMBERS, None, member_of=study.id)
-    while cursor and len(trials) < MAX_MEMBERS:
-        more, cursor = use_cases.queries.jobs(
-            None, {}, MAX_MEMBERS - len(trials), cursor, member_of=study.id
-        )
-        trials += more
-    # The query returns the newest first.
-    return trials[::-1]

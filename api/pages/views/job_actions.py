@@ -24,10 +24,7 @@ ORDER = (JobVerb.SUSPEND, JobVerb.RESUME, JobVerb.RETRY, JobVerb.CANCEL, JobVerb
 def list_job_actions(job: Job) -> list[str]:
     """Return the actions that would change the job now."""
     actions = [str(verb) for verb in ORDER if find_verb_effect(verb, job) is VerbEffect.DOES]
-    # A drill injects a fault into running ranks. A sweep or a study, which has a ``set_state``, has
-    # no ranks.
-    is_experiment = job.set_state is not None
     keeps_running = job.state is JobState.RUNNING and job.desired is DesiredJobState.RUN
-    if keeps_running and not is_experiment:
+    if keeps_running:
         return ["drill", *actions]
     return actions

@@ -53,8 +53,6 @@ def build_job_row(
     if goal and job.step is not None and not job.state.final:
         progress_bar = draw_progress_bar(job.step, goal, incident_steps)
     size = describe_size(job.spec.resources)
-    if job.set_state is not None:  # it is a sweep or a study
-        size = f"{job.kind.capitalize()}, each job {size}"
     return JobRow(
         job=job,
         totals=totals,
@@ -85,8 +83,6 @@ def describe_progress(job: Job) -> str:
 
 def explain_state(job: Job) -> str:
     """Explain the job's state in sentences. Return "" if state and progress say it all."""
-    # Only a sweep or a study has a ``set_state``. Its message is always shown.
-    is_experiment = job.set_state is not None
     # With ``PARENT_ENDED``, no user has cancelled the job: a job in its `after` has ended in the
     # wrong state. That needs an explanation.
     ended_as_asked = (
@@ -97,9 +93,9 @@ def explain_state(job: Job) -> str:
         and job.desired is DesiredJobState.RUN
         and job.unreachable_since is None
     )
-    if ended_as_asked and not is_experiment:
+    if ended_as_asked:
         return ""
-    if runs_normally and not is_experiment:
+    if runs_normally:
         return "It has reported no steps." if job.step is None else ""
     clauses = job.message.split("; ")
     return " ".join(_format_as_sentence(clause) for clause in clauses if clause)

@@ -48,10 +48,6 @@ def format_spec(spec: JobSpec) -> str:
         del fields["strategy"]
     if spec.env:
         fields["env"] |= dict.fromkeys(find_secrets(spec.env))
-    # Show even the default goal, because validation requires one if the metric's name suggests that
-    # higher is better.
-    if spec.sweep and spec.sweep.metric:
-        fields["sweep"]["metric"]["goal"] = spec.sweep.metric.goal
     return yaml.safe_dump(fields, sort_keys=False, allow_unicode=True, width=120)
 
 

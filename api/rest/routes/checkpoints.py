@@ -47,13 +47,8 @@ def checkpoints(
     limit: LimitParam = 50,
     cursor: CursorParam = None,
 ) -> Page[schemas.Checkpoint]:
-    """Newest first, each with the result of its last verification.
-
-    A sweep has those of its best member.
-    """
-    items, next_cursor = use_cases.queries.checkpoints(
-        use_cases.jobs.job(ref).results_id, limit, cursor
-    )
+    """Newest first, each with the result of its last verification."""
+    items, next_cursor = use_cases.queries.checkpoints(use_cases.jobs.job(ref).id, limit, cursor)
     return Page[schemas.Checkpoint](
         items=[serialize_checkpoint(record) for record in items], next_cursor=next_cursor
     )

@@ -360,13 +360,6 @@ def jobs(
             )
         ),
     ] = False,
-    member_of: Annotated[
-        str,
-        Query(
-            max_length=200,
-            description="The members of this sweep or study: its id or name, up to 200 characters.",
-        ),
-    ] = "",
     user: Annotated[
         str,
         Query(
@@ -374,11 +367,7 @@ def jobs(
         ),
     ] = "",
 ) -> Page[schemas.Job]:
-    """Newest first, unless you set `active_first`.
-
-    A sweep or study is one item. Its members appear only with `member_of`.
-    """
-    experiment_id = use_cases.jobs.job(member_of).id if member_of else ""
+    """Newest first, unless you set `active_first`."""
     page, next_cursor = use_cases.queries.jobs(
         state,
         parse_labels(label or []),
@@ -387,7 +376,6 @@ def jobs(
         q,
         active_first,
         project,
-        experiment_id,
         user,
     )
     return Page[schemas.Job](items=_job_responses(use_cases, page), next_cursor=next_cursor)
@@ -468,8 +456,7 @@ def change(
     ref: JobRefParam,
     asked: ChangeRequest,
 ) -> schemas.Job:
-    """Changes the budgets, priority, secrets or cost limit of a job or sweep, or lets it borrow
-    GPUs.
+    """Changes the budgets, priority, secrets or cost limit of a job, or lets it borrow GPUs.
 
     If its old limit has suspended it,
     it resumes by itself. Returns 409 if it has ended, or has spent the new limit too.
@@ -531,7 +518,7 @@ def resume(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
     """Puts a suspended job back into the queue.
 
     It continues from its newest checkpoint. Does nothing if the job is not suspended. Returns 409
-    if the job has ended or is being cancelled, or if a cost limit or its sweep holds it. Returns
+    if the job has ended or is being cancelled, or if a cost limit holds it. Returns
     403 to a submitter if an operator has suspended it.
     """
     return _job_response(use_cases, use_cases.jobs.resume(ref))

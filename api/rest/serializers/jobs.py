@@ -21,7 +21,6 @@ from orchestrator.core.insights.work_at_risk import (
 )
 from orchestrator.core.lifecycle.lost_attempts import count_budget_use
 from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
-from orchestrator.core.model.experiment_state import ExperimentState
 from orchestrator.core.model.states import JobState
 from orchestrator.core.placement.end_time import estimated_end, steps_per_second
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
@@ -43,9 +42,6 @@ def serialize_job(job: Job, warnings: Sequence[JobEvent], folder: str, now: floa
         project=job.project,
         user=job.user,
         preemptible=job.preemptible,
-        kind=job.kind,
-        members=_serialize_members(job.set_state),
-        member_of=job.member_of or None,
         max_cost=job.cost_limit.amount if job.cost_limit else None,
         id=job.id,
         name=job.name,
@@ -265,19 +261,6 @@ def serialize_checkpoint(record: TrackedCheckpoint) -> schemas.Checkpoint:
         pinned=record.pinned_at is not None,
         finite=record.finite,
         ruined=record.ruined,
-    )
-
-
-def _serialize_members(state: ExperimentState | None) -> schemas.Members | None:
-    """Return the progress of the jobs that a sweep or study runs; None for an ordinary job."""
-    if state is None:
-        return None
-    states = {each.value: count for each, count in state.counts.items()}
-    return schemas.Members(
-        total=state.total,
-        started=state.started,
-        states=states,
-        best=state.best.job_id if state.best else None,
     )
 
 

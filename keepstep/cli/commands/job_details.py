@@ -139,11 +139,7 @@ def _describe_recovery(job: Job) -> FactRows:
 
 
 def _describe_related_jobs(job: Job) -> FactRows:
-    """Yield the job's sweep or study, its members, and the job that it continues."""
-    yield "member of", job.get("member_of")
-    if job.get("members"):
-        job_id = job["id"]
-        yield "results", f"`keepstep report {job_id}`; members: `keepstep ls --member-of {job_id}`"
+    """Yield the jobs that this one continues."""
     yield "retry of", job["parent"]
     origin = job["origin"]
     if origin:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
-from keepstep.cli.commands import reports, sweeps, watch
+from keepstep.cli.commands import sweeps, watch
 from keepstep.cli.commands.checkpoints import parse_step
 from keepstep.cli.commands.job_details import format_settings, list_job_facts
 from keepstep.cli.commands.options import (
@@ -31,7 +31,7 @@ from keepstep.cli.commands.options import (
 )
 from keepstep.cli.output import show
 from keepstep.cli.output.follow import follow_logs
-from keepstep.client.client import FINAL, Client
+from keepstep.client.client import Client
 from keepstep.client.errors import BadInput, ServerDown
 from keepstep.common.formatting.speed import format_speed
 from keepstep.common.validation.secret_detection import find_secrets
@@ -354,10 +354,7 @@ def _print_and_follow(
     if wait_for:
         _wait_and_exit(client, job, timeout=None, as_json=as_json, quiet=True)
     elif not detach:
-        if job["members"]:  # it is a sweep or a study
-            final_state: str = reports.follow_experiment(client, job, as_json)["state"]
-        else:
-            final_state = follow_logs(client, job, as_json=as_json)
+        final_state = follow_logs(client, job, as_json=as_json)
         raise typer.Exit(show.EXIT_CODES[final_state])
 
 
@@ -416,9 +413,6 @@ def ls(
     user: Annotated[
         str | None, typer.Option(help="Show only jobs that this user submitted.")
     ] = None,
-    member_of: Annotated[
-        str | None, typer.Option(metavar="JOB", help="Show the members of this sweep or study.")
-    ] = None,
     minimize: Annotated[
         str | None,
         typer.Option(metavar="METRIC", help="Rank by the last value of a metric, lowest first."),
@@ -442,7 +436,6 @@ def ls(
         label or (),
         None if metric else limit,
         project,
-        member_of,
         user,
     )
     if metric:
@@ -466,7 +459,7 @@ def _print_job_table(jobs: Sequence[Job]) -> None:
             j["name"],
             j["state"],
             j["reason"],
-            _format_step(j),
+            j["step"],
             format_speed(j["steps_per_second"]),
             j["restarts"],
             show.format_age(j["created_at"]),
@@ -489,15 +482,6 @@ def _print_job_table(jobs: Sequence[Job]) -> None:
             preferred_columns.append(column)
     # The last argument lists the optional columns, the most important first.
     show.print_listing(columns, rows, (*preferred_columns, "RESTARTS", "AGE", "REASON"))
-
-
-def _format_step(job: Job) -> int | str | None:
-    """Return the job's step. For a sweep or a study, return how many members have ended."""
-    members = job["members"]
-    if not members:
-        return job["step"]
-    active = sum(count for state, count in members["states"].items() if state not in FINAL)
-    return f"{members['started'] - active}/{members['total']} jobs"
 
 
 def _format_eta(job: Job) -> str | None:
@@ -635,7 +619,7 @@ def set_job(
 ) -> None:
     """Change a job's budgets, priority, secrets or cost limit, or let it borrow GPUs.
 
-    This works for a sweep too. If the old cost limit has suspended it, it resumes.
+    If the old cost limit has suspended it, it resumes.
     """
     from keepstep.cli.spec_overrides import parse_changes
 

@@ -29,12 +29,7 @@ from keepstep.client.submission.yaml_text import (
 )
 from keepstep.common.validation.duplicate_keys import TWICE, KeyValuePairs, find_duplicate_keys
 from keepstep.common.validation.env_expansion import escape_dollars
-from keepstep.common.validation.field_paths import (
-    GOAL_REQUIRED,
-    USER_NAMED_SECTIONS,
-    lacks_goal,
-    split_field_name,
-)
+from keepstep.common.validation.field_paths import USER_NAMED_SECTIONS, split_field_name
 from keepstep.launcher.command.translation import DEFAULT_CONFIG, parse_launch
 
 MAX_FILE_CHARACTERS = 1024 * 1024  # characters of a job file; the server accepts as many bytes
@@ -137,8 +132,10 @@ def apply_changes(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[s
     None removes an entry. Raises BadInput.
     """
     # A sweep's new metric needs its goal too, or the old goal might rank it upside down.
-    if lacks_goal(changes):
-        raise BadInput(f"sweep.metric.goal: {GOAL_REQUIRED}")
+    if "sweep.metric.name" in changes and "sweep.metric.goal" not in changes:
+        raise BadInput(
+            "sweep.metric.goal: is required if you change the metric; use minimize or maximize"
+        )
     new_spec = dict(spec)
     for name, value in changes.items():
         # A change sets a plain top-level field, or entries of a section. For a section, `env.LR:

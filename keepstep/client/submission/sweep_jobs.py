@@ -20,7 +20,9 @@ NUMBER_LABEL = "sweep.number"
 DIGEST_LABEL = "sweep.digest"  # recognizes the jobs of an interrupted submit
 MAX_NAME = 180  # leaves space for two numbers in the 200 characters of a job's name
 _REFERENCE = re.compile(r"\$(?:([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\})")
-_PLAIN = re.compile(r"[\w.,:/@%+-]+")  # means the same to a shell, quoted or not
+# Values that may replace a variable: in any shell script, and in a line of only words.
+_ONE_WORD = re.compile(r"[\w.,:/@%+-]+")
+_ANY_WORDS = re.compile(r"[\w.,:/@%+= -]*")
 
 Spec = dict[str, Any]
 
@@ -39,10 +41,18 @@ def expand_sweep(spec: Mapping[str, Any]) -> list[Spec]:
     if type(spec.get("max_cost")) in (int, float):
         shared["max_cost"] /= len(sweep.values)
     labels = spec.get("labels", {}) | {NAME_LABEL: "", DIGEST_LABEL: hash_spec(spec)[:12]}
-    return [
+    specs = [
         fill_values(shared, values) | {"labels": labels | {NUMBER_LABEL: str(number)}}
         for number, values in enumerate(sweep.values)
     ]
+    # A shell hides the program from the server, which would then give some jobs fewer ranks.
+    line = spec.get("command")
+    if isinstance(line, str) and len({one["command"] == line for one in specs}) > 1:
+        raise BadInput(
+            "command: needs a shell for only some of the sweep's values, such as those with quotes "
+            "or *. Write it as a list, which passes each value on unchanged"
+        )
+    return specs
 
 
 def name_job(spec: Spec, sweep_name: str) -> Spec:
@@ -67,7 +77,9 @@ def fill_values(spec: Spec, values: Mapping[str, str]) -> Spec:
         filled["command"] = _fill_line(command, values)
     elif isinstance(command, list | tuple):
         filled["command"] = [
-            _substitute(word, values, for_shell=previous == "-c") if isinstance(word, str) else word
+            _substitute(word, values, _ONE_WORD if previous == "-c" else None)
+            if isinstance(word, str)
+            else word
             for previous, word in pairwise(("", *command))
         ]
     return filled
@@ -78,7 +90,7 @@ def _fill_line(line: str, values: Mapping[str, str]) -> str:
 
     Otherwise the shell takes them from the environment.
     """
-    filled = _substitute(line, values, for_shell=True)
+    filled = _substitute(line, values, _ANY_WORDS)
     # A single quote or an escaped dollar sign can keep a shell from expanding a variable.
     may_be_literal = re.search(r"'|\\\$", line)
     with suppress(ValueError):  # the server explains a quote that is not closed
@@ -87,12 +99,12 @@ def _fill_line(line: str, values: Mapping[str, str]) -> str:
     return line
 
 
-def _substitute(text: str, values: Mapping[str, str], for_shell: bool) -> str:
-    """Replace $NAME and ${NAME}. ``for_shell``: leave the values that a shell would misread."""
+def _substitute(text: str, values: Mapping[str, str], allowed: re.Pattern[str] | None) -> str:
+    """Replace $NAME and ${NAME}. Leave the variables whose values do not match ``allowed``."""
 
     def replace(reference: re.Match[str]) -> str:
         value = values.get(reference[1] or reference[2])
-        if value is None or (for_shell and not _PLAIN.fullmatch(value)):
+        if value is None or (allowed and not allowed.fullmatch(value)):
             return reference[0]
         return value
 

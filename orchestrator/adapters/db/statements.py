@@ -105,8 +105,7 @@ def insert_events(connection: Connection, job: Job, events: Sequence[JobEvent]) 
     insert_new(
         connection,
         EVENTS,
-        # The feed of events filters by ``member_of``, to leave out members of sweeps and studies.
-        [encode_row(EVENTS, event) | {"member_of": job.member_of} for event in events],
+        [encode_row(EVENTS, event) for event in events],
         ("job_id", "source", "source_seq"),
     )
     # Only this event keeps repeating in a healthy job, so only it needs a limit.

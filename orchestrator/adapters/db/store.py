@@ -9,8 +9,7 @@ not at all.
 - Saving the same report twice changes nothing.
 
 A job's "intent" is what users want of it, such as a cancel. Its "status" is what the reconciler
-decides, and an update is one such decision. A "set" is a sweep or a study. "Sealed" means
-encrypted.
+decides, and an update is one such decision. "Sealed" means encrypted.
 """
 
 from __future__ import annotations
@@ -41,11 +40,6 @@ from orchestrator.adapters.db.repositories.accounts import SqlAccounts
 from orchestrator.adapters.db.repositories.audit import SqlAudit, add_entries
 from orchestrator.adapters.db.repositories.capacity import SqlCapacity
 from orchestrator.adapters.db.repositories.cost_limits import SqlCostLimits
-from orchestrator.adapters.db.repositories.experiments import (
-    SqlExperiments,
-    find_active_experiment,
-    take_over_members,
-)
 from orchestrator.adapters.db.repositories.job_lists import build_job_filters
 from orchestrator.adapters.db.repositories.leases import guard_lease
 from orchestrator.adapters.db.repositories.ledger import SqlLedger, save_bookings
@@ -117,12 +111,10 @@ _FIXED_COLUMNS = (
     "deleting_at",
     "project",
     "user",
-    "kind",
-    "member_of",
     "chosen",
     "references_recorded",
 )
-_COLUMNS_OF_OTHER_WRITERS = ("cost_limit", "stop_at")
+_COLUMNS_OF_OTHER_WRITERS = ("cost_limit",)
 _EXPLANATION_COLUMNS = (
     "reason",
     "message",
@@ -157,7 +149,6 @@ class SqlStore(JobQueries):
         self.ledger = SqlLedger(engine)
         self._open_jobs = OpenJobCache(engine)
         self.stored_bytes = SqlStoredBytes(engine)
-        self.sets = SqlExperiments(engine)
         self.limits = SqlCostLimits(engine)
         self.references = SqlReferences(engine)
         self.accounts = SqlAccounts(engine)
@@ -211,28 +202,16 @@ class SqlStore(JobQueries):
             if limits is not None:
                 enforce_user_limits(connection, job, limits)
             insert_job(connection, job, event, sealed, references)
-            # If a new set already counts started members, it is the retry of a sweep. Copy that
-            # sweep's members, so that their results are kept.
-            if job.set_state is not None and job.set_state.started:
-                take_over_members(connection, job)
         return job, True
 
     def begin_delete(self, job_id: str, now: float) -> list[DependentJob]:
         """Mark the job as being deleted.
 
         If other jobs still need its data, return them and change nothing. Raises RefusedError
-        ``checkpoint_pinned``, ``member_in_use``.
+        ``checkpoint_pinned``.
         """
         with write_transaction(self._engine) as connection:
             lock_jobs(connection, [job_id])
-            set_id = find_active_experiment(connection, job_id)
-            # Check for a set that needs the job before looking for dependent jobs. Each new member
-            # of an active set inherits that need, so waiting for today's dependents would not help.
-            if set_id:
-                raise RefusedError(
-                    "member_in_use",
-                    f"{set_id} still needs job {job_id} or its members; delete {set_id} first",
-                )
             dependents = find_job_dependents(connection, job_id)
             if dependents:
                 return dependents
@@ -454,7 +433,6 @@ class SqlStore(JobQueries):
             JOBS.c.id.not_in(pinned),
             ~has_later_event,
         )
-        query = query.where(JOBS.c.member_of == "")  # members go with their set
         return [job.id for job in self._rows(query.order_by(JOBS.c.ended_at))]
 
     def being_deleted(self) -> list[str]:
@@ -635,7 +613,7 @@ def _find_active_retry(connection: Connection, job: Job) -> Job | None:
 
 
 def _refuse_pinned(connection: Connection, job_id: str) -> None:
-    """Raise RefusedError ``checkpoint_pinned`` if a job or one of its members has a pin."""
+    """Raise RefusedError ``checkpoint_pinned`` if a job has a pin."""
     is_pinned = CHECKPOINTS.c.pinned_at.is_not(None)
     steps = sorted(
         connection.scalars(
@@ -647,13 +625,6 @@ def _refuse_pinned(connection: Connection, job_id: str) -> None:
             "checkpoint_pinned",
             f"job {job_id} has pinned checkpoints (steps {', '.join(map(str, steps))}); "
             "unpin them first",
-        )
-    member = connection.scalar(
-        select(JOBS.c.id).join(CHECKPOINTS).where(JOBS.c.member_of == job_id, is_pinned).limit(1)
-    )
-    if member:
-        raise RefusedError(
-            "checkpoint_pinned", f"its member {member} has a pinned checkpoint; unpin it first"
         )
 
 

@@ -76,11 +76,6 @@ def _project() -> Column[Any]:
     return Column("project", Text, nullable=False, server_default=DEFAULT_PROJECT)
 
 
-def _member_of() -> Column[Any]:
-    # The default is SQL text, because otherwise Alembic sees a difference in SQLite.
-    return Column("member_of", Text, nullable=False, server_default=text("''"))
-
-
 def _json_with_default(name: str, default: str) -> Column[Any]:
     """Return a JSON column whose ``default`` is JSON text."""
     return Column(name, Text, nullable=False, server_default=default, info={"json": True})
@@ -133,12 +128,8 @@ JOBS = Table(
     _project(),
     Column("user", Text, nullable=False, server_default="admin"),
     _json_with_default("turn", "{}"),
-    Column("kind", Text, nullable=False, server_default="job"),
-    _member_of(),
-    _json_with_default("set_state", "null"),
     _json_with_default("chain", "{}"),
     _json_with_default("cost_limit", "null"),
-    _number("stop_at", null=True),
     _json_with_default("chosen", "[]"),
     # Unused. The next migration can drop it.
     Column("references_recorded", Boolean, nullable=False, server_default=false(), index=True),
@@ -147,10 +138,6 @@ JOBS = Table(
     _number("paused_attempt", null=True),
     Column("backlog", Text, nullable=False, server_default="{}", info={"json": True}),
     _text("first_job_id", null=True),
-    Index(None, "kind", "state"),
-    Index(None, "member_of", "state", "created_at", "id", "name"),  # lists leave members out
-    Index(None, "member_of", "ended_at", "id"),
-    Index(None, "member_of", "created_at", "id"),
     Index(None, "project", "state"),
     Index(None, "user", "state"),
     Index(None, "parent"),
@@ -161,20 +148,6 @@ JOBS = Table(
     Index(None, "created_at", "id"),
 )
 
-# Of sweeps and studies. A row outlives its job, and a retry of the set lists jobs of the original.
-MEMBERS = Table(
-    "members",
-    METADATA,
-    Column("set_id", Text, ForeignKey("jobs.id", ondelete="CASCADE"), primary_key=True),
-    Column("number", BigInteger, primary_key=True, autoincrement=False),
-    *map(_text, ("name", "job_id", "status")),
-    _number("rung"),
-    _number("step", null=True),
-    _double("score", null=True),
-    _double("run_s"),
-    Index(None, "set_id", "status", "number"),
-    Index(None, "job_id"),
-)
 
 # What each job needs: see ``DataReference``.
 REFERENCES = Table(
@@ -187,8 +160,6 @@ REFERENCES = Table(
     Index(None, "source"),
 )
 
-
-REPORTS = Table("reports", METADATA, _job_id(primary_key=True), _json("report"))  # of studies
 
 # Not in ``jobs``, because every reconciler pass reads that table. Secrets are needed only when a
 # job is placed.
@@ -247,13 +218,12 @@ EVENTS = Table(
     _number("attempt", null=True),
     _number("generation", null=True),
     _number("rank", null=True),
-    _member_of(),
     UniqueConstraint("job_id", "source", "source_seq"),
     Index(None, "job_id", "id"),
     Index(None, "reason", "job_id"),  # for warnings
-    # This and the next are for the feed, which leaves members out.
-    Index(None, "member_of", "reason", "at"),
-    Index(None, "member_of", "at"),
+    # This and the next are for the feed.
+    Index(None, "reason", "at"),
+    Index(None, "at"),
     sqlite_autoincrement=True,
 )
 
@@ -416,8 +386,6 @@ PERIODS = Table(
     _text("user", null=True),
     _json_with_default("labels", "{}"),
     _project(),
-    _member_of(),
-    Index(None, "member_of"),
     Index(None, "start"),
 )
 

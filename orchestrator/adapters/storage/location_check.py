@@ -90,9 +90,9 @@ def _switch_storage(store: SqlStore, old_url: str, url: str, warn: Callable[[str
         were_files_moved = not _still_has_marker(old_url, mark)
         store.set_storage(url, before=old_url if were_files_moved else None)
         return
-    # The new storage lacks our files. Accept it only if no job, sweep or study is active.
+    # The new storage lacks our files. Accept it only if no job is active.
     open_jobs, _ = store.open_jobs()
-    if open_jobs or store.sets.open():
+    if open_jobs:
         raise SettingsError(
             f"storage: active jobs have their files in {old_url}, not in {url}; "
             f"set KEEPSTEP_STORAGE={old_url}, or run `keepstep down` and move all its files "

@@ -21,20 +21,14 @@ class UserLimits:
     waiting_jobs: int = 5000
     storage_gb: float = 10_000
 
-    def explain_full_queue(self, user: str, waiting: int, added: int) -> str | None:
-        """Return why a user with ``waiting`` jobs cannot queue ``added`` more; None if they can.
-
-        ``added`` is above 1 only for a set of jobs, such as a sweep, that queues several at a time.
-        """
-        if waiting + added <= self.waiting_jobs:
+    def explain_full_queue(self, user: str, waiting: int) -> str | None:
+        """Return why a user with ``waiting`` jobs cannot queue another; None if they can."""
+        if waiting < self.waiting_jobs:
             return None
-        remedy = (
-            "Lower sweep.max_parallel, cancel some jobs" if added > 1 else "Wait, cancel some jobs"
-        )
         return (
-            f"user {user} would have {waiting + added} waiting jobs, "
+            f"user {user} would have {waiting + 1} waiting jobs, "
             f"and the limit is {self.waiting_jobs}. "
-            f"{remedy}, or ask an admin to raise the setting user_waiting_jobs"
+            "Wait, cancel some jobs, or ask an admin to raise the setting user_waiting_jobs"
         )
 
     def explain_full_storage(self, user: str, total_bytes: float) -> str | None:

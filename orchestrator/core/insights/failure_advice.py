@@ -13,11 +13,8 @@ USER_CLASSES = (FailureClass.USER, FailureClass.OUT_OF_MEMORY)
 
 
 def advise_after_failure(job: Job) -> str | None:
-    """Return advice that ends with the command to run, or None.
-
-    A member of a sweep or study gets none, because the user retries the whole sweep or study.
-    """
-    if job.state is not JobState.FAILED or job.member_of:
+    """Return advice that ends with the command to run, or None."""
+    if job.state is not JobState.FAILED:
         return None
     retry = f"keepstep retry {job.id}"
     # After a NaN or an infinity, the job's message may already have a retry command. That one is

@@ -43,7 +43,6 @@ _FAILED = (
     Reason.STORAGE_REFUSED,
     Reason.RUN_TIMEOUT,
     Reason.CANNOT_START,
-    Reason.MEMBERS_FAILED,
 )
 # By reason. A row here puts an event into the feed and its filter, and a warning also into the
 # summary.

@@ -36,6 +36,4 @@ def advise_on_waste(waste: WasteFinding, job: Job, totals: LedgerTotals) -> Wast
     )
     if is_young or job.state is JobState.FAILED:
         return replace(waste, next_step="")
-    # For a sweep or a study, the user must run the command for one of its members.
-    subject = "MEMBER" if job.set_state else job.id
-    return replace(waste, next_step=waste.next_step.replace("JOB", subject))
+    return replace(waste, next_step=waste.next_step.replace("JOB", job.id))

@@ -25,11 +25,7 @@ def list_cost_alerts(
     order.
     """
     is_job = isinstance(owner, Job)
-    who = (
-        f"{owner.kind.capitalize()} {owner.name}"
-        if isinstance(owner, Job)
-        else f"Project {owner.name}"
-    )
+    who = f"{'Job' if is_job else 'Project'} {owner.name}"
     limit_text = f"{'' if is_job else 'monthly '}limit of {format_money(new.amount, currency)}"
     spent = f"{who} has spent {format_money(spending.spent, currency)} of its {limit_text}"
     suspended_jobs = "it" if is_job else "its jobs"
@@ -46,10 +42,7 @@ def list_cost_alerts(
         when = _describe_time_to_limit(new, spending)
         # With neither a checkpoint nor a reported step, a suspend may have nothing to save.
         has_no_state = (
-            isinstance(owner, Job)
-            and owner.kind == "job"
-            and owner.stored_step is None
-            and owner.best_step is None
+            isinstance(owner, Job) and owner.stored_step is None and owner.best_step is None
         )
         risk = ""
         if has_no_state:

@@ -89,8 +89,8 @@ WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
 class LedgerQuery:
     """Which periods to sum.
 
-    ``group_by``: job (a set counts as one), member, attempt, day, project, user,
-    label:NAME, or None for one sum. Times are Unix seconds.
+    ``group_by``: job, attempt, day, project, user, label:NAME, or None for one sum.
+    Times are Unix seconds.
     """
 
     group_by: str | None = None
@@ -98,7 +98,6 @@ class LedgerQuery:
     until: float | None = None
     job_ids: Collection[str] | None = None
     projects: Collection[str] | None = None
-    set_ids: Collection[str] | None = None
 
 
 @dataclass(frozen=True)

@@ -47,17 +47,8 @@ def decide_chained_job(job: Job, parents: Mapping[str, AwaitedJob], now: float) 
             job, state=JobState.CANCELLED, reason=Reason.PARENT_ENDED, message=text, ended_at=now
         )
         return _build_update(job, cancelled, now)
-    ended = {
-        condition.job: parents[condition.job]
-        for condition in awaited
-        if parents[condition.job].state.final
-    }
-    unmet = [condition for condition in awaited if condition.job not in ended]
-    # Remember the best member of each sweep that has ended, because inputs use its outputs.
-    winners = {job_id: parent.winner for job_id, parent in ended.items() if parent.winner}
-    chain = JobDependencies(
-        awaits=tuple(condition.job for condition in unmet), winners=job.chain.winners | winners
-    )
+    unmet = [condition for condition in awaited if not parents[condition.job].state.final]
+    chain = JobDependencies(tuple(condition.job for condition in unmet))
     if not unmet:
         text = "the jobs in `after` have ended; waiting for the scheduler"
         # The job has waited for its parents since its submit, except while it was suspended.

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from keepstep.protocol.rank_config import TrialConfig
 from orchestrator.core.actions import CreateGroup
-from orchestrator.core.model.entities import Attempt, Job, JobDependencies
+from orchestrator.core.model.entities import Attempt, Job
 from orchestrator.core.spec.inputs import JobOutput
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.spec.sections import SpecSection
@@ -101,7 +101,6 @@ def build_group_spec(job: Job, attempt: Attempt, layout: StorageLayout) -> Group
         success=_convert_section(Success, spec.success),
         outputs=dict(spec.outputs),
         trial=_build_trial(spec, first_step),
-        stop_at=job.stop_at,
         revision=job.turn.revision,
         first_generation=attempt.first_generation,
         # The ``prior_`` fields hand on what earlier attempts have learned.
@@ -117,23 +116,16 @@ def build_group_spec(job: Job, attempt: Attempt, layout: StorageLayout) -> Group
         roles=spec.roles.by_rank if spec.roles else (),
         runtime=None if spec.runtime is None else _convert_section(RuntimeSpec, spec.runtime),
         inputs=tuple(
-            _build_input_spec(name, source, job.chain, layout)
-            for name, source in spec.inputs.items()
+            _build_input_spec(name, source, layout) for name, source in spec.inputs.items()
         ),
     )
 
 
-def _build_input_spec(
-    name: str, source: str | JobOutput, chain: JobDependencies, layout: StorageLayout
-) -> InputSpec:
-    """Resolve an input to its URL. It is another job's output, or already a path.
-
-    The output of a sweep is that of its best member.
-    """
+def _build_input_spec(name: str, source: str | JobOutput, layout: StorageLayout) -> InputSpec:
+    """Resolve an input to its URL. It is another job's output, or already a path."""
     if isinstance(source, JobOutput):
-        producer = chain.winners.get(source.job, source.job)
         jobs_folder = (source.storage or layout.jobs).rstrip("/")
-        return InputSpec(name, f"{jobs_folder}/{producer}/outputs/{source.output}", "output")
+        return InputSpec(name, f"{jobs_folder}/{source.job}/outputs/{source.output}", "output")
     return InputSpec(name, source, "upload" if layout.find_upload(source) else "place")
 
 

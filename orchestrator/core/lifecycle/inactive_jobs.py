@@ -4,9 +4,10 @@ Invariants: the user's request comes first; suspended and preempted time does no
 ``timeouts.run_hours``.
 
 A group is the coordinator and agents of an attempt. ``job.desired`` is the user's last request. A
-hold is a reason to keep a job suspended although its user wants it to run, such as a cost limit, or
-the rung at which a sweep compares its members. ``job.turn`` is the job's state in the scheduler,
-and its ``claim`` is the capacity that other jobs are vacating for it. ``job.stored_step`` is the
+hold is a reason to keep a job suspended although its user wants it to run, such as a cost limit.
+``job.turn`` is the job's state in the scheduler, and its ``claim`` is the capacity that other jobs
+are vacating for it.
+``job.stored_step`` is the
 step of its newest checkpoint, and ``job.best_step`` the highest that it has finished.
 """
 
@@ -21,7 +22,7 @@ from orchestrator.core.lifecycle.group_spec import StorageLayout, plan_group_cre
 from orchestrator.core.lifecycle.lost_attempts import await_retry
 from orchestrator.core.lifecycle.unsaved_work import unsaved_remark
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.holds import JobHold, is_paused_at_rung
+from orchestrator.core.model.holds import JobHold
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 
@@ -37,12 +38,7 @@ def decide_without_group(decision: JobDecision) -> None:
     if job.state.final:
         return
     if job.desired is DesiredJobState.CANCEL:
-        if is_paused_at_rung(job):
-            when = f"at its rung, step {job.stop_at}; `keepstep retry {job.id}` continues it"
-        elif is_suspended:
-            when = "while it was suspended"
-        else:
-            when = "while it waited"
+        when = "while it was suspended" if is_suspended else "while it waited"
         decision.set_job_state(
             JobState.CANCELLED,
             Reason.CANCELLED,
@@ -177,12 +173,8 @@ def keep_held(decision: JobDecision, hold: JobHold) -> None:
         # overwritten.
         _close_suspension(decision)
         decision.update_job(suspended_at=decision.now, turn=replace(decision.job.turn, claim=None))
-    # An attempt that has stopped at its rung has a message only if its save had a problem.
-    is_at_rung = decision.job.attempt and decision.attempt.reason == Reason.AT_RUNG
-    save_problem = decision.attempt.message if is_at_rung else ""
     parts = (
         f"suspended, because {hold.why}",
-        save_problem,
         describe_resume_point(decision.job) if decision.job.attempt else "",
         hold.remedy,
     )

@@ -36,7 +36,7 @@ from workers.policy.diagnosis.incidents import with_lost_steps
 from workers.policy.recovery.budget import BUDGET_BY_CLASS, count_spent, trim_failures
 
 # The coordinator ends these attempts itself.
-REQUEUED = (Reason.PREEMPTED, Reason.TOO_FEW_NODES, Reason.AT_RUNG)
+REQUEUED = (Reason.PREEMPTED, Reason.TOO_FEW_NODES)
 # Such ends do not count as lack of progress.
 ON_PURPOSE = (Reason.TAKEN_DOWN, Reason.SUSPEND_REQUESTED, *REQUEUED)
 MIN_RELAUNCHES = 3  # without a pause, because other nodes may work

@@ -63,7 +63,6 @@ EVENT_REASONS = NOTE_REASONS | {
 }
 OUTCOME_REASONS = frozenset(
     {
-        Reason.AT_RUNG,
         Reason.BUDGET_SPENT,
         Reason.CANNOT_START,
         Reason.COMPLETED,

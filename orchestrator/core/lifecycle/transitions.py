@@ -63,7 +63,7 @@ from orchestrator.core.lifecycle.unsaved_work import unsaved_remark
 from orchestrator.core.lifecycle.verification import WHY_PAUSED, give_up_verdicts
 from orchestrator.core.model.absence import AbsenceKind
 from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Job
-from orchestrator.core.model.holds import PAUSE_WITHIN_S, JobHold, make_rung_hold
+from orchestrator.core.model.holds import PAUSE_WITHIN_S, JobHold
 from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
 from workers.contract.assignment import Assignment, EndOrder
 from workers.contract.group_spec import grace_period
@@ -851,10 +851,8 @@ def _hold_or_requeue(decision: JobDecision) -> None:
     """Put a job that should still run back into the queue, unless a hold keeps it suspended."""
     job = decision.job
     attempt = decision.attempt
-    # A member of a sweep that has stopped at its rung waits there until the sweep promotes it.
-    hold = make_rung_hold(job) if attempt.reason == Reason.AT_RUNG else decision.hold
-    if hold:
-        keep_held(decision, hold)
+    if decision.hold:
+        keep_held(decision, decision.hold)
     elif attempt.reason == Reason.SUSPEND_REQUESTED:
         resume_job(decision, "resumed while it was being suspended; waiting for nodes")
     elif attempt.reason in REQUEUED:

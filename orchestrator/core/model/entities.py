@@ -7,13 +7,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Literal
 
 from keepstep.protocol.reasons import CONTROL
 from orchestrator.core.model.absence import GroupAbsence
 from orchestrator.core.model.claims import SchedulingStatus
 from orchestrator.core.model.cost_limits import CostLimit
-from orchestrator.core.model.experiment_state import ExperimentState
 from orchestrator.core.model.node_labels import GPU_TYPE, get_label
 from orchestrator.core.model.pace import JobPace
 from orchestrator.core.model.periods import AttemptMeter, WaitTimes
@@ -42,21 +40,18 @@ IdleGpus = dict[str, list[int]]  # node id -> numbers of the GPUs that a job lea
 class JobDependencies:
     """The state of the jobs that must end before this one starts.
 
-    ``awaits``: ids of the jobs in ``after`` that have not ended. ``winners``: for each sweep among
-    the others, its best member.
+    ``awaits``: ids of the jobs in ``after`` that have not ended.
     """
 
     awaits: tuple[str, ...] = ()
-    winners: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
 class AwaitedJob:
-    """A job that another one awaits. ``winner``: id of a sweep's best member."""
+    """A job that another one awaits."""
 
     name: str
     state: JobState
-    winner: str | None = None
 
 
 @dataclass(frozen=True)
@@ -109,14 +104,11 @@ class SaveBacklog:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A job, or a set of jobs.
-
-    A set is a sweep or a study, and its jobs are its members.
+    """A job with its spec, its user's requests and its status.
 
     After creation, the service writes ``desired``, ``grace_s``, ``forced``, ``suspended_by``,
-    ``deleting_at`` and ``spec.preemptible``. A set writes the ``stop_at`` of its members. The
-    reconciler writes the status. ``version`` detects conflicts, except for ``cost_limit``, which
-    guards itself.
+    ``deleting_at`` and ``spec.preemptible``. The reconciler writes the status. ``version`` detects
+    conflicts, except for ``cost_limit``, which guards itself.
 
     Times are Unix seconds. ``attempt`` is the number of the newest attempt, 0 before the first.
     """
@@ -172,10 +164,6 @@ class Job:
     turn: SchedulingStatus = field(default_factory=SchedulingStatus)  # the scheduler's state
     chain: JobDependencies = field(default_factory=JobDependencies)
     cost_limit: CostLimit | None = None
-    set_state: ExperimentState | None = None  # None unless it is a sweep or a study
-    member_of: str = ""  # id of its set
-    # The step of its next rung.
-    stop_at: int | None = None
     message_source: str = CONTROL  # as for an event
     protection: ProtectionState = field(default_factory=ProtectionState)
     # The newest one that the reconciler has suspended, because a resume differed.
@@ -185,20 +173,6 @@ class Job:
         """Return ``first_job_id`` for a retry of this job. One that starts over gets new seeds."""
         resumes = origin is not None or spec.restart.resume is not None
         return (self.first_job_id or self.id) if resumes else None
-
-    @property
-    def kind(self) -> Literal["job", "sweep", "study"]:
-        if self.spec.sweep:
-            return "sweep"
-        return "study" if self.set_state else "job"
-
-    @property
-    def results_id(self) -> str:
-        """Id of the job that has its outputs, curves and checkpoints.
-
-        For a sweep, that is its best member.
-        """
-        return self.set_state.best.job_id if self.set_state and self.set_state.best else self.id
 
     @property
     def is_suspended_by_keepstep(self) -> bool:
@@ -422,6 +396,4 @@ class ClusterView:
     fault_by_node: dict[str, NodeFault] = field(default_factory=dict)
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
     scheduler_config: SchedulerConfig = field(default_factory=SchedulerConfig)
-    # Sweeps and studies that have not ended; they are not in ``jobs``.
-    experiments: dict[str, Job] = field(default_factory=dict)
     awaited_jobs: dict[str, AwaitedJob] = field(default_factory=dict)  # that ``jobs`` await

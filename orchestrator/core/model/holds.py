@@ -12,7 +12,6 @@ from typing import NamedTuple
 from keepstep.protocol.reasons import Reason
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.projects import Project
-from orchestrator.core.model.states import DesiredJobState, JobState
 
 # A held job gets this long to pause, plus the time of four steps and two saves. After that, it is
 # suspended even if it loses steps.
@@ -27,32 +26,13 @@ class JobHold(NamedTuple):
     remedy: str
 
 
-def find_hold(
-    job: Job, sets: Mapping[str, Job], projects: Mapping[str, Project], now: float
-) -> JobHold | None:
-    """Return why a job or an experiment must stay suspended, or None if it may run.
-
-    The first cause counts: a sweep's member waits at the step where members are compared (its
-    rung), its experiment is suspended, or the job, its experiment or its project has reached a
-    cost limit. ``sets``: the experiments that have not ended, by id.
-    """
-    experiment = sets.get(job.member_of)
-    if is_paused_at_rung(job):
-        return make_rung_hold(job)
-    if experiment is not None and _is_suspend_requested(experiment):
-        return JobHold(
-            Reason.SUSPENDED,
-            f"{experiment.kind} {experiment.id} is suspended",
-            f"run `keepstep resume {experiment.id}`",
-        )
-    for limited in (job, experiment):
-        if limited is None or limited.cost_limit is None or not limited.cost_limit.reached:
-            continue
-        who = "it" if limited is job else f"{limited.kind} {limited.id}"
+def find_hold(job: Job, projects: Mapping[str, Project], now: float) -> JobHold | None:
+    """Return which cost limit keeps a job suspended, its own or its project's. None: it may run."""
+    if job.cost_limit is not None and job.cost_limit.reached:
         return JobHold(
             Reason.COST_LIMIT_REACHED,
-            f"{who} has reached its max_cost of {limited.cost_limit.amount:,.10g}",
-            advise_raising_limit(limited),
+            f"it has reached its max_cost of {job.cost_limit.amount:,.10g}",
+            advise_raising_limit(job),
         )
     project = projects.get(job.project)
     if project and project.cost_limit is not None and project.cost_limit.in_month(now).reached:
@@ -63,31 +43,6 @@ def find_hold(
             f"wait for the next month, or {advise_raising_limit(project)}",
         )
     return None
-
-
-def _is_suspend_requested(experiment: Job) -> bool:
-    return experiment.desired is DesiredJobState.SUSPEND or bool(experiment.suspended_by)
-
-
-def make_rung_hold(job: Job) -> JobHold:
-    return JobHold(
-        Reason.AT_RUNG,
-        f"it has reached step {job.stop_at}",
-        f"sweep {job.member_of} resumes it if it is among the best",
-    )
-
-
-def is_paused_at_rung(job: Job) -> bool:
-    """Return whether a member of a sweep has stopped at its rung.
-
-    A rung is the step, ``stop_at``, at which the sweep compares its members. The SQL condition
-    ``_RESTS_AT_RUNG`` in ``open_jobs`` has the same rule.
-    """
-    return (
-        job.stop_at is not None
-        and job.state is JobState.SUSPENDED
-        and (job.step or 0) >= job.stop_at
-    )
 
 
 def advise_raising_limit(owner: Job | Project) -> str:

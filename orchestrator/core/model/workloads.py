@@ -52,8 +52,6 @@ class SchedulerConfig:
     min_run_s: float = 300.0
     max_wait_s: float = 240 * 3600.0
     projects: Mapping[str, Project] = field(default_factory=dict)
-    # The members of a set share one clock, or each would count as new.
-    sets_run_s: Mapping[str, float] = field(default_factory=dict)
 
     def project(self, name: str) -> Project:
         return self.projects.get(name) or Project(name)

@@ -119,23 +119,14 @@ def build_node_notifications(events: Iterable[NodeEventRecord]) -> list[Notifica
 def build_job_notifications(update: JobUpdate) -> list[Notification]:
     """Return the notifications for a job's new warnings, its long pauses, and its end.
 
-    They leave out the job's message, which may quote the script's output. A sweep or study speaks
-    for its members, unless one now waits for its user or suffers an outage.
+    They leave out the job's message, which may quote the script's output.
     """
     job = update.job
-    speaks_for_itself = not job.member_of or job.is_suspended_by_keepstep
-    notifications = []
-    for at, event, text in (
-        *_list_warnings(update),
-        *_list_long_pauses(update),
-        *_list_end(update),
-    ):
-        is_outage = event in (NoticeEvent.LONG_PAUSE, NoticeEvent.SAVING_OVERDUE)
-        if speaks_for_itself or is_outage:
-            notifications.append(
-                Notification(at, event, text, job_id=job.id, project=job.project, user=job.user)
-            )
-    return notifications
+    news = (*_list_warnings(update), *_list_long_pauses(update), *_list_end(update))
+    return [
+        Notification(at, event, text, job_id=job.id, project=job.project, user=job.user)
+        for at, event, text in news
+    ]
 
 
 class _JobNews(NamedTuple):
@@ -152,10 +143,6 @@ def _list_warnings(update: JobUpdate) -> Iterator[_JobNews]:
     # KeepStep itself suspends a job whose resume gave other results than the original run.
     verb = "is being suspended. It reports" if job.is_suspended_by_keepstep else "reports"
     newest_by_reason = {event.reason: event for event in update.events}
-    # Report overdue saving only if this job's own saving is overdue. A sweep that ends takes over
-    # the warnings of its best member, and may get such an event that way.
-    if job.backlog.overdue_since is None:
-        newest_by_reason.pop(NoticeEvent.SAVING_OVERDUE, None)
     for kind, advice in ADVICE.items():
         event = newest_by_reason.get(kind)
         if event:
@@ -183,7 +170,7 @@ def _list_end(update: JobUpdate) -> Iterator[_JobNews]:
     if not state_events:
         return
     at = state_events[-1].at
-    subject = f"{job.kind.capitalize()} {job.name}"
+    subject = f"Job {job.name}"
     if job.state is JobState.FAILED:
         text = f"{subject} failed with the reason {job.reason}. See `keepstep get {job.id}`."
         yield _JobNews(at, NoticeEvent.JOB_FAILED, text)
@@ -191,8 +178,7 @@ def _list_end(update: JobUpdate) -> Iterator[_JobNews]:
         text = f"{subject} is suspended until you act. See `keepstep get {job.id}`."
         yield _JobNews(at, NoticeEvent.NEEDS_ACTION, text)
     elif job.state is JobState.SUCCEEDED:
-        command = "report" if job.set_state else "get"
-        text = f"{subject} succeeded. See `keepstep {command} {job.id}`."
+        text = f"{subject} succeeded. See `keepstep get {job.id}`."
         yield _JobNews(at, NoticeEvent.JOB_SUCCEEDED, text)
 
 

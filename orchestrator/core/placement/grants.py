@@ -100,7 +100,7 @@ def grant_nodes(
             if attempt is not update.attempt:
                 update = replace(update, attempt=attempt, changed=True)
                 changed_updates[job_id] = update
-            hold = find_hold(job, cluster.experiments, cluster.scheduler_config.projects, now)
+            hold = find_hold(job, cluster.scheduler_config.projects, now)
             is_revised = _has_old_revision(job, cluster)
             unwanted = find_unwanted_node(job, attempt, now)
             has_news = hold or job_id in evictions or is_revised or unwanted is not None

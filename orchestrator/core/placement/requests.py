@@ -236,12 +236,8 @@ def _build_workload_fields(
 
     ``waited_s``: its total time in the queue.
     """
-    # The queue level rises with the job's run time, which is its age less all waits. A member of a
-    # sweep or study gets at least the run time of that whole set, or each would count as a new job.
-    run_s = max(
-        now - job.created_at - waited_s - job.waits.suspended_s - job.waits.awaited_s,
-        config.sets_run_s.get(job.member_of, 0.0),
-    )
+    # The queue level rises with the job's run time, which is its age less all waits.
+    run_s = now - job.created_at - waited_s - job.waits.suspended_s - job.waits.awaited_s
     return {
         "id": job.id,
         "project": job.project,

@@ -115,7 +115,7 @@ def _advise_borrowing(job: Job) -> str:
     how = (
         "add `--set preemptible=true`"
         if job.id == PLANNED_JOB_ID
-        else f"run `keepstep set {job.member_of or job.id} --preemptible`"
+        else f"run `keepstep set {job.id} --preemptible`"
     )
     return (
         f"; {NO_BORROWING[job.spec.preemptible]}; a borrower stops when the owner needs the GPUs, "

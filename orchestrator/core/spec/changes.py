@@ -14,12 +14,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from keepstep.common.validation.field_paths import (
-    GOAL_REQUIRED,
-    USER_NAMED_SECTIONS,
-    lacks_goal,
-    split_field_name,
-)
+from keepstep.common.validation.field_paths import USER_NAMED_SECTIONS, split_field_name
 from orchestrator.core.spec.errors import (
     FieldError,
     InvalidSpecError,
@@ -56,9 +51,6 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
     document["resources"] |= dict.fromkeys(spec.resources.left_open)
     if spec.roles is not None:
         del document["resources"]["processes_per_node"]  # follows from roles and nodes
-    # A sweep's new metric needs a goal too, because the old one may rank it upside down.
-    if lacks_goal(changes):
-        raise InvalidSpecError(FieldError("sweep.metric.goal", GOAL_REQUIRED))
     changed_paths: set[tuple[str, ...]] = set()
     for path, value in _flatten_changes(changes):
         if path in changed_paths:

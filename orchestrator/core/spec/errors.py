@@ -13,10 +13,9 @@ from typing import Any, get_args, get_origin
 from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
-from orchestrator.core.spec.experiments import After
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.spec.removed import REMEDY_BY_REMOVED_FIELD
-from orchestrator.core.spec.sections import public_fields
+from orchestrator.core.spec.sections import After, public_fields
 from orchestrator.core.spec.value_types import is_env_name
 
 MAX_PROBLEMS = 100  # problems to report

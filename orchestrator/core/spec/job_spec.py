@@ -33,10 +33,10 @@ from keepstep.frameworks.registry import (
 from keepstep.launcher.command.command_line import add_arguments
 from keepstep.launcher.command.translation import BadCommand, parse_launch
 from keepstep.system.accelerators.confinement import confinement_caveat
-from orchestrator.core.spec.experiments import After, Sweep
 from orchestrator.core.spec.inputs import InputLocation, InputName
 from orchestrator.core.spec.runtime import Runtime
 from orchestrator.core.spec.sections import (
+    After,
     CheckpointSettings,
     Hidden,
     MaxParallel,
@@ -249,16 +249,12 @@ class JobSpec(SpecSection):
         default=None,
         description="{label, jobs}: take turns with the jobs that share a label; null: no limit.",
     )
-    sweep: Sweep | None = Field(
-        default=None,
-        description="{parameters, ...}: run many jobs that differ in variables; null: one job.",
-    )
     max_cost: float | None = Field(
         default=None,
         gt=0,
         le=1e12,
         description=(
-            "KeepStep suspends the job, or the whole sweep, "
+            "KeepStep suspends the job "
             "at this cost in the server's currency; above 0, up to 10^12; null: no limit. "
             "`keepstep set` changes the limit later."
         ),
@@ -554,30 +550,6 @@ class JobSpec(SpecSection):
                 f"{self.success.steps} is more than trial.steps = {self.trial.steps}; "
                 "lower it or leave it out",
                 "success.steps",
-            )
-        return self
-
-    @model_validator(mode="after")
-    def _the_set_can_run(self) -> JobSpec:
-        """Check the rules of a sweep that involve other sections."""
-        if self.sweep is None:
-            return self
-        both = sorted(self.sweep.parameters.keys() & self.secrets.keys())
-        if both:
-            raise make_spec_error(
-                f"{', '.join(both)[:200]}: also in secrets; remove it from one of the two",
-                "sweep.parameters",
-            )
-        halving = self.sweep.halving
-        if halving and self.success.steps is None:
-            raise make_spec_error(
-                "is required for halving; set it to the step at which the script ends",
-                "success.steps",
-            )
-        if halving and halving.min_steps >= (self.success.steps or 0):
-            raise make_spec_error(
-                f"must be below success.steps = {self.success.steps}; try a ninth of that",
-                "sweep.halving.min_steps",
             )
         return self
 

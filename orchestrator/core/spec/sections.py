@@ -561,6 +561,19 @@ class Trial(SpecSection):
     )
 
 
+class After(SpecSection):
+    """A job that must end first."""
+
+    job: str = Field(
+        min_length=1,
+        max_length=200,
+        description="Id or name of the job. KeepStep replaces a name by the id at submit.",
+    )
+    state: Literal["succeeded", "failed", "ended"] = Field(
+        default="succeeded", description="succeeded, failed, or ended in any way."
+    )
+
+
 class MaxParallel(SpecSection):
     """How many jobs with the same label run at a time."""
 

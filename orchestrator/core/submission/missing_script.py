@@ -9,7 +9,6 @@ from keepstep.common.validation.file_paths import is_plain_path
 from keepstep.launcher.command.command_line import find_python_program
 from keepstep.launcher.command.translation import rank_command
 from orchestrator.core.spec.job_spec import JobSpec
-from orchestrator.core.spec.sweep_values import find_extreme_values, with_values
 
 SEND_CODE = (
     "choose a zip on the web page, add `working_dir: .` for `keepstep submit`, "
@@ -33,12 +32,8 @@ def find_script(spec: JobSpec) -> str | None:
 
     None if only the node can tell.
     """
-    member = spec
-    if spec.sweep:  # fill in the placeholders with the values of any one member
-        values, _ = find_extreme_values(spec.sweep)
-        member = with_values(spec, spec.name, values)
     # Look through a leading launcher such as torchrun, at what each rank runs.
-    command = rank_command(spec.framework, member.command)
+    command = rank_command(spec.framework, spec.command)
     program = find_python_program(command)
     if program is not None and program.kind == "script":
         script = program.argv[0].removeprefix("./")
@@ -47,8 +42,6 @@ def find_script(spec: JobSpec) -> str | None:
     else:
         return None
     if spec.inputs and script.startswith("inputs/"):  # it comes from an input, not from the code
-        return None
-    if spec.sweep and not any(script in word for word in spec.command):  # a parameter chooses it
         return None
     return script if is_plain_path(script) else None
 

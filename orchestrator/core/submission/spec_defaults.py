@@ -8,9 +8,8 @@ Invariants
 - Jobs whose GPUs fit on a node together also fit with their cores and memory, if that node has 1
   core and 2 GiB per GPU.
 
-A launcher is a program such as torchrun at the start of the command. A sweep runs many jobs, its
-members, whose values are filled into the command. ``resources.left_open`` names the resources that
-the user has left out.
+A launcher is a program such as torchrun at the start of the command.
+``resources.left_open`` names the resources that the user has left out.
 """
 
 from __future__ import annotations
@@ -29,7 +28,6 @@ from keepstep.frameworks.registry import FRAMEWORKS, find_strategy
 from keepstep.launcher.command.command_line import SHELL, find_python_program, is_python
 from keepstep.launcher.command.translation import (
     BadCommand,
-    find_tool,
     is_launcher,
     parse_launch,
     rank_command,
@@ -45,7 +43,6 @@ from orchestrator.core.spec.sections import (
     MAX_CPUS,
     Resources,
 )
-from orchestrator.core.spec.sweep_values import find_extreme_values, needs_shell, with_values
 
 # This share of a node's cores and memory stays free for jobs without GPUs, and at least the default
 # size of one such job.
@@ -66,9 +63,8 @@ def apply_defaults(spec: JobSpec, nodes: Sequence[Node]) -> JobSpec:
 
     Raises InvalidSpecError if no valid number of ranks fits it.
     """
-    command = _pick_member_command(spec)
     if not spec.name:
-        spec = spec.model_copy(update={"name": derive_name(command)})
+        spec = spec.model_copy(update={"name": derive_name(spec.command)})
     if spec.needs_strategy:
         # Take the framework's first strategy that can span several processes.
         strategy = next(
@@ -79,7 +75,7 @@ def apply_defaults(spec: JobSpec, nodes: Sequence[Node]) -> JobSpec:
         return spec
     cpus, memory_gb = _share_of_node(spec.resources, nodes)
     defaults = {
-        "processes_per_node": _count_ranks(spec, command),
+        "processes_per_node": _count_ranks(spec, spec.command),
         "cpus_per_node": cpus,
         "memory_gb": memory_gb,
     }
@@ -117,36 +113,6 @@ def chosen_values(spec: JobSpec, chosen: Collection[str]) -> dict[str, Any]:
         if spec.resources.gpus_per_node or value != getattr(constants, name):
             values[f"resources.{name}"] = value
     return {name: value for name, value in values.items() if name in chosen}
-
-
-def _pick_member_command(spec: JobSpec) -> tuple[str, ...]:
-    """Return the job's command.
-
-    For a sweep, prefer a member that needs no shell, because a shell hides the program. Raises
-    InvalidSpecError.
-    """
-    if spec.sweep is None:
-        return spec.command
-    # The first set of values avoids a shell wherever a parameter can, and the second needs one
-    # wherever it can.
-    plainest_values, other_values = find_extreme_values(spec.sweep, needs_shell)
-    plainest = with_values(spec, spec.name, plainest_values).command
-    other = with_values(spec, spec.name, other_values).command
-    # A shell command is SHELL followed by one word, its script.
-    only_some_need_shell = other[:-1] == SHELL and plainest[:-1] != SHELL
-    if only_some_need_shell and find_tool(plainest):
-        # Inside a shell, each rank would run the launcher, and so start all ranks again.
-        problem = (
-            "starts a launcher, and only some of the sweep's values need a shell, "
-            "such as those that are empty or have spaces"
-        )
-        raise InvalidSpecError(
-            FieldError(
-                "command",
-                f"{problem}. Run the script with `python` instead: KeepStep starts its ranks",
-            )
-        )
-    return plainest
 
 
 def derive_name(command: Sequence[str]) -> str:

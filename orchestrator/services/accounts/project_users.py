@@ -149,10 +149,10 @@ class ProjectUsers:
         if shared_projects([Project(job.project)], users):
             return True
         admins = {FIRST_ADMIN, *(user.name for user in users if user.role is UserRole.ADMIN)}
-        # Follow the chain of sets and retried jobs to the first that no admin submitted.
+        # Follow the chain of retried jobs to the first that no admin submitted.
         source: Job | None = job
         while source is not None and source.user in admins:
-            source = self._find_job(source.member_of or source.parent)
+            source = self._find_job(source.parent)
         return source is not None
 
     def _share_code(self, spec: GroupSpec) -> None:

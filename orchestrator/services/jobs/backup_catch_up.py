@@ -87,22 +87,12 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
     return replace(result, unknown=sorted(unknown_ids))
 
 
-def _list_all_jobs(store: SqlStore, member_of: str = "") -> list[Job]:
-    """Return all jobs, with each sweep or study replaced by its members.
-
-    A sweep or study, which is a job with a ``set_state``, has no folder of its own.
-    """
-    jobs, after = store.jobs(None, {}, JOBS_PER_PAGE, None, member_of=member_of)
+def _list_all_jobs(store: SqlStore) -> list[Job]:
+    jobs, after = store.jobs(None, {}, JOBS_PER_PAGE, None)
     while after is not None:
-        more, after = store.jobs(None, {}, JOBS_PER_PAGE, after, member_of=member_of)
+        more, after = store.jobs(None, {}, JOBS_PER_PAGE, after)
         jobs += more
-    flattened = []
-    for job in jobs:
-        if job.set_state:
-            flattened += _list_all_jobs(store, member_of=job.id)
-        else:
-            flattened.append(job)
-    return flattened
+    return jobs
 
 
 def _account_for_attempts(

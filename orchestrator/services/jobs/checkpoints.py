@@ -54,8 +54,7 @@ class CheckpointService(ScopedService):
 
         Raises NotFoundError ``checkpoint_not_found``.
         """
-        # ``results_id`` is the job's own id, or for a sweep that of its best member.
-        checkpoints, _ = self._queries.checkpoints(job.results_id, CHECKPOINTS_SEARCHED, None)
+        checkpoints, _ = self._queries.checkpoints(job.id, CHECKPOINTS_SEARCHED, None)
         newest_by_step: dict[int, TrackedCheckpoint] = {}
         for checkpoint in checkpoints:
             # A step can have several checkpoints. Whoever asks for that step gets the newest, so
@@ -75,8 +74,7 @@ class CheckpointService(ScopedService):
         Raises NotFoundError ``job_not_found``, ``checkpoint_not_found``.
         """
         job = self._jobs.job(ref)
-        # ``results_id`` is the job's own id, or for a sweep that of its best member.
-        found = self._queries.checkpoint(job.results_id, step)
+        found = self._queries.checkpoint(job.id, step)
         if found is None:
             raise NotFoundError("checkpoint_not_found", explain_no_checkpoint(job, step))
         return found

@@ -55,7 +55,7 @@ class DeletionService(ScopedService):
         ``why`` goes to the server's log, and to the audit log if the server itself deletes the job.
 
         Raises NotFoundError, RefusedError ``id_needed``, ``job_not_final``, ``job_not_removed``,
-        ``checkpoint_pinned``, ``checkpoint_in_use``, ``input_in_use``, ``member_in_use``.
+        ``checkpoint_pinned``, ``checkpoint_in_use``, ``input_in_use``.
         """
         if not JOB_ID.fullmatch(job_id):
             raise RefusedError(
@@ -75,10 +75,6 @@ class DeletionService(ScopedService):
         # This refuses if other jobs need the data. Otherwise it marks the job, so that no new job
         # can rely on it, and an interrupted deletion is finished later.
         self._references.begin_job_deletion(job.id, self._clock.now())
-        if job.set_state:  # a sweep or study
-            self._delete_members(job, why)
-        # Deleting the members has made each of them the subject of the audit entry.
-        self.principal.audit(target=job.id)
         self._remove_folder(job)
         self._store.delete_job(job.id)
         self._record_deletion(job, why)
@@ -106,16 +102,6 @@ class DeletionService(ScopedService):
             detail = f"deleted {len(deleted_ids)} jobs"
             self.principal.audit(target=format_labels(labels), detail=detail)
         return deleted_ids
-
-    def _delete_members(self, job: Job, why: str) -> None:
-        """Delete all members of a sweep or study, one page at a time."""
-        while True:
-            # Always ask for the first page, because the members of the previous one are gone.
-            members, _ = self._queries.jobs(None, {}, limit=100, after=None, member_of=job.id)
-            if not members:
-                return
-            for member in members:
-                self.delete(member.id, why)
 
     def _remove_folder(self, job: Job) -> None:
         """Remove a job's folder. If storage fails, tell the user in an event and raise."""

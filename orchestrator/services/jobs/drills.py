@@ -17,7 +17,7 @@ from orchestrator.errors import RefusedError
 from orchestrator.ports import GroupBackend, WallClock
 from orchestrator.principal import ScopedService
 from orchestrator.services.jobs.references import DataReferences
-from orchestrator.services.jobs.service import JobService, require_ranks
+from orchestrator.services.jobs.service import JobService
 from orchestrator.services.jobs.start_from import CHECKPOINTS_SEARCHED
 from orchestrator.services.node_service import NodeService
 from workers.checkpoint.damage import NEWEST_IS_PINNED
@@ -58,7 +58,7 @@ class DrillService(ScopedService):
         """
         if fault == GPU_DRILL:  # it drains a node, and so moves other people's jobs too
             replace(self.principal, permission=Permission.OPERATE).require()
-        job = require_ranks(self._jobs.find_unambiguous(ref))
+        job = self._jobs.find_unambiguous(ref)
         if job.state is not JobState.RUNNING or job.desired is not DesiredJobState.RUN:
             raise RefusedError(
                 "job_not_running",

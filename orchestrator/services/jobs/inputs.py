@@ -11,9 +11,9 @@ from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.core.lifecycle.group_spec import StorageLayout, storage_url
 from orchestrator.core.model.entities import Job
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
-from orchestrator.core.spec.experiments import After
 from orchestrator.core.spec.inputs import JobOutput
 from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.spec.sections import After
 from orchestrator.core.submission.references import explain_unknown_job
 from orchestrator.errors import NotFoundError, Unavailable
 from orchestrator.services.accounts.ownership import OwnershipService
@@ -61,22 +61,12 @@ class InputChecks:
         return spec.model_copy(update={"inputs": inputs})
 
     def _resolve_output(self, wanted: JobOutput, spec: JobSpec, queries: JobQueries) -> JobOutput:
-        """Check that another job has stored an output, or will, and return it with that job's id.
-
-        For a sweep, the output is that of its best member.
-        """
+        """Check that another job has stored an output, or will. Return it with that job's id."""
         job = queries.job(wanted.job, spec.project)
         if job is None:
             raise _UnusableInputError(explain_unknown_job(wanted.job, spec.project))
-        # A sweep or study has a ``set_state``. Only a sweep with a metric ranks its members.
-        if job.set_state is not None and not (job.spec.sweep and job.spec.sweep.metric):
-            raise _UnusableInputError(
-                f"{job.kind} {job.id} has no best member, because it has no sweep.metric; "
-                "name one of its members"
-            )
         if not job.state.final:  # another attempt could store its outputs again
             return _require_awaited(wanted, job, spec)
-        job = queries.results_of(job)
 
         def check() -> None:
             # Each stored output has a manifest, ``outputs/<name>.json``.

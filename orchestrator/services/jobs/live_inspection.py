@@ -22,7 +22,7 @@ from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.states import JobState
 from orchestrator.errors import NotFoundError, RefusedError
 from orchestrator.ports import GroupBackend, WallClock
-from orchestrator.services.jobs.service import JobService, require_ranks
+from orchestrator.services.jobs.service import JobService
 from workers.contract.execs import ExecInput, ExecOrder, ExecOutput, Terminal
 
 _EXEC_ID = re.compile(r"([0-9]{1,9})-([0-9]{1,9})-([0-9a-f]{32})")  # attempt, node, token
@@ -150,7 +150,7 @@ class LiveJobService:
             return None if answer_type is None else validate_response(answer_type, answer)
 
     def _require_running_job(self, ref: str) -> Job:
-        job = require_ranks(self._service.find_unambiguous(ref))
+        job = self._service.find_unambiguous(ref)
         if job.state not in _STATES_WITH_RANKS:
             raise RefusedError(
                 "job_not_running",

@@ -17,7 +17,6 @@ from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from orchestrator.core.spec.job_spec import JobSpec, split_secret_values
 from orchestrator.ports import WallClock
 from orchestrator.principal import ScopedService
-from orchestrator.services.jobs.experiment_admission import initialize_job
 from orchestrator.services.jobs.submission import new_job
 from orchestrator.services.jobs.validation import SpecValidator
 from orchestrator.services.observer import ClusterObserver
@@ -57,15 +56,13 @@ class JobPlanner(ScopedService):
         cluster = apply_cordons(with_newest_reports(cluster), self._store.nodes.records(), now)
         without_secrets, _ = split_secret_values(spec)
         job = new_job(PLANNED_JOB_ID, without_secrets, now, project=spec.project)
-        job = initialize_job(job, original=None)
         # Two things can keep the job out of the queue: jobs that it waits for, and a hold, such as
         # its project's reached cost limit.
         if spec.after:
-            job = chains.decide_chained_job(job, self._store.sets.parents([job]), now).job
+            job = chains.decide_chained_job(job, self._store.find_awaited_jobs([job]), now).job
             if job.chain.awaits:
                 return WaitExplanation(Reason(job.reason), job.message)
-        # The planned job belongs to no experiment, so pass none.
-        hold = find_hold(job, {}, projects, now)
+        hold = find_hold(job, projects, now)
         if hold:
             return WaitExplanation(
                 hold.reason, f"it would be suspended, because {hold.why}; {hold.remedy}"

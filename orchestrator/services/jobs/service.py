@@ -4,16 +4,14 @@ Every operation here and in the services beside this one is idempotent, and ever
 stable ``code``. All can also raise the store's Unavailable and UnreadableRecordError. Plain reads
 are in ``JobQueries``.
 
-``ref`` is a job's id or name. A "set" is a sweep or a study, whose members are jobs. An "intent" is
-a function that returns the changed job and the text of its event. A "hold" is a reason for KeepStep
-itself to keep a job suspended.
+``ref`` is a job's id or name. An "intent" is a function that returns the changed job and the text
+of its event. A "hold" is a reason for KeepStep itself to keep a job suspended.
 """
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -171,7 +169,7 @@ class JobService(ScopedService):
         """
 
         def mark_suspended(job: Job) -> tuple[Job, str]:
-            if self._is_operator and self.principal.user != job.user:
+            if self.principal.may(Permission.OPERATE) and self.principal.user != job.user:
                 job = replace(job, suspended_by=self.principal.user)
             job = replace(job, desired=DesiredJobState.SUSPEND)
             return job, f"{self.principal.who} suspended the job"
@@ -186,13 +184,13 @@ class JobService(ScopedService):
         """
 
         def mark_resumed(job: Job) -> tuple[Job, str]:
-            self.respect_suspension(job, job.suspended_by, JobVerb.RESUME)
+            self.respect_suspension(job, JobVerb.RESUME)
             # A job that is suspended although it should run may have a hold, such as a reached
             # cost limit. A user cannot end that by resuming the job.
             if (
                 job.state is JobState.SUSPENDED
                 and job.desired is DesiredJobState.RUN
-                and self._is_held(job)
+                and find_hold(job, self._store.projects.all(), self._clock.now())
             ):
                 raise RefusedError(
                     "job_is_held", f"job {job.id} cannot resume: it is {job.message}"
@@ -205,29 +203,16 @@ class JobService(ScopedService):
 
         return self._save_intent(ref, JobVerb.RESUME, EventReason.RESUME_REQUESTED, mark_resumed)
 
-    @property
-    def _is_operator(self) -> bool:
-        """Whether a person with an operator's rights asks.
-
-        KeepStep itself does not count: it suspends and resumes trials for the owner of a study.
-        """
-        return self.principal != SERVER and self.principal.may(Permission.OPERATE)
-
-    def respect_suspension(self, job: Job, operator: str | None, verb: JobVerb) -> None:
+    def respect_suspension(self, job: Job, verb: JobVerb) -> None:
         """Raise ForbiddenError if an operator suspended the job, and the principal is not one."""
-        if operator is not None and not self._is_operator:
+        if job.suspended_by is not None and not self.principal.may(Permission.OPERATE):
             raise ForbiddenError(
-                f"a suspension by {operator} applies to {job.kind} {job.id}; "
+                f"a suspension by {job.suspended_by} applies to job {job.id}; "
                 f"ask an operator or an admin to {verb} it"
             )
 
-    def _is_held(self, job: Job) -> bool:
-        """Return whether a rung, its suspended set or a cost limit keeps the job suspended."""
-        sets = {experiment.id: experiment for experiment in self._store.sets.open()}
-        return find_hold(job, sets, self._store.projects.all(), self._clock.now()) is not None
-
     def set_max_cost(self, ref: str, amount: float | None) -> Job:
-        """Change the cost limit of a job or set, or remove it if ``amount`` is None.
+        """Change the cost limit of a job, or remove it if ``amount`` is None.
 
         A job that the old one has stopped then resumes. Raises NotFoundError, InvalidSpecError,
         RefusedError ``job_is_final``, ``job_is_cancelling``, ``limit_already_spent``,
@@ -270,7 +255,7 @@ class JobService(ScopedService):
             raise RefusedError("limit_already_spent", f"{text}; give more than both", "max_cost")
 
     def make_preemptible(self, ref: str) -> Job:
-        """Make a job preemptible, or a set and its active members, so that they may borrow GPUs.
+        """Make a job preemptible, so that it may borrow GPUs.
 
         There is no way back, because a borrower could then keep another project's quota. Raises
         like ``suspend``.
@@ -280,10 +265,12 @@ class JobService(ScopedService):
         def mark_preemptible(job: Job) -> tuple[Job, str]:
             return replace(job, spec=job.spec.model_copy(update={"preemptible": True})), text
 
-        return self._change_with_members(ref, EventReason.MADE_PREEMPTIBLE, mark_preemptible)
+        return self._save_intent(
+            ref, JobVerb.SUSPEND, EventReason.MADE_PREEMPTIBLE, mark_preemptible
+        )
 
     def change(self, ref: str, changes: Mapping[str, Any]) -> Job:
-        """Change budgets, priority or secrets of a job, or of a set and its active members.
+        """Change budgets, priority or secrets of a job.
 
         A job that pauses then tries at once. Raises like ``suspend``, InvalidSpecError,
         ForbiddenError, RefusedError ``secrets_locked``.
@@ -310,8 +297,8 @@ class JobService(ScopedService):
             return replace(job, spec=spec, turn=scheduling), text
 
         try:
-            self._change_with_members(
-                target.id, EventReason.SPEC_CHANGED, apply_changes, new_secrets
+            self._save_intent(
+                target.id, JobVerb.SUSPEND, EventReason.SPEC_CHANGED, apply_changes, new_secrets
             )
         except Locked as error:
             raise RefusedError(
@@ -325,26 +312,6 @@ class JobService(ScopedService):
                 JobEvent(target.id, self._clock.now(), str(EventReason.SECRET_NOT_MASKED), warning),
             )
         return self.job(target.id)
-
-    def _change_with_members(
-        self,
-        ref: str,
-        reason: EventReason,
-        intent: JobIntent,
-        secrets: Mapping[str, str] | None = None,
-    ) -> Job:
-        """Apply a change to a job and, if it is a set, to its active members. Return the job.
-
-        Such changes are allowed in the same states as a suspension.
-        """
-        saved = self._save_intent(ref, JobVerb.SUSPEND, reason, intent, secrets)
-        if saved.set_state is not None:
-            for member_id in self._queries.active_members(saved.id):
-                with suppress(RefusedError):  # it is ending
-                    self._save_intent(member_id, JobVerb.SUSPEND, reason, intent, secrets)
-            # Loading the members has made the last one the subject of the audit entry.
-            self.principal.audit(target=saved.id)
-        return saved
 
     def _save_intent(
         self,
@@ -426,14 +393,3 @@ def require_verb_allowed(verb: JobVerb, job: Job) -> None:
             effect_or_refusal,
             f"job {job.id} is {job.state}, so {verb} is refused: {REFUSALS[effect_or_refusal]}",
         )
-
-
-def require_ranks(job: Job) -> Job:
-    """Return the job, or raise RefusedError ``job_not_running`` for a set, which has no ranks."""
-    if job.set_state is not None:
-        raise RefusedError(
-            "job_not_running",
-            f"{job.kind} {job.id} has no ranks; "
-            f"choose a member from `keepstep ls --member-of {job.id}`",
-        )
-    return job

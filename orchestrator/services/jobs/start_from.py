@@ -104,8 +104,7 @@ class OriginResolver:
         source = self._queries.job(wanted.job or "", project)
         if source is None:
             raise _start_from_error("job", explain_unknown_job(wanted.job or "", project))
-        # For a sweep, ``results_of`` returns its best member.
-        origin = self._choose_checkpoint(self._queries.results_of(source), wanted)
+        origin = self._choose_checkpoint(source, wanted)
         return replace(origin, is_of_other_project=source.project != project)
 
     def _choose_checkpoint(self, source: Job, wanted: StartFrom) -> Origin:

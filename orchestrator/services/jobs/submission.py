@@ -21,7 +21,8 @@ from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.lifecycle.allowed_requests import JobVerb
-from orchestrator.core.model.entities import Job, JobEvent
+from orchestrator.core.model.cost_limits import CostLimit
+from orchestrator.core.model.entities import Job, JobDependencies, JobEvent
 from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.changes import with_changes
@@ -33,7 +34,6 @@ from orchestrator.principal import ScopedService
 from orchestrator.services.accounts.ownership import OwnershipService
 from orchestrator.services.event_log import log_events
 from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
-from orchestrator.services.jobs.experiment_admission import initialize_job
 from orchestrator.services.jobs.known_nodes import KnownNodes
 from orchestrator.services.jobs.service import JobService, require_verb_allowed
 from orchestrator.services.jobs.start_from import OriginResolver
@@ -107,8 +107,6 @@ class SubmissionService(ScopedService):
         spec, secret_values = split_secret_values(spec)
         job = new_job(self._new_id(), spec, now, origin=origin, chosen=chosen)
         event = JobEvent(job.id, now, str(Reason.SUBMITTED), self._describe_submission(job))
-        # Add the jobs that it waits for, its cost limit, and the state of a sweep or study.
-        job = initialize_job(job, original=None)
         sealed = self._secrets.seal(secret_values)
         return self._save_new_job(job, event, idempotency_key, body_hash, sealed, secret_values)
 
@@ -165,9 +163,7 @@ class SubmissionService(ScopedService):
         parent = self._jobs.job(ref)
         require_verb_allowed(JobVerb.RETRY, parent)
         # A retry must not get around an operator's suspension.
-        self._jobs.respect_suspension(
-            parent, self._queries.suspending_operator(parent), JobVerb.RETRY
-        )
+        self._jobs.respect_suspension(parent, JobVerb.RETRY)
         # Leave open again what the server chose for the parent, because the nodes may have changed.
         spec = reopen_resources(parent.spec, parent.chosen)
         new_secrets: Mapping[str, str] = {}
@@ -194,8 +190,9 @@ class SubmissionService(ScopedService):
 
         job = new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen)
         job = replace(job, first_job_id=parent.pass_on_seed(spec, origin))
-        # Add the jobs that it waits for, its cost limit, and the state of a sweep or study.
-        job = initialize_job(job, original=parent)
+        if spec.max_cost == parent.spec.max_cost:
+            # The retry asks for no new limit. Take the current one, which someone may have changed.
+            job = replace(job, cost_limit=parent.cost_limit and CostLimit(parent.cost_limit.amount))
         # Keep what the parent has learned about the arguments that its script needs to resume.
         job = replace(job, protection=parent.protection.for_retry())
         message = f"submitted as a retry of job {parent.id}; starts {_describe_retry_start(job)}"
@@ -323,10 +320,6 @@ def _describe_origin(origin: Origin) -> str:
 
 def _describe_retry_start(job: Job) -> str:
     """Return the words that follow "starts" in the first event of a retry."""
-    # A sweep or study has a ``set_state``, and its members are the jobs that it runs. Its retry may
-    # continue where the parent has stopped.
-    if job.set_state is not None and job.set_state.started:
-        return "the members that have no result, each from its checkpoint"
     if job.origin is not None:
         return _describe_origin(job.origin)
     if job.spec.restart.resume:
@@ -353,6 +346,8 @@ def new_job(job_id: str, spec: JobSpec, now: float, **facts: Any) -> Job:
         str(Reason.SUBMITTED),
         "waiting for the scheduler",
         now,
+        chain=JobDependencies(tuple(dict.fromkeys(condition.job for condition in spec.after))),
+        cost_limit=None if spec.max_cost is None else CostLimit(spec.max_cost),
         **facts,
     )
 

@@ -12,7 +12,7 @@ from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.submission.missing_script import explain_missing, find_script
-from orchestrator.core.submission.references import DataReference, list_paths
+from orchestrator.core.submission.references import DataReference, explain_unknown_job, list_paths
 from orchestrator.core.submission.spec_defaults import apply_defaults
 from orchestrator.errors import RefusedError
 from orchestrator.ports import WallClock
@@ -20,7 +20,6 @@ from orchestrator.principal import ScopedService
 from orchestrator.services.accounts.ownership import OwnershipService
 from orchestrator.services.jobs.admission import admit_job
 from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
-from orchestrator.services.jobs.experiment_admission import admit_members, resolve_awaited_jobs
 from orchestrator.services.jobs.inputs import InputChecks
 from orchestrator.services.jobs.known_nodes import KnownNodes
 from orchestrator.services.jobs.references import DataReferences
@@ -100,9 +99,8 @@ class SpecValidator(ScopedService):
             if problem:
                 raise RefusedError("storage_unusable", problem, "checkpoint.storage")
         spec = self._inputs.resolve_inputs(
-            resolve_awaited_jobs(spec, self._queries), self._queries, self._ownership
+            _resolve_awaited_jobs(spec, self._queries), self._queries, self._ownership
         )
-        admit_members(spec)
         if new_storage:
             self._references.refuse_nested_storage(spec)
         return spec
@@ -190,3 +188,31 @@ class SpecValidator(ScopedService):
         if bundle and not self._has_bundle(bundle):
             text = f"{bundle} was not uploaded; PUT /api/v1/bundles/{bundle} first"
             raise RefusedError("bundle_not_found", text, "bundle")
+
+
+def _resolve_awaited_jobs(spec: JobSpec, queries: JobQueries) -> JobSpec:
+    """Return the spec with the jobs in ``after`` named by their ids.
+
+    Only existing jobs have ids, which rules out cycles. Raises InvalidSpecError.
+    """
+    after = []
+    for number, dependency in enumerate(spec.after):
+        parent = queries.job(dependency.job, spec.project)
+        if parent is None:
+            raise InvalidSpecError(
+                FieldError(f"after.{number}.job", explain_unknown_job(dependency.job, spec.project))
+            )
+        # The checkpoint for ``start_from`` is chosen now, so it cannot come from a job that we must
+        # still wait for.
+        if (
+            not parent.state.final
+            and spec.start_from
+            and spec.start_from.job in (dependency.job, parent.id, parent.name)
+        ):
+            text = (
+                f"is chosen at submit, but {parent.id} has not ended. "
+                "Let it store an output, and name that in `inputs`"
+            )
+            raise InvalidSpecError(FieldError("start_from", text))
+        after.append(dependency.model_copy(update={"job": parent.id}))
+    return spec.model_copy(update={"after": tuple(after)})

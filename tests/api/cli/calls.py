@@ -81,5 +81,5 @@ def server_commands(folder: Path, runs: str, ended: str) -> dict[str, list[str]]
         "top": ["--once"], "metrics": [runs], "usage": [], "open": [runs, "--no-browser"],
         "stacks": [runs], "exec": [runs, "true"], "run": ["-d", "--set", "working_dir=null", "true"],
         "files": [runs], "download": [runs, "work", "-o", str(folder)],
-        "report": [runs], "set": [runs, "--max-cost", "none"],
+        "set": [runs, "--max-cost", "none"],
     }  # fmt: skip

@@ -29,7 +29,7 @@ from tests.api.conftest import Running
         ("labels.team.sub=007", "007"),
         ("resources.node_labels.rack=07", "07"),
         ("sweep.parameters.LR=[0.10, 1e-4]", ["0.10", "1e-4"]),
-        ("sweep.halving.factor=2", 2),
+        ("sweep.count=2", 2),
         ("name=2026", "2026"),
         ("working_dir=.", "."),
         ("checkpoint.storage=null", None),

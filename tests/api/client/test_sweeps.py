@@ -189,3 +189,18 @@ def test_the_ranking_finds_a_metric_that_the_last_step_lacks(server: Running) ->
     SegmentStore(job["folder"]).write(1, 0, 1, {"val": build_series(steps, steps, 5 / steps)})
     end(server, "a", loss=3.0)
     assert Client().rank(Client().list(), "val")[0].score == 0.5
+
+
+@pytest.mark.parametrize(("field", "remedy"), [("sweep", "keepstep submit"), ("study", "keepstep study")])
+def test_the_server_refuses_a_set_of_jobs_with_the_remedy(server: Running, field: str, remedy: str) -> None:
+    (problem,) = server.http.post("/api/v1/jobs", json=server.spec(**{field: {}})).json()["errors"]
+    assert problem["field"] == field
+    assert "was removed in 0.4" in problem["message"]
+    assert remedy in problem["message"]
+
+
+@pytest.mark.parametrize(("options", "field"), [("--array 5", "--array"), ("--set sweep.metric.name=x", "sweep.metric.goal")])
+def test_bad_options_of_a_sweep(server: Running, tmp_path: Path, options: str, field: str) -> None:
+    done = keepstep("submit", "-d", str(job_file(tmp_path, **TUNE)), *options.split())
+    assert done.returncode == 2
+    assert f"{field}: " in done.stderr

@@ -152,7 +152,7 @@ def test_parameters_that_no_route_takes_are_refused(server: Running) -> None:
     job = server.submit(name="a")["id"]
     both = server.http.get("/api/v1/jobs?stat=FAILED&limit=5&labels=a=b&stat=x").json()["errors"]
     assert both == [
-        {"field": name, "message": "unknown parameter; known here: limit, cursor, state, label, q, project, active_first, member_of, user"}
+        {"field": name, "message": "unknown parameter; known here: limit, cursor, state, label, q, project, active_first, user"}
         for name in ("stat", "labels")
     ]
     for method, path, known in [

@@ -19,7 +19,6 @@ from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlan, NodePlanInput, plan_nodes
 from tests.api.conftest import TOKEN, Running
 from tests.api.pages.histories import add_capacity, trained, warn
-from tests.api.pages.made_sets import swept
 from tests.browser import NARROW, WIDE, browser, log_in, screenshots
 from tests.orchestrator import make
 from tests.orchestrator.core.nodes.fleet import fault
@@ -94,7 +93,6 @@ def ugly_pages(server: Running) -> dict[str, str]:
     add_capacity(server, 48, gpus=128, idle=28, cordoned=8)
     return {
         **{name: f"/{name}" for name in ("jobs", "nodes", "submit", "projects", "admin", "audit", "feed")},
-        "sweep": f"/jobs/{swept(server, LONG)}",
         "usage": "/usage?group_by=label:team",
         "curves": f"/curves?job={job}&job={failed}&job={waiting}&metric={LONG}",
         **{name: f"/jobs/{job}/{name}" for name in ("incidents", "attempts", "ranks", "checkpoints", "events", "logs", "files")},

@@ -29,18 +29,15 @@ def _all_gpus_have_an_owner(server: Running) -> None:
     assert keepstep("project", "set", "vision", "--quota", "4").returncode == 0
 
 
-@pytest.mark.parametrize("sweep", [None, {"parameters": {"A": [1, 2]}}])
-def test_the_command_in_the_message_starts_the_job(server: Running, sweep: dict[str, Any] | None) -> None:
-    job_id = server.submit(resources=ONE_GPU, sweep=sweep, secrets={"KEY": "a secret"})["id"]
-    member_of = job_id if sweep else None
-    server.control.set_loop.once()
+def test_the_command_in_the_message_starts_the_job(server: Running) -> None:
+    job_id = server.submit(resources=ONE_GPU, secrets={"KEY": "a secret"})["id"]
     server.control.reconciler.once()
-    waiting = Client().list(member_of=member_of)[0]
+    waiting = Client().list()[0]
     assert waiting["reason"] == "WaitingForQuota"
     (command,) = re.findall(r"`keepstep (.+)`$", waiting["message"])
     assert keepstep(*command.split()).returncode == 0
     server.control.reconciler.once()
-    assert {(job["state"], job["preemptible"]) for job in Client().list(member_of=member_of)} == {("STARTING", True)}
+    assert {(job["state"], job["preemptible"]) for job in Client().list()} == {("STARTING", True)}
     assert Client().get(job_id)["spec"]["preemptible"] is True
 
 

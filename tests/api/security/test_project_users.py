@@ -92,11 +92,10 @@ def test_each_project_of_a_submitter_gets_its_own_uid_and_keeps_it(team: Team) -
     assert choose_user(team.server, store_job(team.server)).uid == uids["default"]
 
 
-@pytest.mark.parametrize("link", ["parent", "member_of"])
-def test_the_code_of_a_removed_user_gets_a_uid_whoever_runs_it_and_wherever(server: Running, link: str) -> None:
+def test_the_code_of_a_removed_user_gets_a_uid_whoever_runs_it_and_wherever(server: Running) -> None:
     first = store_job(server, user="removed", project="old")
     retry = store_job(server, parent=first.id)
-    assert choose_user(server, store_job(server, **{link: retry.id})).uid == 5000
+    assert choose_user(server, store_job(server, parent=retry.id)).uid == 5000
 
 
 @pytest.mark.parametrize(

@@ -108,7 +108,6 @@ def test_a_path_into_a_job_keeps_it_from_deletion_and_expiry(server: Running, so
     for fields in (
         *({"inputs": {"data": str(path)}} for path in paths),
         {"start_from": {"path": source.newest}},
-        {"start_from": {"path": source.newest}, "sweep": {"parameters": {"X": [1, 2]}}},
     ):
         reader = server.submit(**fields)["id"]
         assert reader in conflict(source.delete())

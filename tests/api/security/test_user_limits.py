@@ -98,13 +98,6 @@ def test_waiting_jobs_are_limited(server: Running, team: Team) -> None:
     assert ann.post(f"/jobs/{first}/retry").json()["code"] == "too_many_jobs"
 
 
-@pytest.mark.slow
-def test_sets_count_with_their_parallel_members(server: Running, team: Team) -> None:
-    ann = team.add("ann", "submitter", "default")
-    sweep = server.spec(sweep={"parameters": {"A": {"range": [1, 20_000]}}, "max_parallel": 1000})
-    assert [ann.post("/jobs", json=sweep).status_code for _ in range(6)] == [201] * 5 + [409]
-
-
 def pack(content: bytes) -> bytes:
     packed = io.BytesIO()
     with zipfile.ZipFile(packed, "w") as archive:

@@ -83,3 +83,13 @@ def test_refusals(sweep: Any, field: str, words: str) -> None:
     (problem,) = raised.value.problem["errors"]
     assert problem["field"] == field
     assert words in problem["message"]
+
+
+def test_empty_values_and_several_words_need_no_shell() -> None:
+    specs = expand_sweep({"command": "python a.py $FLAG", "sweep": {"parameters": {"FLAG": ["", "--amp --lr=1"]}}})
+    assert [spec["command"] for spec in specs] == ["python a.py ", "python a.py --amp --lr=1"]
+
+
+def test_a_shell_for_only_some_jobs_is_refused() -> None:
+    with pytest.raises(BadInput, match=r"^command: needs a shell"):
+        expand_sweep({"command": "torchrun a.py $FLAG", "sweep": {"parameters": {"FLAG": ["-a", "--data *"]}}})

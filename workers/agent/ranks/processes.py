@@ -468,10 +468,10 @@ class RankProcesses:
                 rank.status_page.checkpoint_request = step
 
     def request_pause(self, step: int) -> None:
-        """Ask the ranks to pause at ``step``, or at the job's ``stop_at`` if that is earlier."""
+        """Ask the ranks to pause at ``step``."""
         for rank in self._ranks.values():
             if rank.status_page is not None:
-                rank.status_page.pause_request = min(step, self._context.spec.stop_at or step)
+                rank.status_page.pause_request = step
 
     # shutdown
 

@@ -17,12 +17,7 @@ from workers.policy.model.checkpoint_actions import CheckpointTask
 from workers.policy.model.group import Group, Stop
 from workers.policy.model.observation import GroupObservation
 from workers.policy.model.states import Pausing, Terminating
-from workers.policy.preemption import (
-    AT_RUNG,
-    is_at_rung,
-    lacks_snapshot_memory,
-    refuse_if_saving_would_fail,
-)
+from workers.policy.preemption import lacks_snapshot_memory, refuse_if_saving_would_fail
 from workers.policy.recovery.node_faults import blame_fault, describe_faults
 from workers.policy.recovery.node_shutdowns import list_pressing_shutdowns, must_let_script_save
 
@@ -134,8 +129,6 @@ def have_paused(ranks: tuple[RankReport, ...], now: float) -> bool:
 
 def finish_move(group: Group, stopped_at: float, now: float) -> Stop:
     """Stop ranks that have paused or exited. Leaving a sick node is an incident, without budget."""
-    if is_at_rung(group):
-        return Stop(group, AT_RUNG)
     chosen = choose_active_nodes(group, now) or ()
     faults = group.membership.fault_by_index
     sick = [place for place in group.spec.nodes if place.index in faults and place not in chosen]

@@ -2,7 +2,7 @@
 
 The two kinds come from the tables EVENTS and NODE_EVENTS. A topic is a group of notable reasons.
 "Trouble" is an event that the overview shows as a problem, and ``ENDED_BY`` maps some of its
-reasons to the reason of the event that ends it. The members of sweeps and studies are left out.
+reasons to the reason of the event that ends it.
 """
 
 from __future__ import annotations
@@ -59,11 +59,8 @@ class SqlFeed:
 
     def __init__(self, engine: Engine, visible: Sequence[ColumnElement[bool]]) -> None:
         self._engine = engine
-        # The feed and its summary cover the visible jobs that are not in a sweep or study. Their
-        # ``member_of`` is empty. Events have that column too, so they need the table of jobs only
-        # to check the visibility.
-        self._job_conditions = [*visible, JOBS.c.member_of == ""]
-        self._event_conditions = [EVENTS.c.member_of == ""]
+        self._job_conditions = visible
+        self._event_conditions: list[ColumnElement[bool]] = []
         if visible:
             self._event_conditions.append(exists().where(JOBS.c.id == EVENTS.c.job_id, *visible))
 

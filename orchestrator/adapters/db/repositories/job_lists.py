@@ -1,8 +1,7 @@
 """Queries for lists of jobs: filters, and pages in two orders.
 
 A list consists of sections, each sorted by one time column. The newest-first list has one section.
-The active-first list has one for each active state, then one for the ended jobs. A "set" is a sweep
-or a study.
+The active-first list has one for each active state, then one for the ended jobs.
 """
 
 from __future__ import annotations
@@ -64,15 +63,13 @@ def build_job_filters(
     labels: Mapping[str, str],
     text: str,
     project: str,
-    member_of: str = "",
     user: str = "",
 ) -> list[ColumnElement[bool]]:
     """Return the SQL conditions for a list of jobs. Empty arguments filter nothing.
 
-    A job must have all ``labels``, and ``text`` in its name or id. Members of a set match only if
-    ``member_of`` names it.
+    A job must have all ``labels``, and ``text`` in its name or id.
     """
-    conditions = [JOBS.c.member_of == escape_for_text_column(member_of)]
+    conditions = []
     if state is not None:
         conditions.append(JOBS.c.state == escape_for_text_column(state))
     if project:

@@ -4,7 +4,7 @@ Bookings are saved together with a decision about their job.
 
 A period is a part of one attempt, within one hour and on one set of nodes. Its ``shares`` describe
 that hardware, and it has a column of seconds for each bucket (a use of time, such as training or
-recovery). A "set" is a sweep or a study.
+recovery).
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from sqlalchemy import (
     Engine,
     case,
     func,
-    literal_column,
     null,
     select,
 )
@@ -46,10 +45,7 @@ from workers.contract.timesheet import TIMED_BUCKETS
 TINY_STEPS = 1e-6  # above the rounding error of steps that are spread over periods
 _SHARES = TypeAdapter(tuple[HardwareShare, ...])
 _GROUP_KEYS = {
-    "job": case(
-        (PERIODS.c.member_of == literal_column("''"), PERIODS.c.job_id), else_=PERIODS.c.member_of
-    ),
-    "member": PERIODS.c.job_id,
+    "job": PERIODS.c.job_id,
     "attempt": PERIODS.c.attempt,
     "day": PERIODS.c.day,
     "project": PERIODS.c.project,
@@ -100,8 +96,6 @@ class SqlLedger:
             query = query.where(PERIODS.c.project.in_(selection.projects))
         if selection.job_ids is not None:
             query = query.where(PERIODS.c.job_id.in_(selection.job_ids))
-        if selection.set_ids is not None:
-            query = query.where(PERIODS.c.member_of.in_(selection.set_ids))
         with read_transaction(self._engine) as connection:
             rows = connection.execute(query).all()
         entries = []
@@ -183,16 +177,13 @@ def _save_periods(
     connection: Connection, job: Job, attempt: int, periods: Sequence[LedgerPeriod]
 ) -> None:
     """Insert or update the periods of an attempt, except for empty ones."""
-    # Usage shows a set as one row, so a member's name loses its suffix.
-    name = job.name.rpartition("-")[0] if job.member_of else job.name
     owner = {
         "job_id": job.id,
         "attempt": attempt,
-        "name": escape_for_text_column(name),
+        "name": escape_for_text_column(job.name),
         "project": job.project,
         "user": job.user or None,
         "labels": encode_json(job.spec.labels),
-        "member_of": job.member_of,
     }
     rows = [
         owner

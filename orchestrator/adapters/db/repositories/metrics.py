@@ -26,11 +26,10 @@ _WAITING = (
     .outerjoin_from(JOBS, ATTEMPTS, _NEWEST_ATTEMPT)
     .where(
         JOBS.c.state == JobState.PENDING.value,
-        JOBS.c.kind == "job",
         JOBS.c.reason != Reason.WAITING_FOR_JOB.value,
     )
 )
-_STATES = select(JOBS.c.state, func.count()).where(JOBS.c.kind == "job").group_by(JOBS.c.state)
+_STATES = select(JOBS.c.state, func.count()).group_by(JOBS.c.state)
 _LAST_INTACT_AT = select(func.max(CHECKPOINTS.c.committed_at)).where(
     CHECKPOINTS.c.job_id == JOBS.c.id, CHECKPOINTS.c.problem.is_(None)
 )

@@ -18,24 +18,15 @@ from orchestrator.adapters.db.results import name_columns
 from orchestrator.adapters.db.rows import decode_row
 from orchestrator.adapters.db.tables import ATTEMPTS, JOBS
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.states import AttemptState
 from orchestrator.errors import UnreadableRecordError
 
 _log = logging.getLogger(__name__)
 BATCH = 1000  # ids in a statement
 
-# Thousands of members may wait at a rung, and the reconciler has nothing to do for them.
-_RESTS_AT_RUNG = and_(
-    JOBS.c.state == JobState.SUSPENDED.value,
-    JOBS.c.desired != DesiredJobState.CANCEL.value,
-    JOBS.c.stop_at.is_not(None),
-    func.coalesce(JOBS.c.step, 0) >= JOBS.c.stop_at,
-)
-# With kind = 'job', SQLite would go through that index.
-_IS_SET = JOBS.c.kind.in_(("sweep", "study"))
 _LIVE_STATES = [state.value for state in AttemptState if state is not AttemptState.ENDED]
 _KEY = JOBS.c.id + " " + JOBS.c.version.cast(Text)
-_KEYS = select(_KEY.label("key")).where(~_IS_SET, ~_RESTS_AT_RUNG)
+_KEYS = select(_KEY.label("key"))
 _OPEN_KEYS = union(
     _KEYS.where(JOBS.c.state.in_(OPEN_STATES)),
     # The group of a final job may still have to be removed.

@@ -10,7 +10,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 from pydantic_core import from_json
-from sqlalchemy import Engine, delete, exists, func, or_, select, update
+from sqlalchemy import Engine, delete, exists, func, select, update
 
 from keepstep.protocol.reasons import EventReason
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
@@ -106,15 +106,9 @@ class SqlProjects:
             connection.execute(delete(TARGETS).where(TARGETS.c.project == name))
 
     def job_counts(self) -> dict[str, Counter[JobState]]:
-        """Return by project how many of its jobs are in each state.
-
-        A sweep or a study has a row of its own in the jobs table, as each of its member jobs does.
-        That row is left out until the sweep or study has ended. The members always count.
-        """
+        """Return by project how many of its jobs are in each state."""
         counts: dict[str, Counter[JobState]] = {}
-        query = select(JOBS.c.project, JOBS.c.state, func.count()).where(
-            or_(JOBS.c.kind == "job", JOBS.c.ended_at.is_not(None))
-        )
+        query = select(JOBS.c.project, JOBS.c.state, func.count())
         for project, state, count in self._read_rows(query.group_by(JOBS.c.project, JOBS.c.state)):
             counts.setdefault(project, Counter())[JobState(state)] = count
         return counts

@@ -1,12 +1,12 @@
 """What people can ask about jobs and their history.
 
-A "set" is a sweep or a study, and its members are jobs of their own. A cursor marks the end of a
+A cursor marks the end of a
 page, and ``after`` takes the cursor from the previous page.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, TypeVar
 
 from sqlalchemy import (
@@ -43,13 +43,14 @@ from orchestrator.adapters.db.tables import (
 from orchestrator.core.access.permissions import Permission
 from orchestrator.core.insights.gpu_use import GpuSample
 from orchestrator.core.insights.metrics import JobMetrics
-from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
+from orchestrator.core.model.entities import Attempt, AwaitedJob, Job, JobEvent, TrackedCheckpoint
 from orchestrator.core.model.states import FINAL, JobState
 from orchestrator.errors import RefusedError
 from orchestrator.principal import Principal
 from workers.contract.messages import Incident
 
 T = TypeVar("T")
+IDS_PER_QUERY = 10_000  # databases limit the number of parameters
 FINAL_STATES = sorted(state.value for state in FINAL)
 OPEN_STATES = sorted(state.value for state in JobState if not state.final)
 
@@ -132,13 +133,6 @@ class JobQueries:
             _BY_NAME.where(JOBS.c.project.in_(projects), *self._visible), {"ref": name}
         ).first()
 
-    def results_of(self, job: Job) -> Job:
-        """Return the best member of a sweep, and any other job itself."""
-        if job.results_id == job.id:
-            return job
-        best_member = self._read_one(Job, JOBS, select(JOBS).where(JOBS.c.id == job.results_id))
-        return best_member or job
-
     def _authorize(self, job: Job) -> Job:
         """Note the job for the audit log, and require the request's permission in its project."""
         self.principal.audit(target=job.id, project=job.project)
@@ -168,7 +162,6 @@ class JobQueries:
         text: str = "",
         active_first: bool = False,
         project: str = "",
-        member_of: str = "",
         user: str = "",
     ) -> tuple[list[Job], str | None]:
         """Return a page of jobs after the cursor ``after``, and the next cursor.
@@ -176,11 +169,10 @@ class JobQueries:
         The newest job comes first. With ``active_first``, active jobs come first instead, grouped
         by state in the order of ``ACTIVE``. Ended jobs follow, the most recently ended first.
 
-        ``text``: a part of the name or id. Members appear only if ``member_of`` is the id of their
-        set. Raises BadCursorError.
+        ``text``: a part of the name or id. Raises BadCursorError.
         """
         conditions = [
-            *build_job_filters(state, labels, text, project, member_of, user),
+            *build_job_filters(state, labels, text, project, user),
             *self._visible,
         ]
         with read_transaction(self._engine) as connection:
@@ -201,23 +193,17 @@ class JobQueries:
         counts = {state: int(count) for state, count in self._rows(query)}
         return {state: counts[state] for state in JobState if state in counts}
 
-    def active_members(self, set_id: str) -> list[str]:
-        """Return the ids of a set's members that have not ended."""
-        is_active = JOBS.c.state.in_([state.value for state in JobState if not state.final])
-        return [
-            job.id
-            for job in self._rows(
-                select(JOBS.c.id).where(JOBS.c.member_of == set_id, is_active, *self._visible)
+    def find_awaited_jobs(self, jobs: Iterable[Job]) -> dict[str, AwaitedJob]:
+        """Return by id the jobs that ``jobs`` wait for with ``after``, except deleted ones."""
+        ids = sorted({job_id for job in jobs for job_id in job.chain.awaits})
+        query = select(JOBS.c.id, JOBS.c.name, JOBS.c.state)
+        return {
+            job_id: AwaitedJob(name, JobState(state))
+            for first in range(0, len(ids), IDS_PER_QUERY)
+            for job_id, name, state in self._rows(
+                query.where(JOBS.c.id.in_(ids[first : first + IDS_PER_QUERY]))
             )
-        ]
-
-    def suspending_operator(self, job: Job) -> str | None:
-        """Return an operator who has suspended the job, its set, or one of its members."""
-        related = JOBS.c.id.in_([job.id, job.member_of]) | (JOBS.c.member_of == job.id)
-        rows = self._rows(
-            select(JOBS.c.suspended_by).where(related, JOBS.c.suspended_by.is_not(None)).limit(1)
-        )
-        return rows[0].suspended_by if rows else None
+        }
 
     def jobs_by_id(self, job_ids: Collection[str]) -> dict[str, Job]:
         """Return these jobs, as far as the principal may view them."""

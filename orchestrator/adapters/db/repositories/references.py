@@ -1,8 +1,7 @@
 """The table of references. Whatever removes or damages data asks it first.
 
 A reference records that a job needs some data. Its ``source`` is another job's id or a
-bundle of code. A job's "dependents" are the jobs with a reference to it that still holds. A "set"
-is a sweep or a study.
+bundle of code. A job's "dependents" are the jobs with a reference to it that still holds.
 
 - A row stays as long as its job. Whether it still holds follows from the job's state, so nothing
   has to release it.
@@ -24,9 +23,8 @@ from keepstep.snapshot.formats.checkpoint_format import parse_folder_name
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories.queries import FINAL_STATES
 from orchestrator.adapters.db.rows import decode_columns, escape_for_text_column
-from orchestrator.adapters.db.tables import CHECKPOINTS, JOBS, MEMBERS, REFERENCES
+from orchestrator.adapters.db.tables import CHECKPOINTS, JOBS, REFERENCES
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.experiment_state import ExperimentState
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.core.spec.job_spec import JOB_ID, JobSpec
 from orchestrator.core.submission.references import (
@@ -49,7 +47,6 @@ _STILL_HOLDS = or_(
     and_(REFERENCES.c.kind == ReferenceKind.INPUT.value, _ACTIVE),
     REFERENCES.c.kind.in_([ReferenceKind.STORAGE.value, ReferenceKind.BUNDLE.value]),
 )
-_SETS_FIRST = (JOBS.c.member_of, JOBS.c.id)  # the order in which a set's decision locks rows
 
 
 @dataclass(frozen=True)
@@ -62,7 +59,6 @@ class JobDefinition:
 
 
 _DEFINITION = TypeAdapter(JobDefinition)
-_SET_STATE = TypeAdapter(ExperimentState)
 
 
 class SqlReferences:
@@ -126,16 +122,9 @@ def lock_jobs(connection: Connection, job_ids: Collection[str]) -> set[str]:
     """
     if not job_ids:
         return set()
-    set_ids = connection.scalars(select(JOBS.c.member_of).where(JOBS.c.id.in_(job_ids))).all()
-    query = select(JOBS.c.id, JOBS.c.member_of, JOBS.c.deleting_at).where(
-        JOBS.c.id.in_([*job_ids, *set_ids])
-    )
-    # Lock sets before their members. Saving the reconciler's decision about a set locks them in
-    # that order too, so the two cannot deadlock.
-    jobs = connection.execute(query.order_by(*_SETS_FIRST).with_for_update()).all()
-    deleting = {job.id for job in jobs if job.deleting_at is not None}
-    # A member also counts as being deleted if its set is.
-    return {job.id for job in jobs if deleting.isdisjoint((job.id, job.member_of))}
+    query = select(JOBS.c.id, JOBS.c.deleting_at).where(JOBS.c.id.in_(job_ids))
+    jobs = connection.execute(query.order_by(JOBS.c.id).with_for_update())
+    return {job.id for job in jobs if job.deleting_at is None}
 
 
 def lock_sources(connection: Connection, references: Collection[DataReference], job: Job) -> None:
@@ -198,26 +187,8 @@ def _require_pin(connection: Connection, reference: DataReference) -> None:
 
 
 def find_job_dependents(connection: Connection, job_id: str) -> list[DependentJob]:
-    """Return the jobs that need data of a job or, if there are none, of its members.
-
-    A reference to a sweep also means its best member. So the dependents of a sweep that this job
-    has won count too.
-    """
-    members = select(JOBS.c.id).filter_by(member_of=job_id).correlate(None)
-    sources = [job_id, *_list_sweeps_won(connection, job_id)]
-    of_job = _find_dependents(connection, REFERENCES.c.source.in_(sources))
-    return of_job or _find_dependents(connection, REFERENCES.c.source.in_(members))
-
-
-def _list_sweeps_won(connection: Connection, job_id: str) -> list[str]:
-    """Return the ids of the sweeps whose best member is this job."""
-    query = select(JOBS.c.id, JOBS.c.set_state).join(MEMBERS).where(MEMBERS.c.job_id == job_id)
-    winners = {
-        set_id: _SET_STATE.validate_json(state).best for set_id, state in connection.execute(query)
-    }
-    return [
-        set_id for set_id, best in winners.items() if best is not None and best.job_id == job_id
-    ]
+    """Return the jobs that need data of a job."""
+    return _find_dependents(connection, REFERENCES.c.source == job_id)
 
 
 def _names_checkpoint(job_id: str, url: str) -> ColumnElement[bool]:
@@ -235,5 +206,5 @@ def _find_dependents(connection: Connection, condition: ColumnElement[bool]) -> 
         .join(REFERENCES)
         .where(condition, _STILL_HOLDS)
     )
-    rows = connection.execute(query.order_by(*_SETS_FIRST, REFERENCES.c.kind))
+    rows = connection.execute(query.order_by(JOBS.c.id, REFERENCES.c.kind))
     return [DependentJob(job_id, project, ReferenceKind(kind)) for job_id, project, kind in rows]

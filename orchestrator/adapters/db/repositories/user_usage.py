@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from pydantic import TypeAdapter
 from sqlalchemy import Connection, Double, Engine, cast, func, select
 
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
-from orchestrator.adapters.db.repositories.queries import OPEN_STATES
 from orchestrator.adapters.db.statements import upsert
 from orchestrator.adapters.db.tables import CHECKPOINTS, JOBS, STORED_ITEMS, USERS
 from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.experiment_state import ExperimentState
 from orchestrator.core.model.states import JobState
 from orchestrator.errors import RefusedError
 
-_SET_STATE = TypeAdapter(ExperimentState)
 _WAITING = (JobState.PENDING.value, JobState.SUSPENDED.value)
 _KEY = ("user", "item")
 
@@ -48,9 +44,7 @@ def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) ->
     """Raise RefusedError ``too_many_jobs`` or ``storage_limit`` if the user may add no such job."""
     # Lock the user, so that concurrent submits see each other.
     connection.execute(select(USERS.c.name).filter_by(name=job.user).with_for_update())
-    # A sweep or study counts with all members that it may queue at a time.
-    added = job.set_state.parallel if job.set_state else 1
-    problem = limits.explain_full_queue(job.user, _count_waiting_jobs(connection, job.user), added)
+    problem = limits.explain_full_queue(job.user, _count_waiting_jobs(connection, job.user))
     if problem:
         raise RefusedError("too_many_jobs", problem)
     problem = limits.explain_full_storage(job.user, _sum_stored_bytes(connection, job.user))
@@ -59,22 +53,8 @@ def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) ->
 
 
 def _count_waiting_jobs(connection: Connection, user: str) -> int:
-    """Return how many jobs count against a user's limit for the queue.
-
-    A single job counts while it is pending or suspended. An active sweep or study counts with all
-    members that it may queue at a time, so starting a member needs no check.
-    """
-    single = select(func.count()).where(
-        JOBS.c.user == user,
-        JOBS.c.state.in_(_WAITING),
-        JOBS.c.kind == "job",
-        JOBS.c.member_of == "",
-    )
-    sets = select(JOBS.c.set_state).where(
-        JOBS.c.user == user, JOBS.c.state.in_(OPEN_STATES), JOBS.c.kind != "job"
-    )
-    members = sum(_SET_STATE.validate_json(state).parallel for state in connection.scalars(sets))
-    return connection.execute(single).scalar_one() + members
+    query = select(func.count()).where(JOBS.c.user == user, JOBS.c.state.in_(_WAITING))
+    return connection.execute(query).scalar_one()
 
 
 def _sum_stored_bytes(connection: Connection, user: str) -> float:

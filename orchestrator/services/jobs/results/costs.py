@@ -3,8 +3,7 @@
 Prices are applied when reading, so a corrected price also corrects the past.
 
 The ledger records how long each job has held which hardware (its "shares"), by bucket: a use of
-time, such as training or recovery. A "set" is a sweep
-or a study. A cost limit's "owner" is the job, set or project that has it.
+time, such as training or recovery. A cost limit's "owner" is the job or project that has it.
 """
 
 from __future__ import annotations
@@ -50,9 +49,6 @@ WASTE_BY_BOTTLENECK = {
     BottleneckKind.SLOW_RANK: "communication",
     BottleneckKind.CHECKPOINT: "checkpoint",
 }
-SET_VERDICT = BottleneckVerdict(
-    BottleneckKind.UNKNOWN, "Only members have steps.", "Run `keepstep usage MEMBER`."
-)
 
 
 @dataclass(frozen=True)
@@ -118,19 +114,7 @@ class CostService(ScopedService):
         self._overall_cache: dict[Principal, tuple[float, LedgerTotals]] = {}
 
     def ledger(self, job: Job) -> JobLedger:
-        """Return where the time and money of a job or set went, and what limits its speed."""
-        # A set has no attempts of its own. It sums its members, and shows its best one's
-        # bottleneck.
-        if job.set_state is not None:
-            verdict = (
-                find_bottleneck(self._store.last_timed_attempt(job.results_id), job.spec)
-                if job.set_state.best
-                else SET_VERDICT
-            )
-            totals = self.sum(LedgerQuery(set_ids=[job.id]))
-            return JobLedger(
-                job, totals, attempts=[], waits=WaitTimes(), verdict=verdict, newest=None
-            )
+        """Return where the time and money of a job went, and what limits its speed."""
         entries = self._read_entries(LedgerQuery("attempt", job_ids=[job.id]))
         attempts = self._store.attempts(job.id, brief=True)
         entries_by_attempt = _group_by_key(entries)
@@ -149,12 +133,8 @@ class CostService(ScopedService):
         return JobLedger(job, totals, attempt_totals, waits, verdict, newest)
 
     def sum_by_job(self, job_ids: Collection[str]) -> dict[str, LedgerTotals]:
-        """Return the totals of several jobs or sets."""
-        # Each id may name a single job or a set, so ask for both.
-        groups = _group_by_key(
-            self._read_entries(LedgerQuery("member", job_ids=job_ids))
-            + self._read_entries(LedgerQuery("job", set_ids=job_ids))
-        )
+        """Return the totals of several jobs."""
+        groups = _group_by_key(self._read_entries(LedgerQuery("job", job_ids=job_ids)))
         return {job_id: sum_entries(groups[job_id], self.rate) for job_id in job_ids}
 
     def require_prices(self) -> None:
@@ -265,7 +245,7 @@ def build_limit_query(owner: Job | Project, limit: CostLimit) -> LedgerQuery:
     """Return the periods that count toward a limit."""
     if isinstance(owner, Project):
         return LedgerQuery(since=limit.month, projects=[owner.name])
-    return LedgerQuery(set_ids=[owner.id]) if owner.set_state else LedgerQuery(job_ids=[owner.id])
+    return LedgerQuery(job_ids=[owner.id])
 
 
 def _group_by_key(entries: list[LedgerEntry]) -> defaultdict[str | float | None, list[LedgerEntry]]:

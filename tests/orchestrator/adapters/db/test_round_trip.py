@@ -91,10 +91,7 @@ def test_the_values_above_leave_no_field_at_its_default() -> None:
     assert _defaults_left(step.job) == [
         "version",
         "cost_limit",
-        "set_state",
-        "member_of",
-        "stop_at",
-    ]  # see tests/orchestrator/core/experiments
+    ]  # see tests/orchestrator/loop/test_cost_limits.py
     assert step.attempt is not None
     for value in (step.attempt, incident(job), checkpoint(job, 1), replace(step.events[0], id=1)):
         assert _defaults_left(value) == []

@@ -32,9 +32,7 @@ def test_the_advice_ends_with_the_command(facts: dict[str, Any], options: str) -
     assert str(advise_after_failure(failed)).endswith(f"`keepstep retry {failed.id}{options}`")
 
 
-@pytest.mark.parametrize(
-    "facts", [repeated(FailureClass.INFRASTRUCTURE), {"reason": "NoValidCheckpoint"}, {"reason": "UserError", "member_of": "job-sweep"}]
-)
+@pytest.mark.parametrize("facts", [repeated(FailureClass.INFRASTRUCTURE), {"reason": "NoValidCheckpoint"}])
 def test_other_failures_get_none(facts: dict[str, Any]) -> None:
     assert advise_after_failure(job(JobState.FAILED, **facts)) is None
 

@@ -59,7 +59,6 @@ def test_a_change_touches_what_it_names_only(changes: dict[str, Any], expected: 
         ({"resources.nodes.x": 5}, "resources.nodes.x", "resources.nodes has no fields"),
         ({"gpus": 8}, "gpus", "did you mean `resources.gpus_per_node`?"),
         ({"resources.memory": 8}, "resources.memory", "did you mean `memory_gb`?"),
-        ({"sweep.metric.name": "accuracy"}, "sweep.metric.goal", "is required"),
         ({"lr": 5}, "lr", "unknown field; known here: name"),
         ({"lr.x": 5}, "lr", "unknown field"),
         ({"": 5}, "", "unknown field"),

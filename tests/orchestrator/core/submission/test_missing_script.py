@@ -8,7 +8,6 @@ import pytest
 
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.submission.missing_script import MissingScript, explain_missing, find_script
-from tests.orchestrator import make
 
 FILES = ["train.py", "run.sh", "old/train.py", "my code/", "my code/evaluate.py", "app/__main__.py", "tools.zip"]
 
@@ -36,7 +35,6 @@ def check(command: str | list[str], **fields: Any) -> MissingScript | None:
         ("python absent.py", {"runtime": {"image": "python:3.12"}}),
         ("python absent.py", {"runtime": {"setup": "make"}}),
         ("python inputs/code/absent.py", {"inputs": {"code": "/shared/code"}}),
-        (["python", "$MODEL.py"], {"sweep": {"parameters": {"MODEL": ["train"]}}}),
     ],
 )
 def test_what_may_run_is_accepted(command: str | list[str], fields: dict[str, Any]) -> None:
@@ -60,8 +58,3 @@ def test_a_missing_script_is_named(command: str, fields: dict[str, Any], refuses
     assert missing is not None
     assert missing.refuses == refuses
     assert says in missing.message
-
-
-@pytest.mark.parametrize(("command", "script"), [("python a.py $N", "a.py"), ("python a$N.py", None)])
-def test_the_variables_of_a_sweep_do_not_hide_its_script(command: str, script: str | None) -> None:
-    assert find_script(make.spec(command=command, sweep={"parameters": {"N": [1, 2]}})) == script

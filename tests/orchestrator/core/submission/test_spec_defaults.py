@@ -26,7 +26,6 @@ GONE = node("gone", 16, 4, 64, NodeState.UNREACHABLE)
         ("pytorch", "./a.py", {}, 4, False),
         ("lightning", "/opt/env/bin/python -m a", {}, 4, False),
         ("pytorch", "python a.py", {"resources": {"gpus_per_node": 4, "processes_per_node": 1}}, 1, True),
-        ("pytorch", "python a.py $LR", {"sweep": {"parameters": {"LR": [1, 2]}}}, 4, False),
         ("pytorch", "torchrun a.py", {}, 4, False),
         ("pytorch", "torchrun --nproc-per-node 2 a.py", {}, 2, True),
         ("pytorch", "torchrun --nproc-per-node 2 a.py", {"resources": {}}, 2, False),
@@ -34,10 +33,6 @@ GONE = node("gone", 16, 4, 64, NodeState.UNREACHABLE)
         ("pytorch", "python -m torch.distributed.launch a.py", {}, 1, True),
         ("pytorch", "python3.12 -m accelerate.commands.launch a.py", {}, 1, True),
         ("pytorch", "python /opt/bin/torchrun a.py", {}, 1, True),
-        ("pytorch", "python a.py $FLAG", {"sweep": {"parameters": {"FLAG": ["", "--amp"]}}}, 4, False),
-        ("pytorch", "python a.py $FLAG", {"sweep": {"parameters": {"FLAG": ["-a", "--data *"]}}}, 4, False),
-        ("pytorch", "python a.py $FLAG", {"sweep": {"parameters": {"FLAG": ["", "--amp", "--amp --compile"]}}}, 4, False),
-        ("pytorch", "torchrun --nproc-per-node 4 a.py $FLAG", {"sweep": {"parameters": {"FLAG": ["-a", "-b"]}}}, 4, False),
         ("plain", "python a.py", {}, 1, False),
         ("jax", "python a.py", {}, 1, False),
         ("tensorflow", "python a.py", {}, 1, False),
@@ -84,13 +79,6 @@ def test_a_full_node_still_has_room_for_a_small_job(machine: Node, split: list[i
 def test_chosen_ranks_have_the_usual_limits(command: str, nodes: int) -> None:
     with pytest.raises(InvalidSpecError, match=r"resources\.processes_per_node: "):
         apply_defaults(spec(framework="pytorch", command=command, resources={"nodes": nodes, "gpus_per_node": 16}), [])
-
-
-@pytest.mark.parametrize("launcher", ["torchrun --nproc-per-node 4", "accelerate launch", "deepspeed"])
-def test_no_member_of_a_sweep_runs_its_launcher_once_per_rank(launcher: str) -> None:
-    sweep = {"parameters": {"FLAG": ["-a", "-b 1", "--amp=true"]}}
-    with pytest.raises(InvalidSpecError, match="command: starts a launcher"):
-        apply_defaults(spec(framework="pytorch", command=f"{launcher} a.py $FLAG", resources={"gpus_per_node": 4}, sweep=sweep), [])
 
 
 @pytest.mark.parametrize("command", [["/"], [".."], ["job-aaaaaaaaaaaa"], ["python", "-m", "a/b"], ["a\nb.py"], [" "], ["x" * 300]])

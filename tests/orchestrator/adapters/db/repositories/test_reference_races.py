@@ -23,14 +23,14 @@ CHECKPOINT = folder_name(5, 1, 0)
 Removal = tuple[DataReference, Callable[[], object]]
 
 
-def add_job(store: SqlStore, *references: DataReference, member_of: str = "") -> str:
-    job = replace(new_job(1), id=new_job_id(), member_of=member_of)
+def add_job(store: SqlStore, *references: DataReference) -> str:
+    job = replace(new_job(1), id=new_job_id())
     return store.add_job(job, submitted(job), None, "h", by_path=references)[0].id
 
 
-def delete_set(store: SqlStore) -> Removal:
-    set_id = add_job(store)
-    return DataReference(ReferenceKind.INPUT, add_job(store, member_of=set_id)), partial(store.begin_delete, set_id, T0)
+def delete_job(store: SqlStore) -> Removal:
+    job_id = add_job(store)
+    return DataReference(ReferenceKind.INPUT, job_id), partial(store.begin_delete, job_id, T0)
 
 
 def unpin(store: SqlStore) -> Removal:
@@ -42,7 +42,7 @@ def unpin(store: SqlStore) -> Removal:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("prepare", [delete_set, unpin])
+@pytest.mark.parametrize("prepare", [delete_job, unpin])
 def test_either_the_submit_or_the_removal_wins(store: SqlStore, prepare: Callable[[SqlStore], Removal]) -> None:
     start = Barrier(2)
 

@@ -9,7 +9,7 @@ from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import DesiredJobState, JobState
 from orchestrator.errors import ForbiddenError
 from orchestrator.principal import Principal
-from tests.orchestrator.core.experiments.conftest import Lab
+from tests.orchestrator.loop.conftest import Lab
 from tests.orchestrator.make import spec
 
 OWNER = Principal("sam", "sam", UserRole.SUBMITTER, frozenset({"default"}))
@@ -29,9 +29,8 @@ def test_only_an_operator_resumes(lab: Lab, order: tuple[Principal, ...]) -> Non
         lab.look()
     owner.set_max_cost(job.id, 1e6)
     owner.make_preemptible(job.id)
-    for service in (owner, lab.service):
-        with pytest.raises(ForbiddenError, match=r"suspension by olga .* ask an operator"):
-            service.resume(job.id)
+    with pytest.raises(ForbiddenError, match=r"suspension by olga .* ask an operator"):
+        owner.resume(job.id)
     lab.look(2)
     assert is_suspended(lab.get(job))
     lab.service.acting_for(OPERATOR).resume(job.id)
@@ -39,23 +38,11 @@ def test_only_an_operator_resumes(lab: Lab, order: tuple[Principal, ...]) -> Non
     assert owner.resume(job.id).desired is DesiredJobState.RUN
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("suspends_member", [False, True])
-def test_a_sweep_and_a_retry_are_no_way_around(lab: Lab, suspends_member: bool) -> None:
-    owner = lab.service.acting_for(OWNER)
-    sweep, _ = lab.submission.acting_for(OWNER).submit(spec(command=["train", "900"], sweep={"parameters": {"X": [1]}}), None, "")
-    lab.look(2)
-    (member,) = lab.members(sweep)
-    suspended, other = (member, sweep) if suspends_member else (sweep, member)
-    lab.service.acting_for(OPERATOR).suspend(suspended.id)
-    lab.until(member, is_suspended)
-    owner.suspend(other.id)
-    owner.resume(other.id)
-    lab.look(3)
-    assert is_suspended(lab.get(member))
-    owner.cancel(sweep.id)
-    lab.until(sweep)
-    for job in (sweep, member):
-        with pytest.raises(ForbiddenError, match="to retry it"):
-            lab.submission.acting_for(OWNER).retry(job.id)
-    assert lab.submission.acting_for(OPERATOR).retry(sweep.id)[1]
+def test_a_retry_is_no_way_around(lab: Lab) -> None:
+    job, _ = lab.submission.acting_for(OWNER).submit(spec(), None, "")
+    lab.service.acting_for(OPERATOR).suspend(job.id)
+    lab.service.acting_for(OWNER).cancel(job.id)
+    lab.until(job)
+    with pytest.raises(ForbiddenError, match="to retry it"):
+        lab.submission.acting_for(OWNER).retry(job.id)
+    assert lab.submission.acting_for(OPERATOR).retry(job.id)[1]

@@ -8,7 +8,7 @@ from orchestrator.core.lifecycle.group_spec import build_group_spec
 from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.errors import InvalidSpecError
 from orchestrator.errors import RefusedError
-from tests.orchestrator.core.experiments.conftest import Lab
+from tests.orchestrator.loop.conftest import Lab
 from tests.orchestrator.make import ROOTS, spec
 
 S = JobState
@@ -54,30 +54,29 @@ def test_a_suspension_or_restart_is_no_end_and_the_wait_is_not_time_in_the_queue
     assert lab.until(child).waits.queued_s < 5
 
 
-def test_a_cancel_runs_down_the_chain_and_through_a_sweep(lab: Lab) -> None:
+def test_a_cancel_runs_down_the_chain(lab: Lab) -> None:
     first = lab.submit()
-    second = lab.submit(after=[{"job": first.id}], sweep={"parameters": {"X": [1]}})
+    second = lab.submit(after=[{"job": first.id}])
     third = lab.submit(after=[{"job": second.id}])
     lab.service.cancel(first.id)
     lab.look(3)
-    assert (lab.get(third).reason, lab.members(second)) == ("ParentEnded", [])
+    assert lab.get(third).reason == "ParentEnded"
 
 
 @pytest.mark.exhaustive
-def test_a_child_reads_the_output_of_the_best_member(lab: Lab) -> None:
-    sweep = lab.submit(name="tune", outputs={"model": "out"}, sweep={"parameters": {"X": [1, 5]}, "metric": {"name": "loss"}})
+def test_a_child_reads_the_output_of_its_parent(lab: Lab) -> None:
+    parent = lab.submit(name="tune", outputs={"model": "out"})
     inputs = {"model": {"job": "tune", "output": "model"}}
     with pytest.raises(InvalidSpecError, match="add `after"):
         lab.submit(inputs=inputs)
     with pytest.raises(InvalidSpecError, match="will store no output 'other'"):
         lab.submit(inputs={"model": {"job": "tune", "output": "other"}}, after=[{"job": "tune"}])
     child = lab.until(lab.submit(inputs=inputs, after=[{"job": "tune"}]), lambda job: job.attempt)
-    best, attempt = lab.members(sweep)[1].id, lab.store.attempt(child.id, 1)
+    attempt = lab.store.attempt(child.id, 1)
     assert attempt is not None
-    assert build_group_spec(child, attempt, ROOTS).inputs[0].url == f"/storage/jobs/{best}/outputs/model"
-    for needed in (best, sweep.id):
-        with pytest.raises(RefusedError, match=f"an input of {child.id}"):
-            lab.deletion.delete(needed)
+    assert build_group_spec(child, attempt, ROOTS).inputs[0].url == f"/storage/jobs/{parent.id}/outputs/model"
+    with pytest.raises(RefusedError, match=f"an input of {child.id}"):
+        lab.deletion.delete(parent.id)
 
 
 def test_an_unknown_parent_is_refused(lab: Lab) -> None:

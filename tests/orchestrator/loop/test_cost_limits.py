@@ -1,4 +1,4 @@
-"""``max_cost`` of jobs, sweeps and projects. A core costs 1 per second, and a simulated group needs up to 10 s to pause and save."""
+"""``max_cost`` of jobs and projects. A core costs 1 per second, and a simulated group needs up to 10 s to pause and save."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from orchestrator.core.model.entities import Job
 from orchestrator.core.model.projects import Project
 from orchestrator.core.model.states import JobState
 from orchestrator.errors import RefusedError
-from tests.orchestrator.core.experiments.conftest import Lab
+from tests.orchestrator.loop.conftest import Lab
 
 LONG = {"command": ["train", "100000"]}
 
@@ -65,15 +65,6 @@ def test_a_higher_limit_does_not_resume_what_its_user_has_suspended(lab: Lab) ->
     lab.service.set_max_cost(job.id, None)
     lab.look(3)
     assert (lab.get(job).state, lab.get(job).reason) == (JobState.SUSPENDED, "Suspended")
-
-
-@pytest.mark.exhaustive
-def test_the_members_of_a_sweep_share_its_limit(lab: Lab) -> None:
-    job = lab.submit(max_cost=100.0, command=["train", "40"], sweep={"parameters": {"X": {"range": [1, 8]}}, "max_parallel": 2})
-    lab.until(job, is_stopped)
-    assert (lab.spent(job), [event for event, _ in lab.notifications()]) == (pytest.approx(102, abs=8), ["CostWarning", "CostLimitReached"])
-    lab.service.set_max_cost(job.id, None)
-    assert lab.until(job).message == "all 8 members succeeded"
 
 
 @pytest.mark.exhaustive

@@ -1,4 +1,4 @@
-"""What `keepstep set` may change in an active job or sweep, and who may do it."""
+"""What `keepstep set` may change in an active job, and who may do it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from orchestrator.core.access.permissions import UserRole
 from orchestrator.core.spec.errors import InvalidSpecError
 from orchestrator.errors import ForbiddenError
 from orchestrator.principal import Principal
-from tests.orchestrator.core.experiments.conftest import Lab
+from tests.orchestrator.loop.conftest import Lab
 from tests.orchestrator.make import spec
 
 SECRETS = {"TOKEN": "old-value", "OTHER": "kept-value"}
@@ -45,14 +45,8 @@ def test_a_colleague_changes_the_priority_but_no_secret(lab: Lab) -> None:
         colleague.change(job.id, {"secrets.TOKEN": "new-value"})
 
 
-@pytest.mark.exhaustive
-def test_running_and_later_members_get_the_changes(lab: Lab) -> None:
-    wanted = spec(command=["train", "40"], secrets=SECRETS, sweep={"parameters": {"X": [1, 2]}, "max_parallel": 1})
-    sweep, _ = lab.submission.submit(wanted, None, "")
-    while not lab.cluster.groups:
-        lab.look()
-    lab.service.change(sweep.id, {"priority": 70, "secrets.TOKEN": "new-value"})
-    while not lab.get(sweep).state.final:
-        lab.look()
-    assert [member.spec.priority for member in lab.members(sweep)] == [70, 70]
-    assert list(lab.cluster.secrets.values()) == [SECRETS | {"TOKEN": "new-value"}] * 2
+def test_a_job_starts_with_its_changed_secret(lab: Lab) -> None:
+    job, _ = lab.submission.submit(spec(command=["train", "40"], secrets=SECRETS), None, "")
+    lab.service.change(job.id, {"secrets.TOKEN": "new-value"})
+    lab.until(job, lambda now: now.step)
+    assert list(lab.cluster.secrets.values()) == [SECRETS | {"TOKEN": "new-value"}]
