@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -132,29 +133,25 @@ class StudyRunner:
         public_spec = spec | {"secrets": sorted(spec.get("secrets", ()))}
         digest = hashlib.sha256(json.dumps(public_spec, sort_keys=True).encode()).hexdigest()
         if digest not in self._trials:
-            self._trials[digest] = _outlast_outages(lambda: self._find_or_run(spec, digest))
+            trials = (self._find_or_run(spec, f"study-{digest}-{number}") for number in count())
+            self._trials[digest] = next(filter(None, trials))
         return self._trials[digest]
 
-    def _find_or_run(self, spec: Spec, digest: str) -> Trial:
-        """Return the trial of an earlier call, unless it has failed. Otherwise run a new one."""
-        for number in count():
-            try:
-                job = self._client.submit(spec, idempotency_key=f"study-{digest}-{number}")
-            except ApiError as error:
-                if error.code == "idempotency_key_reused":  # the secrets have changed
-                    continue
-                raise
-            if job["state"] not in (*FINAL, "CANCELLING"):
-                ended = self._wait(job)
-                return _outlast_outages(lambda: self._collect(ended))  # noqa: B023, it returns
-            trial = self._collect(self._client.wait(job))
-            if not trial.failure or trial.job["reason"] == Reason.RUN_TIMEOUT:
-                self._say(
-                    f"{job['name']} ({job['id']}) has run before; "
-                    "to measure again, give the study another --name"
-                )
-                return trial
-        raise AssertionError
+    def _find_or_run(self, spec: Spec, key: str) -> Trial | None:
+        """Return the trial with this key; None if an earlier call has left a useless one."""
+        try:
+            job = _outlast_outages(partial(self._client.submit, spec, idempotency_key=key))
+        except ApiError as error:
+            if error.code == "idempotency_key_reused":  # the secrets have changed
+                return None
+            raise
+        if job["state"] not in (*FINAL, "CANCELLING"):
+            return _outlast_outages(partial(self._collect, self._wait(job)))
+        trial = _outlast_outages(partial(self._collect, self._client.wait(job)))
+        if not trial.is_reusable:
+            return None
+        self._say(f"{job['name']} ({job['id']}) has run before; another --name measures again")
+        return trial
 
     def _wait(self, job: Job) -> Job:
         steering = _Steering(self._client, self._options)
@@ -202,7 +199,7 @@ class StudyRunner:
                 for node in nodes
                 if node["name"] in node_names and node["gpu_type"]
             ),
-            is_at_target=job["state"] == "CANCELLED" and bool(target and target.find_window(curve)),
+            is_at_target=bool(target and target.find_window(curve)),
         )
 
 

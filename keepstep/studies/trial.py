@@ -139,7 +139,8 @@ class Trial:
             )
         # A trial exits right after its last step. A shell script around it may then fail.
         has_all_steps = trial and (job["best_step"] or 0) >= self.first_step + trial["steps"]
-        if job["state"] == "SUCCEEDED" or has_all_steps or self.is_at_target:
+        was_stopped = job["state"] == "CANCELLED" and self.is_at_target
+        if job["state"] == "SUCCEEDED" or has_all_steps or was_stopped:
             return None
         if job["reason"] == Reason.RUN_TIMEOUT:
             return (
@@ -151,6 +152,15 @@ class Trial:
             f"{job['name']} ended as {job['state']}: {message}. "
             f"Run `keepstep get {job['id']}` for more."
         )
+
+    @property
+    def is_reusable(self) -> bool:
+        """Whether a later call of the study can use it, instead of running it again."""
+        trial = self.job["spec"]["trial"]
+        if trial and trial["pauses"]:  # an interrupted study may have missed its kill
+            was_disturbed_otherwise = self.kill is None and self.job["generation"] > 0
+            return self.job["state"] == "SUCCEEDED" and not was_disturbed_otherwise
+        return self.failure is None or self.job["reason"] == Reason.RUN_TIMEOUT
 
     def require_curve(self, metric: str) -> None:
         """Raise NoAnswerError unless the trial has reported the study's metric."""

@@ -345,7 +345,7 @@ def _run_study(files: Sequence[Path], common: _CommonOptions, kind: str, **optio
         except OSError as error:
             raise BadInput(
                 f"--html: {common.html} cannot be written ({error.strerror}); "
-                "run this command again with another file, which repeats no trial"
+                "run this command again with another file; it reuses the finished trials"
             ) from error
         show.print_remark(f"wrote {common.html}")
     raise typer.Exit(EXIT_CODES.get(report.verdict, 0))

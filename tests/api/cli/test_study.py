@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from keepstep import Client
+from keepstep.protocol.reasons import Reason
 from keepstep.studies.runner import StudyRunner
 from keepstep.studies.study import Options
 from orchestrator.core.actions import JobUpdate
@@ -24,7 +25,7 @@ class TerminalClosedError(Exception):
     pass
 
 
-def leave_at_first_trial(job: dict[str, Any] = JOB, name: str | None = None) -> None:
+def leave_at_first_trial(job: dict[str, Any] = JOB, name: str | None = None, kind: str = "precision") -> None:
     """Start a study, and leave as soon as it waits for a trial."""
 
     def say(line: str) -> None:
@@ -32,17 +33,17 @@ def leave_at_first_trial(job: dict[str, Any] = JOB, name: str | None = None) -> 
             raise TerminalClosedError
 
     with pytest.raises(TerminalClosedError):
-        StudyRunner(Client(), "precision", [job], Options(), name, say).run()
+        StudyRunner(Client(), kind, [job], Options(), name, say).run()
 
 
-def end_trial(server: Running, state: JobState, best_step: int) -> None:
-    job = server.control.service.job("lm-precision-fp32")
-    ended = replace(job, state=state, best_step=best_step, ended_at=server.control.clock.now())
+def end_trial(server: Running, state: JobState, best_step: int, reason: str = "Completed") -> None:
+    job = server.control.service.job(Client().list()[0]["id"])
+    ended = replace(job, state=state, reason=reason, best_step=best_step, ended_at=server.control.clock.now())
     server.control.store.save_update(JobUpdate(ended, None), server.control.leadership.require())
 
 
 def list_trials() -> list[str]:
-    return [job["state"] for job in Client().list(labels=["study=lm-precision"])]
+    return [job["state"] for job in Client().list()]
 
 
 @pytest.mark.usefixtures("server")
@@ -66,6 +67,13 @@ def test_a_second_call_repeats_an_unfinished_trial(server: Running, state: JobSt
     end_trial(server, state, best_step=50)
     leave_at_first_trial()
     assert list_trials() == ["PENDING", state]
+
+
+def test_a_second_call_repeats_a_trial_that_waited_for_its_kill_in_vain(server: Running) -> None:
+    leave_at_first_trial(kind="resume")
+    end_trial(server, JobState.FAILED, best_step=69, reason=Reason.RUN_TIMEOUT)
+    leave_at_first_trial(kind="resume")
+    assert list_trials() == ["PENDING", "FAILED"]
 
 
 @pytest.mark.usefixtures("server")
