@@ -26,6 +26,8 @@ from unittest import mock
 
 from sqlalchemy import Engine, event, insert
 
+from orchestrator.core.model.stops import Stop, StopCause
+
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from api.server.serve import YOUNG_OBJECTS
@@ -41,7 +43,7 @@ from orchestrator.core.lifecycle.group_spec import build_storage_layout
 from orchestrator.core.model.claims import SchedulingStatus
 from orchestrator.core.model.entities import Attempt, ClusterView, GroupPresence, GroupView, Job, JobDependencies, Node, NodeState
 from orchestrator.core.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
-from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.placement import queue
 from orchestrator.core.plan import plan_jobs
@@ -134,7 +136,7 @@ def set_aside(world: ClusterView, kind: str) -> ClusterView:
     waiting = [job for job in world.jobs if not job.attempt]
     fields = spec(1, 1, 50).model_dump(mode="json", exclude_unset=True)
     if kind == "suspended":
-        waiting = [replace(job, state=JobState.SUSPENDED, reason="Suspended", desired=DesiredJobState.SUSPEND) for job in waiting]
+        waiting = [replace(job, state=JobState.SUSPENDED, reason="Suspended", stop=Stop(StopCause.SUSPEND)) for job in waiting]
     elif kind == "awaiting":
         after = JobSpec.model_validate(fields | {"after": [{"job": running[0].id}]})
         waiting = [replace(job, spec=after, reason="WaitingForJob", chain=JobDependencies((running[0].id,))) for job in waiting]

@@ -37,6 +37,7 @@ def upgrade() -> None:
     op.execute("ALTER TABLE jobs DROP COLUMN estimated_start_at")
     _merge_node_columns()
     op.add_column("jobs", sa.Column("first_job_id", sa.Text))
+    _merge_stop_columns()
     _label_periods()  # last, because it copies the labels that other steps add
 
 
@@ -87,6 +88,34 @@ def _merge_outboxes() -> None:
     )
     op.drop_table("deliveries")
     op.drop_table("notices")
+
+
+def _merge_stop_columns() -> None:
+    """Record in one column why each job stops. The server finds reached cost limits again."""
+    op.add_column("jobs", sa.Column("stop", sa.Text, nullable=False, server_default="null"))
+    connection = op.get_bind()
+    query = """
+        SELECT jobs.*, attempts.state AS attempt_state, attempts.reason AS attempt_reason
+        FROM jobs LEFT JOIN attempts ON attempts.job_id = jobs.id AND attempts.number = jobs.attempt
+    """
+    for job in connection.execute(sa.text(query)).all():
+        cause = _find_stop_cause(job)
+        if cause is not None:
+            stop = json.dumps({"cause": cause, "grace_s": job.grace_s, "saves": not job.forced})
+            statement = sa.text("UPDATE jobs SET stop = :stop WHERE id = :id")
+            connection.execute(statement, {"stop": stop, "id": job.id})
+    for column in ("desired", "grace_s", "forced", "paused_attempt"):
+        op.execute(f"ALTER TABLE jobs DROP COLUMN {column}")
+
+
+def _find_stop_cause(job: sa.Row[Any]) -> str | None:
+    if job.desired == "CANCEL":
+        return "cancel"
+    if job.desired == "SUSPEND":
+        return "resume_differs" if job.paused_attempt == job.attempt else "suspend"
+    if job.attempt_state == "ENDED":
+        return None
+    return {"TakenDown": "takedown", "RunTimeout": "run_timeout"}.get(job.attempt_reason)
 
 
 def _migrate_targets() -> None:

@@ -19,11 +19,12 @@ from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.lifecycle.inactive_jobs import is_waiting_for_nodes
 from orchestrator.core.lifecycle.pauses import watch_pause
 from orchestrator.core.lifecycle.preemptibility import has_overstayed
+from orchestrator.core.lifecycle.stopping import find_cost_stop
 from orchestrator.core.model.claims import EvictionKind
 from orchestrator.core.model.entities import ClusterView, Job
-from orchestrator.core.model.holds import find_hold
 from orchestrator.core.model.rule_errors import NO_JOB, guard_rule
-from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.model.stops import Stop, StopCause
 from orchestrator.core.placement.grants import grant_nodes, with_claim_event
 from orchestrator.core.placement.queue import QueueDecision, decide_queue
 from orchestrator.core.scheduling.outcomes import JobPlacement
@@ -74,7 +75,7 @@ def _only_waits(job: Job, cluster: ClusterView, now: float) -> bool:
     return (
         not job.attempt
         and is_waiting_for_nodes(job)
-        and not find_hold(job, cluster.scheduler_config.projects, now)
+        and not find_cost_stop(job, cluster.scheduler_config.projects, now)
     )
 
 
@@ -106,12 +107,9 @@ def _decide_each(
             with guard_rule(broken, job.id, "decide what to do with this job"):
                 if _only_waits(job, cluster, now):
                     continue
-                # A victim is an attempt that must give its nodes to a waiting job. It normally
-                # saves and ends by itself. The server ends it only if it has been unable to save
-                # for too long.
-                must_leave = key in victims and has_overstayed(job, now)
-                updates[job.id] = _decide_one_job(job, cluster, now, layout, must_leave)
-        if job.id in broken and job.desired is DesiredJobState.CANCEL:
+                imposed = _find_imposed_stop(job, cluster, victims, now)
+                updates[job.id] = _decide_one_job(job, cluster, now, layout, imposed)
+        if job.id in broken and job.stop_cause is StopCause.CANCEL:
             # A report may be the cause. Then the next pass ignores it, and the job can still save.
             view = cluster.groups.get(key)
             if view is None or view.report is None:
@@ -156,20 +154,23 @@ def _add_bookings(
             )
 
 
-def _decide_one_job(
-    job: Job, cluster: ClusterView, now: float, layout: StorageLayout, must_leave: bool
-) -> JobUpdate:
-    """Apply the lifecycle rules to one job.
+def _find_imposed_stop(
+    job: Job, cluster: ClusterView, victims: Collection[tuple[str, int]], now: float
+) -> Stop | None:
+    # A victim normally saves and ends by itself.
+    if (job.id, job.attempt) in victims and has_overstayed(job, now):
+        return Stop(StopCause.OVERSTAY)
+    return find_cost_stop(job, cluster.scheduler_config.projects, now)
 
-    ``must_leave``: another job gets its nodes, even if it cannot save.
-    """
+
+def _decide_one_job(
+    job: Job, cluster: ClusterView, now: float, layout: StorageLayout, imposed: Stop | None
+) -> JobUpdate:
     group_key = (job.id, job.attempt)
     attempt = cluster.attempts.get(job.id)
     # The job still waits for the jobs in its ``after``.
-    if job.chain.awaits and job.state is JobState.PENDING and job.desired is DesiredJobState.RUN:
+    if job.chain.awaits and job.state is JobState.PENDING and job.stop is None:
         return chains.decide_chained_job(job, cluster.awaited_jobs, now)
-    # A hold, such as a cost limit, keeps a job suspended although its user wants it to run.
-    hold = find_hold(job, cluster.scheduler_config.projects, now)
     view = cluster.groups.get(group_key)
     is_removed = group_key in cluster.removed_groups
     removal_problem = cluster.removal_problems.get(group_key)
@@ -181,8 +182,7 @@ def _decide_one_job(
         now,
         layout,
         removal_problem,
-        hold,
-        must_leave,
+        imposed,
         cluster.nodes_without_storage,
     )
 

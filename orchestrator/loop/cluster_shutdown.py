@@ -16,7 +16,7 @@ from dataclasses import replace
 from orchestrator.core.actions import AssignGroup, JobUpdate
 from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.lifecycle.report_validation import validate_views
-from orchestrator.core.lifecycle.transitions import (
+from orchestrator.core.lifecycle.stopping import (
     END_MARGIN_S,
     begin_takedown,
     job_grace_s,

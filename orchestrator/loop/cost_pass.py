@@ -1,7 +1,7 @@
 """Compares what jobs and projects have spent with their limits, before each plan.
 
 A limit's "owner" is the job or project that has it. This pass only marks a limit as reached.
-The rules in ``core.model.holds`` then suspend the jobs.
+The rules in ``core.lifecycle.stopping`` then suspend the jobs.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from orchestrator.core.ledger.idle_gpus import measure_gpus
 from orchestrator.core.ledger.totals import LedgerQuery
 from orchestrator.core.model.cost_limits import CostLimit, CurrentSpending, evaluate_limit
 from orchestrator.core.model.entities import Attempt, ClusterView, Job, JobEvent
-from orchestrator.core.model.holds import PAUSE_WITHIN_S
 from orchestrator.core.model.periods import HOUR
 from orchestrator.core.model.projects import Project
 from orchestrator.core.notifications.messages import NoticeEvent, Notification
@@ -28,6 +27,7 @@ from orchestrator.services.event_log import log_events
 from orchestrator.services.jobs.results.costs import CostService, build_limit_query
 
 PAUSE_DELAY_S = 2.0  # besides one step, from the pass before the limit until the ranks have paused
+LONGEST_STEP_S = 600.0  # a job reports its step time itself
 # How long a sum from the ledger is extrapolated while jobs run, and while none does.
 REUSE_S = 30.0
 IDLE_REUSE_S = 600.0
@@ -200,4 +200,4 @@ def _estimate_pause_s(attempt: Attempt) -> float:
     """Return how long an attempt keeps running after KeepStep decides to suspend it."""
     slowest_step_s = max((rank.step_seconds or 0.0 for rank in attempt.ranks), default=0.0)
     # A rank can claim any step time, and must not use up the limit of its project with that.
-    return PAUSE_DELAY_S + min(PAUSE_WITHIN_S, slowest_step_s)
+    return PAUSE_DELAY_S + min(LONGEST_STEP_S, slowest_step_s)

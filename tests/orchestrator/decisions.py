@@ -9,21 +9,22 @@ from orchestrator.core.actions import AssignGroup, CreateGroup, JobUpdate, Recon
 from orchestrator.core.lifecycle.transitions import decide_job
 from orchestrator.core.model.entities import Attempt, ClusterView, GroupView, Job, Node
 from orchestrator.core.model.resources import CPUS, GPUS, MEMORY
-from orchestrator.core.model.states import AttemptState, DesiredJobState
+from orchestrator.core.model.states import AttemptState
 from orchestrator.core.model.states import AttemptState as A
 from orchestrator.core.model.states import JobState as S
+from orchestrator.core.model.stops import Stop, StopCause
 from orchestrator.core.placement.queue import decide_queue
 from orchestrator.core.scheduling.pool import NodeCapacity
 from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, node, seen
 from workers.contract.assignment import EndOrder
 from workers.contract.messages import GroupPhase, NodePlace, Outcome
 
-CANCEL = {"desired": DesiredJobState.CANCEL, "attempt": 1}
+CANCEL = {"stop": Stop(StopCause.CANCEL), "attempt": 1}
 GONE = absent(for_s=3.0)
 REMOVE, END = RemoveGroup("job-aaaaaaaaaaaa", 1), EndOrder(30, save=True)
 END_TO_RESUME = EndOrder(30, save=True, will_resume=True)
-SUSPEND = {"desired": DesiredJobState.SUSPEND, "attempt": 1}
-HALFWAY = attempt(A.ENDING, reason="SuspendRequested")
+SUSPEND = {"stop": Stop(StopCause.SUSPEND), "attempt": 1}
+HALFWAY = attempt(A.ENDING)
 
 
 def look(job: Job, attempt: Attempt | None, view: GroupView | None, removed: bool = False, now: float = NOW) -> JobUpdate:

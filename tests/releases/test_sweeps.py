@@ -89,7 +89,7 @@ def test_each_label_costs_what_its_sweep_did(store: SqlStore) -> None:
 
 def test_running_members_go_on_within_their_limits(store: SqlStore) -> None:
     job = find(store, "running-1")
-    assert (job.state, job.desired) == ("RUNNING", "RUN")
+    assert (job.state, job.stop) == ("RUNNING", None)
     assert job.spec.max_parallel is not None
     assert job.spec.max_parallel.jobs == 2
     assert job.cost_limit == CostLimit(1000)
@@ -102,10 +102,10 @@ def test_an_unfinished_sweep_names_the_jobs_that_were_never_created(store: SqlSt
 
 
 @pytest.mark.parametrize(
-    ("name", "desired"), [("paused-0", "SUSPEND"), ("halving-0", "SUSPEND"), ("halving-1", "SUSPEND"), ("big-preflight-mixed", "CANCEL")]
+    ("name", "cause"), [("paused-0", "suspend"), ("halving-0", "suspend"), ("halving-1", "suspend"), ("big-preflight-mixed", "cancel")]
 )
-def test_no_member_runs_further_than_it_was_meant_to(store: SqlStore, name: str, desired: str) -> None:
-    assert find(store, name).desired == desired
+def test_no_member_runs_further_than_it_was_meant_to(store: SqlStore, name: str, cause: str | None) -> None:
+    assert find(store, name).stop_cause == cause
 
 
 def test_an_operators_suspension_stays(store: SqlStore) -> None:

@@ -12,7 +12,8 @@ from typing import Any
 from keepstep.protocol.reasons import Reason
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptState, JobState
+from orchestrator.core.model.stops import StopCause
 from orchestrator.errors import Unavailable
 from tests.simulation.clock import Crash, Dice
 from tests.simulation.storage import Storage
@@ -134,8 +135,9 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
     crash_count = sum(not failure.signature.startswith("signal SIGKILL") for failure in after.failures)
     if has_left_for_crashes and crash_count < 3:
         raise Violation(f"a job leaves a node only after repeated crashes: {after.failures}")
-    if before.desired is not after.desired and after.reason != Reason.NEEDS_ACTION:
-        raise Violation("only the service writes what is desired")
+    is_request = {before.stop_cause, after.stop_cause} & {StopCause.CANCEL, StopCause.SUSPEND}
+    if is_request and before.stop != after.stop and after.stop_cause is not StopCause.NEEDS_ACTION:
+        raise Violation("only a user begins or ends a cancel or a suspend")
 
 
 def check_attempt(job: Job, known: dict[int, Attempt], after: Attempt) -> None:
@@ -149,7 +151,7 @@ def check_attempt(job: Job, known: dict[int, Attempt], after: Attempt) -> None:
             raise Violation(f"one attempt at a time: {after.number} is made while {unended} have not ended")
         if job.turn.retry_at is not None:
             raise Violation(f"pauses hold: attempt {after.number} is made during one")
-        if job.desired is not DesiredJobState.RUN:
+        if job.stop is not None:
             raise Violation("a cancelled or suspended job gets no new attempt")
     elif before.state != after.state and after.state not in ATTEMPT_TRANSITIONS[before.state]:
         raise Violation(f"attempt transitions only from the table: {before.state} -> {after.state}")
@@ -177,7 +179,7 @@ def check_verdict(job: Job, attempts: list[Attempt], user_error: bool) -> None:
     total = int(job.spec.command[1])
     if job.state is JobState.SUCCEEDED and job.best_step != total:
         raise Violation(f"succeeded means all steps: {job.best_step} of {total}")
-    if job.state is JobState.CANCELLED and job.desired is not DesiredJobState.CANCEL:
+    if job.state is JobState.CANCELLED and job.stop_cause is not StopCause.CANCEL:
         raise Violation("cancelled only when asked")
     if job.state is not JobState.FAILED:
         return

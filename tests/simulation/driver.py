@@ -19,7 +19,8 @@ from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.model.stops import StopCause
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.errors import RefusedError, Unavailable
@@ -519,11 +520,11 @@ class Run:
         """Resume the suspended jobs, and return whether everything has ended."""
         unfinished = self.unfinished()
         for job in unfinished:
-            if job.desired is DesiredJobState.CANCEL and calm_s > CANCEL_S:
+            if job.stop_cause is StopCause.CANCEL and calm_s > CANCEL_S:
                 raise Violation(f"a cancelled job ends soon: {job.id} {job.state}/{job.reason}: {job.message}")
-            if job.desired is DesiredJobState.SUSPEND and job.state is JobState.SUSPENDED:
+            if job.stop_cause is StopCause.SUSPEND and job.state is JobState.SUSPENDED:
                 self.service.resume(job.id)
-            elif job.desired is DesiredJobState.SUSPEND and calm_s > SUSPEND_S:
+            elif job.stop_cause is StopCause.SUSPEND and calm_s > SUSPEND_S:
                 raise Violation(f"a job stops soon after a suspend: {job.id} {job.state}/{job.reason}: {job.message}")
         return not (unfinished or self.cluster.groups or self.cluster.late)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from keepstep.schemas.drills import DrillFault
 from orchestrator.core.lifecycle.allowed_requests import JobVerb, VerbEffect, find_verb_effect
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.core.model.states import JobState
 
 FAULTS: dict[DrillFault, str] = {
     "kill": "Kill the rank",
@@ -24,7 +24,6 @@ ORDER = (JobVerb.SUSPEND, JobVerb.RESUME, JobVerb.RETRY, JobVerb.CANCEL, JobVerb
 def list_job_actions(job: Job) -> list[str]:
     """Return the actions that would change the job now."""
     actions = [str(verb) for verb in ORDER if find_verb_effect(verb, job) is VerbEffect.DOES]
-    keeps_running = job.state is JobState.RUNNING and job.desired is DesiredJobState.RUN
-    if keeps_running:
+    if job.state is JobState.RUNNING and job.stop is None:
         return ["drill", *actions]
     return actions

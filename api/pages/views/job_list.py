@@ -12,7 +12,7 @@ from keepstep.common.formatting.speed import format_speed
 from keepstep.protocol.reasons import Reason
 from orchestrator.core.ledger.totals import LedgerTotals
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.core.model.states import JobState
 from orchestrator.core.placement.end_time import estimated_end, steps_per_second
 from orchestrator.core.spec.sections import Resources
 
@@ -89,9 +89,7 @@ def explain_state(job: Job) -> str:
         job.state in (JobState.SUCCEEDED, JobState.CANCELLED) and job.reason != Reason.PARENT_ENDED
     )
     runs_normally = (
-        job.state is JobState.RUNNING
-        and job.desired is DesiredJobState.RUN
-        and job.unreachable_since is None
+        job.state is JobState.RUNNING and job.stop is None and job.unreachable_since is None
     )
     if ended_as_asked:
         return ""

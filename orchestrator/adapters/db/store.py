@@ -19,6 +19,7 @@ from dataclasses import replace
 from secrets import token_hex
 from typing import Any
 
+from pydantic import TypeAdapter
 from pydantic_core import to_json
 from sqlalchemy import (
     Connection,
@@ -58,6 +59,7 @@ from orchestrator.adapters.db.repositories.user_usage import SqlStoredBytes, enf
 from orchestrator.adapters.db.results import name_columns
 from orchestrator.adapters.db.rows import (
     decode_row,
+    encode_json,
     encode_row,
     escape_for_text_column,
     require_readable,
@@ -87,7 +89,7 @@ from orchestrator.adapters.db.write_probe import WriteProbe
 from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
-from orchestrator.core.model.states import DesiredJobState
+from orchestrator.core.model.stops import Stop
 from orchestrator.core.notifications.messages import audit_preemptions, build_job_notifications
 from orchestrator.core.submission.references import (
     DataReference,
@@ -98,7 +100,7 @@ from orchestrator.errors import KeyReusedError, RefusedError
 from orchestrator.principal import SERVER, Principal
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
 
-_INTENT_COLUMNS = ("desired", "grace_s", "forced", "suspended_by")
+_INTENT_COLUMNS = ("stop", "suspended_by")
 _FIXED_COLUMNS = (
     "id",
     "name",
@@ -116,6 +118,9 @@ _FIXED_COLUMNS = (
 )
 _COLUMNS_OF_OTHER_WRITERS = ("cost_limit",)
 _EXPLANATION_COLUMNS = (
+    "stop",
+    "suspended_at",
+    "suspended_s",
     "reason",
     "message",
     "message_source",
@@ -131,6 +136,7 @@ _BESIDES_RANKS = tuple(
 _UPDATE_ATTEMPT = update(ATTEMPTS).where(
     ATTEMPTS.c.job_id == bindparam("its_job"), ATTEMPTS.c.number == bindparam("its_number")
 )
+_STOP = TypeAdapter[Stop | None](Stop | None)
 
 
 class SqlStore(JobQueries):
@@ -283,8 +289,7 @@ class SqlStore(JobQueries):
         self,
         labels: dict[str, str],
         project: str,
-        grace_s: float | None,
-        force: bool,
+        stop: Stop,
         event: JobEvent,
     ) -> list[str]:
         """Request the cancel of a project's active jobs with all ``labels``. Return their ids.
@@ -292,26 +297,24 @@ class SqlStore(JobQueries):
         Jobs that have the request already are left alone, unless it is forced now. Each job gets a
         copy of ``event``.
         """
-        lacks_request = ~JOBS.c.forced if force else JOBS.c.desired != DesiredJobState.CANCEL.value
         matching = (
-            select(JOBS.c.id)
+            select(JOBS.c.id, JOBS.c.stop)
             .where(*build_job_filters(None, labels, "", project))
-            .where(JOBS.c.state.in_(OPEN_STATES), lacks_request)
+            .where(JOBS.c.state.in_(OPEN_STATES))
             .order_by(JOBS.c.created_at, JOBS.c.id)  # the reconciler locks rows in this order too
             .with_for_update()
         )
         request = (
             update(JOBS)
             .where(JOBS.c.id == bindparam("job"))
-            .values(
-                desired=DesiredJobState.CANCEL.value,
-                grace_s=0.0 if force else grace_s,
-                forced=force,
-                version=JOBS.c.version + 1,
-            )
+            .values(stop=encode_json(stop), version=JOBS.c.version + 1)
         )
         with write_transaction(self._engine) as connection:
-            job_ids = list(connection.scalars(matching))
+            job_ids = [
+                job_id
+                for job_id, old in connection.execute(matching)
+                if stop.outranks(_STOP.validate_json(old))
+            ]
             if job_ids:
                 connection.execute(request, [{"job": job_id} for job_id in job_ids])
                 events = [encode_row(EVENTS, replace(event, job_id=job_id)) for job_id in job_ids]
@@ -347,11 +350,8 @@ class SqlStore(JobQueries):
         # The reconciler writes only the job's status. Other columns are fixed or have other
         # writers.
         column_names = JOBS.columns.keys()
-        untouched = _FIXED_COLUMNS + _INTENT_COLUMNS + _COLUMNS_OF_OTHER_WRITERS
+        untouched = _FIXED_COLUMNS + _COLUMNS_OF_OTHER_WRITERS
         status_columns = tuple(name for name in column_names if name not in untouched)
-        # The exception: the reconciler itself suspends a job that needs its owner.
-        if update.job.is_suspended_by_keepstep:
-            status_columns += ("desired",)
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)
             saved = guarded_update(connection, update.job, status_columns)

@@ -8,7 +8,6 @@ from keepstep.common.formatting.units import format_duration, format_money
 from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.core.model.cost_limits import CostLimit, CurrentSpending
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.holds import advise_raising_limit
 from orchestrator.core.model.projects import Project
 
 
@@ -51,7 +50,7 @@ def list_cost_alerts(
             EventReason.COST_WARNING,
             (
                 f"{spent}. {when}, KeepStep suspends {suspended_jobs}.{risk} To go on, "
-                f"{advise_raising_limit(owner)}"
+                f"{_advise_raising_limit(owner)}"
             ),
         )
     if new.reached and not old.reached:
@@ -59,7 +58,7 @@ def list_cost_alerts(
             Reason.COST_LIMIT_REACHED,
             (
                 f"{spent}, so KeepStep suspends {suspended_jobs}. "
-                f"To go on, {advise_raising_limit(owner)}"
+                f"To go on, {_advise_raising_limit(owner)}"
             ),
         )
 
@@ -71,3 +70,9 @@ def _describe_time_to_limit(limit: CostLimit, spending: CurrentSpending) -> str:
         if minutes >= 1:
             return f"In about {format_duration(60 * round(minutes, 0))}"
     return "At the limit"
+
+
+def _advise_raising_limit(owner: Job | Project) -> str:
+    if isinstance(owner, Job):
+        return f"raise the limit with `keepstep set {owner.id} --max-cost AMOUNT`"
+    return f"ask an admin to run `keepstep project set {owner.name} --max-cost AMOUNT`"

@@ -8,7 +8,8 @@ from __future__ import annotations
 from enum import StrEnum
 
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.core.model.states import JobState
+from orchestrator.core.model.stops import AWAITING_RESUME, StopCause
 
 
 class JobVerb(StrEnum):
@@ -105,9 +106,9 @@ def effective_state(job: Job) -> EffectiveState:
     """
     if job.state.final:
         return EffectiveState.CANCELLED if job.state is JobState.CANCELLED else EffectiveState.ENDED
-    if job.desired is DesiredJobState.CANCEL:
+    if job.stop_cause is StopCause.CANCEL:
         return EffectiveState.CANCELLING
-    if job.desired is DesiredJobState.SUSPEND:
+    if job.stop_cause in AWAITING_RESUME:
         if job.state is JobState.SUSPENDED:
             return EffectiveState.SUSPENDED
         return EffectiveState.SUSPENDING

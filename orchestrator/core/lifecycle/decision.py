@@ -6,22 +6,43 @@ is recorded as an event.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from keepstep.protocol.reasons import CONTROL, Reason
 from orchestrator.core.actions import JobUpdate, ReconcilerAction
-from orchestrator.core.model.entities import Attempt, Job, JobEvent, attempt_source
-from orchestrator.core.model.holds import JobHold
+from orchestrator.core.lifecycle.group_spec import StorageLayout
+from orchestrator.core.model.entities import (
+    Attempt,
+    GroupPresence,
+    GroupView,
+    Job,
+    JobEvent,
+    attempt_source,
+)
 from orchestrator.core.model.states import (
     ATTEMPT_TRANSITIONS,
     AttemptState,
     JobState,
     can_transition,
 )
-from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
+from orchestrator.core.model.stops import Stop
+from workers.contract.messages import CheckpointCheck, CheckpointRecord, GroupReport, Incident
 
-_ENDED_BY_SERVER = (Reason.GROUP_LOST, Reason.RUN_TIMEOUT)
+
+@dataclass(frozen=True)
+class ObservedGroup:
+    """One observation of a group.
+
+    ``report``: None unless it has news; ``unreachable_text``: a text that says since when the group
+    is silent, None for short silences.
+    """
+
+    presence: GroupPresence
+    report: GroupReport | None
+    layout: StorageLayout
+    unreachable_text: str | None
+    view: GroupView
 
 
 class JobDecision:
@@ -29,6 +50,7 @@ class JobDecision:
 
     ``build_update`` returns the result. ``reported_texts`` are texts that the job itself has
     written. A message that quotes one of them gets the attempt as its source, not the server.
+    ``imposed``: the stop that a cost limit, or another job's claim, demands now.
     """
 
     def __init__(
@@ -36,8 +58,7 @@ class JobDecision:
         job: Job,
         attempt: Attempt | None,
         now: float,
-        hold: JobHold | None = None,
-        must_leave: bool = False,
+        imposed: Stop | None = None,
     ) -> None:
         # ``look_again_at`` is when the reconciler must decide again even if nothing changes. A new
         # value alone needs no saving, so leave it out of the job that we compare with at the end.
@@ -45,12 +66,11 @@ class JobDecision:
         self._old_attempt = attempt
         self.job = job
         self.now = now
-        self.hold = hold
-        self.must_leave = must_leave  # another job gets its nodes, even if it cannot save
+        self.imposed = imposed
         self._attempt = attempt
         self.reported_texts: list[str] = []
         # An ended attempt's message came from the job's own processes, unless the server ended it.
-        if attempt and attempt.outcome and attempt.reason not in _ENDED_BY_SERVER:
+        if attempt and attempt.outcome and attempt.reason != Reason.GROUP_LOST:
             self.reported_texts.append(attempt.message)
         self._deadlines: list[float] = []
         self._events: list[JobEvent] = []
@@ -108,6 +128,9 @@ class JobDecision:
         """Update fields of the job other than its state."""
         self.job = _replace_if_changed(self.job, **facts)
 
+    def stop_job(self, stop: Stop) -> None:
+        self.job = self.job.with_stop(stop)
+
     def update_attempt(self, **facts: Any) -> None:
         """Update fields of the attempt other than its state."""
         self._attempt = replace(self.attempt, **facts)
@@ -148,6 +171,17 @@ class JobDecision:
     def decide_again_at(self, at: float) -> None:
         """Decide again at ``at`` (Unix seconds), even if nothing changes."""
         self._deadlines.append(at)
+
+    def have_ranks_expired(self, view: GroupView) -> bool:
+        """Return whether all ranks of a missing group have certainly ended.
+
+        If not yet, decide again when they have.
+        """
+        if view.presence is not GroupPresence.ABSENT or view.absence is None:
+            return False
+        if view.absence.over_in_s > 0:
+            self.decide_again_at(self.now + view.absence.over_in_s)
+        return view.absence.over_in_s == 0
 
     def build_update(self) -> JobUpdate:
         """Return all that was decided, as one update to save and act on."""

@@ -1,14 +1,6 @@
 """Decides about jobs without a group: they wait for nodes, stay suspended, or end. PURE.
 
-Invariants: the user's request comes first; suspended and preempted time does not count toward
-``timeouts.run_hours``.
-
-A group is the coordinator and agents of an attempt. ``job.desired`` is the user's last request. A
-hold is a reason to keep a job suspended although its user wants it to run, such as a cost limit.
-``job.turn`` is the job's state in the scheduler, and its ``claim`` is the capacity that other jobs
-are vacating for it.
-``job.stored_step`` is the
-step of its newest checkpoint, and ``job.best_step`` the highest that it has finished.
+Invariant: suspended and preempted time does not count toward ``timeouts.run_hours``.
 """
 
 from __future__ import annotations
@@ -20,61 +12,34 @@ from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.group_spec import StorageLayout, plan_group_creation
 from orchestrator.core.lifecycle.lost_attempts import await_retry
-from orchestrator.core.lifecycle.unsaved_work import unsaved_remark
+from orchestrator.core.lifecycle.stopping import close_suspension, complete_stop, run_deadline
+from orchestrator.core.lifecycle.unsaved_work import describe_resume_point
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.holds import JobHold
-from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.model.stops import COST_LIMITS, Stop, StopCause
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 
 
 def decide_without_group(decision: JobDecision) -> None:
-    """Apply the user's request and the run limit.
+    """Apply the job's stop and its limits.
 
     If the job keeps waiting, ``place_job`` or ``keep_waiting`` decides next.
     """
     job = decision.job
-    deadline = run_deadline(job)
-    is_suspended = job.state is JobState.SUSPENDED
     if job.state.final:
         return
-    if job.desired is DesiredJobState.CANCEL:
-        when = "while it was suspended" if is_suspended else "while it waited"
-        decision.set_job_state(
-            JobState.CANCELLED,
-            Reason.CANCELLED,
-            f"cancelled {when}{_describe_loss(decision)}",
-            ended_at=decision.now,
-            suspended_at=None,
-        )
-    elif job.desired is DesiredJobState.SUSPEND:
-        if not is_suspended:
-            suspend_job(decision, "suspended while it waited")
-        elif job.reason not in (Reason.SUSPENDED, Reason.NEEDS_ACTION):
-            # It was held, and the end of that hold will not resume it now.
-            decision.set_job_state(
-                JobState.SUSPENDED, Reason.SUSPENDED, "suspended until you resume it"
-            )
-    elif decision.hold is not None:
-        keep_held(decision, decision.hold)
-    elif is_suspended:
+    # A cost limit stops a job only while it is reached.
+    stop = decision.imposed if job.stop is None or job.stop.cause in COST_LIMITS else job.stop
+    deadline = run_deadline(job)
+    if stop is not None:
+        if stop != job.stop or (job.state, job.reason) != (JobState.SUSPENDED, stop.rule.reason):
+            complete_stop(decision, stop)
+    elif job.state is JobState.SUSPENDED:
         resume_job(decision, "resumed; waiting for nodes")
     elif deadline is not None and decision.now >= deadline:
-        decision.set_job_state(
-            JobState.FAILED,
-            Reason.RUN_TIMEOUT,
-            run_timeout_text(job) + _describe_loss(decision),
-            ended_at=decision.now,
-        )
+        complete_stop(decision, Stop(StopCause.RUN_TIMEOUT))
     else:
-        # The job keeps waiting. If it pauses after lost attempts, end that pause when it is over.
         await_retry(decision)
-
-
-def _describe_loss(decision: JobDecision) -> str:
-    """Return the clause that says which steps a job without a group loses by ending now."""
-    if decision.job.best_step is None or not decision.job.attempt:
-        return ""
-    return unsaved_remark(decision.job, decision.attempt)
 
 
 def place_job(
@@ -98,7 +63,7 @@ def place_job(
     )
     decision.new_attempt(new_attempt)
     # The wait after a preemption counts as suspended time, and ends here.
-    _close_suspension(decision)
+    close_suspension(decision)
     decision.update_job(turn=replace(job.turn, claim=None))
     names = ", ".join(node.label for node in placement.nodes)
     decision.set_job_state(
@@ -143,44 +108,6 @@ def wait_for_stray_group(job: Job, attempt: Attempt | None, problem: str, now: f
     return decision.build_update()
 
 
-def suspend_job(decision: JobDecision, text: str, reason: Reason = Reason.SUSPENDED) -> None:
-    """Suspend the job.
-
-    The message is ``text``, any problem of the attempt, and the step from which the job will
-    continue.
-    """
-    if decision.job.attempt:
-        attempt = decision.attempt
-        # The message of a suspended attempt says what went wrong, such as a failed save.
-        problem = attempt.message if attempt.reason == Reason.SUSPEND_REQUESTED else ""
-        text = "; ".join(filter(None, (text, problem, describe_resume_point(decision.job))))
-    # The wait after a preemption counts as suspended time. Add it up before ``suspended_at`` is
-    # overwritten.
-    _close_suspension(decision)
-    decision.set_job_state(
-        JobState.SUSPENDED,
-        reason,
-        text,
-        suspended_at=decision.now,
-        turn=replace(decision.job.turn, claim=None),
-    )
-
-
-def keep_held(decision: JobDecision, hold: JobHold) -> None:
-    """Suspend the job, or keep it suspended, and say what would resume it."""
-    if decision.job.state is not JobState.SUSPENDED:
-        # The wait after a preemption counts as suspended time. Add it up before ``suspended_at`` is
-        # overwritten.
-        _close_suspension(decision)
-        decision.update_job(suspended_at=decision.now, turn=replace(decision.job.turn, claim=None))
-    parts = (
-        f"suspended, because {hold.why}",
-        describe_resume_point(decision.job) if decision.job.attempt else "",
-        hold.remedy,
-    )
-    decision.set_job_state(JobState.SUSPENDED, hold.reason, "; ".join(filter(None, parts)))
-
-
 def requeue_job(decision: JobDecision) -> None:
     """Put a job back into the queue whose attempt ended through no fault of its own.
 
@@ -203,55 +130,11 @@ def requeue_job(decision: JobDecision) -> None:
     )
 
 
-def describe_resume_point(job: Job) -> str:
-    """Describe the state from which a stopped job continues."""
-    stored_step = job.stored_step
-    best_step = job.best_step
-    if stored_step is None and best_step is None:
-        return (
-            "KeepStep has saved no state, so the script continues from its own checkpoint or "
-            "starts over"
-        )
-    if stored_step is None:
-        return f"it has no checkpoint, so it will repeat its {best_step} steps"
-    steps_behind = max(0, (best_step or stored_step) - stored_step)
-    if steps_behind:
-        lost = f", {steps_behind} step{'' if steps_behind == 1 else 's'} behind its last one"
-    else:
-        lost = ", its last step"
-    return f"it continues from the checkpoint of step {stored_step}{lost}"
-
-
 def resume_job(decision: JobDecision, text: str) -> None:
-    _close_suspension(decision)
-    decision.set_job_state(JobState.PENDING, Reason.RESUMED, text, resumed_at=decision.now)
-
-
-def _close_suspension(decision: JobDecision) -> None:
-    """End the job's current suspension, if any, and add its length to ``suspended_s``.
-
-    That time does not count toward ``timeouts.run_hours``. Time before the job first ran never
-    does.
-    """
-    paused_s = 0.0
-    if decision.job.suspended_at is not None and decision.job.started_at is not None:
-        paused_s = max(0.0, decision.now - decision.job.suspended_at)
-    decision.update_job(suspended_at=None, suspended_s=decision.job.suspended_s + paused_s)
-
-
-def run_deadline(job: Job) -> float | None:
-    """Return when the job reaches ``timeouts.run_hours``, in Unix seconds.
-
-    Suspended time does not count. None: no limit applies now.
-    """
-    run_s = job.spec.timeouts.run_s
-    if run_s is None or job.started_at is None or job.suspended_at is not None:
-        return None
-    return job.started_at + job.suspended_s + run_s
-
-
-def run_timeout_text(job: Job) -> str:
-    return f"ran longer than timeouts.run_hours = {job.spec.timeouts.run_hours:g}"
+    close_suspension(decision)
+    decision.set_job_state(
+        JobState.PENDING, Reason.RESUMED, text, stop=None, resumed_at=decision.now
+    )
 
 
 def is_waiting_for_nodes(job: Job) -> bool:
@@ -262,7 +145,7 @@ def is_waiting_for_nodes(job: Job) -> bool:
     """
     return (
         job.state is JobState.PENDING
-        and job.desired is DesiredJobState.RUN
+        and job.stop is None
         and not job.chain.awaits
         and job.turn.retry_at is None
     )

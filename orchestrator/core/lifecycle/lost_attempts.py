@@ -22,7 +22,7 @@ from orchestrator.core.lifecycle.reports import merge_open_incidents
 from orchestrator.core.lifecycle.unsaved_work import unsaved_remark, unsaved_steps
 from orchestrator.core.lifecycle.verification import mark_unverified
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.nodes.suspects import LAUNCH_CAUSES
 from workers.contract.messages import (
     Failure,
@@ -81,8 +81,7 @@ def lose_attempt(
     )
     job = decision.job
     decision.update_job(stalled=0 if has_made_progress(job, decision.attempt) else job.stalled + 1)
-    # A job that is being cancelled or suspended will not recover, so it keeps its state.
-    if job.state is not JobState.CANCELLING and job.desired is DesiredJobState.RUN:
+    if job.stop is None:  # otherwise it will not recover, and keeps its state
         decision.set_job_state(JobState.RECOVERING, Reason.GROUP_LOST, message)
     decision.add_action(RemoveGroup(decision.job.id, decision.attempt.number))
 

@@ -15,7 +15,7 @@ from dataclasses import replace
 from keepstep.protocol.reasons import CONTROL, EventReason, Reason
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import Job, JobEvent, JobPause
-from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.core.model.states import JobState
 
 LONG_PAUSE_S = 600.0
 # Times the longest harmless pause, so that an evaluation which repeats is reported only once.
@@ -62,8 +62,8 @@ def _update_pause(update: JobUpdate, now: float) -> JobPause:
     job = update.job
     pause = update.job.pause
     # A job that is being suspended need not train, but its wait for the storage counts as a pause.
-    should_progress = job.desired is DesiredJobState.RUN or job.reason == Reason.STORAGE_UNAVAILABLE
-    if should_progress and not job.state.final and job.reason != Reason.TAKEN_DOWN:
+    should_progress = job.stop is None or job.reason == Reason.STORAGE_UNAVAILABLE
+    if should_progress and not job.state.final:
         # A running job can pause only if it reports steps, because only a new step would show that
         # the pause has ended.
         counts_steps = job.state is JobState.RUNNING and job.step is not None

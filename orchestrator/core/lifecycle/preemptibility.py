@@ -4,8 +4,7 @@ PURE.
 
 To make room, a job saves its state and leaves its nodes. If it cannot save, its coordinator reports
 a ``refusal``, and the job is left alone until ``stays_until``. ``turn`` is the job's state in the
-scheduler. A hold, such as a cost limit, also asks a job to leave. The minimum run is how long a job
-may train on new nodes before it can be preempted.
+scheduler. The minimum run is how long a job may train on new nodes before it can be preempted.
 """
 
 from __future__ import annotations
@@ -18,20 +17,10 @@ from orchestrator.core.model.entities import Attempt, Job
 from workers.contract.messages import GroupPhase, GroupReport
 
 REFUSED_S = 1800.0  # a job that could not save is left alone for this long
-HELD_REFUSED_S = 60.0  # or for this long if it has a hold
 # A job that is unable to save for this long is preempted anyway, because it can fake an outage of
 # its storage.
 EXCUSED_S = 2 * 3600.0
 BREAK_S = 2 * REFUSED_S  # after this long without such trouble, that time starts again
-
-
-def asks_again_at(scheduling: SchedulingStatus) -> float:
-    """Return when KeepStep may next ask a job to save and leave its nodes, in Unix seconds."""
-    stays_until = scheduling.stays_until or 0.0
-    if scheduling.held_since is None:
-        return stays_until
-    # ``stays_until`` was set ``REFUSED_S`` ahead, but a held job is asked after ``HELD_REFUSED_S``.
-    return stays_until - (REFUSED_S - HELD_REFUSED_S)
 
 
 def cannot_save(job: Job, now: float) -> bool:
@@ -86,7 +75,7 @@ def update_scheduling_status(
     if report.checkpoints:
         scheduling = replace(scheduling, save_s=report.checkpoints[-1].write_seconds)
     # Reports repeat a refusal, so start a new pause only after the last one is over.
-    if report.nodes is not None and report.nodes.refusal and asks_again_at(scheduling) < now:
+    if report.nodes is not None and report.nodes.refusal and (scheduling.stays_until or 0.0) < now:
         scheduling = replace(scheduling, stays_until=now + REFUSED_S)
     # Look only at ranks that train. One that serves, such as a parameter server, neither restores
     # nor makes steps.

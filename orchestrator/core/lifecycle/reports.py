@@ -77,6 +77,7 @@ def apply_report(decision: JobDecision, report: GroupReport) -> None:
     report = _merge_continued_outage(decision, report)
     new_events = [event for event in report.events if event.seq > decision.attempt.events_seen]
     # The next calls compare the report with the old state, which ``_record_progress`` overwrites.
+    pause_if_differs(decision, report)
     _record_news(decision, report, new_events)
     if report.nodes is not None:
         _release_nodes(decision, report.nodes)
@@ -97,8 +98,6 @@ def apply_report(decision: JobDecision, report: GroupReport) -> None:
     watch_nodes(decision, report, has_new_stage)
     if report.started_at is not None:  # the attempt has begun to train
         _close_earlier_incidents(decision, report, report.started_at)
-    # React to a resume that gave other results, and to saves that are overdue.
-    pause_if_differs(decision, report)
     watch_saving(decision, report, new_events)
 
 

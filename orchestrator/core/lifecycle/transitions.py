@@ -1,6 +1,7 @@
 """Decides what happens to one job: (job, newest attempt, view of its group, now) -> JobUpdate.
 
-PURE. ``inactive_jobs`` has the rules for jobs without a group.
+PURE. ``inactive_jobs`` has the rules for jobs without a group, and ``stopping`` those for jobs that
+must stop.
 
 Invariants
 - A job is placed again or becomes final only after its attempt has ENDED, that is, after the group
@@ -9,47 +10,27 @@ Invariants
 - A silent group is left alone. It counts as lost only if Ray reports that it does not exist, for
   longer than its ranks could survive.
 - Failures are stored with the job, so restart budgets survive every restart.
-- Suspending an attempt cannot be undone. If the user resumes the job meanwhile, it gets a new
-  attempt afterwards.
 
-A live attempt goes through ``RULES`` in order. A rule returns True if it has decided, and then no
-later rule runs.
-
-A group is the coordinator and agents of an attempt. An attempt is PLANNED until its group answers,
-then ACTIVE, ENDING once asked to end, REMOVING once it is over, and at last ENDED. While it ends,
-``attempt.reason`` remembers why. A group is PRESENT if it reports, SILENT if it exists but does
-not, ABSENT if Ray does not know it, and UNKNOWN if Ray does not answer. A hold, such as a cost
-limit, suspends a job although its user wants it to run. ``must_leave`` means that another job gets
-the nodes even if this one cannot save. A takedown is `keepstep down`, a shutdown or an upgrade.
+An attempt is PLANNED until its group answers, then ACTIVE, ENDING once asked to end, REMOVING once
+it is over, and at last ENDED. Until it is REMOVING, it goes through ``RULES``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any
 
-from keepstep.protocol.reasons import EventReason, Reason
-from orchestrator.core.actions import AssignGroup, JobUpdate, RemoveGroup
-from orchestrator.core.lifecycle.decision import JobDecision
+from keepstep.protocol.reasons import Reason
+from orchestrator.core.actions import JobUpdate, RemoveGroup
+from orchestrator.core.lifecycle.decision import JobDecision, ObservedGroup
 from orchestrator.core.lifecycle.group_spec import (
     StorageLayout,
     build_group_spec,
     plan_group_creation,
 )
-from orchestrator.core.lifecycle.inactive_jobs import (
-    decide_without_group,
-    describe_resume_point,
-    keep_held,
-    requeue_job,
-    resume_job,
-    run_deadline,
-    run_timeout_text,
-    suspend_job,
-)
+from orchestrator.core.lifecycle.inactive_jobs import decide_without_group, requeue_job, resume_job
 from orchestrator.core.lifecycle.lost_attempts import (
-    ON_PURPOSE,
     REQUEUED,
     has_made_progress,
     lose_attempt,
@@ -57,30 +38,25 @@ from orchestrator.core.lifecycle.lost_attempts import (
     refund_failed_start,
     relaunch_job,
 )
-from orchestrator.core.lifecycle.preemptibility import EXCUSED_S
 from orchestrator.core.lifecycle.reports import apply_report, record_report_problem
+from orchestrator.core.lifecycle.stopping import (
+    begin_removal,
+    complete_stop,
+    end_attempt,
+    enforce_limits,
+    get_attempt_stop,
+)
 from orchestrator.core.lifecycle.unsaved_work import unsaved_remark
-from orchestrator.core.lifecycle.verification import WHY_PAUSED, give_up_verdicts
+from orchestrator.core.lifecycle.verification import give_up_verdicts
 from orchestrator.core.model.absence import AbsenceKind
 from orchestrator.core.model.entities import Attempt, GroupPresence, GroupView, Job
-from orchestrator.core.model.holds import PAUSE_WITHIN_S, JobHold
-from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
-from workers.contract.assignment import Assignment, EndOrder
-from workers.contract.group_spec import grace_period
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.model.stops import Stop, StopCause
 from workers.contract.messages import GroupPhase, GroupReport, Outcome
-from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
 from workers.policy.recovery.budget import RESTARTS_FORBIDDEN
 
-MAX_TRUSTED_SAVE_S = 900.0  # a job reports the time of its writes, and must not put off a limit
-END_MARGIN_S = 60.0  # after the grace period, before a group that does not end is removed
-NEVER_ANSWERED_S = 10.0  # time to end for a group that never answered, which has no ranks yet
 UNREACHABLE_S = 10.0  # shorter silences are not reported
 START_MARGIN_S = 60.0  # lets the coordinator report a slow start first
-FINISH_WITHIN_S = 3600.0  # more time for a held job that says that it only has to store its results
-OVERSTAYED = (
-    "another job needs the room, and this one has been unable to save its state for "
-    f"{EXCUSED_S / 3600:g} h"
-)
 
 # The job's state in each phase of its group, and the message if the coordinator gives none.
 STATE_OF_PHASE: dict[GroupPhase, tuple[JobState, Reason, str] | None] = {
@@ -103,21 +79,6 @@ ABSENCE_MESSAGES: dict[AbsenceKind, str] = {
 }
 
 
-@dataclass(frozen=True)
-class ObservedGroup:
-    """One observation of a group.
-
-    ``report``: None unless it has news; ``unreachable_text``: a text that says since when the group
-    is silent, None for short silences.
-    """
-
-    presence: GroupPresence
-    report: GroupReport | None
-    layout: StorageLayout
-    unreachable_text: str | None
-    view: GroupView
-
-
 def decide_job(
     job: Job,
     attempt: Attempt | None,
@@ -126,8 +87,7 @@ def decide_job(
     now: float,
     layout: StorageLayout,
     problem: str | None = None,
-    hold: JobHold | None = None,
-    must_leave: bool = False,
+    imposed: Stop | None = None,
     without_storage: frozenset[str] = frozenset(),
 ) -> JobUpdate:
     """Decide about one job.
@@ -136,10 +96,10 @@ def decide_job(
     For a live one, record the group's report, then apply ``RULES``.
 
     ``view``: required unless the attempt is ENDED or missing; ``removed``: whether the removal had
-    finished before this observation; ``problem``: why the removal failed; ``without_storage``: the
-    ids of the nodes that do not share the server's storage.
+    finished before this observation; ``problem``: why the removal failed; ``imposed``: see
+    ``JobDecision``; ``without_storage``: ids of the nodes that do not share the server's storage.
     """
-    decision = JobDecision(job, attempt, now, hold, must_leave)
+    decision = JobDecision(job, attempt, now, imposed)
     if attempt is None or attempt.state is AttemptState.ENDED:
         decide_without_group(decision)
         return decision.build_update()
@@ -165,54 +125,6 @@ def decide_job(
     for rule in RULES:
         if rule(decision, group):
             break
-    return decision.build_update()
-
-
-def begin_takedown(job: Job, attempt: Attempt, now: float) -> JobUpdate | None:
-    """Make a running attempt save its state and end, as for a suspend.
-
-    Return None if it is already ending for another reason.
-    """
-    is_live = attempt.state in (AttemptState.PLANNED, AttemptState.ACTIVE)
-    if not is_live or job.desired is not DesiredJobState.RUN:
-        return None
-    decision = JobDecision(job, attempt, now)
-    # With this reason, ``_handle_suspend`` ends the group in the next pass.
-    decision.update_attempt(reason=str(Reason.TAKEN_DOWN))
-    return decision.build_update()
-
-
-def record_takedown(job: Job, attempt: Attempt | None, now: float) -> JobUpdate | None:
-    """Record that `keepstep down` ended the job's group, which costs no restart budget.
-
-    Return None if there is nothing to record: the attempt has ended, or is ending for another
-    reason, or the user no longer wants the job to run.
-    """
-    if attempt is None or attempt.state is AttemptState.ENDED:
-        return None
-    if job.desired is not DesiredJobState.RUN:
-        return None
-    is_ending = attempt.state in (AttemptState.ENDING, AttemptState.REMOVING)
-    if is_ending and attempt.reason != Reason.TAKEN_DOWN:
-        return None
-    decision = JobDecision(job, attempt, now)
-    # An attempt that had reported its end would be REMOVING by now, so this one was cut off.
-    if attempt.state is not AttemptState.REMOVING:
-        unsaved = "its newest state was not saved"
-        decision.set_attempt_state(
-            AttemptState.REMOVING,
-            outcome=Outcome.LOST,
-            reason=str(Reason.TAKEN_DOWN),
-            message=unsaved,
-            ended_at=now,
-        )
-    parts = (
-        "`keepstep down` or a shutdown stopped it until the server is back",
-        decision.attempt.message,
-        describe_resume_point(job),
-    )
-    decision.set_job_state(JobState.RECOVERING, Reason.TAKEN_DOWN, "; ".join(filter(None, parts)))
-    decision.update_job(saving=None)
     return decision.build_update()
 
 
@@ -249,18 +161,6 @@ def _track_reachability(decision: JobDecision, presence: GroupPresence) -> str |
     return f"unreachable, last seen {datetime.fromtimestamp(since, UTC):%b %-d at %H:%M:%S} UTC"
 
 
-def _is_over(decision: JobDecision, view: GroupView) -> bool:
-    """Return whether all ranks of a missing group have certainly ended.
-
-    If not yet, decide again when they have.
-    """
-    if view.presence is not GroupPresence.ABSENT or view.absence is None:
-        return False
-    if view.absence.over_in_s > 0:
-        decision.decide_again_at(decision.now + view.absence.over_in_s)
-    return view.absence.over_in_s == 0
-
-
 def _find_new_report(view: GroupView, attempt: Attempt) -> GroupReport | None:
     """Return the report unless a newer one is known.
 
@@ -276,11 +176,7 @@ def _find_new_report(view: GroupView, attempt: Attempt) -> GroupReport | None:
 
 
 def _handle_outcome(decision: JobDecision, group: ObservedGroup) -> bool:
-    """Begin to remove an attempt whose group has reported how it ended. Return whether it has.
-
-    The outcome and the reason that are saved here decide about the job's next state. The cases are:
-    the group gave up its nodes by itself, it ended during a suspend, it was lost, or the job ends.
-    """
+    """Begin to remove an attempt whose group has reported how it ended. Return whether it has."""
     report = group.report
     if report is None or report.outcome is None:
         return False
@@ -288,37 +184,26 @@ def _handle_outcome(decision: JobDecision, group: ObservedGroup) -> bool:
     decision.update_attempt(
         intake=replace(decision.attempt.intake, all_ranks_ended=report.all_ranks_ended)
     )
-    was_asked_to_end = (
-        decision.job.state is JobState.CANCELLING
-        or decision.job.desired is DesiredJobState.CANCEL
-        or decision.attempt.reason == Reason.RUN_TIMEOUT
-    )
+    stop = get_attempt_stop(decision)
+    ends_job = stop is not None and stop.rule.state.final
     outcome = report.outcome
     reason = report.reason
     message = report.message
-    if reason in (*REQUEUED, Reason.NEEDS_ACTION) and not was_asked_to_end:
+    if reason in (*REQUEUED, Reason.NEEDS_ACTION) and not ends_job:
         # The coordinator has ended it on purpose, for example to make room.
         record_loss_while_leaving(decision, report)
-        _begin_removal(decision, outcome=outcome, reason=reason, message=message, ended_at=ended_at)
-    elif _is_suspending(decision) and outcome in (Outcome.STOPPED, Outcome.LOST):
-        # During a suspend, this is not a failure, whatever ended it.
+    elif stop and stop.cause is not StopCause.CANCEL and outcome in (Outcome.STOPPED, Outcome.LOST):
+        # It was to end, so this is not a failure, whatever ended it.
         record_loss_while_leaving(decision, report)
-        reason = str(_choose_suspend_reason(decision))
-        if outcome is not Outcome.LOST:
+        reason = stop.rule.ending_reason
+        if outcome is Outcome.STOPPED:
             message = _describe_failed_save(report)
-        _begin_removal(decision, outcome=outcome, reason=reason, message=message, ended_at=ended_at)
-    elif outcome is Outcome.LOST or (outcome is Outcome.STOPPED and not was_asked_to_end):
+    elif outcome is Outcome.LOST or (outcome is Outcome.STOPPED and stop is None):
         # An open incident in the report is the coordinator's own record of this loss.
         reported = any(incident.recovered_at is None for incident in report.incidents)
         lose_attempt(decision, Reason(reason), message, ended_at, reported=reported)
-    else:
-        # The job ends. If the server has stopped it at its time limit, that stays the reason.
-        if decision.attempt.reason == Reason.RUN_TIMEOUT and outcome is not Outcome.SUCCEEDED:
-            reason = Reason.RUN_TIMEOUT
-            message = decision.attempt.message
-        _begin_removal(
-            decision, outcome=outcome, reason=str(reason), message=message, ended_at=ended_at
-        )
+        return True
+    begin_removal(decision, outcome, reason=str(reason), message=message, ended_at=ended_at)
     return True
 
 
@@ -328,187 +213,9 @@ def _describe_failed_save(report: GroupReport) -> str:
     return f"its newest state could not be saved: {report.unsaved}"
 
 
-def job_grace_s(job: Job, attempt: Attempt | None) -> float:
-    """Return the seconds between SIGTERM and SIGKILL, from a cancel request or else the spec."""
-    if job.grace_s is not None:
-        return job.grace_s
-    return grace_period(job.spec.timeouts.grace_s, attempt.ranks if attempt else ())
-
-
-def _handle_cancel(decision: JobDecision, group: ObservedGroup) -> bool:
-    """End the group if the user has cancelled the job. Return whether this rule applies."""
-    if decision.job.desired is not DesiredJobState.CANCEL:
-        return False
-    decision.set_job_state(
-        JobState.CANCELLING,
-        Reason.CANCEL_REQUESTED,
-        _add_unreachable_note("cancel requested; ending its ranks", group),
-    )
-    if decision.attempt.state is AttemptState.PLANNED and group.presence is GroupPresence.ABSENT:
-        _begin_removal(decision)  # there is no group to end
-    else:
-        grace_s = job_grace_s(decision.job, decision.attempt)
-        _end_group(decision, group, grace_s, save=not decision.job.forced)
-    return True
-
-
-def _is_suspending(decision: JobDecision) -> bool:
-    """Return whether the attempt is to be suspended or taken down, or already is.
-
-    Return False if the job is cancelled or has reached its run limit, because these take priority.
-    """
-    # ``ON_PURPOSE`` has the reasons of planned ends, such as a suspend, a takedown or a preemption.
-    # Once such an end has begun, it goes on even if the user wants the job to run.
-    has_begun = decision.attempt.reason in ON_PURPOSE or decision.must_leave
-    return (
-        decision.job.desired is not DesiredJobState.CANCEL
-        and decision.attempt.reason != Reason.RUN_TIMEOUT
-        and (has_begun or decision.job.desired is DesiredJobState.SUSPEND)
-    )
-
-
-def _has_overrun_hold(decision: JobDecision) -> bool:
-    """Record since when a job is held, and return whether its time to pause and save is over.
-
-    A held job is first asked to pause by itself. If it has not by then, the server suspends it.
-    Otherwise a job that cannot pause would have no cost limit.
-    """
-    scheduling = decision.job.turn
-    held_since = None
-    if decision.hold is not None:
-        held_since = scheduling.held_since or decision.now
-    if held_since != scheduling.held_since:
-        decision.update_job(turn=replace(scheduling, held_since=held_since))
-    # A cancel, a user's suspend and the run limit end the attempt by their own rules.
-    if (
-        held_since is None
-        or decision.job.desired is not DesiredJobState.RUN
-        or decision.attempt.reason == Reason.RUN_TIMEOUT
-    ):
-        return False
-    # A job that trains gets a fixed time to pause, plus the time for a few steps and for two
-    # checkpoints. ``save_s`` is how long its newest checkpoint took.
-    due_at = held_since
-    if decision.job.state is not JobState.STARTING:  # a starting job has no steps to save
-        two_saves_s = 2 * min(scheduling.save_s, MAX_TRUSTED_SAVE_S)
-        pausing_s = grace_period("auto", decision.attempt.ranks) + two_saves_s
-        due_at += PAUSE_WITHIN_S + pausing_s
-    if decision.attempt.have_all_ranks_succeeded:  # it only has to store its results
-        due_at += FINISH_WITHIN_S
-    if decision.now < due_at:
-        decision.decide_again_at(due_at)
-    return decision.now >= due_at
-
-
-def _choose_suspend_reason(decision: JobDecision) -> Reason:
-    """Return the reason that an attempt gets while it is being suspended.
-
-    A user's request comes first, and then the reason that the attempt has already.
-    """
-    if decision.job.desired is not DesiredJobState.RUN:
-        return Reason.SUSPEND_REQUESTED
-    if decision.attempt.reason in (Reason.TAKEN_DOWN, Reason.PREEMPTED):
-        return Reason(decision.attempt.reason)
-    # SUSPEND_REQUESTED also covers a hold, and a job that was resumed while it was being suspended.
-    return Reason.PREEMPTED if decision.must_leave else Reason.SUSPEND_REQUESTED
-
-
-def _explain_suspension(decision: JobDecision, reason: Reason) -> str:
-    """Return the clause of the job's message that says why it is being suspended."""
-    if reason is Reason.PREEMPTED:
-        return OVERSTAYED
-    if reason is Reason.TAKEN_DOWN:
-        return "`keepstep down`, a shutdown or an upgrade stops its cluster"
-    if decision.job.is_suspended_by_keepstep:
-        return WHY_PAUSED
-    if decision.hold and decision.job.desired is DesiredJobState.RUN:
-        return decision.hold.why
-    if decision.job.desired is DesiredJobState.SUSPEND:
-        return "suspend requested"
-    # The suspend has begun, but the user wants the job to run again.
-    return "resume requested, which takes effect once it is suspended"
-
-
-def _handle_suspend(decision: JobDecision, group: ObservedGroup) -> bool:
-    """Make the group save and end if the job must be suspended. Return whether it must."""
-    if not (_is_suspending(decision) or _has_overrun_hold(decision)):
-        return False
-    reason = _choose_suspend_reason(decision)
-    why = _explain_suspension(decision, reason)
-    decision.update_attempt(reason=str(reason))
-    # From here on, ``reason`` is the job's. The job shows PREEMPTED only once it is back in the
-    # queue, and until then it shows a suspend.
-    if reason is Reason.PREEMPTED:
-        reason = Reason.SUSPEND_REQUESTED
-    if group.report is not None and group.report.waits_for_storage:
-        decision.set_job_state(
-            decision.job.state, Reason.STORAGE_UNAVAILABLE, f"{why}; {group.report.message}"
-        )
-    elif decision.job.reason != Reason.STORAGE_UNAVAILABLE:
-        # Once the job has waited for its storage, that reason stays until the group has ended,
-        # because ``_end_group`` waits without a deadline only for a job with that reason.
-        decision.set_job_state(
-            decision.job.state,
-            reason,
-            _add_unreachable_note(f"{why}; saving its state and ending its ranks", group),
-        )
-    # A planned attempt may have no group to end yet.
-    if decision.attempt.state is AttemptState.PLANNED and group.presence is GroupPresence.ABSENT:
-        _begin_removal(decision, message="it had not started")
-    else:
-        grace_s = grace_period(decision.job.spec.timeouts.grace_s, decision.attempt.ranks)
-        _end_group(decision, group, grace_s, save=True, will_resume=reason is not Reason.TAKEN_DOWN)
-    return True
-
-
-def _may_wait_for_storage(decision: JobDecision) -> bool:
-    """Return whether a suspend has no deadline, because the job had to wait for its storage.
-
-    Limits of cost and time still apply.
-    """
-    # A job can fake an outage. So it gets no extra time if an operator has suspended it, or if
-    # another job waits for its nodes.
-    if decision.job.suspended_by is not None or decision.must_leave:
-        return False
-    deadline = run_deadline(decision.job)
-    return (
-        decision.job.reason == Reason.STORAGE_UNAVAILABLE
-        and _has_responded(decision, within_s=SAVE_STALL_S)
-        and decision.hold is None
-        and (deadline is None or decision.now < deadline)
-    )
-
-
-def _has_responded(decision: JobDecision, within_s: float) -> bool:
-    silent_since = decision.job.unreachable_since
-    return silent_since is None or decision.now - silent_since < within_s
-
-
-def _add_unreachable_note(text: str, group: ObservedGroup) -> str:
-    return f"{text}; {group.unreachable_text}" if group.unreachable_text is not None else text
-
-
-def _handle_run_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
-    """Make the group save and end at ``timeouts.run_hours``. Return whether that time has come."""
-    deadline = run_deadline(decision.job)
-    # A job whose ranks have all succeeded may store its results even after the deadline. It may not
-    # if it waits for storage, which can take forever, or if this limit is already ending it.
-    is_finishing = (
-        decision.attempt.have_all_ranks_succeeded
-        and decision.job.reason != Reason.STORAGE_UNAVAILABLE
-    )
-    if deadline is None or (is_finishing and decision.attempt.reason != Reason.RUN_TIMEOUT):
-        return False
-    if decision.now < deadline:
-        decision.decide_again_at(deadline)
-        return False
-    if decision.attempt.reason != Reason.RUN_TIMEOUT:
-        text = run_timeout_text(decision.job)
-        decision.add_event(EventReason.ENDING, text)
-        decision.update_attempt(reason=str(Reason.RUN_TIMEOUT), message=text)
-    grace_s = grace_period(decision.job.spec.timeouts.grace_s, decision.attempt.ranks)
-    _end_group(decision, group, grace_s, save=True)
-    return True
+def _handle_stop(decision: JobDecision, group: ObservedGroup) -> bool:
+    enforce_limits(decision)
+    return end_attempt(decision, group)
 
 
 def _handle_absence(decision: JobDecision, group: ObservedGroup) -> bool:
@@ -517,16 +224,11 @@ def _handle_absence(decision: JobDecision, group: ObservedGroup) -> bool:
     The attempt is lost once its ranks have certainly ended. Until then, the job only waits.
     """
     absence = group.view.absence
-    # An ENDING attempt is left to ``_end_group``, which notices by itself that the group is gone.
-    if (
-        group.presence is not GroupPresence.ABSENT
-        or absence is None
-        or decision.attempt.state is AttemptState.ENDING
-    ):
+    if group.presence is not GroupPresence.ABSENT or absence is None:
         return False
     if decision.attempt.state is AttemptState.PLANNED and absence.missing is AbsenceKind.GROUP:
         return False  # the group is not created yet
-    if _is_over(decision, group.view):
+    if decision.have_ranks_expired(group.view):
         lose_attempt(
             decision,
             Reason.GROUP_LOST,
@@ -634,80 +336,12 @@ def _follow_report(decision: JobDecision, group: ObservedGroup) -> bool:
 
 RULES: tuple[Callable[[JobDecision, ObservedGroup], bool], ...] = (
     _handle_outcome,
-    _handle_cancel,
-    _handle_suspend,
-    _handle_run_timeout,
+    _handle_stop,
     _handle_absence,
     _handle_start_timeout,
     _create_group,
     _follow_report,
 )
-
-
-def _end_group(
-    decision: JobDecision,
-    group: ObservedGroup,
-    grace_s: float,
-    save: bool,
-    will_resume: bool = False,
-) -> None:
-    """Ask the group to end, in each pass until its outcome is known or the time is up.
-
-    ``grace_s``: between SIGTERM and SIGKILL. ``save``: store the newest state first.
-    ``will_resume``: the job is being suspended, so the group may wait for its storage.
-    """
-    if decision.attempt.state is not AttemptState.ENDING:
-        decision.set_attempt_state(AttemptState.ENDING)
-        # The time limit counts from now. The view still has the time spent in the previous state.
-        group = replace(group, view=replace(group.view, in_state_s=0.0))
-    limit_s = _time_to_end_s(decision, grace_s, save)
-    if will_resume and _may_wait_for_storage(decision):
-        left_s = END_MARGIN_S  # renewed in each pass, so the time is never up
-    else:
-        left_s = limit_s - group.view.in_state_s
-    if _is_over(decision, group.view):  # the group is gone, and its ranks have certainly ended
-        if will_resume:
-            record_loss_while_leaving(decision, report=None)
-        _begin_removal(decision, message="its group disappeared before it reported an outcome")
-    elif left_s <= 0:
-        text = f"its group did not end within {limit_s:g} s"
-        decision.add_event(EventReason.ENDING, f"{text}; KeepStep removes it")
-        _begin_removal(decision, message=text)
-    else:
-        spec = build_group_spec(decision.job, decision.attempt, group.layout)
-        decision.add_action(AssignGroup(spec, Assignment(end=EndOrder(grace_s, save, will_resume))))
-        decision.decide_again_at(decision.now + left_s)
-
-
-def _time_to_end_s(decision: JobDecision, grace_s: float, save: bool) -> float:
-    """Return how long the group may take to end before it is removed.
-
-    Beyond the grace period and a margin, it gets ``SAVE_STALL_S`` if it is expected to save.
-    The time starts again whenever that save makes progress: see ``GroupView.in_state_s``.
-    """
-    has_answered = decision.attempt.report_version > 0
-    if not has_answered:  # so it has nothing to save
-        return grace_s + END_MARGIN_S if _is_suspending(decision) else NEVER_ANSWERED_S
-    # Users cancel a job to give up on a group that no longer responds. So outside a suspend,
-    # ``save`` earns extra time only while the group responds.
-    responds = _has_responded(decision, within_s=END_MARGIN_S)
-    # If all ranks have finished, the last checkpoint is being written.
-    if _is_suspending(decision) or decision.attempt.have_all_ranks_succeeded or (save and responds):
-        return grace_s + SAVE_STALL_S + END_MARGIN_S
-    return grace_s + END_MARGIN_S
-
-
-def _begin_removal(decision: JobDecision, outcome: Outcome | None = None, **facts: Any) -> None:
-    """Mark the attempt as REMOVING, and remove its group. ``facts``: more of its fields."""
-    # If the attempt's reason is PREEMPTED already, the server has taken the nodes from a job that
-    # was unable to save for too long. The group's report does not say so. So begin the message with
-    # that explanation (OVERSTAYED), unless ``facts`` give another reason.
-    was_preempted = decision.attempt.reason == Reason.PREEMPTED
-    if was_preempted and facts.get("reason", Reason.PREEMPTED) == Reason.PREEMPTED:
-        facts["message"] = "; ".join(filter(None, (OVERSTAYED, facts.get("message"))))
-    facts.setdefault("ended_at", decision.now)
-    decision.set_attempt_state(AttemptState.REMOVING, outcome=outcome, **facts)
-    decision.add_action(RemoveGroup(decision.job.id, decision.attempt.number))
 
 
 def _handle_removal(
@@ -729,19 +363,19 @@ def _handle_removal(
         and view.absence.out_of_reach
     )
     is_newly_cancelled = (
-        job.desired is DesiredJobState.CANCEL
+        job.stop_cause is StopCause.CANCEL
         and not has_final_outcome
         and not job.state.final
         and job.state is not JobState.CANCELLING
     )
     if is_newly_cancelled:
         decision.set_job_state(
-            JobState.CANCELLING, Reason.CANCEL_REQUESTED, "cancel requested; removing its resources"
+            JobState.CANCELLING, Reason.CANCEL_REQUESTED, "cancelled on request; removing its group"
         )
     elif (
         out_of_reach
         and not has_no_ranks_left(attempt)
-        and not _is_over(decision, view)
+        and not decision.have_ranks_expired(view)
         and problem is None
     ):
         # Everything reachable is removed. The rest ends on its own, and is removed again once it
@@ -783,34 +417,27 @@ def _settle_after_removal(decision: JobDecision) -> None:
         claim=None,
         trains_since=None,
         stays_until=None,
-        held_since=None,
         unable_to_save=None,
     )
     decision.update_job(unreachable_since=None, saving=None, turn=scheduling)
 
 
 def _set_next_state(decision: JobDecision) -> None:
-    """End, suspend or requeue a job whose attempt has ended, by its outcome and the user's wish."""
+    """End, suspend or requeue a job whose attempt has ended, by its outcome and its stop."""
+    if decision.attempt.reason == Reason.NEEDS_ACTION:
+        decision.stop_job(Stop(StopCause.NEEDS_ACTION))
     job = decision.job
     attempt = decision.attempt
+    is_ended_by_server = job.state is JobState.CANCELLING or job.stop_cause is StopCause.RUN_TIMEOUT
     if attempt.outcome is Outcome.SUCCEEDED:
         decision.set_job_state(
             JobState.SUCCEEDED, Reason.COMPLETED, attempt.message, ended_at=attempt.ended_at
         )
-    elif job.state is JobState.CANCELLING:
-        decision.set_job_state(
-            JobState.CANCELLED,
-            Reason.CANCELLED,
-            f"cancelled; all its processes have ended{unsaved_remark(job, attempt)}",
-            ended_at=decision.now,
-        )
-    elif attempt.outcome is Outcome.FAILED or attempt.reason == Reason.RUN_TIMEOUT:
-        decision.set_job_state(
-            JobState.FAILED,
-            attempt.reason,
-            attempt.message + unsaved_remark(job, attempt),
-            ended_at=attempt.ended_at,
-        )
+    elif job.stop is not None and is_ended_by_server:
+        complete_stop(decision, job.stop)
+    elif attempt.outcome is Outcome.FAILED:
+        text = attempt.message + unsaved_remark(job, attempt)
+        decision.set_job_state(JobState.FAILED, attempt.reason, text, ended_at=attempt.ended_at)
     elif not job.spec.restart.enabled:
         cause = attempt.message or "the ranks had to stop"
         decision.set_job_state(
@@ -819,50 +446,15 @@ def _set_next_state(decision: JobDecision) -> None:
             f"{cause}; {RESTARTS_FORBIDDEN}",
             ended_at=attempt.ended_at or decision.now,
         )
-    elif attempt.reason == Reason.NEEDS_ACTION:
-        _ask_for_action(decision)
-    elif job.is_suspended_by_keepstep:
-        suspend_job(
-            decision,
-            f"suspended, because {WHY_PAUSED}; "
-            f"read its warning, and run `keepstep resume {job.id}` to train on",
-        )
-    elif job.desired is DesiredJobState.SUSPEND:
-        suspend_job(decision, "suspended; all its processes have ended")
-    else:
-        _hold_or_requeue(decision)
-
-
-def _ask_for_action(decision: JobDecision) -> None:
-    """Suspend a job that restarts don't help, until its owner resumes it. A trial fails instead."""
-    job = decision.job
-    attempt = decision.attempt
-    if job.spec.trial:
+    elif job.spec.trial and attempt.reason == Reason.NEEDS_ACTION:  # its study would wait forever
         decision.set_job_state(
             JobState.FAILED, Reason.NO_PROGRESS, attempt.message, ended_at=attempt.ended_at
         )
-        return
-    decision.update_job(desired=DesiredJobState.SUSPEND, paused_attempt=attempt.number)
-    text = f"{attempt.message}. To train on, run `keepstep resume {job.id}`"
-    suspend_job(decision, text, Reason.NEEDS_ACTION)
-
-
-def _hold_or_requeue(decision: JobDecision) -> None:
-    """Put a job that should still run back into the queue, unless a hold keeps it suspended."""
-    job = decision.job
-    attempt = decision.attempt
-    if decision.hold:
-        keep_held(decision, decision.hold)
+    elif job.stop is not None:
+        complete_stop(decision, job.stop)
     elif attempt.reason == Reason.SUSPEND_REQUESTED:
         resume_job(decision, "resumed while it was being suspended; waiting for nodes")
     elif attempt.reason in REQUEUED:
         requeue_job(decision)
-    elif attempt.reason == Reason.TAKEN_DOWN:
-        decision.set_job_state(
-            JobState.PENDING,
-            Reason.RESUMED,
-            f"waiting for nodes after `keepstep down` or a shutdown; {describe_resume_point(job)}",
-        )
     else:
-        # The attempt was lost, so the job may have to pause before its next one.
         relaunch_job(decision)

@@ -61,3 +61,22 @@ def unsaved_remark(job: Job, attempt: Attempt) -> str:
     else:
         kept = f"its newest checkpoint has step {job.stored_step}"
     return f"; {kept}, so a retry repeats {steps} step{'' if steps == 1 else 's'}"
+
+
+def describe_resume_point(job: Job) -> str:
+    """Describe the state from which a stopped job continues."""
+    stored_step = job.stored_step
+    best_step = job.best_step
+    if stored_step is None and best_step is None:
+        return (
+            "KeepStep has saved no state, so the script continues from its own checkpoint or "
+            "starts over"
+        )
+    if stored_step is None:
+        return f"it has no checkpoint, so it will repeat its {best_step} steps"
+    steps_behind = max(0, (best_step or stored_step) - stored_step)
+    if steps_behind:
+        lost = f", {steps_behind} step{'' if steps_behind == 1 else 's'} behind its last one"
+    else:
+        lost = ", its last step"
+    return f"it continues from the checkpoint of step {stored_step}{lost}"

@@ -16,11 +16,10 @@ from dataclasses import replace
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
 from orchestrator.core.lifecycle.decision import JobDecision
-from orchestrator.core.model.states import DesiredJobState
+from orchestrator.core.model.states import AttemptState
+from orchestrator.core.model.stops import Stop, StopCause
 from workers.contract.messages import GroupReport, Incident, Outcome
 from workers.policy.model.group import KEPT_INCIDENTS
-
-WHY_PAUSED = "a repeated step had another result, and restart.verification is `pause`"
 
 
 def record_incidents(
@@ -53,30 +52,26 @@ def give_up_verdicts(decision: JobDecision) -> None:
 def pause_if_differs(decision: JobDecision, report: GroupReport) -> None:
     """Suspend the job if a repeated step had another result, and its spec asks for a pause then.
 
-    It works like a user's request to suspend, and happens at most once per attempt. It does not
-    apply to a study's trial, or to a job that is already being stopped or has ended.
+    Call it before the report's incidents are recorded.
     """
     job = decision.job
-    if (
-        job.spec.restart.verification != "pause"
-        or job.spec.trial
-        or job.desired is not DesiredJobState.RUN
-    ):
-        return
+    attempt = decision.attempt
     has_final_outcome = report.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)
-    if job.paused_attempt == report.attempt or has_final_outcome:
+    was_resumed = job.stop is None and attempt.state is AttemptState.ENDING
+    may_pause = job.spec.restart.verification == "pause" and not job.spec.trial
+    if not may_pause or was_resumed or has_final_outcome:
         return
     differing_generations = {
         resume.generation
         for resume in report.resumes
         if resume.verification is Verification.DIFFERS
     }
-    if job.paused_attempt == report.attempt - 1:
-        # The previous attempt was paused for this reason. The user has resumed the job, and knew
-        # that this attempt's first resume may differ.
-        differing_generations.discard(decision.attempt.first_generation)
+    # Without a failure, the attempt's first resume is the one that the user has asked for.
+    unverified = (*job.open_incidents, *attempt.intake.awaiting_verdict)
+    if all(incident.attempt == attempt.number for incident in unverified):
+        differing_generations.discard(attempt.first_generation)
     if differing_generations:
-        decision.update_job(desired=DesiredJobState.SUSPEND, paused_attempt=report.attempt)
+        decision.stop_job(Stop(StopCause.RESUME_DIFFERS))
 
 
 def _awaits_verdict(incident: Incident) -> bool:

@@ -56,7 +56,6 @@ class SchedulingStatus:
     stays_until: float | None = None  # it could not make room, and is not asked again before this
     # The first and the last time that it has said so, without a long break.
     unable_to_save: tuple[float, float] | None = None
-    held_since: float | None = None  # since when it has had a hold, while it still runs
     retry_at: float | None = None  # it fails to start or run, and stays out of the queue until then
     # Counts the changes of its spec and secrets, so that a running group gets each.
     revision: int = 0

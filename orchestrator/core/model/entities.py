@@ -5,7 +5,7 @@ PURE values. The store maps jobs and attempts to rows.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from keepstep.protocol.reasons import CONTROL
@@ -16,7 +16,8 @@ from orchestrator.core.model.node_labels import GPU_TYPE, get_label
 from orchestrator.core.model.pace import JobPace
 from orchestrator.core.model.periods import AttemptMeter, WaitTimes
 from orchestrator.core.model.projects import DEFAULT_PROJECT
-from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.model.stops import Stop, StopCause
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.core.spec.job_spec import JobSpec
 from workers.contract.health import NodeFault
@@ -121,9 +122,7 @@ class Job:
     message: str
     created_at: float
     version: int = 1
-    desired: DesiredJobState = DesiredJobState.RUN
-    grace_s: float | None = None  # from the cancel request; None: the spec's
-    forced: bool = False  # the cancel request skips the final checkpoint
+    stop: Stop | None = None  # None: it should run
     # The operator whose suspension only operators may end; it outlasts a cancel.
     suspended_by: str | None = None
     # Start of the current suspension, or of the wait after a preemption.
@@ -166,8 +165,6 @@ class Job:
     cost_limit: CostLimit | None = None
     message_source: str = CONTROL  # as for an event
     protection: ProtectionState = field(default_factory=ProtectionState)
-    # The newest one that the reconciler has suspended, because a resume differed.
-    paused_attempt: int | None = None
 
     def pass_on_seed(self, spec: JobSpec, origin: Origin | None) -> str | None:
         """Return ``first_job_id`` for a retry of this job. One that starts over gets new seeds."""
@@ -175,9 +172,12 @@ class Job:
         return (self.first_job_id or self.id) if resumes else None
 
     @property
-    def is_suspended_by_keepstep(self) -> bool:
-        """Whether KeepStep, not the user, has suspended it until its owner acts."""
-        return self.desired is DesiredJobState.SUSPEND and self.paused_attempt == self.attempt
+    def stop_cause(self) -> StopCause | None:
+        return self.stop.cause if self.stop else None
+
+    def with_stop(self, stop: Stop) -> Job:
+        """Return the job with this stop, unless it stops for a weightier cause already."""
+        return replace(self, stop=stop) if stop.outranks(self.stop) else self
 
     @property
     def preemptible(self) -> bool:
@@ -195,12 +195,8 @@ class Job:
 
 
 def is_training(job: Job) -> bool:
-    """Return whether a job is running and reachable, and its user wants it to go on."""
-    return (
-        job.state is JobState.RUNNING
-        and job.desired is DesiredJobState.RUN
-        and job.unreachable_since is None
-    )
+    """Return whether a job is running and reachable, and need not stop."""
+    return job.state is JobState.RUNNING and job.stop is None and job.unreachable_since is None
 
 
 @dataclass(frozen=True)

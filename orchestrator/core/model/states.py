@@ -66,14 +66,6 @@ TRANSITIONS: dict[JobState, frozenset[JobState]] = {
 }
 
 
-class DesiredJobState(StrEnum):
-    """What the user wants the job to do. Only the service writes it."""
-
-    RUN = "RUN"
-    SUSPEND = "SUSPEND"
-    CANCEL = "CANCEL"
-
-
 class AttemptState(StrEnum):
     """PLANNED: saved, and its group is being created. ACTIVE: its coordinator answers. ENDING:
     asked to end. REMOVING: its outcome is known, and its actors and placement group are being

@@ -18,7 +18,6 @@ from orchestrator.core.model.resources import (
     make_capacity,
     node_requirements,
 )
-from orchestrator.core.model.states import DesiredJobState
 from orchestrator.core.model.workloads import PlacementRequest
 from orchestrator.core.nodes.checks import is_blocking_jobs
 from orchestrator.core.nodes.records import NodeRecord
@@ -109,7 +108,7 @@ def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job], now:
     needed: set[str] = set()
     if not doubtful:
         return needed
-    wanted = (job.spec.resources for job in jobs if job.desired is DesiredJobState.RUN)
+    wanted = (job.spec.resources for job in jobs if job.stop is None)
     demands = {(node_requirements(one), one.min_nodes or one.nodes, one.nodes) for one in wanted}
     for requirements, min_nodes, full_size in demands:
         fitting = [

@@ -18,6 +18,7 @@ from orchestrator.core.access.permissions import AuditRecord
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.pauses import is_long_pause
 from orchestrator.core.model.states import JobState
+from orchestrator.core.model.stops import StopCause
 from orchestrator.core.nodes.records import DAY, KEEPSTEP, NodeEventRecord, NodeReason
 
 
@@ -140,8 +141,8 @@ class _JobNews(NamedTuple):
 def _list_warnings(update: JobUpdate) -> Iterator[_JobNews]:
     """Yield the update's newest warning of each kind in ``ADVICE``, quoted and with that advice."""
     job = update.job
-    # KeepStep itself suspends a job whose resume gave other results than the original run.
-    verb = "is being suspended. It reports" if job.is_suspended_by_keepstep else "reports"
+    is_paused = job.stop_cause is StopCause.RESUME_DIFFERS
+    verb = "is being suspended. It reports" if is_paused else "reports"
     newest_by_reason = {event.reason: event for event in update.events}
     for kind, advice in ADVICE.items():
         event = newest_by_reason.get(kind)

@@ -5,7 +5,7 @@ PURE. Without a basis, there is no estimate.
 
 from __future__ import annotations
 
-from orchestrator.core.lifecycle.inactive_jobs import run_deadline
+from orchestrator.core.lifecycle.stopping import run_deadline
 from orchestrator.core.model.entities import Job, is_training
 
 HORIZON_S = 10 * 365 * 86400.0  # a later end means that success.steps is not meant to be reached

@@ -13,8 +13,8 @@ Invariants
 
 A claim is capacity that belongs to a waiting job, the
 claimant, and its victims are the jobs that must leave it. A claim binds once no victim is in its
-minimum run. ``Vacate`` asks a group to give up healthy nodes, and with ``whole`` to save and end. A
-hold, such as a cost limit, suspends a job although its user wants it to run. Assignments and
+minimum run. ``Vacate`` asks a group to give up healthy nodes, and with ``whole`` to save and end.
+Assignments and
 reports name nodes by their index in the attempt.
 """
 
@@ -28,7 +28,6 @@ from keepstep.protocol.reasons import EventReason
 from orchestrator.core.actions import AssignGroup, JobUpdate
 from orchestrator.core.lifecycle.avoided_nodes import find_unwanted_node
 from orchestrator.core.lifecycle.group_spec import StorageLayout, build_group_spec
-from orchestrator.core.lifecycle.preemptibility import asks_again_at
 from orchestrator.core.model.claims import EvictionKind, PlannedEviction
 from orchestrator.core.model.entities import (
     Attempt,
@@ -38,7 +37,6 @@ from orchestrator.core.model.entities import (
     JobEvent,
     Node,
 )
-from orchestrator.core.model.holds import JobHold, find_hold
 from orchestrator.core.model.rule_errors import NO_JOB, guard_rule
 from orchestrator.core.placement.queue import QueueDecision
 from orchestrator.core.placement.requests import node_report, unacknowledged_nodes
@@ -100,10 +98,9 @@ def grant_nodes(
             if attempt is not update.attempt:
                 update = replace(update, attempt=attempt, changed=True)
                 changed_updates[job_id] = update
-            hold = find_hold(job, cluster.scheduler_config.projects, now)
             is_revised = _has_old_revision(job, cluster)
             unwanted = find_unwanted_node(job, attempt, now)
-            has_news = hold or job_id in evictions or is_revised or unwanted is not None
+            has_news = job_id in evictions or is_revised or unwanted is not None
             if not has_news and _is_undisturbed(attempt, report, closing_node_ids):
                 continue
             assignment = replace(
@@ -113,10 +110,6 @@ def grant_nodes(
             if job_id in evictions:
                 eviction, claimant = evictions[job_id]
                 assignment = _apply_eviction(assignment, attempt, eviction, claimant)
-            # An assignment has one ``Vacate``, so a hold replaces that of an eviction, and a
-            # node's deadline replaces both.
-            if hold:
-                assignment = replace(assignment, vacate=_vacate_for_hold(job, hold, now))
             for_deadline = _vacate_before_deadline(job, attempt, report, nodes, now)
             if for_deadline is not None:
                 assignment = replace(assignment, vacate=for_deadline)
@@ -310,14 +303,6 @@ def _apply_eviction(
         return replace(assignment, recalled=assignment.recalled | indexes)
     why = f"{claimant.id} of project {claimant.project} needs the room"
     return replace(assignment, vacate=Vacate(why, whole=True))
-
-
-def _vacate_for_hold(job: Job, hold: JobHold, now: float) -> Vacate | None:
-    """Return the request that a held job saves and ends; None for a while after it failed to."""
-    if now < asks_again_at(job.turn):
-        # Unless the request is withdrawn in between, the job would never try again.
-        return None
-    return Vacate(hold.why, whole=True, urgent=True)
 
 
 def _vacate_before_deadline(

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from keepstep.protocol.reasons import Reason
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.core.model.states import JobState
 from orchestrator.core.scheduling.outcomes import WaitExplanation
 
 
@@ -35,5 +35,5 @@ def explain_parallel_limits(jobs: Iterable[Job]) -> dict[str, WaitExplanation]:
 
 def _wants_turn(job: Job) -> bool:
     if job.state is JobState.PENDING:
-        return job.desired is DesiredJobState.RUN and not job.chain.awaits
+        return job.stop is None and not job.chain.awaits
     return job.state is not JobState.SUSPENDED and not job.state.final

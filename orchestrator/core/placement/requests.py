@@ -18,7 +18,7 @@ from orchestrator.core.lifecycle.preemptibility import cannot_save, has_overstay
 from orchestrator.core.model.entities import Attempt, ClusterView, DesiredNodeState, Job, Node
 from orchestrator.core.model.node_labels import GPU_TYPE, NodeLabels, get_label
 from orchestrator.core.model.resources import node_requirements
-from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
 from workers.contract.messages import GroupPhase, NodePlace, NodeReport, Outcome
 
@@ -191,7 +191,7 @@ def build_running_job(
     )
     trains = (
         job.state is JobState.RUNNING
-        and job.desired is DesiredJobState.RUN
+        and job.stop is None
         and scheduling.trains_since is not None
         and not attempt.have_all_ranks_succeeded
     )

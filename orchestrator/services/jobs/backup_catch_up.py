@@ -11,9 +11,9 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.core.lifecycle.backup_recovery import catch_up_job
 from orchestrator.core.lifecycle.group_spec import build_storage_layout, storage_url
-from orchestrator.core.lifecycle.transitions import begin_takedown
+from orchestrator.core.lifecycle.stopping import begin_takedown
 from orchestrator.core.model.entities import Attempt, Job, JobEvent
-from orchestrator.core.model.states import DesiredJobState
+from orchestrator.core.model.stops import AWAITING_RESUME, Stop, StopCause
 from orchestrator.errors import Unavailable
 from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from workers.storage.folders import open_folder
@@ -62,13 +62,14 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
         is_missing = job.started_at is not None and not open_folder(url).exists()
         if not job.state.final:
             job = _account_for_attempts(store, job, attempts.get(job.id), url, fence)
+            should_run = job.stop_cause not in (StopCause.CANCEL, *AWAITING_RESUME)
             # A job that has lost its folder must not silently train from zero again.
-            if is_missing and job.desired is DesiredJobState.RUN:
+            if is_missing and should_run:
                 store.save_intent(
-                    replace(job, desired=DesiredJobState.SUSPEND),
+                    job.with_stop(Stop(StopCause.SUSPEND)),
                     JobEvent(job.id, time.time(), Reason.SUSPEND_REQUESTED, NO_FOLDER),
                 )
-            elif job.desired is DesiredJobState.RUN and read_outcome(url, job.id) is None:
+            elif should_run and read_outcome(url, job.id) is None:
                 # It has not left a final outcome in its folder, so the next server runs it.
                 result.continuing.append(job.id)
         if is_missing:

@@ -12,7 +12,7 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.access.permissions import Permission
 from orchestrator.core.lifecycle.report_validation import validate_response
 from orchestrator.core.model.entities import Job, JobEvent, attempt_source
-from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.core.model.states import JobState
 from orchestrator.errors import RefusedError
 from orchestrator.ports import GroupBackend, WallClock
 from orchestrator.principal import ScopedService
@@ -59,7 +59,7 @@ class DrillService(ScopedService):
         if fault == GPU_DRILL:  # it drains a node, and so moves other people's jobs too
             replace(self.principal, permission=Permission.OPERATE).require()
         job = self._jobs.find_unambiguous(ref)
-        if job.state is not JobState.RUNNING or job.desired is not DesiredJobState.RUN:
+        if job.state is not JobState.RUNNING or job.stop is not None:
             raise RefusedError(
                 "job_not_running",
                 f"job {job.id} is {job.state}; a drill needs a job that is RUNNING",

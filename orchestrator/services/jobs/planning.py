@@ -9,7 +9,7 @@ from keepstep.protocol.reasons import Reason
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.lifecycle import chains
 from orchestrator.core.lifecycle.inactive_jobs import is_waiting_for_nodes
-from orchestrator.core.model.holds import find_hold
+from orchestrator.core.lifecycle.stopping import describe_stop, find_cost_stop
 from orchestrator.core.nodes.availability import apply_cordons
 from orchestrator.core.placement.queue import decide_queue, with_newest_reports
 from orchestrator.core.scheduling.explanations import PLANNED_JOB_ID
@@ -56,17 +56,15 @@ class JobPlanner(ScopedService):
         cluster = apply_cordons(with_newest_reports(cluster), self._store.nodes.records(), now)
         without_secrets, _ = split_secret_values(spec)
         job = new_job(PLANNED_JOB_ID, without_secrets, now, project=spec.project)
-        # Two things can keep the job out of the queue: jobs that it waits for, and a hold, such as
-        # its project's reached cost limit.
+        # Two things can keep the job out of the queue: jobs that it waits for, and a cost limit.
         if spec.after:
             job = chains.decide_chained_job(job, self._store.find_awaited_jobs([job]), now).job
             if job.chain.awaits:
                 return WaitExplanation(Reason(job.reason), job.message)
-        hold = find_hold(job, projects, now)
-        if hold:
-            return WaitExplanation(
-                hold.reason, f"it would be suspended, because {hold.why}; {hold.remedy}"
-            )
+        stop = find_cost_stop(job, projects, now)
+        if stop is not None:
+            text = f"it would be suspended, because {describe_stop(job, stop)}"
+            return WaitExplanation(stop.rule.reason, text)
         # Scheduling is CPU-bound, so several dry runs at once would only slow other requests.
         with self._planning_lock:
             queue = [*filter(is_waiting_for_nodes, cluster.jobs), job]

@@ -5,7 +5,7 @@ stable ``code``. All can also raise the store's Unavailable and UnreadableRecord
 are in ``JobQueries``.
 
 ``ref`` is a job's id or name. An "intent" is a function that returns the changed job and the text
-of its event. A "hold" is a reason for KeepStep itself to keep a job suspended.
+of its event.
 """
 
 from __future__ import annotations
@@ -27,11 +27,16 @@ from orchestrator.core.lifecycle.allowed_requests import (
     VerbEffect,
     find_verb_effect,
 )
-from orchestrator.core.lifecycle.transitions import job_grace_s
+from orchestrator.core.lifecycle.stopping import describe_stop, find_cost_stop, job_grace_s
 from orchestrator.core.model.cost_limits import CostLimit
 from orchestrator.core.model.entities import Job, JobEvent
-from orchestrator.core.model.holds import find_hold
-from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.core.model.stops import (
+    AWAITING_RESUME,
+    COST_LIMITS,
+    FORCED_CANCEL,
+    Stop,
+    StopCause,
+)
 from orchestrator.core.spec.changes import LIVE_FIELDS, with_live_changes
 from orchestrator.core.spec.job_spec import JOB_ID
 from orchestrator.errors import (
@@ -106,21 +111,18 @@ class JobService(ScopedService):
         who = self.principal.who
 
         def mark_cancelled(job: Job) -> tuple[Job, str]:
-            is_already_requested = job.desired is DesiredJobState.CANCEL
-            if force and not job.state.final:
+            if job.state.final:
+                return job, ""
+            if force:
                 text = f"{who} cancelled the job without a final checkpoint"
-                return replace(job, desired=DesiredJobState.CANCEL, grace_s=0.0, forced=True), text
+                return replace(job, stop=FORCED_CANCEL), text
+            if job.stop is None or job.stop.cause is not StopCause.CANCEL:
+                return job.with_stop(Stop(StopCause.CANCEL, grace_s)), f"{who} cancelled the job"
             current_grace_s = job_grace_s(job, self._queries.attempt(job.id, job.attempt))
-            if is_already_requested and (
-                job.state.final or grace_s is None or grace_s >= current_grace_s
-            ):
-                return job, ""  # this request changes nothing
-            text = (
-                f"{who} shortened the grace period to {grace_s:g} s"
-                if is_already_requested
-                else f"{who} cancelled the job"
-            )
-            return replace(job, desired=DesiredJobState.CANCEL, grace_s=grace_s), text
+            if grace_s is None or grace_s >= current_grace_s:
+                return job, ""
+            shortened = replace(job, stop=replace(job.stop, grace_s=grace_s))
+            return shortened, f"{who} shortened the grace period to {grace_s:g} s"
 
         return self._save_intent(ref, JobVerb.CANCEL, Reason.CANCEL_REQUESTED, mark_cancelled)
 
@@ -135,7 +137,8 @@ class JobService(ScopedService):
         project = self.find_labeled_project(labels, project)
         text = f"{self.principal.who} cancelled all jobs with {format_labels(labels)}"
         event = JobEvent("", self._clock.now(), str(Reason.CANCEL_REQUESTED), text)
-        job_ids = self._store.cancel_labeled(labels, project, grace_s, force, event)
+        stop = FORCED_CANCEL if force else Stop(StopCause.CANCEL, grace_s)
+        job_ids = self._store.cancel_labeled(labels, project, stop, event)
         self.principal.audit(detail=f"cancelled {len(job_ids)} jobs")
         log_events(*(replace(event, job_id=job_id) for job_id in job_ids))
         self._wake.set()
@@ -171,7 +174,7 @@ class JobService(ScopedService):
         def mark_suspended(job: Job) -> tuple[Job, str]:
             if self.principal.may(Permission.OPERATE) and self.principal.user != job.user:
                 job = replace(job, suspended_by=self.principal.user)
-            job = replace(job, desired=DesiredJobState.SUSPEND)
+            job = job.with_stop(Stop(StopCause.SUSPEND))
             return job, f"{self.principal.who} suspended the job"
 
         return self._save_intent(ref, JobVerb.SUSPEND, Reason.SUSPEND_REQUESTED, mark_suspended)
@@ -185,20 +188,14 @@ class JobService(ScopedService):
 
         def mark_resumed(job: Job) -> tuple[Job, str]:
             self.respect_suspension(job, JobVerb.RESUME)
-            # A job that is suspended although it should run may have a hold, such as a reached
-            # cost limit. A user cannot end that by resuming the job.
-            if (
-                job.state is JobState.SUSPENDED
-                and job.desired is DesiredJobState.RUN
-                and find_hold(job, self._store.projects.all(), self._clock.now())
-            ):
-                raise RefusedError(
-                    "job_is_held", f"job {job.id} cannot resume: it is {job.message}"
-                )
+            if job.stop_cause in COST_LIMITS:
+                self._refuse_at_cost_limit(job)
+            if job.stop_cause in AWAITING_RESUME:
+                job = replace(job, stop=None)
             # A job that keeps losing attempts pauses until ``retry_at`` in its scheduling state,
             # ``turn``. End that pause too.
             job = replace(job, turn=replace(job.turn, retry_at=None))
-            job = replace(job, desired=DesiredJobState.RUN, suspended_by=None)
+            job = replace(job, suspended_by=None)
             return job, f"{self.principal.who} resumed the job"
 
         return self._save_intent(ref, JobVerb.RESUME, EventReason.RESUME_REQUESTED, mark_resumed)
@@ -210,6 +207,12 @@ class JobService(ScopedService):
                 f"a suspension by {job.suspended_by} applies to job {job.id}; "
                 f"ask an operator or an admin to {verb} it"
             )
+
+    def _refuse_at_cost_limit(self, job: Job) -> None:
+        stop = find_cost_stop(job, self._store.projects.all(), self._clock.now())
+        if stop is not None:
+            text = f"job {job.id} cannot resume: {describe_stop(job, stop)}"
+            raise RefusedError("job_is_held", text)
 
     def set_max_cost(self, ref: str, amount: float | None) -> Job:
         """Change the cost limit of a job, or remove it if ``amount`` is None.

@@ -129,7 +129,7 @@ def test_suspend_resume(server: Running) -> None:
     job_id = server.submit()["id"]
     assert keepstep("suspend", job_id).stdout == f"{job_id}: suspend requested; the job is PENDING\n"
     server.control.reconciler.once()
-    assert keepstep("suspend", job_id).stdout == f"{job_id} SUSPENDED: suspended while it waited\n"
+    assert keepstep("suspend", job_id).stdout == f"{job_id} SUSPENDED: suspended on request\n"
     waited = keepstep("wait", job_id, "--timeout", "0.1")
     assert (waited.returncode, "is suspended; still waiting" in waited.stderr, "is still SUSPENDED" in waited.stderr) == (4, True, True)
     assert json.loads(keepstep("resume", "--json", job_id).stdout)["state"] == "SUSPENDED"

@@ -9,7 +9,8 @@ import pytest
 from api.pages.views import job_actions
 from keepstep.schemas.drills import FAULTS
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.core.model.states import JobState
+from orchestrator.core.model.stops import Stop, StopCause
 from orchestrator.core.spec.job_spec import JobSpec
 from tests.api.awkward_texts import HOSTILE
 from tests.api.conftest import NoCluster, Running
@@ -18,18 +19,18 @@ from tests.api.server_state import change_job
 
 
 @pytest.mark.parametrize(
-    ("state", "desired", "actions"),
+    ("state", "stop", "actions"),
     [
-        (JobState.PENDING, DesiredJobState.RUN, "suspend cancel"),
-        (JobState.RUNNING, DesiredJobState.RUN, "drill suspend cancel"),
-        (JobState.RUNNING, DesiredJobState.SUSPEND, "resume cancel"),
-        (JobState.RUNNING, DesiredJobState.CANCEL, ""),
-        (JobState.FAILED, DesiredJobState.RUN, "retry delete"),
+        (JobState.PENDING, None, "suspend cancel"),
+        (JobState.RUNNING, None, "drill suspend cancel"),
+        (JobState.RUNNING, Stop(StopCause.SUSPEND), "resume cancel"),
+        (JobState.RUNNING, Stop(StopCause.CANCEL), ""),
+        (JobState.FAILED, None, "retry delete"),
     ],
 )
-def test_a_job_offers_what_its_state_permits(state: JobState, desired: DesiredJobState, actions: str) -> None:
+def test_a_job_offers_what_its_state_permits(state: JobState, stop: Stop | None, actions: str) -> None:
     spec = JobSpec(name="a", framework="plain", command=("true",))
-    assert job_actions.list_job_actions(Job("job-a", "a", spec, state, "", "", 0.0, desired=desired)) == actions.split()
+    assert job_actions.list_job_actions(Job("job-a", "a", spec, state, "", "", 0.0, stop=stop)) == actions.split()
 
 
 def test_every_fault_has_a_description() -> None:
@@ -52,7 +53,7 @@ def test_confirmations_say_what_is_lost(server: Running, visitor: Visitor) -> No
         text = visitor.get(f"/jobs/{job}/{action}").text
         assert words in text
         assert "<img" not in text
-    assert server.control.service.job(job).desired is DesiredJobState.RUN
+    assert server.control.service.job(job).stop is None
 
 
 @pytest.mark.slow
@@ -74,7 +75,7 @@ def test_actions_act_only_with_the_csrf_value(server: Running, visitor: Visitor)
 def test_a_cancel_can_be_forced(server: Running, visitor: Visitor, fields: dict[str, str]) -> None:
     job = server.submit()["id"]
     visitor.submit(f"/jobs/{job}/cancel", **fields)
-    assert server.control.service.job(job).forced is bool(fields)
+    assert server.control.service.job(job).stop.saves is not bool(fields)
 
 
 def test_a_double_click_injects_one_fault(server: Running, visitor: Visitor, cluster: NoCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,8 @@ from dataclasses import replace
 from orchestrator.core.actions import CreateGroup, RemoveGroup
 from orchestrator.core.model.entities import ClusterView, Job
 from orchestrator.core.model.periods import AttemptMeter
-from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.model.stops import Stop, StopCause
 from orchestrator.core.plan import plan_jobs
 from tests.orchestrator.make import NOW, ROOTS, SILENT, attempt, job, node, seen
 
@@ -23,7 +24,7 @@ def test_one_bad_job_does_not_block_others() -> None:
 
 
 def test_a_job_with_a_broken_ledger_is_still_managed() -> None:
-    cancelled = job(JobState.RUNNING, A, attempt=1, desired=DesiredJobState.CANCEL)
+    cancelled = job(JobState.RUNNING, A, attempt=1, stop=Stop(StopCause.CANCEL))
     decided = plan_jobs(ClusterView((cancelled,), {A: attempt(meter=AttemptMeter(()))}, {(A, 1): seen()}, (node("n1"),)), NOW, ROOTS)
     assert list(decided.broken) == [A]
     assert [step.job.state for step in decided.updates] == [JobState.CANCELLING]
@@ -39,7 +40,7 @@ def test_a_job_gets_one_step_and_capacity_in_order() -> None:
 
 
 def test_a_cancelled_job_takes_no_capacity() -> None:
-    world = ClusterView((job(id=B, desired=DesiredJobState.CANCEL, created_at=1.0), job(id=C)), {}, {}, (node("n1", cpus=1),))
+    world = ClusterView((job(id=B, stop=Stop(StopCause.CANCEL), created_at=1.0), job(id=C)), {}, {}, (node("n1", cpus=1),))
     steps = {s.job.id: s.job.state for s in plan_jobs(world, NOW, ROOTS).updates}
     assert steps == {B: JobState.CANCELLED, C: JobState.STARTING}
 

@@ -6,7 +6,7 @@ import pytest
 
 from orchestrator.core.access.permissions import UserRole
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.core.model.states import JobState
 from orchestrator.errors import ForbiddenError
 from orchestrator.principal import Principal
 from tests.orchestrator.loop.conftest import Lab
@@ -35,7 +35,7 @@ def test_only_an_operator_resumes(lab: Lab, order: tuple[Principal, ...]) -> Non
     assert is_suspended(lab.get(job))
     lab.service.acting_for(OPERATOR).resume(job.id)
     owner.suspend(job.id)
-    assert owner.resume(job.id).desired is DesiredJobState.RUN
+    assert owner.resume(job.id).stop is None
 
 
 def test_a_retry_is_no_way_around(lab: Lab) -> None:

@@ -18,7 +18,7 @@ from tests.orchestrator.control_plane import Place
 BreakRule = Callable[[str, Job], None]
 ENDLESS = ["train", "100000"]
 PLACE_JOB = "lifecycle.inactive_jobs.place_job"
-QUEUE_RULES = ["plan.find_hold", "placement.queue.build_waiting_request", PLACE_JOB]
+QUEUE_RULES = ["plan.find_cost_stop", "placement.queue.build_waiting_request", PLACE_JOB]
 RUNNING_RULES = [
     "lifecycle.transitions.decide_job",
     "placement.queue.build_running_request",

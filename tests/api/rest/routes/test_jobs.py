@@ -15,7 +15,7 @@ import pytest
 
 from api.http.timestamps import format_utc
 from api.rest.routes.jobs import fingerprint_spec
-from orchestrator.core.model.states import DesiredJobState
+from orchestrator.core.model.stops import Stop, StopCause
 from orchestrator.core.spec.job_spec import JobSpec
 from tests.api.awkward_texts import ARGV
 from tests.api.conftest import Running
@@ -135,10 +135,10 @@ def test_a_cancel_by_force_is_one_without_grace(server: Running) -> None:
     both = server.http.post(f"/api/v1/jobs/{job}/cancel", json={"grace_s": 5, "force": True})
     assert (both.status_code, [e["field"] for e in both.json()["errors"]]) == (422, ["force"])
     assert "use either force or grace_s" in both.json()["errors"][0]["message"]
-    assert server.control.service.job(job).desired is DesiredJobState.RUN
+    assert server.control.service.job(job).stop is None
     assert server.http.post(f"/api/v1/jobs/{job}/cancel", json={"force": True}).status_code == 200
     forced = server.control.service.job(job)
-    assert (forced.grace_s, forced.forced) == (0, True)
+    assert forced.stop == Stop(StopCause.CANCEL, grace_s=0, saves=False)
 
 
 def test_argv_comes_back_byte_for_byte(server: Running) -> None:

@@ -18,13 +18,15 @@ from orchestrator import maintenance
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.repositories.leases import read_cluster, take_lease
 from orchestrator.adapters.db.repositories.notifications import add_notifications
+from orchestrator.adapters.db.rows import encode_json
 from orchestrator.adapters.db.server_lock import lock_database
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import EVENTS, META, METADATA
 from orchestrator.adapters.storage.location_check import require_home
 from orchestrator.backups import back_up_database, restore_database
 from orchestrator.core.model.entities import Job
-from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.model.stops import Stop, StopCause
 from orchestrator.core.notifications.messages import Notification
 from orchestrator.core.notifications.receivers import NotificationReceiver
 from orchestrator.errors import Unavailable
@@ -113,22 +115,22 @@ def test_a_backup_beside_a_writer_holds_one_moment(url: str, store: SqlStore, tm
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("state", "desired", "then"),
+    ("state", "stop", "then"),
     [
-        (JobState.RECOVERING, DesiredJobState.RUN, JobState.PENDING),
-        (JobState.SUSPENDED, DesiredJobState.SUSPEND, JobState.SUSPENDED),
-        (JobState.CANCELLING, DesiredJobState.CANCEL, JobState.CANCELLING),
+        (JobState.RECOVERING, None, JobState.PENDING),
+        (JobState.SUSPENDED, Stop(StopCause.SUSPEND), JobState.SUSPENDED),
+        (JobState.CANCELLING, Stop(StopCause.CANCEL), JobState.CANCELLING),
     ],
 )
 def test_a_job_goes_on_after_the_attempts_that_it_had_since_the_backup(
-    backup: Path, tmp_path: Path, state: JobState, desired: DesiredJobState, then: JobState
+    backup: Path, tmp_path: Path, state: JobState, stop: Stop | None, then: JobState
 ) -> None:
     with closing(sqlite3.connect(backup)) as copy, copy:
-        copy.execute("UPDATE jobs SET state = ?, desired = ?", (state, desired))
+        copy.execute("UPDATE jobs SET state = ?, stop = ?", (state, encode_json(stop)))
     claim_ownership(str(tmp_path / "storage/jobs" / job_id(1)), FolderOwner(job_id(1), 5, 9))
     claim_ownership(str(tmp_path / "storage/jobs" / job_id(2)), FolderOwner(job_id(2), 1, 0))
     done, _ = restore_database(target := settings(tmp_path), backup, force=False)
-    assert (done.continuing, done.unknown) == ([job_id(1)] * (desired is DesiredJobState.RUN), [job_id(2)])
+    assert (done.continuing, done.unknown) == ([job_id(1)] * (stop is None), [job_id(2)])
     with maintenance.open_database(target.database_url) as engine:
         (job,), attempts = SqlStore(engine).open_jobs()
         assert (job.state, job.attempt, job.generation, len(job.failures)) == (then, 5, 9, 2)
@@ -142,7 +144,7 @@ def test_a_job_that_was_deleted_since_does_not_train_again(backup: Path, tmp_pat
     done, _ = restore_database(target := settings(tmp_path), backup, force=False)
     assert (done.continuing, done.missing) == ([], [job_id(1)])
     with maintenance.open_database(target.database_url) as engine:
-        assert SqlStore(engine).open_jobs()[0][0].desired is DesiredJobState.SUSPEND
+        assert SqlStore(engine).open_jobs()[0][0].stop_cause is StopCause.SUSPEND
 
 
 @pytest.mark.slow
@@ -151,7 +153,7 @@ def test_an_attempt_that_ran_at_the_backup_ends_at_no_cost(backup: Path, tmp_pat
         copy.execute("UPDATE attempts SET state = 'ACTIVE'")
     restore_database(target := settings(tmp_path), backup, force=False)
     with maintenance.open_database(target.database_url) as engine:
-        assert SqlStore(engine).open_jobs()[1][job_id(1)].reason == "TakenDown"
+        assert SqlStore(engine).open_jobs()[0][0].stop_cause is StopCause.TAKEDOWN
 
 
 @pytest.mark.slow

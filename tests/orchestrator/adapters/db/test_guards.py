@@ -17,7 +17,8 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import Job, JobEvent
-from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.model.stops import Stop, StopCause
 from orchestrator.errors import UnreadableRecordError, VersionConflictError
 from tests.orchestrator.adapters.db.values import FENCE, T0, checkpoint, full_step, incident, new_job, ordered, submitted
 from workers.contract.messages import Origin
@@ -60,15 +61,15 @@ def test_concurrent_events_are_all_saved(store: SqlStore, job: Job) -> None:
 
 def test_each_writer_writes_its_own_columns_only(store: SqlStore, job: Job) -> None:
     step = full_step(job)
-    saved = store.save_update(replace(step, job=replace(step.job, desired=DesiredJobState.CANCEL, name="other", created_at=0.0)), FENCE)
+    saved = store.save_update(replace(step, job=replace(step.job, name="other", created_at=0.0)), FENCE)
     found = store.job(job.id)
     assert found is not None
-    assert (found.desired, found.name, found.created_at) == (DesiredJobState.RUN, job.name, job.created_at)
-    wished = replace(saved, desired=DesiredJobState.CANCEL, grace_s=1.0, state=JobState.SUCCEEDED)
+    assert (found.name, found.created_at) == (job.name, job.created_at)
+    wished = replace(saved, stop=Stop(StopCause.CANCEL, grace_s=1.0), state=JobState.SUCCEEDED)
     store.save_intent(wished, JobEvent(job.id, T0, "CancelRequested", "by the user"))
     found = store.job(job.id)
     assert found is not None
-    assert (found.desired, found.grace_s, found.state) == (DesiredJobState.CANCEL, 1.0, JobState.RECOVERING)
+    assert (found.stop, found.state) == (wished.stop, JobState.RECOVERING)
 
 
 def test_two_controllers_that_read_the_same_version_do_not_both_write(

@@ -22,7 +22,8 @@ from orchestrator.core.model.entities import (
 )
 from orchestrator.core.model.pace import JobPace, ProgressTotals, SnapshotLag
 from orchestrator.core.model.periods import AttemptMeter, HardwareShare, LedgerPeriod, WaitTimes
-from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.model.stops import Stop, StopCause
 from orchestrator.core.spec.job_spec import JobSpec
 from workers.contract.messages import (
     CheckpointCheck,
@@ -165,7 +166,6 @@ def full_step(job: Job) -> JobUpdate:
         failures=(failure, replace(failure, step=None)),
         restarts=4,
         stalled=1,
-        paused_attempt=1,
         backlog=SaveBacklog({SaveTier.PEERS: SaveLag(3, 14, 0.5, cause="é", is_overdue=True)}, 17, 2.0, T0),
         checkpoint_step=40,
         open_incidents=(incident(job),),
@@ -218,4 +218,4 @@ def full_step(job: Job) -> JobUpdate:
 
 def ordered(job: Job) -> Job:
     """The job after its user asked for its end."""
-    return replace(job, desired=DesiredJobState.CANCEL, grace_s=12.5, forced=True, suspended_by="olga")
+    return replace(job, stop=Stop(StopCause.CANCEL, grace_s=12.5, saves=False, amount=3.0), suspended_by="olga")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from orchestrator.core.lifecycle.allowed_requests import REFUSALS, TABLE, EffectiveState, VerbEffect, effective_state
-from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.core.model.states import JobState
+from orchestrator.core.model.stops import Stop, StopCause
 from tests.orchestrator.make import job
 
 
@@ -15,20 +16,20 @@ def test_every_verb_is_answered_at_every_standing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("state", "desired", "at"),
+    ("state", "stop", "at"),
     [
-        *((state, DesiredJobState.RUN, EffectiveState.ACTIVE) for state in (JobState.STARTING, JobState.RUNNING, JobState.RECOVERING)),
-        (JobState.PENDING, DesiredJobState.RUN, EffectiveState.PENDING),
-        (JobState.PENDING, DesiredJobState.SUSPEND, EffectiveState.SUSPENDING),
-        (JobState.RECOVERING, DesiredJobState.SUSPEND, EffectiveState.SUSPENDING),
-        (JobState.SUSPENDED, DesiredJobState.SUSPEND, EffectiveState.SUSPENDED),
-        (JobState.SUSPENDED, DesiredJobState.RUN, EffectiveState.PENDING),
-        (JobState.SUSPENDED, DesiredJobState.CANCEL, EffectiveState.CANCELLING),
-        (JobState.RUNNING, DesiredJobState.CANCEL, EffectiveState.CANCELLING),
-        (JobState.SUCCEEDED, DesiredJobState.SUSPEND, EffectiveState.ENDED),
-        (JobState.FAILED, DesiredJobState.CANCEL, EffectiveState.ENDED),
-        (JobState.CANCELLED, DesiredJobState.CANCEL, EffectiveState.CANCELLED),
+        *((state, None, EffectiveState.ACTIVE) for state in (JobState.STARTING, JobState.RUNNING, JobState.RECOVERING)),
+        (JobState.PENDING, None, EffectiveState.PENDING),
+        (JobState.PENDING, Stop(StopCause.SUSPEND), EffectiveState.SUSPENDING),
+        (JobState.RECOVERING, Stop(StopCause.SUSPEND), EffectiveState.SUSPENDING),
+        (JobState.SUSPENDED, Stop(StopCause.SUSPEND), EffectiveState.SUSPENDED),
+        (JobState.SUSPENDED, None, EffectiveState.PENDING),
+        (JobState.SUSPENDED, Stop(StopCause.CANCEL), EffectiveState.CANCELLING),
+        (JobState.RUNNING, Stop(StopCause.CANCEL), EffectiveState.CANCELLING),
+        (JobState.SUCCEEDED, Stop(StopCause.SUSPEND), EffectiveState.ENDED),
+        (JobState.FAILED, Stop(StopCause.CANCEL), EffectiveState.ENDED),
+        (JobState.CANCELLED, Stop(StopCause.CANCEL), EffectiveState.CANCELLED),
     ],
 )
-def test_what_a_user_wants_counts_beside_the_state(state: JobState, desired: DesiredJobState, at: EffectiveState) -> None:
-    assert effective_state(job(state, desired=desired)) is at
+def test_what_a_user_wants_counts_beside_the_state(state: JobState, stop: Stop | None, at: EffectiveState) -> None:
+    assert effective_state(job(state, stop=stop)) is at

@@ -9,12 +9,12 @@ import pytest
 
 from orchestrator.core.lifecycle.inactive_jobs import waiting_since
 from orchestrator.core.lifecycle.preemptibility import BREAK_S, EXCUSED_S, has_overstayed
-from orchestrator.core.lifecycle.transitions import END_MARGIN_S, NEVER_ANSWERED_S
+from orchestrator.core.lifecycle.stopping import END_MARGIN_S, NEVER_ANSWERED_S
 from orchestrator.core.model.claims import SchedulingStatus
 from orchestrator.core.model.entities import ClusterView
 from orchestrator.core.model.states import AttemptState as A
-from orchestrator.core.model.states import DesiredJobState
 from orchestrator.core.model.states import JobState as S
+from orchestrator.core.model.stops import Stop, StopCause
 from orchestrator.core.placement.requests import build_running_job
 from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
 from tests.orchestrator.make import ABSENT, NOW, SILENT, attempt, job, seen, spec
@@ -27,18 +27,18 @@ from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
     ("answered", "limit_s"), [(5, 5 + END_MARGIN_S), pytest.param(0, NEVER_ANSWERED_S, id="its coordinator is still starting")]
 )
 def test_a_group_that_does_not_end_is_removed_after_grace_and_margin(answered: int, limit_s: float) -> None:
-    before = job(S.CANCELLING, grace_s=5.0, unreachable_since=NOW - END_MARGIN_S, **CANCEL)
+    before = job(S.CANCELLING, attempt=1, stop=Stop(StopCause.CANCEL, grace_s=5.0), unreachable_since=NOW - END_MARGIN_S)
     ending, view = attempt(A.ENDING, report_version=answered), replace(SILENT, in_state_s=limit_s - 1)
     assert short(look(before, ending, view))[2:] == (A.ENDING, EndOrder(5, save=True))
     assert short(look(before, ending, replace(view, in_state_s=limit_s)))[2:] == (A.REMOVING, REMOVE)
 
 
 @pytest.mark.parametrize(("given", "step_s", "grace_s"), [("auto", 0.1, 30), ("auto", 12.0, 68), ("auto", 2000.0, 3600), (30, 12.0, 30)])
-@pytest.mark.parametrize("desired", [CANCEL, SUSPEND])
-def test_the_grace_period_follows_the_step_time_unless_it_is_given(desired: Any, given: Any, step_s: float, grace_s: float) -> None:
+@pytest.mark.parametrize("stop", [CANCEL, SUSPEND])
+def test_the_grace_period_follows_the_step_time_unless_it_is_given(stop: Any, given: Any, step_s: float, grace_s: float) -> None:
     slow = attempt(ranks=(RankReport(0, 0, "n1", 0, 0, 71, RankState.RUNNING, step_seconds=step_s),))
-    step = look(running(spec=spec(timeouts={"grace_s": given}), **desired), slow, seen())
-    assert short(step)[-1] == EndOrder(grace_s, save=True, will_resume=desired is SUSPEND)
+    step = look(running(spec=spec(timeouts={"grace_s": given}), **stop), slow, seen())
+    assert short(step)[-1] == EndOrder(grace_s, save=True, will_resume=stop is SUSPEND)
 
 
 def test_the_deadline_starts_when_the_group_is_asked_to_end() -> None:
@@ -57,7 +57,7 @@ def test_a_group_that_cannot_save_in_time_is_removed_with_an_event(answered: int
     assert [e.reason for e in step.events] == ["Ending"]
     rests = look(step.job, step.attempt, ABSENT, removed=True).job
     assert rests.message == (
-        f"suspended; all its processes have ended; its group did not end within {90 + saves_s:g} s; "
+        f"suspended on request; its group did not end within {90 + saves_s:g} s; "
         "it continues from the checkpoint of step 40, 7 steps behind its last one"
     )
     assert rests.failures == ()
@@ -77,7 +77,7 @@ def test_the_resume_point_is_reported_when_the_group_has_vanished(facts: dict[st
     step = look(running(**SUSPEND, **facts), HALFWAY, GONE)
     assert step.job.failures == step.job.open_incidents == ()
     rests = look(step.job, step.attempt, ABSENT, removed=True).job
-    assert rests.message == f"suspended; all its processes have ended; its group disappeared before it reported an outcome; {expected}"
+    assert rests.message == f"suspended on request; its group disappeared before it reported an outcome; {expected}"
 
 
 @pytest.mark.parametrize(("unsaved", "expected"), [("full", "its newest state could not be saved: full; "), (None, "")])
@@ -85,9 +85,7 @@ def test_a_suspended_job_says_why_its_last_state_was_not_saved(unsaved: str | No
     view = ended(Outcome.STOPPED, reason="Stopped", message="ended on request", unsaved=unsaved)
     step = look(running(**SUSPEND, best_step=47, checkpoint_step=40), HALFWAY, view)
     rests = look(step.job, step.attempt, ABSENT, removed=True).job
-    assert rests.message == (
-        f"suspended; all its processes have ended; {expected}it continues from the checkpoint of step 40, 7 steps behind its last one"
-    )
+    assert rests.message == (f"suspended on request; {expected}it continues from the checkpoint of step 40, 7 steps behind its last one")
 
 
 def test_a_silent_group_is_reported_once_while_it_ends() -> None:
@@ -103,7 +101,7 @@ def test_time_that_a_job_is_suspended_does_not_count_as_its_run() -> None:
     rests = job(
         S.SUSPENDED,
         reason="Suspended",
-        desired=DesiredJobState.SUSPEND,
+        stop=Stop(StopCause.SUSPEND),
         spec=hour,
         started_at=NOW - 3000,
         suspended_at=NOW - 2000,
@@ -111,7 +109,7 @@ def test_time_that_a_job_is_suspended_does_not_count_as_its_run() -> None:
         attempt=1,
     )
     assert not look(rests, attempt(A.ENDED), None, now=NOW + 90_000).changed
-    back = look(replace(rests, desired=DesiredJobState.RUN), attempt(A.ENDED, ended_at=NOW - 2001), None).job
+    back = look(replace(rests, stop=None), attempt(A.ENDED, ended_at=NOW - 2001), None).job
     assert (back.state, back.suspended_at, back.suspended_s, back.resumed_at) == (S.PENDING, None, 2500.0, NOW)
     assert waiting_since(back, attempt(A.ENDED, ended_at=NOW - 2001)) == NOW, "it does not pass those that have waited meanwhile"
     trains = replace(back, state=S.RUNNING)
@@ -129,7 +127,7 @@ def test_a_cancel_leaves_the_last_checkpoint_of_a_run_that_was_over_its_time() -
 
 @pytest.mark.parametrize(("forced", "state", "action"), [(False, A.ENDING, END), (True, A.REMOVING, REMOVE)])
 def test_a_cancel_waits_for_the_final_checkpoint_unless_it_is_forced(forced: bool, state: A, action: object) -> None:
-    step = look(running(**CANCEL, forced=forced), attempt(report_version=5), seen())
+    step = look(running(stop=Stop(StopCause.CANCEL, saves=not forced)), attempt(report_version=5), seen())
     assert short(step)[3:] == (replace(END, save=not forced),)
     assert short(look(step.job, step.attempt, replace(seen(), in_state_s=30 + END_MARGIN_S)))[2:] == (state, action)
 
@@ -144,7 +142,7 @@ def test_a_cancel_waits_for_the_final_checkpoint_unless_it_is_forced(forced: boo
 )
 def test_a_cancelled_or_failed_job_names_the_steps_that_it_did_not_save(facts: dict[str, Any], remark: str) -> None:
     step = look(job(S.CANCELLING, **CANCEL, **facts), attempt(A.REMOVING, outcome=Outcome.STOPPED), ABSENT, removed=True)
-    assert step.job.message == f"cancelled; all its processes have ended{remark}"
+    assert step.job.message == f"cancelled on request{remark}"
     failed = attempt(A.REMOVING, outcome=Outcome.FAILED, reason="UserError", message="a typo")
     assert look(job(S.RUNNING, **facts), failed, ABSENT, removed=True).job.message == f"a typo{remark}"
 

@@ -12,7 +12,8 @@ from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.group_spec import build_group_spec
 from orchestrator.core.lifecycle.transitions import decide_job
 from orchestrator.core.model.entities import Attempt, Job
-from orchestrator.core.model.states import AttemptState, DesiredJobState, JobState
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.model.stops import Stop, StopCause
 from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, seen, spec
 from workers.contract.messages import (
     TERM_NUMBERS,
@@ -168,16 +169,16 @@ def test_a_verdict_that_cannot_come_is_unverified() -> None:
 
 
 @pytest.mark.parametrize(
-    ("mode", "verdict", "outcome", "desired"),
+    ("mode", "verdict", "outcome", "stop"),
     [
-        ("pause", Verification.DIFFERS, None, DesiredJobState.SUSPEND),
-        ("pause", Verification.DIFFERS, Outcome.LOST, DesiredJobState.SUSPEND),
-        ("pause", Verification.DIFFERS, Outcome.SUCCEEDED, DesiredJobState.RUN),
-        ("pause", Verification.UNVERIFIED, None, DesiredJobState.RUN),
-        ("warn", Verification.DIFFERS, None, DesiredJobState.RUN),
+        ("pause", Verification.DIFFERS, None, Stop(StopCause.RESUME_DIFFERS)),
+        ("pause", Verification.DIFFERS, Outcome.LOST, Stop(StopCause.RESUME_DIFFERS)),
+        ("pause", Verification.DIFFERS, Outcome.SUCCEEDED, None),
+        ("pause", Verification.UNVERIFIED, None, None),
+        ("warn", Verification.DIFFERS, None, None),
     ],
 )
-def test_when_a_resume_pauses_the_job(mode: str, verdict: Verification, outcome: Outcome | None, desired: DesiredJobState) -> None:
+def test_when_a_resume_pauses_the_job(mode: str, verdict: Verification, outcome: Outcome | None, stop: Stop | None) -> None:
     training = TrainingJob()
     training.job = replace(training.job, spec=spec(restart={"verification": mode}))
-    assert training.report(resumes=(ResumeResult(2, verdict),), outcome=outcome).job.desired is desired
+    assert training.report(resumes=(ResumeResult(2, verdict),), outcome=outcome).job.stop == stop

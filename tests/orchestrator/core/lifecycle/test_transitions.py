@@ -12,12 +12,13 @@ from orchestrator.core.actions import CreateGroup
 from orchestrator.core.lifecycle.group_spec import build_group_spec
 from orchestrator.core.lifecycle.inactive_jobs import place_job
 from orchestrator.core.lifecycle.lost_attempts import count_budget_use
-from orchestrator.core.lifecycle.transitions import START_MARGIN_S, decide_job, record_takedown
+from orchestrator.core.lifecycle.stopping import record_takedown
+from orchestrator.core.lifecycle.transitions import START_MARGIN_S, decide_job
 from orchestrator.core.model.absence import AbsenceKind, GroupAbsence
 from orchestrator.core.model.entities import Attempt, GroupView, Job
 from orchestrator.core.model.states import AttemptState as A
-from orchestrator.core.model.states import DesiredJobState
 from orchestrator.core.model.states import JobState as S
+from orchestrator.core.model.stops import Stop, StopCause
 from orchestrator.core.scheduling.outcomes import JobPlacement
 from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
 from tests.orchestrator.make import ABSENT, NOW, ROOTS, SILENT, UNKNOWN, attempt, job, seen, spec
@@ -56,7 +57,7 @@ PLANNED, ACTIVE = attempt(A.PLANNED), attempt()
 CANCELLING, TRAINING, LEAVES = (S.CANCELLING, "CancelRequested"), (S.RUNNING, "Training"), (A.REMOVING, REMOVE)
 SUSPENDING = (S.RUNNING, "SuspendRequested")
 RULES: list[tuple[str, Job, Attempt | None, GroupView | None, bool, tuple[Any, ...]]] = [
-    ("cancel while it waits", job(desired=DesiredJobState.CANCEL), None, None, False, (S.CANCELLED, "Cancelled", None)),
+    ("cancel while it waits", job(stop=Stop(StopCause.CANCEL)), None, None, False, (S.CANCELLED, "Cancelled", None)),
     ("cancel between attempts", job(**CANCEL), attempt(A.ENDED), None, False, (S.CANCELLED, "Cancelled", A.ENDED)),
     ("waits on", job(), None, None, False, (S.PENDING, "Submitted", None)),
     ("the group is not there yet", STARTING, PLANNED, ABSENT, False, (S.STARTING, "Submitted", A.PLANNED, "create")),
@@ -78,7 +79,7 @@ RULES: list[tuple[str, Job, Attempt | None, GroupView | None, bool, tuple[Any, .
     ("cancel of a silent group", ASKED, ACTIVE, SILENT, False, (*CANCELLING, A.ENDING, END)),
     ("cancelled, but it had succeeded", ASKED, ACTIVE, ended(Outcome.SUCCEEDED), False, (*TRAINING, *LEAVES)),
     ("cancelled while a lost one is removed", ASKED, attempt(A.REMOVING, outcome=Outcome.LOST), ABSENT, True, (*CANCELLING, *LEAVES)),
-    ("suspend while it waits", job(desired=DesiredJobState.SUSPEND), None, None, False, (S.SUSPENDED, "Suspended", None)),
+    ("suspend while it waits", job(stop=Stop(StopCause.SUSPEND)), None, None, False, (S.SUSPENDED, "Suspended", None)),
     ("suspend between attempts", job(**SUSPEND), attempt(A.ENDED), None, False, (S.SUSPENDED, "Suspended", A.ENDED)),
     ("suspended, waits on", job(S.SUSPENDED, **SUSPEND), attempt(A.ENDED), None, False, (S.SUSPENDED, "Suspended", A.ENDED)),
     ("suspended, resumed", job(S.SUSPENDED, attempt=1), attempt(A.ENDED), None, False, (S.PENDING, "Resumed", A.ENDED)),
@@ -94,8 +95,8 @@ RULES: list[tuple[str, Job, Attempt | None, GroupView | None, bool, tuple[Any, .
     ("its group ended, for a suspension", running(**SUSPEND), HALFWAY, ended(Outcome.STOPPED), False, (*TRAINING, *LEAVES)),
     ("lost for another reason meanwhile", running(**SUSPEND), ACTIVE, ended(Outcome.LOST), False, (*TRAINING, *LEAVES)),
     ("it succeeded meanwhile", running(**SUSPEND), HALFWAY, ended(Outcome.SUCCEEDED), False, (*TRAINING, *LEAVES)),
-    ("a run that is over its time is not suspended", running(spec=spec(timeouts={"run_hours": 0.01}), **SUSPEND),
-     attempt(A.ENDING, reason="RunTimeout"), seen(), False, (*TRAINING, A.ENDING, END)),
+    ("a run that is over its time", running(spec=spec(timeouts={"run_hours": 0.01})), attempt(), seen(), False,
+     (S.RUNNING, "RunTimeout", A.ENDING, END)),
     ("removal is not complete", running(), attempt(A.REMOVING), ABSENT, False, (*TRAINING, *LEAVES)),
     ("removed, but a late call made it again", running(), attempt(A.REMOVING), seen(), True, (*TRAINING, *LEAVES)),
     ("a final job whose attempt was left", job(S.FAILED, attempt=1), attempt(), seen(), False, (S.FAILED, "Submitted", *LEAVES)),
@@ -120,7 +121,13 @@ AFTER = [
     ("cancelled, and failed at the SIGTERM", job(S.CANCELLING, **CANCEL), {"outcome": Outcome.FAILED}, S.CANCELLED, "Cancelled"),
     ("cancelled and lost", job(S.CANCELLING, **CANCEL), LOST, S.CANCELLED, "Cancelled"),
     ("failed before the cancel", running(**CANCEL), {"outcome": Outcome.FAILED, "reason": "UserError"}, S.FAILED, "UserError"),
-    ("ran too long", running(), {"outcome": Outcome.STOPPED, "reason": "RunTimeout"}, S.FAILED, "RunTimeout"),
+    (
+        "ran too long",
+        running(spec=spec(timeouts={"run_hours": 1}), stop=Stop(StopCause.RUN_TIMEOUT)),
+        {"outcome": Outcome.STOPPED, "reason": "RunTimeout"},
+        S.FAILED,
+        "RunTimeout",
+    ),
     ("suspended", running(**SUSPEND), STOPPED, S.SUSPENDED, "Suspended"),
     ("suspended, and resumed meanwhile", running(), STOPPED, S.PENDING, "Resumed"),
     ("suspended, and cancelled meanwhile", job(S.CANCELLING, **CANCEL), STOPPED, S.CANCELLED, "Cancelled"),
@@ -148,7 +155,7 @@ def test_a_job_continues_only_after_its_old_group_is_gone(before: Job, facts: di
     step = look(before, last, ABSENT, removed=True)
     assert (step.job.state, step.job.reason, step.attempt and step.attempt.state) == (state, reason, A.ENDED)
     assert step.actions == ()
-    assert step.job.ended_at == (None if not state.final else NOW if state is S.CANCELLED else NOW - 5)
+    assert step.job.ended_at == (None if not state.final else NOW if reason in ("Cancelled", "RunTimeout") else NOW - 5)
     assert step.job.suspended_at == (NOW if state is S.SUSPENDED else None)
 
 
@@ -260,7 +267,7 @@ def test_a_job_that_is_not_running_is_not_taken_down(before: Job, last: Attempt 
 def test_after_down_a_job_waits_only_if_old_ranks_may_run(all_ranks_ended: bool, reason: str) -> None:
     last = attempt(A.REMOVING, outcome=Outcome.STOPPED, reason="TakenDown")
     last = replace(last, intake=replace(last.intake, all_ranks_ended=all_ranks_ended))
-    before = replace(running(), state=S.RECOVERING, spec=spec(resources={"nodes": 2}))
+    before = replace(running(), state=S.RECOVERING, stop=Stop(StopCause.TAKEDOWN), spec=spec(resources={"nodes": 2}))
     new_ray = replace(ABSENT, absence=GroupAbsence(AbsenceKind.RAY))
     assert decide_job(before, last, new_ray, True, NOW, ROOTS).job.reason == reason
 
@@ -289,7 +296,7 @@ def test_a_run_ends_after_run_hours() -> None:
     assert look(limited, attempt(), seen(), now=NOW - 1).job.look_again_at == NOW
     step = look(limited, attempt(), seen())
     assert step.attempt is not None
-    assert (step.attempt.state, step.attempt.reason, short(step)[3:]) == (A.ENDING, "RunTimeout", (END,))
+    assert (step.attempt.state, step.job.reason, short(step)[3:]) == (A.ENDING, "RunTimeout", (END,))
     step = look(step.job, step.attempt, ended(Outcome.STOPPED, message="ended on request"))
     assert step.attempt is not None
     assert (step.attempt.state, step.attempt.reason) == (A.REMOVING, "RunTimeout")
@@ -369,7 +376,7 @@ def test_a_failed_removal_is_reported_only_for_an_active_job() -> None:
 
 def test_a_final_job_stays_as_it_is() -> None:
     for state in (S.SUCCEEDED, S.FAILED, S.CANCELLED):
-        step = look(job(state, desired=DesiredJobState.CANCEL), attempt(A.ENDED), None)
+        step = look(job(state, stop=Stop(StopCause.CANCEL)), attempt(A.ENDED), None)
         assert not step.changed
         step = look(job(state), attempt(A.REMOVING), ABSENT, removed=True)
         assert (step.job.state, step.attempt and step.attempt.state) == (state, A.ENDED)

@@ -13,7 +13,8 @@ from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.pauses import watch_pause
 from orchestrator.core.model.entities import ClusterView, JobEvent
-from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.core.model.states import JobState
+from orchestrator.core.model.stops import Stop, StopCause
 from orchestrator.core.notifications.messages import NoticeEvent, Notification, build_job_notifications
 from orchestrator.core.notifications.receivers import NotificationReceiver, url_problem
 from orchestrator.core.plan import plan_jobs
@@ -56,10 +57,10 @@ def test_an_end_is_reported_once_and_without_the_output(state: JobState, reason:
         pytest.param({0: BUSY, 10: {}}, [10], id="a long evaluation"),
         pytest.param({m: BUSY | {"longest_pause": 900.0} for m in (0, 29, 30)}, [30], id="as long as usual"),
         pytest.param({0: NO_STORAGE, 10: NO_STORAGE, 99: NO_STORAGE}, [10], id="no storage for the last save"),
-        pytest.param({0: NO_STORAGE, 10: NO_STORAGE | {"desired": DesiredJobState.SUSPEND}}, [10], id="no storage for a suspend"),
+        pytest.param({0: NO_STORAGE, 10: NO_STORAGE | {"stop": Stop(StopCause.SUSPEND)}}, [10], id="no storage for a suspend"),
         pytest.param({0: QUEUED, 99: QUEUED}, [], id="in the queue"),
-        pytest.param({0: MENDS, 10: MENDS | {"desired": DesiredJobState.SUSPEND}}, [], id="suspended"),
-        pytest.param({0: MENDS, 10: MENDS | {"reason": "TakenDown"}}, [], id="taken down"),
+        pytest.param({0: MENDS, 10: MENDS | {"stop": Stop(StopCause.SUSPEND)}}, [], id="suspended"),
+        pytest.param({0: MENDS, 10: MENDS | {"stop": Stop(StopCause.TAKEDOWN)}}, [], id="taken down"),
         pytest.param({0: MENDS, 10: MENDS, 11: {"step": 6}, 12: MENDS, 69: MENDS, 70: MENDS}, [10, 70], id="one per hour"),
     ],
 )

@@ -8,7 +8,8 @@ import pytest
 
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.pace import HALF_LIFE_S, JobPace
-from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.core.model.states import JobState
+from orchestrator.core.model.stops import Stop, StopCause
 from orchestrator.core.placement.end_time import estimated_end
 from tests.orchestrator.make import NOW, job, spec
 from workers.contract.timesheet import Bucket, Timesheet
@@ -38,7 +39,7 @@ def running(goal: int | None = 1000, name: str = "a", **changes: Any) -> Job:
         (running(10**9), None),
         (running(pace=JobPace().after(1, 2, sheet(2, productive=2))), None),
         (running(unreachable_since=NOW), None),
-        (running(desired=DesiredJobState.CANCEL), None),
+        (running(stop=Stop(StopCause.CANCEL)), None),
         (running(state=JobState.SUSPENDED), None),
     ],
 )

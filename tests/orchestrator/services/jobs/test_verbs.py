@@ -12,7 +12,8 @@ from orchestrator.core.access.permissions import Permission, UserRole
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.lifecycle.allowed_requests import TABLE, EffectiveState, JobVerb, VerbEffect
 from orchestrator.core.model.entities import JobEvent
-from orchestrator.core.model.states import DesiredJobState, JobState
+from orchestrator.core.model.states import JobState
+from orchestrator.core.model.stops import Stop, StopCause
 from orchestrator.errors import ForbiddenError, Unavailable
 from orchestrator.principal import Principal
 from tests.orchestrator.control_plane import Place
@@ -24,7 +25,7 @@ def test_cancel_is_idempotent_and_stops_at_final_jobs(place: Place) -> None:
     job = place.submit()
     with ThreadPoolExecutor(10) as pool:
         answers = list(pool.map(lambda _: place.service.cancel(job.id, 3.0), range(10)))
-    assert {(a.desired, a.grace_s) for a in answers} == {(DesiredJobState.CANCEL, 3.0)}
+    assert {answer.stop for answer in answers} == {Stop(StopCause.CANCEL, grace_s=3.0)}
     place.look()
     assert place.service.cancel(job.id).state is JobState.CANCELLED
     assert [e.reason for e in place.store.events(job.id, 200, None)[0]].count("CancelRequested") == 1
@@ -41,7 +42,7 @@ def test_an_event_is_saved_however_often_its_job_changes(place: Place, monkeypat
         patch.setattr(place.service, "job", lambda _: outdated)  # as if the job changed after each read
         place.service.add_event(outdated, JobEvent(outdated.id, 1.0, "Noted", "something happened"))
     assert place.store.events(outdated.id, 200, None)[0][-1].reason == "Noted"
-    assert place.service.job(outdated.id).desired is DesiredJobState.SUSPEND
+    assert place.service.job(outdated.id).stop_cause is StopCause.SUSPEND
 
 
 def test_an_event_of_a_deleted_job_is_refused(place: Place) -> None:
@@ -55,7 +56,7 @@ def test_a_second_cancel_may_only_shorten_the_grace(place: Place) -> None:
     place.look(8)
     (group,) = place.cluster.groups.values()
     for asked, kept, used in [(None, None, 60), (60, None, 60), (90, None, 60), (40, 40, 40), (None, 40, 40), (50, 40, 40), (5, 5, 5)]:
-        assert place.service.cancel(job.id, asked).grace_s == kept
+        assert place.service.cancel(job.id, asked).stop.grace_s == kept
         place.loop.once()
         assert group.grace_s == used
     messages = [e.message for e in place.store.events(job.id, 200, None)[0] if e.message.startswith("KeepStep ")]
@@ -67,7 +68,7 @@ def test_suspend_and_resume_are_idempotent_and_lose_no_step(place: Place) -> Non
     job = place.submit(command=["train", "60"], timeouts={"grace_s": 2})
     place.look(8)
     first, second = place.service.suspend(job.id), place.service.suspend(job.id)
-    assert (first.desired, first.state, second) == (DesiredJobState.SUSPEND, JobState.RUNNING, first)
+    assert (first.stop, first.state, second) == (Stop(StopCause.SUSPEND), JobState.RUNNING, first)
     place.look(1)
     assert (place.service.job(job.id).state, place.service.job(job.id).reason) == (JobState.RUNNING, "SuspendRequested")
     place.look(12)
@@ -117,21 +118,21 @@ def test_resume_while_it_is_being_suspended_makes_no_second_group(place: Place, 
 
 
 STANDING = {
-    EffectiveState.PENDING: (JobState.PENDING, DesiredJobState.RUN),
-    EffectiveState.ACTIVE: (JobState.RUNNING, DesiredJobState.RUN),
-    EffectiveState.SUSPENDING: (JobState.RUNNING, DesiredJobState.SUSPEND),
-    EffectiveState.SUSPENDED: (JobState.SUSPENDED, DesiredJobState.SUSPEND),
-    EffectiveState.CANCELLING: (JobState.CANCELLING, DesiredJobState.CANCEL),
-    EffectiveState.ENDED: (JobState.FAILED, DesiredJobState.RUN),
-    EffectiveState.CANCELLED: (JobState.CANCELLED, DesiredJobState.CANCEL),
+    EffectiveState.PENDING: (JobState.PENDING, None),
+    EffectiveState.ACTIVE: (JobState.RUNNING, None),
+    EffectiveState.SUSPENDING: (JobState.RUNNING, Stop(StopCause.SUSPEND)),
+    EffectiveState.SUSPENDED: (JobState.SUSPENDED, Stop(StopCause.SUSPEND)),
+    EffectiveState.CANCELLING: (JobState.CANCELLING, Stop(StopCause.CANCEL)),
+    EffectiveState.ENDED: (JobState.FAILED, None),
+    EffectiveState.CANCELLED: (JobState.CANCELLED, Stop(StopCause.CANCEL)),
 }
 
 
 @pytest.mark.parametrize(("verb", "at"), [(verb, at) for verb in TABLE for at in EffectiveState])
 def test_every_verb_does_what_its_table_says(place: Place, verb: JobVerb, at: EffectiveState) -> None:
-    state, desired = STANDING[at]
+    state, stop = STANDING[at]
     job = place.submit()
-    known = place.store.save_intent(replace(job, desired=desired), JobEvent(job.id, 1.0, "Wanted", "so it was"))
+    known = place.store.save_intent(replace(job, stop=stop), JobEvent(job.id, 1.0, "Wanted", "so it was"))
     place.store.save_update(JobUpdate(replace(known, state=state, ended_at=1.0 if state.final else None), None), place.lease.require())
     before, said = place.service.job(job.id), TABLE[verb][at]
     service = {JobVerb.RETRY: place.submission, JobVerb.DELETE: place.deletion}.get(verb, place.service)
