@@ -38,9 +38,8 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "POST /jobs/{ref}/checkpoints/{step}/pin": (RUN, "CheckpointPin"),
     "POST /jobs/{ref}/checkpoints/{step}/unpin": (RUN, "CheckpointUnpin"),
     "POST /jobs/{ref}/execs": (RUN, "JobExec"),
-    "POST /jobs/{ref}/execs/{id}/input": (RUN, ""),
-    "GET /jobs/{ref}/execs/{id}/output": (RUN, ""),
-    "DELETE /jobs/{ref}/execs/{id}": (RUN, ""),
+    "POST /jobs/{ref}/execs/{id}": (RUN, ""),
+    "GET /jobs/{ref}/execs/{id}": (RUN, ""),
     "PUT /bundles/{target}": (RUN, "BundleUpload"),
     "HEAD /bundles/{target}": (RUN, ""),
     **{

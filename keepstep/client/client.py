@@ -302,7 +302,7 @@ class Client(NodeClient, AccountClient, ReceiverClient):
     ) -> Iterator[Metric]:
         """Yield every stored value. A metric may come in several pieces, oldest first."""
         return self._server.iter_items(
-            _job_path(self.get(job)["id"], "metrics", "values"), names=names, from_step=from_step
+            _job_path(self.get(job)["id"], "metrics"), export=True, names=names, from_step=from_step
         )
 
     # Logs
@@ -343,7 +343,7 @@ class Client(NodeClient, AccountClient, ReceiverClient):
 
     def preparation_log(self, job: str) -> str:
         """Return what the nodes logged while they prepared the job, such as the output of uv."""
-        return "".join(self._server.stream_text(_job_path(job, "logs") + "/preparation"))
+        return "".join(self._server.stream_text(_job_path(job, "logs"), preparation=True))
 
     def follow_logs(
         self,

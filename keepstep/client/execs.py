@@ -51,14 +51,12 @@ class ExecHandle:
         self._control_messages.put(None)
         # If this request fails, the node still kills the command once its client stays silent.
         with contextlib.suppress(ClientError):
-            self._transport.delete(self._path, timeout=3.0)
+            self._transport.post(self._path, {"kill": True}, timeout=3.0)
 
     def output(self) -> Iterator[ExecOutput]:
         """Yield the output piece by piece. The last piece has the exit code."""
         for number in itertools.count():
-            piece: ExecOutput = _retry_during_outage(
-                self._transport.get, f"{self._path}/output", number=number
-            )
+            piece: ExecOutput = _retry_during_outage(self._transport.get, self._path, number=number)
             if piece["stdout"] or piece["stderr"] or piece["exit_code"] is not None:
                 yield piece
             if piece["exit_code"] is not None:
@@ -87,9 +85,7 @@ class ExecHandle:
 
     def _post_input(self, body: dict[str, Any]) -> int:
         """Send a message, and return how many bytes of input the command has accepted in all."""
-        return int(
-            _retry_during_outage(self._transport.post, f"{self._path}/input", body)["accepted"]
-        )
+        return int(_retry_during_outage(self._transport.post, self._path, body)["accepted"])
 
     def _send_controls_and_heartbeats(self) -> None:
         """Send the queued interrupts and resizes, and a heartbeat whenever there are none.

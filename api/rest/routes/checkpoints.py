@@ -64,54 +64,26 @@ def checkpoint(
     )
 
 
-@router.post(
-    "/{step}/verify",
-    summary="Verify a checkpoint",
-)
+@router.post("/{step}/{action}", summary="Verify, pin or unpin a checkpoint")
 @threads.in_own_lane
-def verify(use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
-    """Reads every byte of the checkpoint, which may take minutes.
+def act_on_checkpoint(
+    use_cases: InjectedUseCases,
+    ref: JobRefParam,
+    step: StepParam,
+    action: Annotated[Literal["verify", "pin", "unpin"], Path(description="verify, pin or unpin.")],
+) -> schemas.Checkpoint:
+    """`verify` reads every byte, which may take minutes. `problem` then describes any damage, and
+    jobs never start from a damaged checkpoint.
 
-    `problem` describes any damage. Jobs never start from a damaged
-    checkpoint.
+    After `pin`, KeepStep removes neither the checkpoint nor its job. `unpin` returns 409 while
+    another job needs the checkpoint. All three are idempotent.
     """
-    return serialize_checkpoint(
-        use_cases.checkpoints.verify_checkpoint(*_resolve_job_and_step(use_cases, ref, step))
-    )
-
-
-@router.post(
-    "/{step}/pin",
-    summary="Pin a checkpoint",
-)
-@threads.in_own_lane
-def pin(use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
-    """KeepStep will not remove this checkpoint until you unpin it.
-
-    Its job cannot be deleted either. Idempotent.
-    """
-    return serialize_checkpoint(
-        use_cases.checkpoints.pin_checkpoint(
-            *_resolve_job_and_step(use_cases, ref, step), pinned=True
-        )
-    )
-
-
-@router.post(
-    "/{step}/unpin",
-    summary="Unpin a checkpoint",
-)
-@threads.in_own_lane
-def unpin(use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
-    """KeepStep may remove this checkpoint again.
-
-    Returns 409 while another job needs it. Idempotent.
-    """
-    return serialize_checkpoint(
-        use_cases.checkpoints.pin_checkpoint(
-            *_resolve_job_and_step(use_cases, ref, step), pinned=False
-        )
-    )
+    job_id, number = _resolve_job_and_step(use_cases, ref, step)
+    if action == "verify":
+        record = use_cases.checkpoints.verify_checkpoint(job_id, number)
+    else:
+        record = use_cases.checkpoints.pin_checkpoint(job_id, number, pinned=action == "pin")
+    return serialize_checkpoint(record)
 
 
 @router.get(

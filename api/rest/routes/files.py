@@ -16,19 +16,12 @@ from api.http.streaming import GuardedStreamResponse
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 from keepstep import schemas
 from orchestrator.services.jobs.results.files import JobFileEntry, JobFileReader
-from orchestrator.use_cases import UseCases
 
 router = APIRouter(
     prefix="/jobs/{ref}/files",
     tags=["files"],
     responses=error_responses(404, 409, 422),
 )
-FilePath = Annotated[
-    str,
-    Query(
-        min_length=1, max_length=4096, description="As in the list of files, 1 to 4096 characters."
-    ),
-]
 DownloadPath = Annotated[
     str,
     Query(
@@ -67,6 +60,13 @@ async def files(
     path: PathPrefixParam = "",
     limit: FileLimitParam = 50,
     cursor: FileCursorParam = None,
+    checksums: Annotated[
+        bool,
+        Query(
+            description="true or false: read the files that have no stored `xxh3`, and compute it. "
+            "That may take minutes."
+        ),
+    ] = False,
 ) -> Page[schemas.File]:
     """The stored outputs, the working directory and `KEEPSTEP_CHECKPOINT_DIR`, sorted by path.
 
@@ -75,17 +75,25 @@ async def files(
     If `path` contains such a folder, the answer is 409 `files_damaged`.
     """
     last_listed_path = _decode_cursor(cursor)
-
-    def list_remaining_files() -> list[JobFileEntry]:
-        all_files = use_cases.files_of(use_cases.jobs.job(ref)).list_files_below(path)
-        return [file for file in all_files if file.path > last_listed_path]
-
-    remaining = await STORAGE.run_with_timeout(list_remaining_files)
-    items = [
-        schemas.File(path=file.path, bytes=file.bytes, xxh3=file.xxh3) for file in remaining[:limit]
-    ]
+    source = await STORAGE.run_with_timeout(lambda: use_cases.files_of(use_cases.jobs.job(ref)))
+    all_files = await STORAGE.run_with_timeout(source.list_files_below, path)
+    remaining = [file for file in all_files if file.path > last_listed_path]
+    items = []
+    for file in remaining[:limit]:
+        xxh3 = file.xxh3
+        if checksums and xxh3 is None:
+            xxh3 = await _compute_checksum(source, file)
+        items.append(schemas.File(path=file.path, bytes=file.bytes, xxh3=xxh3))
     next_cursor = items[-1]["path"].encode().hex() if len(remaining) > limit else None
     return Page[schemas.File](items=items, next_cursor=next_cursor)
+
+
+async def _compute_checksum(source: JobFileReader, file: JobFileEntry) -> str:
+    await STORAGE.run_with_timeout(source.check, file)
+    digest = xxhash.xxh3_64()
+    async for chunk in threads.DOWNLOADS.iterate(source.read(file, 0, file.bytes)):
+        digest.update(chunk)
+    return digest.hexdigest()
 
 
 def _decode_cursor(cursor: str | None) -> str:
@@ -103,18 +111,6 @@ def _decode_cursor(cursor: str | None) -> str:
                 )
             ]
         ) from None
-
-
-@router.get("/checksum", summary="Get the checksum of a file")
-async def checksum(use_cases: InjectedUseCases, ref: JobRefParam, path: FilePath) -> schemas.File:
-    """Reads the whole file if the list has no `xxh3` for it, which may take minutes."""
-    source, file = await STORAGE.run_with_timeout(_find_checked_file, use_cases, ref, path)
-    digest = xxhash.xxh3_64()
-    # Only some files have a stored checksum. Compute it for the others.
-    if file.xxh3 is None:
-        async for chunk in threads.DOWNLOADS.iterate(source.read(file, 0, file.bytes)):
-            digest.update(chunk)
-    return schemas.File(path=file.path, bytes=file.bytes, xxh3=file.xxh3 or digest.hexdigest())
 
 
 @router.get(
@@ -207,15 +203,6 @@ def _content_disposition(name: str) -> str:
     """
     plain = re.sub(r"[^\w .,=+@()-]", "_", name, flags=re.ASCII)
     return f"attachment; filename=\"{plain}\"; filename*=UTF-8''{quote(name, safe='')}"
-
-
-def _find_checked_file(
-    use_cases: UseCases, ref: str, path: str
-) -> tuple[JobFileReader, JobFileEntry]:
-    source = use_cases.files_of(use_cases.jobs.job(ref))
-    file = source.get(path)
-    source.check(file)
-    return source, file
 
 
 def _parse_range(header: str, size: int) -> tuple[int, int] | None:

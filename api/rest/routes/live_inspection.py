@@ -97,6 +97,9 @@ class InputRequest(RequestBody):
     )
     close: bool = Field(False, description="true: the input ends after `data`.")
     interrupt: bool = Field(False, description="true: send SIGINT.")
+    kill: bool = Field(
+        False, description="true: kill the command and all that it has started, and send nothing."
+    )
     terminal: TerminalRequest | None = Field(
         None, description="{rows, columns}: the new size of the window."
     )
@@ -147,8 +150,8 @@ def open_exec(
 
 
 @router.post(
-    "/execs/{exec_id}/input",
-    summary="Send input to a command",
+    "/execs/{exec_id}",
+    summary="Send input or a signal to a command",
     responses=error_responses(413),
 )
 @threads.in_own_lane
@@ -159,6 +162,9 @@ def write_exec(
     asked: InputRequest,
 ) -> schemas.ExecInput:
     """The command may accept only a part of `data`. Send the rest again."""
+    if asked.kill:
+        use_cases.inspection.end(ref, exec_id)
+        return schemas.ExecInput(accepted=asked.offset)
     exec_input = ExecInput(
         asked.offset,
         b64decode(asked.data),
@@ -169,7 +175,7 @@ def write_exec(
     return schemas.ExecInput(accepted=use_cases.inspection.write(ref, exec_id, exec_input))
 
 
-@router.get("/execs/{exec_id}/output", summary="Read the output of a command")
+@router.get("/execs/{exec_id}", summary="Read the output of a command")
 async def read_exec(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
@@ -193,10 +199,3 @@ async def read_exec(
         stderr=b64encode(output.stderr).decode(),
         exit_code=output.exit_code,
     )
-
-
-@router.delete("/execs/{exec_id}", summary="End a command", status_code=204)
-@threads.in_own_lane
-def end_exec(use_cases: InjectedUseCases, ref: JobRefParam, exec_id: ExecId) -> None:
-    """Kills the command and all that it has started."""
-    use_cases.inspection.end(ref, exec_id)

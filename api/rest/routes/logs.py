@@ -18,6 +18,7 @@ from orchestrator.core.model.entities import Job
 from orchestrator.core.spec.sections import MAX_WORLD_SIZE
 
 router = APIRouter(prefix="/jobs/{ref}", tags=["logs"])
+TEXT = "text/plain; charset=utf-8"
 ANSWER = (
     "Plain text. With `Accept: text/event-stream`, a stream of the events `log`, `job` and `end`"
 )
@@ -74,6 +75,15 @@ async def logs(
             )
         ),
     ] = False,
+    preparation: Annotated[
+        bool,
+        Query(
+            description=(
+                "true or false: instead of the ranks' output, send that of uv and `runtime.setup` "
+                "on each node, as plain text. The other parameters then have no effect."
+            )
+        ),
+    ] = False,
     accept: Annotated[str, Header(include_in_schema=False)] = "",
     last_event_id: Annotated[
         str | None,
@@ -96,6 +106,11 @@ async def logs(
     null if that is unknown.
     """
     job = await run_in_threadpool(use_cases.jobs.job, ref)
+    if preparation:
+        chunks = threads.storage_lane(job.spec.checkpoint.storage).iterate(
+            read_preparation_log(use_cases.folder_of(job))
+        )
+        return GuardedStreamResponse(await log_stream.prefetch_first_chunk(chunks), media_type=TEXT)
     _require_rank_and_generation(job, rank, generation)
 
     def reload_job() -> Job:
@@ -119,31 +134,7 @@ async def logs(
     )
     if wants_events:
         return streaming.sse_response(source)
-    return GuardedStreamResponse(source, media_type="text/plain; charset=utf-8")
-
-
-@router.get(
-    "/logs/preparation",
-    summary="Read how a job's nodes were prepared",
-    response_class=GuardedStreamResponse,
-    responses={
-        200: {"description": "Plain text", "content": {"text/plain": {}}},
-        **error_responses(404, 409, 422),
-    },
-)
-async def preparation(use_cases: InjectedUseCases, ref: JobRefParam) -> GuardedStreamResponse:
-    """Returns the output of uv and `runtime.setup` from each node and attempt, oldest first.
-
-    Empty if there was nothing to prepare.
-    """
-    job = await run_in_threadpool(use_cases.jobs.job, ref)
-    source = threads.storage_lane(job.spec.checkpoint.storage).iterate(
-        read_preparation_log(use_cases.folder_of(job))
-    )
-    # Read the first chunk now, while an error can still set the response's status.
-    return GuardedStreamResponse(
-        await log_stream.prefetch_first_chunk(source), media_type="text/plain; charset=utf-8"
-    )
+    return GuardedStreamResponse(source, media_type=TEXT)
 
 
 def _require_rank_and_generation(job: Job, rank: int | None, generation: int | None) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Annotated
 
 from fastapi import APIRouter, Query, Response
@@ -14,7 +13,7 @@ from api.http.pagination import Page
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 from keepstep import schemas
 from keepstep.protocol.status_page import MAX_STEP
-from orchestrator.services.jobs.results.metric_history import POINTS, CurvesByName, MetricHistory
+from orchestrator.services.jobs.results.metric_history import POINTS
 
 router = APIRouter(
     prefix="/jobs/{ref}/metrics",
@@ -44,31 +43,13 @@ async def metric_curves(
     points: Annotated[
         int, Query(ge=1, le=10_000, description="Maximum number of points per metric, 1 to 10000.")
     ] = POINTS,
-) -> Response:
-    """One series per metric across all attempts and restarts, ordered by name.
-
-    A repeated step appears once, with its newest value.
-    Metrics without a value in the range are left out. The answer is always a single page with at
-    most 100,000 points.
-    """
-    return await _build_response(
-        use_cases,
-        ref,
-        lambda history: (
-            history.curves(_parse_metric_names(names), from_step, to_step, points),
-            None,
+    export: Annotated[
+        bool,
+        Query(
+            description="true or false: send every value from `from_step` on, and ignore `to_step` "
+            "and `points`."
         ),
-    )
-
-
-@router.get(
-    "/values", summary="Export every value of a job's metrics", response_model=Page[schemas.Metric]
-)
-async def metric_values(
-    use_cases: InjectedUseCases,
-    ref: JobRefParam,
-    names: MetricNamesParam = None,
-    from_step: FromStep = 0,
+    ] = False,
     cursor: Annotated[
         int,
         Query(
@@ -76,40 +57,35 @@ async def metric_values(
         ),
     ] = 0,
 ) -> Response:
-    """Each page continues the series of the previous one, with up to 65,536 points.
+    """One series per metric across all attempts and restarts, ordered by name.
 
-    A page may be empty even though more follow.
+    A repeated step appears once, with its newest value.
+    Metrics without a value in the range are left out. The answer is a single page with at most
+    100,000 points. With `export`, each page continues the series of the previous one, with up to
+    65,536 points, and may be empty even though more follow.
     """
-    return await _build_response(
-        use_cases,
-        ref,
-        lambda history: history.values(_parse_metric_names(names), max(from_step, cursor)),
+    job = await run_in_threadpool(use_cases.jobs.job, ref)
+    wanted = _parse_metric_names(names)
+
+    def build_json() -> str:
+        history = use_cases.metrics_of(job)
+        next_step = None
+        if export:
+            curves, next_step = history.values(wanted, max(from_step, cursor))
+        else:
+            curves = history.curves(wanted, from_step, to_step, points)
+        items = [schemas.Metric(name=name, points=series) for name, series in curves.items()]
+        next_cursor = None if next_step is None else str(next_step)
+        # Skip pydantic's validation, which would copy every point.
+        page = Page[schemas.Metric].model_construct(items=items, next_cursor=next_cursor)
+        return page.model_dump_json()
+
+    return Response(
+        await threads.storage_lane(job.spec.checkpoint.storage).run_with_timeout(build_json),
+        media_type="application/json",
     )
 
 
 def _parse_metric_names(names: list[str] | None) -> set[str]:
     """Split texts at their commas. Each whole text counts too, because a name may have commas."""
     return {name for text in names or () for name in (text, *text.split(",")) if name}
-
-
-async def _build_response(
-    use_cases: InjectedUseCases,
-    ref: str,
-    read: Callable[[MetricHistory], tuple[CurvesByName, int | None]],
-) -> Response:
-    """Answer with a page of metrics. ``read`` returns the curves, and the next page's step."""
-    job = await run_in_threadpool(use_cases.jobs.job, ref)
-
-    def build_json() -> str:
-        curves, next_step = read(use_cases.metrics_of(job))
-        items = [schemas.Metric(name=name, points=points) for name, points in curves.items()]
-        cursor = None if next_step is None else str(next_step)
-        # Skip pydantic's validation, which would copy every point.
-        return (
-            Page[schemas.Metric].model_construct(items=items, next_cursor=cursor).model_dump_json()
-        )
-
-    return Response(
-        await threads.storage_lane(job.spec.checkpoint.storage).run_with_timeout(build_json),
-        media_type="application/json",
-    )

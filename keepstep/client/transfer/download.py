@@ -122,11 +122,7 @@ class FileDownloader:
         # The list has no checksum for this file. The server must read it all to compute one, which
         # may take minutes.
         if file["xxh3"] is None:
-            file = self._retry_during_outage(
-                lambda: self.transport().get_within(
-                    f"{self.route}/checksum", NO_READ_TIMEOUT, path=file["path"]
-                )
-            )
+            file = self._fetch_checksum(file["path"])
         # Work through a descriptor of the folder, so that no link that a job has planted can
         # redirect us.
         with enter_target_folder(self.trusted_folder, target.parent) as folder_fd:
@@ -135,6 +131,17 @@ class FileDownloader:
             else:
                 self._download(file, folder_fd, target)
         return file
+
+    def _fetch_checksum(self, path: str) -> File:
+        page = self._retry_during_outage(
+            lambda: self.transport().get_within(
+                self.route, NO_READ_TIMEOUT, path=path, checksums=True, limit=1
+            )
+        )
+        files: list[File] = page["items"]
+        if not files or files[0]["path"] != path:
+            raise DownloadDamaged(f"the job has removed {path}. Run the download again")
+        return files[0]
 
     def _download(self, file: File, folder_fd: int | None, target: Path) -> None:
         """Download into a hidden file, or continue one, and rename it to ``target`` if intact."""

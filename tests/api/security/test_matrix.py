@@ -13,7 +13,7 @@ from tests.api.conftest import Running
 from tests.api.security.conftest import Team
 
 ROLES = ("viewer", "submitter", "operator", "admin")
-VALUES = {"sha256": "a" * 64, "name": "x", "token_id": "x", "exec_id": "x"}
+VALUES = {"action": "pin", "sha256": "a" * 64, "name": "x", "token_id": "x", "exec_id": "x"}
 NODE_VERBS = ("cordon", "drain", "uncordon", "check", "clear")
 
 
@@ -74,7 +74,7 @@ def test_each_route_refuses_who_may_not(team: Team, role: str, of_pages: bool) -
         else:
             body = {"fault": "kill"} if path.endswith("drills") else {"max_cost": None} if template.endswith("{ref}") else {}
             answer = client.request(
-                method, team.server.address + path, json=body, params={"path": "x"} if re.search("/(checksum|files/download)", path) else {}
+                method, team.server.address + path, json=body, params={"path": "x"} if "/files/download" in path else {}
             )
         hidden = answer.status_code == 404 and "o job has the id" in answer.text
         found = "forbidden" if answer.status_code == 403 else "hidden" if hidden else "allowed"

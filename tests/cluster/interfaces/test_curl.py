@@ -97,6 +97,6 @@ def test_the_examples_that_need_ranks(server: Server) -> None:
     job.wait_step(1, 200)
     job.wait_state("RUNNING")
     opened = server.post(f"/jobs/{job.id}/execs", BODIES["ExecRequest"]).raise_for_status().json()
-    send_input = f"/jobs/{job.id}/execs/{opened['id']}/input"
+    send_input = f"/jobs/{job.id}/execs/{opened['id']}"
     wait_for("the input is accepted", lambda: server.post(send_input, BODIES["InputRequest"]).json()["accepted"])
     assert (hello.wait()["state"], hello.log(0)) == ("SUCCEEDED", "hello\n")

@@ -44,7 +44,7 @@ def submit(server: Server, version: str, script: str = SCRIPT, env: dict[str, st
 
 
 def preparation(job: Job) -> str:
-    return job.server.http.get(f"/api/v1/jobs/{job.id}/logs/preparation").raise_for_status().text
+    return job.server.http.get(f"/api/v1/jobs/{job.id}/logs?preparation=true").raise_for_status().text
 
 
 def test_two_pythons_and_two_versions_of_a_package_survive_a_kill(server: Server) -> None:

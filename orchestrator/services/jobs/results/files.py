@@ -133,18 +133,11 @@ class JobFileReader:
                 stored_at = f"{index.FOLDER}/{index.DATA}/{version.data}"
                 yield JobFileEntry(path, version.bytes, version.xxh3, stored_at)
 
-    def get(self, path: str) -> JobFileEntry:
-        """Return the file at ``path``.
+    def find(self, path: str) -> list[JobFileEntry]:
+        """Return the file at ``path``, or the files of that folder.
 
         Raises NotFoundError ``file_not_found``, and like ``list_files_below``.
         """
-        found = next((file for file in self.list_files_below(path) if file.path == path), None)
-        if found:
-            return found
-        raise self._build_not_found_error(path)
-
-    def find(self, path: str) -> list[JobFileEntry]:
-        """Return the file at ``path``, or the files of that folder. Raises like ``get``."""
         found = self.list_files_below(path) if path else []
         if not found:
             raise self._build_not_found_error(path)

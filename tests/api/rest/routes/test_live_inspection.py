@@ -10,11 +10,11 @@ def test_bad_requests_name_their_problem(server: Running) -> None:
     assert server.http.get(f"{url}/stacks").json()["code"] == "job_not_running"
     assert server.http.post(f"{url}/execs", json={}).json()["code"] == "job_not_running"
     for exec_id in ("x", f"1-0-{'0' * 32}"):
-        assert server.http.get(f"{url}/execs/{exec_id}/output").json()["code"] == "exec_not_found"
+        assert server.http.get(f"{url}/execs/{exec_id}").json()["code"] == "exec_not_found"
     for path, body, field in (
         ("execs", {"command": ["a\0"]}, "command"),
         ("execs", {"command": ["a" * 20_000]}, "command"),
         ("execs", {"terminal": {"rows": 1, "columns": 70_000}}, "terminal.columns"),
-        ("execs/x/input", {"data": "é"}, "data"),
+        ("execs/x", {"data": "é"}, "data"),
     ):
         assert [error["field"] for error in server.http.post(f"{url}/{path}", json=body).json()["errors"]] == [field]
