@@ -407,7 +407,6 @@ def run_control_loops(control: ControlPlane, keep_days: float | None) -> Iterato
     with ExitStack() as stack:
         retention = RetentionLoop(
             control.deletion,
-            control.references,
             control.store,
             control.bundles,
             control.clock,

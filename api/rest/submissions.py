@@ -133,7 +133,6 @@ async def store_code(use_cases: UseCases, code: StagedBundle) -> None:
             use_cases.bundles.store(code.sha256, code.path)
 
     await threads.BUNDLES.run_within(STORE_S, store)
-    await run_in_threadpool(use_cases.ownership.record_content_sent, code.sha256)
 
 
 def validate_spec(fields: dict[str, Any]) -> JobSpec:

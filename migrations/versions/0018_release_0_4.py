@@ -36,6 +36,8 @@ def upgrade() -> None:
     _turn_uploads_into_paths()
     op.execute("ALTER TABLE jobs DROP COLUMN estimated_start_at")
     _merge_node_columns()
+    _merge_owners()
+    _merge_gpu_samples()
     op.add_column("jobs", sa.Column("first_job_id", sa.Text))
     _merge_stop_columns()
     _label_periods()  # last, because it copies the labels that other steps add
@@ -180,6 +182,35 @@ def _rename_wish(part: dict[str, Any]) -> dict[str, Any]:
     if "wish" in part and ("owner" in part or "address" in part):  # a cordon or a worker
         part["desired"] = part.pop("wish")
     return part
+
+
+def _merge_owners() -> None:
+    """Store the bytes that count for a user in their row as an owner. Both mean that they sent it."""
+    op.add_column("owners", sa.Column("bytes", sa.BigInteger, nullable=False, server_default="0"))
+    op.execute(
+        "INSERT INTO owners (item, owner, bytes) SELECT item, 'user:' || \"user\", bytes FROM stored_items WHERE true "
+        "ON CONFLICT (item, owner) DO UPDATE SET bytes = excluded.bytes"
+    )
+    op.drop_table("stored_items")
+
+
+def _merge_gpu_samples() -> None:
+    op.create_table(
+        "gpu_samples",
+        sa.Column("node", sa.Text),
+        sa.Column("job_id", sa.Text),
+        sa.Column("slot", sa.BigInteger, nullable=False),
+        sa.Column("sample", sa.Text, nullable=False),
+        sa.ForeignKeyConstraint(["node"], ["nodes.name"], name="fk_gpu_samples_node", ondelete="CASCADE"),
+        sa.ForeignKeyConstraint(["job_id"], ["jobs.id"], name="fk_gpu_samples_job_id", ondelete="CASCADE"),
+        sa.UniqueConstraint("node", "slot", name="uq_gpu_samples_node_slot"),
+        sa.UniqueConstraint("job_id", "slot", name="uq_gpu_samples_job_id_slot"),
+    )
+    for table, column, owners in (("node_gpu_samples", "node", "name FROM nodes"), ("job_gpu_samples", "job_id", "id FROM jobs")):
+        op.execute(
+            f"INSERT INTO gpu_samples ({column}, slot, sample) SELECT owner, slot, sample FROM {table} WHERE owner IN (SELECT {owners})"
+        )
+        op.drop_table(table)
 
 
 def _turn_uploads_into_paths() -> None:

@@ -303,22 +303,18 @@ NODES = Table(
 )
 
 
-def _gpu_samples(name: str, owner: str) -> Table:
-    """Return a table of GPU samples. ``owner`` is the key column of their node or job.
+# Each node and each job has a fixed number of slots, so a new sample overwrites an old one.
+GPU_SAMPLES = Table(
+    "gpu_samples",
+    METADATA,
+    Column("node", Text, ForeignKey("nodes.name", ondelete="CASCADE")),  # null for a job's sample
+    Column("job_id", Text, ForeignKey("jobs.id", ondelete="CASCADE")),  # null for a node's sample
+    _number("slot"),
+    _json("sample"),
+    UniqueConstraint("node", "slot"),
+    UniqueConstraint("job_id", "slot"),
+)
 
-    Each node or job has a fixed number of slots, so a new sample overwrites an old one.
-    """
-    return Table(
-        name,
-        METADATA,
-        Column("owner", Text, ForeignKey(owner, ondelete="CASCADE"), primary_key=True),
-        Column("slot", BigInteger, primary_key=True, autoincrement=False),
-        _json("sample"),
-    )
-
-
-NODE_GPU_SAMPLES = _gpu_samples("node_gpu_samples", "nodes.name")
-JOB_GPU_SAMPLES = _gpu_samples("job_gpu_samples", "jobs.id")
 
 NODE_EVENTS = Table(
     "node_events",
@@ -462,16 +458,10 @@ OWNERS = Table(
     METADATA,
     Column("item", Text, primary_key=True),
     Column("owner", Text, primary_key=True),
+    # What counts against the limit of a user who has sent it.
+    Column("bytes", BigInteger, nullable=False, server_default="0"),
 )
 
-# The bundles that count against each user's limit.
-STORED_ITEMS = Table(
-    "stored_items",
-    METADATA,
-    Column("user", Text, primary_key=True),
-    Column("item", Text, primary_key=True),
-    _number("bytes"),
-)
 
 AUDIT = Table(
     "audit",

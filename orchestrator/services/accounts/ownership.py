@@ -23,26 +23,14 @@ class OwnershipService(ScopedService):
     def __init__(self, store: SqlProjects) -> None:
         self._store = store
 
-    def _list_owner_names(self, permission: Permission) -> set[str] | None:
-        """Return the owners whose items the principal has this permission for.
-
-        These are the user and their projects. None means all owners.
-        """
-        projects = self.principal.list_permitted_projects(permission)
-        if projects is None:
-            return None
-        return {f"user:{self.principal.user}", *(f"project:{name}" for name in projects)}
-
-    def record_content_sent(self, item: str) -> None:
-        """Note that the principal has proved to have the content."""
-        if self._list_owner_names(Permission.RUN) is not None:  # else they may use all items
-            self._store.add_owner([item], f"user:{self.principal.user}")
-
     def add_project_as_owner(self, spec: JobSpec, project: str) -> None:
         """Make a project an owner of the bundle that its new job uses."""
         if spec.bundle:
-            self._store.add_owner([spec.bundle], f"project:{project}")
+            self._store.add_owner(spec.bundle, project)
 
     def may_use(self, item: str) -> bool:
-        owner_names = self._list_owner_names(Permission.RUN)
-        return owner_names is None or not owner_names.isdisjoint(self._store.owners(item))
+        projects = self.principal.list_permitted_projects(Permission.RUN)
+        if projects is None:  # all projects
+            return True
+        owners = {f"user:{self.principal.user}", *(f"project:{name}" for name in projects)}
+        return not owners.isdisjoint(self._store.owners(item))

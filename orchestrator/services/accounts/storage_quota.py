@@ -28,18 +28,15 @@ class StorageQuota:
 
     @contextmanager
     def storing(self, item: str, size: int) -> Iterator[None]:
-        """Count an item that the block stores. Raises RefusedError ``storage_limit``."""
-        if self._is_limited:
-            self._require_growth(size - self._store.of_item(self._user, item))
-        yield
-        if self._is_limited:
-            self._store.set(self._user, item, size)
+        """Count an item that the block stores, and let its sender use it.
 
-    def _require_growth(self, growth: int) -> None:
-        if growth <= 0:
-            return
-        problem = self._limits.explain_full_storage(
-            self._user, self._store.total(self._user) + growth
-        )
-        if problem:
-            raise RefusedError("storage_limit", problem)
+        Raises RefusedError ``storage_limit``.
+        """
+        if self._is_limited and not self._store.is_counted(self._user, item):
+            total_bytes = self._store.total(self._user) + size
+            problem = self._limits.explain_full_storage(self._user, total_bytes)
+            if problem:
+                raise RefusedError("storage_limit", problem)
+        yield
+        if self._is_limited:  # admins may use all items
+            self._store.set(self._user, item, size)

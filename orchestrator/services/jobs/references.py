@@ -132,10 +132,6 @@ class DataReferences(ScopedService):
         )
         self._refuse_if_needed(f"damage the checkpoint of step {checkpoint.step}", dependents)
 
-    def list_needed_sources(self) -> set[str]:
-        """Return the ``source`` of every reference that still holds."""
-        return self._store.references.list_needed_sources()
-
     def _refuse_if_needed(self, action: str, dependents: Sequence[DependentJob]) -> None:
         """Raise RefusedError if there are dependents.
 

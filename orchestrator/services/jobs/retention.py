@@ -21,7 +21,6 @@ from orchestrator.adapters.storage.bundles import BundleStore
 from orchestrator.errors import NotFoundError, RefusedError, Unavailable, UnreadableRecordError
 from orchestrator.ports import WallClock
 from orchestrator.services.jobs.deletion import DeletionService
-from orchestrator.services.jobs.references import DataReferences
 from workers.system.background import background_loop
 
 _log = logging.getLogger(__name__)
@@ -40,7 +39,6 @@ class RetentionLoop:
     def __init__(
         self,
         deletion: DeletionService,
-        references: DataReferences,
         store: SqlStore,
         bundles: BundleStore,
         clock: WallClock,
@@ -48,7 +46,6 @@ class RetentionLoop:
         keep_days: float | None,
     ) -> None:
         self._deletion = deletion
-        self._references = references
         self._store = store
         self._bundles = bundles
         self._clock = clock
@@ -77,12 +74,12 @@ class RetentionLoop:
         old_bundles = self._bundles.older_than(untouched_since)
         if not old_bundles:
             return
-        list_needed = self._references.list_needed_sources
+        list_needed = self._store.references.list_needed_bundles
         for sha in sorted(old_bundles - list_needed()):
             # Ask again for each bundle, because storage may have refused to reset the age for a
             # new job.
             if sha not in list_needed() and self._bundles.remove_older(sha, untouched_since):
-                self._store.projects.forget([sha])
+                self._store.projects.forget(sha)
                 _log.info("removed bundle %s, which no job uses", sha)
 
     def _delete_jobs(self, ids: list[str], why: str) -> None:

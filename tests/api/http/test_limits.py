@@ -156,7 +156,8 @@ def test_parameters_that_no_route_takes_are_refused(server: Running) -> None:
         for name in ("stat", "labels")
     ]
     for method, path, known in [
-        ("GET", f"jobs/{job}?limit=5", "none"), ("GET", f"jobs/{job}/logs?ranks=0", "rank, generation, tail, follow, timestamps, preparation"),
+        ("GET", f"jobs/{job}?limit=5", "none"),
+        ("GET", f"jobs/{job}/logs?ranks=0", "rank, generation, tail, follow, timestamps, preparation"),
         ("GET", f"jobs/{job}/events?follow=true", "limit, cursor, newest_first"), ("POST", f"jobs/{job}/cancel?grace_s=0", "none"),
         ("DELETE", f"jobs/{job}?force=1", "none"), ("HEAD", f"bundles/{'0' * 64}?x", "none"),
     ]:  # fmt: skip

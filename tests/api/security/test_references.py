@@ -69,7 +69,6 @@ def expire(server: Running) -> None:
         connection.execute(update(EVENTS).values(at=1.0))
     RetentionLoop(
         control.deletion,
-        control.references,
         control.store,
         control.bundles,
         control.clock,

@@ -39,9 +39,7 @@ class Yard:
 
     def look(self, keep_days: float | None) -> None:
         control = self.server.control
-        RetentionLoop(
-            control.deletion, control.references, control.store, control.bundles, SteadyClock(), lambda: self.leads, keep_days
-        ).once()
+        RetentionLoop(control.deletion, control.store, control.bundles, SteadyClock(), lambda: self.leads, keep_days).once()
 
     def ended_job(self, days_ago: float, **spec: object) -> str:
         job_id = str(self.server.submit(**spec)["id"])
@@ -196,7 +194,7 @@ def test_a_bundle_stays_for_the_job_that_is_about_to_name_it(yard: Yard, monkeyp
     """A client that finds its bundle on the server does not send it again; another one does not even ask."""
     asked_for, submitted = yard.bundle(b"1", days_ago=2), yard.bundle(b"2", days_ago=2)
     store = yard.server.control.store
-    names = store.references.list_needed_sources
+    names = store.references.list_needed_bundles
 
     def named() -> set[str]:
         before = names()
@@ -204,7 +202,7 @@ def test_a_bundle_stays_for_the_job_that_is_about_to_name_it(yard: Yard, monkeyp
         yard.server.submit(bundle=submitted)
         return before
 
-    monkeypatch.setattr(store.references, "list_needed_sources", named)
+    monkeypatch.setattr(store.references, "list_needed_bundles", named)
     yard.look(None)
     yard.server.submit(bundle=asked_for)
     assert yard.path(submitted).exists()
@@ -213,7 +211,7 @@ def test_a_bundle_stays_for_the_job_that_is_about_to_name_it(yard: Yard, monkeyp
 def test_a_bundle_that_storage_does_not_renew_stays_for_a_job_that_comes_meanwhile(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
     sha = yard.bundle(b"1", days_ago=2)
     store = yard.server.control.store
-    names = store.references.list_needed_sources
+    names = store.references.list_needed_bundles
 
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -225,6 +223,6 @@ def test_a_bundle_that_storage_does_not_renew_stays_for_a_job_that_comes_meanwhi
         return before
 
     monkeypatch.setattr(LocalFileSystem, "cp_file", full)
-    monkeypatch.setattr(store.references, "list_needed_sources", named)
+    monkeypatch.setattr(store.references, "list_needed_bundles", named)
     yard.look(None)
     assert yard.path(sha).exists()

@@ -80,7 +80,7 @@ class Jobs:
 
     def download(self, path: str) -> bytes:
         files = JobFileReader(self.spec.job_id, self.spec.storage_url, self.spec.outputs)
-        file = files.get(path)
+        (file,) = files.find(path)
         return b"".join(files.read(file, 0, file.bytes))
 
 

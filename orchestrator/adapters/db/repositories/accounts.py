@@ -12,7 +12,7 @@ from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.results import name_columns
 from orchestrator.adapters.db.rows import decode_columns, encode_row, escape_for_text_column
 from orchestrator.adapters.db.statements import insert_new
-from orchestrator.adapters.db.tables import OWNERS, PROJECTS, STORED_ITEMS, TARGETS, TOKENS, USERS
+from orchestrator.adapters.db.tables import OWNERS, PROJECTS, TARGETS, TOKENS, USERS
 from orchestrator.core.access.permissions import (
     ALL_PROJECTS,
     TokenRecord,
@@ -80,7 +80,6 @@ class SqlAccounts:
         """
         with write_transaction(self._engine) as connection:
             connection.execute(delete(OWNERS).where(OWNERS.c.owner == f"user:{name}"))
-            connection.execute(delete(STORED_ITEMS).where(STORED_ITEMS.c.user == name))
             connection.execute(delete(TARGETS).where(TARGETS.c.user == name))
             connection.execute(delete(TOKENS).where(TOKENS.c.user == name))
             connection.execute(delete(USERS).where(USERS.c.name == name))

@@ -7,15 +7,17 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from typing import Literal
 
 from pydantic import TypeAdapter
-from sqlalchemy import Connection, Table, select
+from sqlalchemy import Connection, select
 
 from orchestrator.adapters.db.statements import upsert
-from orchestrator.adapters.db.tables import JOB_GPU_SAMPLES, NODE_GPU_SAMPLES
+from orchestrator.adapters.db.tables import GPU_SAMPLES
 from orchestrator.core.insights.gpu_use import GpuSample, history_slot, summarize_gpus
 from workers.contract.health import GpuUsage, Usage
 
+OwnerColumn = Literal["node", "job_id"]
 _SAMPLE = TypeAdapter(GpuSample)
 
 
@@ -30,18 +32,21 @@ def add_samples(connection: Connection, usage: Mapping[str, Usage], at: float) -
         for gpu in gpus:
             if gpu.job_id is not None:
                 by_job[gpu.job_id].append(gpu)
-    _write_samples(connection, NODE_GPU_SAMPLES, by_node, at)
-    _write_samples(connection, JOB_GPU_SAMPLES, by_job, at)
+    _write_samples(connection, "node", by_node, at)
+    _write_samples(connection, "job_id", by_job, at)
 
 
-def read_samples(connection: Connection, table: Table, owner: str) -> list[GpuSample]:
+def read_samples(connection: Connection, column: OwnerColumn, owner: str) -> list[GpuSample]:
     """Return the samples of one node or job, oldest first."""
-    texts = connection.execute(select(table.c.sample).where(table.c.owner == owner)).scalars()
+    texts = connection.scalars(select(GPU_SAMPLES.c.sample).where(GPU_SAMPLES.c[column] == owner))
     return sorted(map(_SAMPLE.validate_json, texts), key=lambda sample: sample.at)
 
 
 def _write_samples(
-    connection: Connection, table: Table, by_owner: Mapping[str, Sequence[GpuUsage]], at: float
+    connection: Connection,
+    column: OwnerColumn,
+    by_owner: Mapping[str, Sequence[GpuUsage]],
+    at: float,
 ) -> None:
     """Save one sample for each node or job in ``by_owner``.
 
@@ -55,7 +60,7 @@ def _write_samples(
     }
     upsert(
         connection,
-        table,
-        [{"owner": owner, "slot": slot, "sample": text} for owner, text in samples.items()],
-        ("owner", "slot"),
+        GPU_SAMPLES,
+        [{column: owner, "slot": slot, "sample": text} for owner, text in samples.items()],
+        (column, "slot"),
     )

@@ -24,7 +24,6 @@ from orchestrator.adapters.db.tables import (
     INCIDENTS,
     META,
     NODE_EVENTS,
-    NODE_GPU_SAMPLES,
     NODES,
 )
 from orchestrator.core.insights.gpu_use import GpuSample
@@ -162,7 +161,7 @@ class SqlNodes:
 
     def gpu_history(self, name: str) -> list[GpuSample]:
         with read_transaction(self._engine) as connection:
-            return read_samples(connection, NODE_GPU_SAMPLES, name)
+            return read_samples(connection, "node", name)
 
     def save(self, plan: NodePlan, fence: int | None) -> None:
         """Save a plan's records, alarms and events. Raises VersionConflictError, LeaseLost.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from itertools import chain
 from secrets import randbelow
 from typing import Any
@@ -24,7 +24,6 @@ from orchestrator.adapters.db.tables import (
     META,
     OWNERS,
     PROJECTS,
-    STORED_ITEMS,
     TARGETS,
 )
 from orchestrator.core.model.projects import DEFAULT_PROJECT, Project
@@ -140,11 +139,10 @@ class SqlProjects:
     # An owner is "user:NAME" or "project:NAME". An item is the sha256 of a bundle, or the id of an
     # upload.
 
-    def add_owner(self, items: Iterable[str], owner: str) -> None:
-        rows = [{"item": item, "owner": owner} for item in items]
-        if rows:
-            with write_transaction(self._engine) as connection:
-                insert_new(connection, OWNERS, rows, ("item", "owner"))
+    def add_owner(self, item: str, project: str) -> None:
+        row = {"item": item, "owner": f"project:{project}"}
+        with write_transaction(self._engine) as connection:
+            insert_new(connection, OWNERS, [row], ("item", "owner"))
 
     def owners(self, item: str) -> set[str]:
         return {
@@ -152,12 +150,10 @@ class SqlProjects:
             for (owner,) in self._read_rows(select(OWNERS.c.owner).where(OWNERS.c.item == item))
         }
 
-    def forget(self, items: Collection[str]) -> None:
-        """Drop the owners and the counted bytes of bundles that were deleted."""
-        if items:
-            with write_transaction(self._engine) as connection:
-                connection.execute(delete(OWNERS).where(OWNERS.c.item.in_(items)))
-                connection.execute(delete(STORED_ITEMS).where(STORED_ITEMS.c.item.in_(items)))
+    def forget(self, item: str) -> None:
+        """Drop the owners and the counted bytes of a bundle that was deleted."""
+        with write_transaction(self._engine) as connection:
+            connection.execute(delete(OWNERS).filter_by(item=item))
 
     def _read_rows(self, query: Any) -> list[Any]:
         with read_transaction(self._engine) as connection:

@@ -36,7 +36,6 @@ from orchestrator.adapters.db.tables import (
     CHECKPOINTS,
     EVENTS,
     INCIDENTS,
-    JOB_GPU_SAMPLES,
     JOBS,
     LABELS,
 )
@@ -273,7 +272,7 @@ class JobQueries:
     def gpu_history(self, job_id: str) -> list[GpuSample]:
         """Return the samples of a job's GPUs, oldest first."""
         with read_transaction(self._engine) as connection:
-            return read_samples(connection, JOB_GPU_SAMPLES, job_id)
+            return read_samples(connection, "job_id", job_id)
 
     def last_timed_attempt(self, job_id: str) -> Attempt | None:
         """Return the newest attempt in which a rank measured its steps."""

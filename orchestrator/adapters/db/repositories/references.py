@@ -79,13 +79,10 @@ class SqlReferences:
             rows = connection.execute(query).mappings().all()
         return [job for columns in rows if (job := _parse_definition(dict(columns)))]
 
-    def list_needed_sources(self) -> set[str]:
+    def list_needed_bundles(self) -> set[str]:
+        query = select(REFERENCES.c.source).filter_by(kind=ReferenceKind.BUNDLE.value).distinct()
         with read_transaction(self._engine) as connection:
-            return set(
-                connection.scalars(
-                    select(REFERENCES.c.source).join(JOBS).where(_STILL_HOLDS).distinct()
-                )
-            )
+            return set(connection.scalars(query))
 
     def find_checkpoint_dependents(self, job_id: str, url: str) -> list[DependentJob]:
         with read_transaction(self._engine) as connection:

@@ -6,14 +6,13 @@ from sqlalchemy import Connection, Double, Engine, cast, func, select
 
 from orchestrator.adapters.db.engine import read_transaction, write_transaction
 from orchestrator.adapters.db.statements import upsert
-from orchestrator.adapters.db.tables import CHECKPOINTS, JOBS, STORED_ITEMS, USERS
+from orchestrator.adapters.db.tables import CHECKPOINTS, JOBS, OWNERS, USERS
 from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
 from orchestrator.errors import RefusedError
 
 _WAITING = (JobState.PENDING.value, JobState.SUSPENDED.value)
-_KEY = ("user", "item")
 
 
 class SqlStoredBytes:
@@ -29,15 +28,16 @@ class SqlStoredBytes:
         with read_transaction(self._engine) as connection:
             return _sum_stored_bytes(connection, user)
 
-    def of_item(self, user: str, item: str) -> int:
+    def is_counted(self, user: str, item: str) -> bool:
+        query = select(OWNERS.c.bytes).filter_by(item=item, owner=f"user:{user}")
         with read_transaction(self._engine) as connection:
-            return (
-                connection.scalar(select(STORED_ITEMS.c.bytes).filter_by(user=user, item=item)) or 0
-            )
+            return bool(connection.scalar(query))
 
     def set(self, user: str, item: str, size: int) -> None:
+        """Make the user an owner of the item, and count its bytes for them."""
+        row = {"item": item, "owner": f"user:{user}", "bytes": size}
         with write_transaction(self._engine) as connection:
-            upsert(connection, STORED_ITEMS, [{"user": user, "item": item, "bytes": size}], _KEY)
+            upsert(connection, OWNERS, [row], ("item", "owner"))
 
 
 def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) -> None:
@@ -59,7 +59,7 @@ def _count_waiting_jobs(connection: Connection, user: str) -> int:
 
 def _sum_stored_bytes(connection: Connection, user: str) -> float:
     """Return the bytes of a user's bundles and checkpoints."""
-    item_bytes = select(func.sum(STORED_ITEMS.c.bytes)).where(STORED_ITEMS.c.user == user)
+    item_bytes = select(func.sum(OWNERS.c.bytes)).where(OWNERS.c.owner == f"user:{user}")
     # The jobs themselves report the sizes of checkpoints, so we cannot trust those. Add them as
     # floats, because a sum of integers could overflow, and leave out negative ones.
     reported = cast(CHECKPOINTS.c.bytes, Double)

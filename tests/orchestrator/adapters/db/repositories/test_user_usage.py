@@ -39,5 +39,5 @@ def test_an_item_counts_for_each_sender_until_it_is_removed(store: SqlStore) -> 
     store.stored_bytes.set("ann", "bundle", 5)
     store.stored_bytes.set("bob", "large", 7)
     assert [store.stored_bytes.total(user) for user in ("ann", "bob")] == [2**41 + 5, 7]
-    store.projects.forget(["large"])
+    store.projects.forget("large")
     assert [store.stored_bytes.total(user) for user in ("ann", "bob")] == [5, 0]
