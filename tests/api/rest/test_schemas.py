@@ -41,7 +41,7 @@ def test_every_literal_of_an_answer_has_the_values_of_its_enum(server: Running) 
     fields = {
         (name, field): of for name in schemas if is_typeddict(vars(answers).get(name)) for field, of in schemas[name]["properties"].items()
     }
-    assert [key for key, schema in fields.items() if "'enum'" in str(schema)] == [("Condition", "owner"), ("Job", "kind")]
+    assert [key for key, schema in fields.items() if "'enum'" in str(schema)] == [("Condition", "owner")]
 
 
 def test_no_section_of_the_job_spec_has_the_name_of_an_answer() -> None:

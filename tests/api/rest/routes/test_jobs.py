@@ -271,7 +271,7 @@ def test_not_found_and_unavailable_errors(server: Running) -> None:
     assert (unavailable.status_code, unavailable.json()["code"]) == (503, "unavailable")
     assert int(unavailable.headers["Retry-After"]) > 0
     assert server.http.get("/api/v1/nowhere").json()["code"] == "no_such_route"
-    assert server.http.delete("/api/v1/jobs").json()["code"] == "method_not_allowed"
+    assert server.http.put("/api/v1/jobs").json()["code"] == "method_not_allowed"
 
 
 def test_drill_needs_a_running_job(server: Running) -> None:

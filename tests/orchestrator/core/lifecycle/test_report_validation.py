@@ -15,7 +15,8 @@ ROOT = Path(__file__).parents[4]
 
 
 def find_reasons(package: str) -> set[str]:
-    files = [file for file in (ROOT / package).rglob("*.py") if not {"cli", "client", "reasons.py"} & set(file.relative_to(ROOT).parts)]
+    only_readers = {"cli", "client", "studies", "reasons.py"}
+    files = [file for file in (ROOT / package).rglob("*.py") if not only_readers & set(file.relative_to(ROOT).parts)]
     return {name for file in files for name in re.findall(r"Reason\.([A-Z_0-9]+)", file.read_text())}
 
 
