@@ -18,7 +18,7 @@ def is_stopped(job: Job) -> bool:
     return (job.state, job.reason) == (JobState.SUSPENDED, "CostLimitReached")
 
 
-@pytest.mark.exhaustive
+@pytest.mark.slow
 def test_a_job_is_warned_and_suspended_and_resumes_with_a_higher_limit(lab: Lab) -> None:
     job = lab.until(lab.submit(max_cost=60.0, **LONG), is_stopped)
     lab.restart()

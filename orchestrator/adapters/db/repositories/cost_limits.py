@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from sqlalchemy import Engine, update
 
@@ -44,20 +44,25 @@ class SqlCostLimits:
         ``fence`` is the fencing token of the leading server's lease, or None for a user's request.
         Raises LeaseLost if another server leads now.
         """
+        changes: dict[str, Any] = {"cost_limit": limit}
+        new_version = {}
         if isinstance(owner, Job):
+            # The reconciler reads a job again only if its version rises.
+            changes["version"] = owner.version + 1
+            new_version["version"] = JOBS.c.version + 1
             table = JOBS
             is_owner = JOBS.c.id == owner.id
         else:
             table = PROJECTS
             is_owner = PROJECTS.c.name == owner.name
-        changed = replace(owner, cost_limit=limit)
+        changed = replace(owner, **changes)
         old_json = encode_row(table, owner, ["cost_limit"])["cost_limit"]
         new_json = encode_row(table, changed, ["cost_limit"])["cost_limit"]
-        # A job's version does not cover its limit, so compare the stored JSON itself.
+        # A project has no version, so compare the stored JSON itself.
         update_if_unchanged = (
             update(table)
             .where(is_owner, table.c.cost_limit == old_json)
-            .values(cost_limit=new_json)
+            .values(cost_limit=new_json, **new_version)
         )
         with write_transaction(self._engine) as connection:
             if fence is not None:
