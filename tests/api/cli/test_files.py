@@ -12,6 +12,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+import xxhash
 
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
@@ -185,3 +186,10 @@ def test_a_download_stays_in_a_folder_that_is_swapped_for_a_link(server: Running
     with Client() as client:
         client.download(job, None, folder.parent, swap)
     assert tree(tmp_path / "moved") == {"w": b"x"}
+
+
+@pytest.mark.parametrize(("checksums", "expected"), [(False, None), (True, xxhash.xxh3_64_hexdigest(b"{}"))])
+def test_a_missing_checksum_is_computed_only_on_request(server: Running, checksums: bool, expected: str | None) -> None:
+    job = job_with_outputs(server, FILES).name
+    page = server.http.get(f"/api/v1/jobs/{job}/files", params={"path": "work/out/config.json", "checksums": checksums}).json()
+    assert [file["xxh3"] for file in page["items"]] == [expected]

@@ -381,3 +381,11 @@ def test_cursor_round_trip() -> None:
     assert parse_cursor(str(cursor)) == cursor
     assert parse_cursor(str(LogStreamCursor(0, 0))) == LogStreamCursor(0, 0)
     assert json.dumps(str(cursor)) == '"a3.g12:0=123.45,7=n0.0"'
+
+
+def test_the_preparation_comes_instead_of_the_ranks(server: Running) -> None:
+    logs = Logs(server)
+    logs.write(b"of a rank\n")
+    (folder := logs.folder.with_name("preparation")).mkdir()
+    (folder / "1.log").write_text("of uv\n")
+    assert logs.read(preparation=True) == "of uv\n"

@@ -83,3 +83,12 @@ def test_a_bare_mount_point_takes_no_bundle_and_confirms_no_deletion(store: SqlS
     with pytest.raises(OSError, match="not mounted"):
         BundleStore(f"{home}/bundles", require).store("0" * 64, Path(__file__))
     assert not any(home.iterdir())
+
+
+def test_the_path_of_an_upload_moves_with_the_storage(store: SqlStore) -> None:
+    job = new_job(1)
+    inputs = {"upload": "/old/uploads/data-0123456789abcdef", "other": "/old/data"}
+    job = replace(job, spec=job.spec.model_copy(update={"inputs": inputs}))
+    store.add_job(job, submitted(job), None, "h")
+    store.set_storage("/new", before="/old")
+    assert store.job(job.id).spec.inputs == {"upload": "/new/uploads/data-0123456789abcdef", "other": "/old/data"}
