@@ -52,7 +52,6 @@ from orchestrator.services.accounts.job_users import JobUsers
 from orchestrator.services.accounts.ownership import OwnershipService
 from orchestrator.services.accounts.project_users import ProjectUsers
 from orchestrator.services.accounts.projects import ProjectService
-from orchestrator.services.accounts.storage_quota import StorageQuota
 from orchestrator.services.accounts.users import UserService
 from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from orchestrator.services.jobs.checkpoints import CheckpointService
@@ -141,7 +140,6 @@ class ControlPlane:
             ownership=OwnershipService(self.store.projects).acting_for(principal),
             audit=self.store.audit.page,
             receivers=self.receivers.acting_for(principal),
-            storage_quota=StorageQuota(self.store.stored_bytes, self.user_limits, principal),
         )
 
     def pass_age_s(self) -> float | None:

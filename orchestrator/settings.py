@@ -169,7 +169,7 @@ class ServerSettings(BaseSettings):
     user_storage_gb: float = Field(
         UserLimits.storage_gb,
         gt=0,
-        description="the most GB of code and checkpoints of one user",
+        description="the most GB of checkpoints of one user",
     )
 
     @property

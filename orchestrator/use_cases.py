@@ -20,7 +20,6 @@ from orchestrator.ports import WallClock
 from orchestrator.principal import Principal
 from orchestrator.services.accounts.ownership import OwnershipService
 from orchestrator.services.accounts.projects import ProjectService
-from orchestrator.services.accounts.storage_quota import StorageQuota
 from orchestrator.services.accounts.users import UserService
 from orchestrator.services.jobs.checkpoints import CheckpointService
 from orchestrator.services.jobs.deletion import DeletionService
@@ -87,7 +86,6 @@ class UseCases:
         [Mapping[str, str], float | None, int, str | None], tuple[list[AuditRecord], str | None]
     ]
     receivers: ReceiverService
-    storage_quota: StorageQuota
 
     def folder_of(self, job: Job) -> str:
         """Return the URL of the job's folder."""

@@ -123,16 +123,10 @@ async def stage_code(upload: IO[bytes]) -> AsyncIterator[StagedBundle]:
 
 
 async def store_code(use_cases: UseCases, code: StagedBundle) -> None:
-    """Store the bundle, and let its sender use it.
-
-    Raises RefusedError ``storage_limit``, Unavailable.
-    """
-
-    def store() -> None:
-        with use_cases.storage_quota.storing(code.sha256, code.path.stat().st_size):
-            use_cases.bundles.store(code.sha256, code.path)
-
+    """Store the bundle, and let its sender use it. Raises Unavailable."""
+    store = partial(use_cases.bundles.store, code.sha256, code.path)
     await threads.BUNDLES.run_within(STORE_S, store)
+    await run_in_threadpool(use_cases.ownership.add_sender_as_owner, code.sha256)
 
 
 def validate_spec(fields: dict[str, Any]) -> JobSpec:

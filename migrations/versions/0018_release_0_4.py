@@ -36,10 +36,10 @@ def upgrade() -> None:
     _turn_uploads_into_paths()
     op.execute("ALTER TABLE jobs DROP COLUMN estimated_start_at")
     _merge_node_columns()
-    _merge_owners()
     _merge_gpu_samples()
     op.add_column("jobs", sa.Column("first_job_id", sa.Text))
     _merge_stop_columns()
+    _simplify_accounts()
     _label_periods()  # last, because it copies the labels that other steps add
 
 
@@ -47,6 +47,13 @@ def _move_lease_to_meta() -> None:
     op.execute("INSERT INTO meta (key, value) SELECT 'fence', CAST(fence AS TEXT) FROM leases")
     op.execute("INSERT INTO meta (key, value) SELECT 'cluster', coalesce(cluster, '') FROM leases")
     op.drop_table("leases")
+
+
+def _simplify_accounts() -> None:
+    """Forget which token has created what, and how much code each user has sent."""
+    op.execute("ALTER TABLE tokens DROP COLUMN created_with")
+    op.execute("ALTER TABLE targets DROP COLUMN created_with")
+    op.drop_table("stored_items")
 
 
 def _label_periods() -> None:
@@ -184,16 +191,6 @@ def _rename_wish(part: dict[str, Any]) -> dict[str, Any]:
     return part
 
 
-def _merge_owners() -> None:
-    """Store the bytes that count for a user in their row as an owner. Both mean that they sent it."""
-    op.add_column("owners", sa.Column("bytes", sa.BigInteger, nullable=False, server_default="0"))
-    op.execute(
-        "INSERT INTO owners (item, owner, bytes) SELECT item, 'user:' || \"user\", bytes FROM stored_items WHERE true "
-        "ON CONFLICT (item, owner) DO UPDATE SET bytes = excluded.bytes"
-    )
-    op.drop_table("stored_items")
-
-
 def _merge_gpu_samples() -> None:
     op.create_table(
         "gpu_samples",
@@ -214,11 +211,10 @@ def _merge_gpu_samples() -> None:
 
 
 def _turn_uploads_into_paths() -> None:
-    """Name each upload by its path. Its owners stay, but it no longer counts toward a limit."""
+    """Name each upload by its path. Its owners stay."""
     op.drop_table("deleted_uploads")
     op.execute("DELETE FROM data_references WHERE source LIKE 'upload%'")
     op.execute("DELETE FROM owners WHERE owner LIKE 'sender%'")
-    op.execute("DELETE FROM stored_items WHERE item LIKE '%-%'")  # a bundle's hash has no dash
     connection = op.get_bind()
     storage = connection.scalar(sa.text("SELECT value FROM meta WHERE key = 'storage'"))
     if storage is None:  # no server has written to any storage

@@ -69,13 +69,13 @@ def test_an_upload_becomes_a_path(tmp_path: Path) -> None:
     assert inputs == ["s3://bucket/keepstep/uploads/data-0123456789abcdef"]
 
 
-def test_a_bundle_still_counts_for_its_sender(tmp_path: Path) -> None:
+def test_a_bundle_keeps_its_owners(tmp_path: Path) -> None:
     change = """
         INSERT INTO owners VALUES ('abc', 'user:ada'), ('abc', 'project:vision');
         INSERT INTO stored_items (user, item, bytes) VALUES ('ada', 'abc', 7);
     """
-    query = "SELECT owner || ' ' || bytes FROM owners WHERE item = 'abc' ORDER BY owner"
-    assert upgrade_with(tmp_path, change, query) == ["project:vision 0", "user:ada 7"]
+    query = "SELECT owner FROM owners WHERE item = 'abc' ORDER BY owner"
+    assert upgrade_with(tmp_path, change, query) == ["project:vision", "user:ada"]
 
 
 def test_a_job_keeps_its_history_of_gpu_use(tmp_path: Path) -> None:

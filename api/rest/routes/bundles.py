@@ -33,7 +33,7 @@ class StoredBundle(BaseModel):
 @router.put(
     "/{sha256}",
     summary="Upload a code bundle",
-    responses=error_responses(409, 413, 422),
+    responses=error_responses(413, 422),
     description=(
         "Upload your training code as a zip file, then submit a job with its sha256 as `bundle`. "
         f"The zip may contain only regular files with relative paths. Limits: {LIMITS}. "

@@ -55,7 +55,7 @@ from orchestrator.adapters.db.repositories.references import (
     lock_jobs,
     lock_sources,
 )
-from orchestrator.adapters.db.repositories.user_usage import SqlStoredBytes, enforce_user_limits
+from orchestrator.adapters.db.repositories.user_usage import enforce_user_limits
 from orchestrator.adapters.db.results import name_columns
 from orchestrator.adapters.db.rows import (
     decode_row,
@@ -154,7 +154,6 @@ class SqlStore(JobQueries):
         self.outbox = SqlOutbox(engine)
         self.ledger = SqlLedger(engine)
         self._open_jobs = OpenJobCache(engine)
-        self.stored_bytes = SqlStoredBytes(engine)
         self.limits = SqlCostLimits(engine)
         self.references = SqlReferences(engine)
         self.accounts = SqlAccounts(engine)

@@ -343,7 +343,6 @@ TARGETS = Table(
     _instant("created_at"),
     _json("health"),
     _text("user", null=True),
-    _text("created_with", null=True),
     UniqueConstraint("name"),
     sqlite_autoincrement=True,
 )
@@ -448,7 +447,6 @@ TOKENS = Table(
     _instant("created_at"),
     _instant("expires_at"),
     _instant("last_used_at", null=True),
-    _text("created_with", null=True),
     UniqueConstraint("sha256"),
 )
 
@@ -458,8 +456,6 @@ OWNERS = Table(
     METADATA,
     Column("item", Text, primary_key=True),
     Column("owner", Text, primary_key=True),
-    # What counts against the limit of a user who has sent it.
-    Column("bytes", BigInteger, nullable=False, server_default="0"),
 )
 
 

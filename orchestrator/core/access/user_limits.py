@@ -14,7 +14,7 @@ GB = 10**9
 class UserLimits:
     """How much of the server one user may occupy.
 
-    ``connections``: requests and streams that one server process answers at a time.
+    ``connections``: requests and streams that the server answers at a time.
     """
 
     connections: int = 100
@@ -36,7 +36,7 @@ class UserLimits:
         if total_bytes <= self.storage_gb * GB:
             return None
         return (
-            f"user {user} would have {total_bytes / GB:g} GB of code and checkpoints, "
+            f"user {user} has {total_bytes / GB:g} GB of checkpoints, "
             f"and the limit is {self.storage_gb:g} GB. "
             "Delete old jobs, or ask an admin to raise the setting user_storage_gb"
         )

@@ -23,10 +23,15 @@ class OwnershipService(ScopedService):
     def __init__(self, store: SqlProjects) -> None:
         self._store = store
 
+    def add_sender_as_owner(self, item: str) -> None:
+        """Note that the principal has proved to have the content."""
+        if not self.principal.is_admin:  # admins may use all items
+            self._store.add_owner(item, f"user:{self.principal.user}")
+
     def add_project_as_owner(self, spec: JobSpec, project: str) -> None:
         """Make a project an owner of the bundle that its new job uses."""
         if spec.bundle:
-            self._store.add_owner(spec.bundle, project)
+            self._store.add_owner(spec.bundle, f"project:{project}")
 
     def may_use(self, item: str) -> bool:
         projects = self.principal.list_permitted_projects(Permission.RUN)

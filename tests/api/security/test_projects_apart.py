@@ -110,7 +110,7 @@ def test_knowing_the_hash_of_a_bundle_is_not_enough(team: Team, ann: httpx.Clien
 def test_nor_the_id_of_an_upload(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
     upload = write_upload(team.server.state_dir / "storage", {"a.txt": b"secret"})
     project = submit(team, ann).json()["project"]
-    team.server.control.store.projects.add_owner(upload.name, project)
+    team.server.control.store.projects.add_owner(upload.name, f"project:{project}")
     assert submit(team, ann, inputs={"x": str(upload)}).status_code == 201
     for path in (upload, upload / "parts", upload.parent):
         assert refused(submit(team, eve, inputs={"x": str(path)})) == ["inputs.x"]

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import io
 import socket
 import time
-import zipfile
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
-from hashlib import sha256
 from typing import Any
 
 import pytest
@@ -20,8 +17,6 @@ from orchestrator.adapters.db.tables import JOBS
 from tests.api.conftest import TOKEN, Running
 from tests.api.security.conftest import Team
 from workers.contract.messages import CheckpointRecord
-
-KB_IN_GB = 1e-6
 
 
 def set_limits(server: Running, **limits: Any) -> None:
@@ -96,25 +91,6 @@ def test_waiting_jobs_are_limited(server: Running, team: Team) -> None:
     assert ann.post("/jobs", json=server.spec()).status_code == 201
     set_state(server, first, "FAILED")
     assert ann.post(f"/jobs/{first}/retry").json()["code"] == "too_many_jobs"
-
-
-def pack(content: bytes) -> bytes:
-    packed = io.BytesIO()
-    with zipfile.ZipFile(packed, "w") as archive:
-        archive.writestr("data", content)
-    return packed.getvalue()
-
-
-def test_code_counts_however_it_arrives(server: Running, team: Team) -> None:
-    set_limits(server, storage_gb=100 * KB_IN_GB)
-    ann = team.add("ann", "submitter", "default")
-    first, second = pack(b"1" * 60_000), pack(b"2" * 60_000)
-    spec = b"{framework: plain, command: [ls]}"
-    for _ in range(2):
-        assert ann.post("/jobs", files={"spec": spec, "code": first}).status_code == 201
-    assert ann.post("/jobs", files={"spec": spec, "code": second}).json()["code"] == "storage_limit"
-    assert ann.put(f"/bundles/{sha256(second).hexdigest()}", content=second).json()["code"] == "storage_limit"
-    assert not server.control.bundles.exists(sha256(second).hexdigest())
 
 
 def test_checkpoints_above_the_limit_refuse_only_new_work(server: Running, team: Team) -> None:

@@ -139,8 +139,8 @@ class SqlProjects:
     # An owner is "user:NAME" or "project:NAME". An item is the sha256 of a bundle, or the id of an
     # upload.
 
-    def add_owner(self, item: str, project: str) -> None:
-        row = {"item": item, "owner": f"project:{project}"}
+    def add_owner(self, item: str, owner: str) -> None:
+        row = {"item": item, "owner": owner}
         with write_transaction(self._engine) as connection:
             insert_new(connection, OWNERS, [row], ("item", "owner"))
 
@@ -151,7 +151,7 @@ class SqlProjects:
         }
 
     def forget(self, item: str) -> None:
-        """Drop the owners and the counted bytes of a bundle that was deleted."""
+        """Drop the owners of a bundle that was deleted."""
         with write_transaction(self._engine) as connection:
             connection.execute(delete(OWNERS).filter_by(item=item))
 

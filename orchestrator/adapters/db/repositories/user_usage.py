@@ -2,42 +2,15 @@
 
 from __future__ import annotations
 
-from sqlalchemy import Connection, Double, Engine, cast, func, select
+from sqlalchemy import Connection, Double, cast, func, select
 
-from orchestrator.adapters.db.engine import read_transaction, write_transaction
-from orchestrator.adapters.db.statements import upsert
-from orchestrator.adapters.db.tables import CHECKPOINTS, JOBS, OWNERS, USERS
+from orchestrator.adapters.db.tables import CHECKPOINTS, JOBS, USERS
 from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
 from orchestrator.errors import RefusedError
 
 _WAITING = (JobState.PENDING.value, JobState.SUSPENDED.value)
-
-
-class SqlStoredBytes:
-    """Counts the bytes that each user stores.
-
-    An item is the sha256 of a bundle. Thread-safe. Raises Unavailable.
-    """
-
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
-
-    def total(self, user: str) -> float:
-        with read_transaction(self._engine) as connection:
-            return _sum_stored_bytes(connection, user)
-
-    def is_counted(self, user: str, item: str) -> bool:
-        query = select(OWNERS.c.bytes).filter_by(item=item, owner=f"user:{user}")
-        with read_transaction(self._engine) as connection:
-            return bool(connection.scalar(query))
-
-    def set(self, user: str, item: str, size: int) -> None:
-        """Make the user an owner of the item, and count its bytes for them."""
-        row = {"item": item, "owner": f"user:{user}", "bytes": size}
-        with write_transaction(self._engine) as connection:
-            upsert(connection, OWNERS, [row], ("item", "owner"))
 
 
 def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) -> None:
@@ -58,8 +31,7 @@ def _count_waiting_jobs(connection: Connection, user: str) -> int:
 
 
 def _sum_stored_bytes(connection: Connection, user: str) -> float:
-    """Return the bytes of a user's bundles and checkpoints."""
-    item_bytes = select(func.sum(OWNERS.c.bytes)).where(OWNERS.c.owner == f"user:{user}")
+    """Return the bytes of a user's checkpoints."""
     # The jobs themselves report the sizes of checkpoints, so we cannot trust those. Add them as
     # floats, because a sum of integers could overflow, and leave out negative ones.
     reported = cast(CHECKPOINTS.c.bytes, Double)
@@ -68,4 +40,4 @@ def _sum_stored_bytes(connection: Connection, user: str) -> float:
         .join_from(JOBS, CHECKPOINTS)
         .where(JOBS.c.user == user, reported > 0)
     )
-    return sum(float(connection.scalar(query) or 0) for query in (item_bytes, checkpoint_bytes))
+    return float(connection.scalar(checkpoint_bytes) or 0)

@@ -1,4 +1,4 @@
-"""Both databases count a user's jobs and bytes correctly, also for concurrent requests."""
+"""Both databases count a user's jobs correctly, also for concurrent requests."""
 
 from __future__ import annotations
 
@@ -32,12 +32,3 @@ def test_concurrent_submits_cannot_pass_the_limit(store: SqlStore, engine: Engin
 
     with ThreadPoolExecutor(6) as pool:
         assert sorted(pool.map(submit, range(6))) == ["added"] * 2 + ["too_many_jobs"] * 4
-
-
-def test_an_item_counts_for_each_sender_until_it_is_removed(store: SqlStore) -> None:
-    store.stored_bytes.set("ann", "large", 2**41)
-    store.stored_bytes.set("ann", "bundle", 5)
-    store.stored_bytes.set("bob", "large", 7)
-    assert [store.stored_bytes.total(user) for user in ("ann", "bob")] == [2**41 + 5, 7]
-    store.projects.forget("large")
-    assert [store.stored_bytes.total(user) for user in ("ann", "bob")] == [5, 0]
