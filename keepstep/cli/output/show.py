@@ -36,7 +36,7 @@ BAD_INPUT = 2
 TIMED_OUT = 4
 DEFAULT_WIDTH = 80  # of a terminal that does not report its width
 INTERRUPTED = 130
-MAX_LEFT_OUT = 5  # largest files and folders to list that are not uploaded
+MAX_LEFT_OUT = 5  # ignore rules to list
 COLORS = {
     "RUNNING": "green",
     "SUCCEEDED": "green",
@@ -239,22 +239,18 @@ def print_closing_remarks(job: Job) -> None:
 
 
 def print_upload_summary(summary: dict[str, Any]) -> None:
-    """Print what is uploaded of a working directory, and the largest files and folders that are
-    not.
-    """
+    """Print what is uploaded of a working directory, and what each ignore rule leaves out."""
     files = summary["files"]
     print_remark(
         f"upload: {files} file{'' if files == 1 else 's'}, {format_bytes(summary['bytes'])}"
     )
     for item in summary["left_out"][:MAX_LEFT_OUT]:
-        print_remark(
-            f"left out: {item['path']}, "
-            f"{'at least ' if item['at_least'] else ''}{format_bytes(item['bytes'])}: "
-            f"{item['rule']}"
-        )
-    more = summary["left_out_count"] - MAX_LEFT_OUT
+        unnamed = item["count"] - len(item["paths"])
+        paths = ", ".join(item["paths"]) + (f" and {unnamed} more" if unnamed else "")
+        print_remark(f"left out: {paths}: {item['rule']}")
+    more = len(summary["left_out"]) - MAX_LEFT_OUT
     if more > 0:
-        print_remark(f"left out: {more} more")
+        print_remark(f"left out: more by {more} other rules; --json lists them")
 
 
 def format_event(event: Mapping[str, Any]) -> str:

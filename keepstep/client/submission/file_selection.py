@@ -10,14 +10,13 @@ from __future__ import annotations
 import os
 import shlex
 import stat
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from keepstep.client.errors import BadInput
-from keepstep.client.submission.ignore_rules import IGNORED_BY_GIT, IgnoreRules
+from keepstep.client.submission.ignore_rules import IgnoreRules
 from keepstep.common.validation.limits import MAX_NAME
 
 # This is an environment variable, because whoever made a link can also edit the files beside it.
@@ -28,11 +27,7 @@ KEEPSTEP_FOLDER = "keepstep/"  # an empty folder of that name would hide KeepSte
 # An ignored folder with more subfolders or entries is made without its subfolders.
 MAX_IGNORED_SUBFOLDERS = 100
 MAX_IGNORED_ENTRIES = 20_000
-MAX_LISTED_PER_SUFFIX = 5  # more files of one kind in one folder are listed as one entry
-# How many ignored paths a job remembers.
-MAX_NAMED_PATHS = 100
-# For the sizes of folders that are left out, which may hold millions of files.
-MEASURING_LIMIT_S = 1.0
+MAX_NAMED_PATHS = 3  # of each ignore rule, in a summary
 
 
 @dataclass(frozen=True)
@@ -45,47 +40,28 @@ class IncludedFile:
 
 
 @dataclass(frozen=True)
-class ExcludedPath:
-    """A file, a folder (``data/``) or many files of one kind (``data/*.npy``) that are not sent.
-
-    ``rule`` describes the ignore rule that leaves it out. ``size`` is in bytes. ``at_least`` is
-    true if measuring ran out of time, so the real size may be larger.
-    """
-
-    name: str
-    rule: str
-    size: int
-    at_least: bool = False
-
-
-@dataclass(frozen=True)
 class FolderSurvey:
     """What a folder's bundle includes and leaves out.
 
-    ``files`` is sorted by name. ``folders`` has the empty folders to create. ``left_out`` is sorted
-    by size, largest first.
+    ``files`` is sorted by name. ``folders`` has the empty folders to create. ``left_out`` has the
+    names that each ignore rule leaves out, by the rule's description.
     """
 
     files: tuple[IncludedFile, ...]
     folders: tuple[str, ...]
-    left_out: tuple[ExcludedPath, ...]
+    left_out: dict[str, list[str]]
 
     @property
     def size(self) -> int:
         return sum(file.size for file in self.files)
 
     def summary(self) -> dict[str, Any]:
-        """Return the totals and the largest excluded paths as JSON values."""
+        """Return the totals, and the first paths of each ignore rule, as JSON values."""
         left_out = [
-            {"path": item.name, "bytes": item.size, "at_least": item.at_least, "rule": item.rule}
-            for item in self.left_out[:MAX_NAMED_PATHS]
+            {"rule": rule, "paths": sorted(names)[:MAX_NAMED_PATHS], "count": len(names)}
+            for rule, names in self.left_out.items()
         ]
-        return {
-            "files": len(self.files),
-            "bytes": self.size,
-            "left_out": left_out,
-            "left_out_count": len(self.left_out),
-        }
+        return {"files": len(self.files), "bytes": self.size, "left_out": left_out}
 
 
 @dataclass(frozen=True)
@@ -107,15 +83,12 @@ def survey_folder(root: Path) -> FolderSurvey:
         raise BadInput(f"working_dir: {root} is not a folder")
     files: list[IncludedFile] = []
     folders: set[str] = set()
-    left_out: list[ExcludedPath] = []
-    deadline = time.monotonic() + MEASURING_LIMIT_S
+    left_out: dict[str, list[str]] = {}
     # ``rule`` describes the ignore rule that leaves the path out, and is None for a path to upload.
     # The name of a folder ends with a slash.
     for name, entry, rule in _walk(root):
-        if rule is not None:
-            size, ran_out_of_time = _measure_size(entry, deadline)
-            if size or ran_out_of_time or rule != IGNORED_BY_GIT:  # git lists no empty folder
-                left_out.append(ExcludedPath(name, rule, size, at_least=ran_out_of_time))
+        if rule is not None and _is_worth_naming(entry):
+            left_out.setdefault(rule, []).append(name)
         if not name.endswith("/"):
             if rule is None:
                 files.append(_describe_file(entry, name))
@@ -132,28 +105,18 @@ def survey_folder(root: Path) -> FolderSurvey:
     # Unpacking creates the parents of each entry, so they need no entry of their own.
     implied_folders = {f"{path}/" for file in files for path in _parents(file.name)}
     implied_folders |= {f"{path}/" for folder in folders for path in _parents(folder.rstrip("/"))}
-    largest_first = sorted(_group_by_kind(left_out), key=lambda item: (-item.size, item.name))
     return FolderSurvey(
         files=tuple(sorted(files, key=lambda file: file.name)),
         folders=tuple(sorted(folders - implied_folders)),
-        left_out=tuple(largest_first),
+        left_out=left_out,
     )
 
 
-def _group_by_kind(left_out: list[ExcludedPath]) -> Iterator[ExcludedPath]:
-    """Merge many files with the same folder, suffix and rule into one entry like `data/*.npy`."""
-    by_pattern_and_rule: dict[tuple[str, str], list[ExcludedPath]] = {}
-    for item in left_out:
-        folder, slash, basename = item.name.rpartition("/")
-        _, suffix = os.path.splitext(basename)
-        pattern = f"{folder}{slash}*{suffix}" if suffix else item.name
-        by_pattern_and_rule.setdefault((pattern, item.rule), []).append(item)
-    for (pattern, rule), items in by_pattern_and_rule.items():
-        if len(items) > MAX_LISTED_PER_SUFFIX:
-            size = sum(item.size for item in items)
-            yield ExcludedPath(pattern, rule, size, at_least=any(item.at_least for item in items))
-        else:
-            yield from items
+def _is_worth_naming(entry: os.DirEntry[str]) -> bool:
+    """Return whether a user could miss an ignored path. Git also leaves out empty folders."""
+    if entry.name in NEVER_CREATED_FOLDERS:
+        return False
+    return not os.path.isdir(entry) or any(files for _, _, files in os.walk(entry))
 
 
 def _list_ignored_subfolders(path: str, name: str) -> list[str]:
@@ -244,29 +207,6 @@ def _check_link(link: str, name: str, allowed: list[Path]) -> None:
             f"working_dir: {name.rstrip('/')} is a link to {target}, which is outside the folder. "
             f"{remedy}"
         )
-
-
-def _measure_size(entry: os.DirEntry[str], deadline: float) -> tuple[int, bool]:
-    """Return the bytes in an ignored file or folder, and whether the deadline cut the count short.
-
-    Unreadable entries count as empty, since they are left out anyway.
-    """
-    total = 0
-    pending = [entry]
-    while pending:
-        item = pending.pop()
-        if item is not entry and time.monotonic() > deadline:
-            return total, True
-        try:
-            # Follow the ignored path itself if it is a link, but no links below it.
-            if item.is_dir(follow_symlinks=item is entry):
-                with os.scandir(item.path) as inner:
-                    pending += inner
-            else:
-                total += item.stat(follow_symlinks=False).st_size
-        except OSError:
-            continue
-    return total, False
 
 
 def _list_entries(folder: Path) -> list[os.DirEntry[str]]:

@@ -63,8 +63,7 @@ def test_submit_and_plan_summarize_the_upload(server: Running, tmp_path: Path) -
     done = keepstep("submit", "-d", "-f", path)
     expected = [
         "upload: 1 file, 6 B",
-        *(f"left out: {n}/x.bin, {n} KiB: .gitignore line 1 (*.bin)" for n in (6, 5, 4, 3, 2)),
-        "left out: 2 more",
+        "left out: 0/x.bin, 1/x.bin, 2/x.bin and 4 more: .gitignore line 1 (*.bin)",
     ]
     assert done.stderr.splitlines() == expected
     server.control.reconciler.once()
@@ -73,8 +72,8 @@ def test_submit_and_plan_summarize_the_upload(server: Running, tmp_path: Path) -
     assert (twice.returncode, "use one of them" in twice.stderr) == (2, True)
     as_json = keepstep("submit", "-d", "--json", "-f", path)
     job = json.loads(as_json.stdout)
-    assert (as_json.stderr, job["upload"]["files"], job["upload"]["bytes"], job["upload"]["left_out_count"]) == ("", 1, 6, 7)
-    assert job["upload"]["left_out"][0] == {"path": "6/x.bin", "bytes": 6144, "at_least": False, "rule": ".gitignore line 1 (*.bin)"}
+    assert (as_json.stderr, job["upload"]["files"], job["upload"]["bytes"]) == ("", 1, 6)
+    assert job["upload"]["left_out"] == [{"rule": ".gitignore line 1 (*.bin)", "paths": ["0/x.bin", "1/x.bin", "2/x.bin"], "count": 7}]
 
 
 def test_plan_and_submit_name_the_limit_of_keras_3(server: Running, tmp_path: Path) -> None:

@@ -88,29 +88,16 @@ def test_each_excluded_file_names_its_rule(tmp_path: Path) -> None:
         tmp_path, _DOT_git__HEAD="x" * 10, _DOT_gitignore="# data\n\n*.bin\n!keep.bin\ndata/\n", train_DOT_bin="x" * 50, keep_DOT_bin="x",
         data__a__b="x" * 60, data__c="x" * 40, sub___DOT_keepstepignore="*.npy  \n", sub__x_DOT_npy="x" * 20, sub__y_DOT_bin="x" * 5,
     )  # fmt: skip
-    found = survey_folder(tmp_path)
-    assert [(item.name, item.size, item.rule) for item in found.left_out] == [
-        ("data/", 100, ".gitignore line 5 (data/)"),
-        ("train.bin", 50, ".gitignore line 3 (*.bin)"),
-        ("sub/x.npy", 20, "sub/.keepstepignore line 1 (*.npy)"),
-        (".git/", 10, "never uploaded"),
-        ("sub/y.bin", 5, ".gitignore line 3 (*.bin)"),
-    ]
+    assert survey_folder(tmp_path).left_out == {
+        ".gitignore line 5 (data/)": ["data/"],
+        ".gitignore line 3 (*.bin)": ["train.bin", "sub/y.bin"],
+        "sub/.keepstepignore line 1 (*.npy)": ["sub/x.npy"],
+    }
 
 
 def test_an_environment_that_is_left_out_brings_no_folders(tmp_path: Path) -> None:
     fill(tmp_path, _DOT_gitignore="/venv\n", train_DOT_py="x", **{f"venv__{n}__x": "" for n in range(200)})
     assert names(tmp_path) == [".gitignore", "train.py", "venv/"]
-
-
-def test_exclusions_are_grouped_and_sorted_by_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("keepstep.client.submission.file_selection.MEASURING_LIMIT_S", 0.0)
-    fill(tmp_path, _DOT_gitignore="*.bin\nbig\n", big__x="x", **{f"{n:03}__x_DOT_bin": "x" * n for n in range(300)})
-    fill(tmp_path, **{f"many__{n}_DOT_bin": "x" * 100 for n in range(300)})
-    found = survey_folder(tmp_path)
-    assert len(found.left_out) == 302
-    assert [item.name for item in found.left_out[:2]] == ["many/*.bin", "299/x.bin"]
-    assert next(item for item in found.left_out if item.name == "big/").at_least
 
 
 @pytest.mark.parametrize(("target", "packed"), [("../private", "link/key"), ("../private/key", "link")])

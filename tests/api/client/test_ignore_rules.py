@@ -67,7 +67,7 @@ def test_the_private_rules_of_git_count(repository: Path) -> None:
 def test_rules_from_above_count_in_a_subfolder(project: Path) -> None:
     create(project, "job/.env", "job/train.py")
     (project / "job/empty").mkdir()
-    assert {item.name: item.rule for item in survey_folder(project / "job").left_out} == {".env": "../.gitignore line 1 (.env)"}
+    assert survey_folder(project / "job").left_out == {"../.gitignore line 1 (.env)": [".env"]}
 
 
 @pytest.mark.parametrize("rule", ["scratch/", "scratch/job/*", "*"])
