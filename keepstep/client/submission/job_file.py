@@ -29,7 +29,12 @@ from keepstep.client.submission.yaml_text import (
 )
 from keepstep.common.validation.duplicate_keys import TWICE, KeyValuePairs, find_duplicate_keys
 from keepstep.common.validation.env_expansion import escape_dollars
-from keepstep.common.validation.field_paths import USER_NAMED_SECTIONS, split_field_name
+from keepstep.common.validation.field_paths import (
+    ChangeError,
+    change_fields,
+    hide_misplaced_secret,
+    is_variable_name,
+)
 from keepstep.launcher.command.translation import DEFAULT_CONFIG, parse_launch
 
 MAX_FILE_CHARACTERS = 1024 * 1024  # characters of a job file; the server accepts as many bytes
@@ -136,38 +141,10 @@ def apply_changes(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[s
         raise BadInput(
             "sweep.metric.goal: is required if you change the metric; use minimize or maximize"
         )
-    new_spec = dict(spec)
-    for name, value in changes.items():
-        # A change sets a plain top-level field, or entries of a section. For a section, `env.LR:
-        # 1` is the same as `env: {LR: 1}`.
-        section, *inner_keys = split_field_name(name)
-        new_entries = {inner_keys[0]: value} if inner_keys else value
-        old_entries = new_spec.get(section)
-        if not isinstance(new_entries, dict):
-            new_spec[section] = value
-            continue
-        if not isinstance(old_entries, dict | None):
-            raise BadInput(f"{name}: cannot be set, because {section} is not a mapping")
-        old_entries = old_entries or {}
-        # A name such as sweep.metric.goal is one level deeper, and keeps its siblings there.
-        if len(inner_keys) == 2:
-            field, inner_field = inner_keys
-            siblings = old_entries.get(field)
-            if not isinstance(siblings, dict | None):
-                raise BadInput(f"{name}: cannot be set, because {section}.{field} is not a mapping")
-            new_entries = {field: {**(siblings or {}), inner_field: value}}
-        removed = {
-            key
-            for key, entry in new_entries.items()
-            if entry is None and section in USER_NAMED_SECTIONS
-        }
-        unknown = removed - set(old_entries)
-        if unknown:
-            unknown_field = _hide_misplaced_secret(f"{section}.{unknown.pop()}")
-            raise BadInput(f"{unknown_field}: does not exist, so it cannot be removed")
-        merged = old_entries | new_entries
-        new_spec[section] = {key: entry for key, entry in merged.items() if key not in removed}
-    return new_spec
+    try:
+        return change_fields(spec, changes)
+    except ChangeError as error:
+        raise BadInput(str(error)) from None
 
 
 def survey_working_dir(folder: object, base: Path | None = None) -> FolderSurvey:
@@ -191,7 +168,7 @@ def _fill_from_environment(spec: dict[str, Any], section: str) -> list[str]:
     # Skip invalid names. Under `secrets`, such a name may be a secret value in the wrong place, and
     # our error line would print it.
     null_names = [
-        name for name, value in values.items() if value is None and _is_variable_name(name)
+        name for name, value in values.items() if value is None and is_variable_name(name)
     ]
     # In `env`, a $ would expand a variable, so escape it.
     quote = escape_dollars if section == "env" else str
@@ -229,14 +206,6 @@ def _check_accelerate_defaults(spec: dict[str, Any]) -> list[str]:
     return []
 
 
-def _is_variable_name(name: object) -> bool:
-    """Return whether ``name`` is valid for an environment variable.
-
-    Under ``secrets``, an invalid name may be a secret value in the wrong place. Never print it.
-    """
-    return isinstance(name, str) and name.isascii() and name.isidentifier()
-
-
 def _parse_file(path: Path) -> dict[str, Any]:
     try:
         return parse_job_file(_read_text(path), str(path))
@@ -261,17 +230,9 @@ def parse_job_file(text: str, source: str) -> dict[str, Any]:
         raise BadInput(f"{source}: must be a mapping of fields such as framework and command")
     if duplicate_fields:
         raise BadInput(
-            *dict.fromkeys(
-                f"{_hide_misplaced_secret(field)}: {TWICE}" for field in duplicate_fields
-            )
+            *dict.fromkeys(f"{hide_misplaced_secret(field)}: {TWICE}" for field in duplicate_fields)
         )
     return spec
-
-
-def _hide_misplaced_secret(field: str) -> str:
-    """Return a dotted field name for an error, or only "secrets" if the key may be a secret."""
-    section, _, name = field.partition(".")
-    return field if section != "secrets" or _is_variable_name(name) else section
 
 
 def _read_text(path: Path) -> str:

@@ -1,18 +1,81 @@
-"""The dotted names of spec fields, as `--set` and a retry take them.
+"""Changes the fields of a job spec by their dotted names, for `--set` and for a retry. PURE.
 
-Client and server must split them in the same way. PURE.
+A JSON merge patch would not do: its null always removes, but ``checkpoint.every_steps: null`` has a
+meaning.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+from typing import Any
+
 # Mappings with the user's own names; a change to null removes an entry.
 USER_NAMED_SECTIONS = ("env", "secrets", "labels", "inputs", "outputs")
+FieldPath = tuple[str, ...]
 
 
-def split_field_name(name: str) -> tuple[str, ...]:
-    """Split a name such as ``restart.resume.when`` into up to three parts.
+class ChangeError(ValueError):
+    """The change of the dotted name ``field`` is not possible."""
 
-    The last one may contain dots, as the names of labels do.
+    def __init__(self, path: FieldPath, message: str) -> None:
+        self.field = hide_misplaced_secret(".".join(path))
+        self.message = message
+        super().__init__(f"{self.field}: {message}")
+
+
+def change_fields(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``spec`` with new values by dotted name. Raises ChangeError.
+
+    A mapping changes only the entries that it names: `env: {LR: 1}` is the same as `env.LR: 1`.
     """
-    section = name.partition(".")[0]
-    return tuple(name.split(".", maxsplit=1 if section in USER_NAMED_SECTIONS else 2))
+    changed_spec = dict(spec)
+    changed_paths = set()
+    for path, value in _list_changes(changes):
+        if path in changed_paths:
+            raise ChangeError(path, "is changed twice; give one value")
+        changed_paths.add(path)
+        _set_field(changed_spec, path, value)
+    return changed_spec
+
+
+def _list_changes(changes: Mapping[str, Any]) -> Iterator[tuple[FieldPath, Any]]:
+    for name, value in changes.items():
+        # The last part may contain dots, as the names of labels do.
+        is_user_named = name.partition(".")[0] in USER_NAMED_SECTIONS
+        path = tuple(name.split(".", maxsplit=1 if is_user_named else 2))
+        if len(path) == 1 and isinstance(value, Mapping):
+            yield from (((name, str(key)), entry) for key, entry in value.items())
+        else:
+            yield path, value
+
+
+def _set_field(spec: dict[str, Any], path: FieldPath, value: Any) -> None:
+    """Set or remove one field. The sections on its path are replaced by copies."""
+    *section_names, name = path
+    section = spec
+    for section_name in section_names:
+        entries = section.get(section_name)
+        if not isinstance(entries, dict | None):
+            raise ChangeError(path, f"cannot be set, because {section_name} is not a mapping")
+        section[section_name] = dict(entries or {})
+        section = section[section_name]
+    if value is not None or not section_names or path[0] not in USER_NAMED_SECTIONS:
+        section[name] = value
+    elif name in section:
+        del section[name]
+    else:
+        raise ChangeError(path, "does not exist, so it cannot be removed")
+
+
+def is_variable_name(name: object) -> bool:
+    """Return whether ``name`` is valid for an environment variable.
+
+    Under ``secrets``, an invalid name may be a secret value in the wrong place. Never print it.
+    """
+    return isinstance(name, str) and name.isascii() and name.isidentifier()
+
+
+def hide_misplaced_secret(field: str) -> str:
+    """Return a dotted field name for an error, or only "secrets" if the key may be a secret."""
+    section, _, name = field.partition(".")
+    return field if section != "secrets" or is_variable_name(name) else section
