@@ -37,9 +37,11 @@ def upgrade() -> None:
     op.execute("ALTER TABLE jobs DROP COLUMN estimated_start_at")
     _merge_node_columns()
     _merge_gpu_samples()
-    op.add_column("jobs", sa.Column("first_job_id", sa.Text))
+    op.drop_index("ix_jobs_references_recorded")
+    op.execute("ALTER TABLE jobs DROP COLUMN references_recorded")
     _merge_stop_columns()
     _simplify_accounts()
+    _merge_status_columns()
     _label_periods()  # last, because it copies the labels that other steps add
 
 
@@ -97,6 +99,24 @@ def _merge_outboxes() -> None:
     )
     op.drop_table("deliveries")
     op.drop_table("notices")
+
+
+def _merge_status_columns() -> None:
+    """Move the fields of jobs that SQL does not need into one document."""
+    values = ["generation", "step", "restarts", "stalled", "started_at", "look_again_at"]
+    values += ["suspended_at", "suspended_s", "longest_pause", "message_source"]
+    documents = ["metrics", "failures", "open_incidents", "saving", "pace", "waits", "pause"]
+    documents += ["turn", "chain", "chosen", "protection", "backlog"]
+    op.add_column("jobs", sa.Column("status", sa.Text, nullable=False, server_default="{}"))
+    connection = op.get_bind()
+    for job in connection.execute(sa.text("SELECT * FROM jobs")).mappings().all():
+        # The documents stay text, so that a damaged one affects only its job.
+        texts = {name: json.dumps(job[name]) for name in values} | {name: job[name] for name in documents}
+        status = ",".join(f'"{name}":{text}' for name, text in texts.items())
+        statement = sa.text("UPDATE jobs SET status = :status WHERE id = :id")
+        connection.execute(statement, {"status": f"{{{status}}}", "id": job["id"]})
+    for name in (*values, *documents):
+        op.execute(f"ALTER TABLE jobs DROP COLUMN {name}")
 
 
 def _merge_stop_columns() -> None:

@@ -67,6 +67,7 @@ class Place:
             references=references,
             bundle_exists=lambda sha: sha == "a" * 64,
             bundle_url=str,
+            closed=["/storage"],
         )
         self.submission = SubmissionService(
             self.service, self.validator, store, self.clock, self.wake, secrets=self.secrets, inventory=self.inventory

@@ -8,9 +8,8 @@ output never makes a write fail.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import asdict, is_dataclass
+from dataclasses import asdict, fields, is_dataclass
 from functools import cache, lru_cache
 from typing import Any, TypeVar
 
@@ -19,28 +18,20 @@ from pydantic_core import PydanticSerializationError, from_json, to_json
 from sqlalchemy import Table
 
 from keepstep.protocol.sanitizing import escape_text
+from orchestrator.adapters.db.tables import JOBS, STATUS
 from orchestrator.core.model.entities import Attempt, Job, JobEvent, TrackedCheckpoint
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.spec.value_types import STORED
 from orchestrator.errors import UnreadableRecordError
 from workers.contract.messages import Incident, RankReport
 
-_log = logging.getLogger(__name__)
 T = TypeVar("T")
 _ADAPTERS: dict[type, TypeAdapter[Any]] = {
     cls: TypeAdapter(cls) for cls in (Job, Attempt, JobEvent, Incident, TrackedCheckpoint)
 }
 _RANKS = TypeAdapter(tuple[RankReport, ...])
 MANY_RANKS_CHARS = 250_000  # characters; about 256 ranks
-# The columns that come from a job's reports. Their empty values stand in for unreadable ones.
-_EMPTY_REPORTED_COLUMNS = {
-    "metrics": "{}",
-    "failures": "[]",
-    "open_incidents": "[]",
-    "saving": "null",
-    "pace": "{}",
-    "ranks": "[]",
-}
+_STATUS_FIELDS = tuple(field.name for field in fields(Job) if field.name not in JOBS.columns)
 
 
 def encode_row(table: Table, value: Any, names: Collection[str] | None = None) -> dict[str, Any]:
@@ -52,45 +43,14 @@ def encode_row(table: Table, value: Any, names: Collection[str] | None = None) -
     is_json = _flag_json_columns(table)
     row = {}
     for name in is_json if names is None else names:
-        if not hasattr(value, name):
-            continue
-        item = getattr(value, name)
-        if name == "id" and item is None:
+        if table is JOBS and name == STATUS:
+            item: Any = {field: getattr(value, field) for field in _STATUS_FIELDS}
+        elif hasattr(value, name) and (name != "id" or value.id is not None):
+            item = getattr(value, name)
+        else:
             continue
         row[name] = encode_json(item) if is_json[name] else escape_for_text_column(item)
     return row
-
-
-def decode_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
-    """Return the ``cls`` that is stored in ``columns``.
-
-    An invalid column from the job's reports, such as the metrics, is read as empty. Raises
-    UnreadableRecordError if another column does not fit.
-    """
-    try:
-        return _parse_row(cls, table, columns)
-    except UnreadableRecordError as error:
-        # Empty all columns that the job has reported, then put back each one that is readable.
-        repaired = {name: _EMPTY_REPORTED_COLUMNS.get(name, item) for name, item in columns.items()}
-        # If this fails too, no report is to blame, and the error goes to the caller.
-        loaded = _parse_row(cls, table, repaired)
-        for name in _EMPTY_REPORTED_COLUMNS.keys() & columns.keys():
-            try:
-                loaded = _parse_row(cls, table, repaired | {name: columns[name]})
-                repaired[name] = columns[name]
-            except UnreadableRecordError:
-                _warn_once(error.job_id, name)
-        return loaded
-
-
-@lru_cache(maxsize=1000)
-def _warn_once(job_id: str, column: str) -> None:
-    """Log that a job's column is unreadable. The cache drops repeats of the same warning."""
-    _log.warning(
-        "the job has reported invalid %s, so KeepStep leaves them out",
-        column,
-        extra={"job": job_id},
-    )
 
 
 def require_readable(cls: type, table: Table, records: Iterable[Any]) -> list[dict[str, Any]]:
@@ -100,15 +60,18 @@ def require_readable(cls: type, table: Table, records: Iterable[Any]) -> list[di
     """
     rows = [encode_row(table, record) for record in records]
     for columns in rows:
-        _parse_row(cls, table, columns)
+        decode_row(cls, table, columns)
     return rows
 
 
-def _parse_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
-    """Validate ``columns`` as a ``cls``. Raises UnreadableRecordError with the job's id."""
+def decode_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
+    """Return the ``cls`` that is stored in ``columns``. Raises UnreadableRecordError."""
     try:
-        loaded: T = _ADAPTERS[cls].validate_python(decode_columns(table, columns))
-    except ValueError as error:
+        values = decode_columns(table, columns)
+        if table is JOBS:
+            values |= values.pop(STATUS)
+        loaded: T = _ADAPTERS[cls].validate_python(values)
+    except (ValueError, TypeError) as error:
         raise UnreadableRecordError(
             columns["id" if cls is Job else "job_id"], table.name
         ) from error

@@ -84,6 +84,7 @@ from orchestrator.adapters.db.tables import (
     JOBS,
     META,
     SECRETS,
+    STATUS,
 )
 from orchestrator.adapters.db.write_probe import WriteProbe
 from orchestrator.core.access.user_limits import UserLimits
@@ -100,33 +101,19 @@ from orchestrator.errors import KeyReusedError, RefusedError
 from orchestrator.principal import SERVER, Principal
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
 
-_INTENT_COLUMNS = ("stop", "suspended_by")
-_FIXED_COLUMNS = (
-    "id",
-    "name",
-    "spec",
-    "created_at",
-    "version",
-    "parent",
-    "origin",
-    "first_job_id",
-    "deleting_at",
-    "project",
-    "user",
-    "chosen",
-    "references_recorded",
-)
-_COLUMNS_OF_OTHER_WRITERS = ("cost_limit",)
-_EXPLANATION_COLUMNS = (
-    "stop",
-    "suspended_at",
-    "suspended_s",
+_INTENT_COLUMNS = ("stop", "suspended_by", STATUS)
+_DECIDED_COLUMNS = (
+    "state",
     "reason",
     "message",
-    "message_source",
-    "look_again_at",
-    "turn",
-    "pause",
+    "stop",
+    "attempt",
+    "best_step",
+    "checkpoint_step",
+    "unreachable_since",
+    "ended_at",
+    "resumed_at",
+    STATUS,
 )
 _BESIDES_RANKS = tuple(
     column.name for column in ATTEMPTS.columns if column.name not in ("job_id", "number", "ranks")
@@ -272,11 +259,7 @@ class SqlStore(JobQueries):
         ``with_spec``: save its spec too. ``sealed``: new encrypted secrets. Raises
         VersionConflictError if ``job.version`` is outdated.
         """
-        # Also save ``turn``, the job's state in the scheduler. It holds the delay before a retry
-        # after lost attempts, and resuming or changing the job ends that delay.
-        column_names = [*_INTENT_COLUMNS, "turn"]
-        if with_spec:
-            column_names.append("spec")
+        column_names = (*_INTENT_COLUMNS, "spec") if with_spec else _INTENT_COLUMNS
         with write_transaction(self._engine) as connection:
             saved = guarded_update(connection, job, column_names)
             if sealed is not None:
@@ -346,14 +329,9 @@ class SqlStore(JobQueries):
         # A job's report can hold anything. Write no record that we could not read back.
         _require_readable(update)
         attempt_row = _encode_attempt(update)
-        # The reconciler writes only the job's status. Other columns are fixed or have other
-        # writers.
-        column_names = JOBS.columns.keys()
-        untouched = _FIXED_COLUMNS + _COLUMNS_OF_OTHER_WRITERS
-        status_columns = tuple(name for name in column_names if name not in untouched)
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)
-            saved = guarded_update(connection, update.job, status_columns)
+            saved = guarded_update(connection, update.job, _DECIDED_COLUMNS)
             if update.attempt is not None:
                 _save_attempt(connection, update.attempt, attempt_row, update.same_ranks)
             insert_events(connection, update.job, update.events)
@@ -397,8 +375,8 @@ class SqlStore(JobQueries):
             with write_transaction(self._engine) as connection:
                 guard_lease(connection, fence)
                 connection.execute(
-                    build_guarded_update(_EXPLANATION_COLUMNS),
-                    [guarded_values(job, _EXPLANATION_COLUMNS) for job in jobs],
+                    build_guarded_update(_DECIDED_COLUMNS),
+                    [guarded_values(job, _DECIDED_COLUMNS) for job in jobs],
                 )
 
     # the records that the control loop and retention work on

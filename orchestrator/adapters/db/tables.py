@@ -85,6 +85,9 @@ def _row_id() -> Column[Any]:
     return Column("id", _ROW_NUMBER, primary_key=True, autoincrement=True)
 
 
+# A job's fields have their own column only if SQL needs them. This document has all the others.
+STATUS = "status"
+
 JOBS = Table(
     "jobs",
     METADATA,
@@ -99,42 +102,18 @@ JOBS = Table(
     _json_with_default("stop", "null"),
     _text("suspended_by", null=True),
     _number("attempt"),
-    _number("generation"),
-    _number("step", null=True),
     _number("best_step", null=True),
     _number("checkpoint_step", null=True),
-    _json("metrics"),
-    _json("failures"),
-    _number("restarts"),
-    _number("stalled"),
-    _json("open_incidents"),
     _instant("unreachable_since", null=True),
-    _instant("started_at", null=True),
     _instant("ended_at", null=True),
-    _instant("look_again_at", null=True),
-    _json("saving"),
-    _json("pace"),
-    _instant("suspended_at", null=True),
-    _double("suspended_s"),
     _instant("resumed_at", null=True),
     _text("parent", null=True),
     _json("origin"),
     _instant("deleting_at", null=True),
-    _double("longest_pause"),
-    _json("waits"),
-    Column("pause", Text, nullable=False, server_default="{}", info={"json": True}),
     _project(),
     Column("user", Text, nullable=False, server_default="admin"),
-    _json_with_default("turn", "{}"),
-    _json_with_default("chain", "{}"),
     _json_with_default("cost_limit", "null"),
-    _json_with_default("chosen", "[]"),
-    # Unused. The next migration can drop it.
-    Column("references_recorded", Boolean, nullable=False, server_default=false(), index=True),
-    Column("message_source", Text, nullable=False, server_default="control"),
-    _json_with_default("protection", "{}"),
-    Column("backlog", Text, nullable=False, server_default="{}", info={"json": True}),
-    _text("first_job_id", null=True),
+    _json_with_default(STATUS, "{}"),
     Index(None, "project", "state"),
     Index(None, "user", "state"),
     Index(None, "parent"),

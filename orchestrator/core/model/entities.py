@@ -107,9 +107,8 @@ class SaveBacklog:
 class Job:
     """A job with its spec, its user's requests and its status.
 
-    After creation, the service writes ``desired``, ``grace_s``, ``forced``, ``suspended_by``,
-    ``deleting_at`` and ``spec.preemptible``. The reconciler writes the status. ``version`` detects
-    conflicts, except for ``cost_limit``, which guards itself.
+    ``version`` detects conflicting writes, except to ``cost_limit``, which guards itself. A new
+    field needs a default, but no migration: the store keeps it in the column ``status``.
 
     Times are Unix seconds. ``attempt`` is the number of the newest attempt, 0 before the first.
     """

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import select, update
+from sqlalchemy import select
 
 from keepstep.protocol.report import Source
 from orchestrator.adapters.db.engine import write_transaction
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import ATTEMPTS, AUDIT, JOBS, OUTBOX
+from orchestrator.adapters.db.tables import AUDIT, OUTBOX
 from orchestrator.core.actions import JobUpdate
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.model.entities import GroupView, Job, JobEvent
@@ -141,17 +141,10 @@ def test_a_job_cannot_put_off_its_cost_limit_forever(hostile: HostileJob) -> Non
 
 def test_a_report_that_the_database_refuses_does_not_block_a_cancel(hostile: HostileJob) -> None:
     with write_transaction(hostile.store._engine) as connection:
-        connection.exec_driver_sql("CREATE TRIGGER t BEFORE UPDATE ON jobs WHEN NEW.step = 777 BEGIN SELECT RAISE(ABORT, 'no'); END")
+        connection.exec_driver_sql(
+            "CREATE TRIGGER t BEFORE UPDATE ON jobs WHEN NEW.status LIKE '%:777,%' BEGIN SELECT RAISE(ABORT, 'no'); END"
+        )
     hostile.report(step=777)
-    hostile.cancel_and_delete()
-
-
-def test_rows_that_an_earlier_release_has_spoiled_stay_usable(hostile: HostileJob) -> None:
-    before = hostile.job
-    with write_transaction(hostile.store._engine) as connection:
-        connection.execute(update(JOBS).values(metrics='{"loss":"x"}'))
-        connection.execute(update(ATTEMPTS).values(ranks='[{"nonfinite":[["loss","x"]]}]'))
-    assert hostile.job == replace(before, metrics={})
     hostile.cancel_and_delete()
 
 

@@ -26,7 +26,7 @@ from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import JobEvent
 from orchestrator.errors import Unavailable
 from tests.orchestrator.adapters.db.conftest import PostgresServer
-from tests.orchestrator.adapters.db.values import FENCE, T0, full_step, new_job, spec, submitted
+from tests.orchestrator.adapters.db.values import FENCE, T0, full_step, new_job, submitted
 
 WRITER = """
 import sys
@@ -181,7 +181,7 @@ def test_a_full_disk_is_unavailable_for_writes_and_loses_nothing(sqlite_store: S
 
     limit(1)  # SQLite takes the present size where that is more
     with pytest.raises(Unavailable, match="database or disk is full"):
-        sqlite_store.add_job(replace(large, spec=spec(env={"LARGE": "x" * 100_000})), submitted(large), None, "h")
+        sqlite_store.add_job(replace(large, message="x" * 1_000_000), submitted(large), None, "h")
     assert [job.id for job in sqlite_store.jobs(None, {}, 9, None)[0]] == [first.id]
     limit(2**30)
     sqlite_store.add_job(last, submitted(last), None, "h")

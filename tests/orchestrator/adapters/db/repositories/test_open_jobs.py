@@ -35,12 +35,12 @@ def test_an_unreadable_row_is_logged_once_and_returns_when_repaired(
 ) -> None:
     change = JOBS.update().filter_by(id=jobs[0].id).values
     with write_transaction(engine) as connection:
-        connection.execute(change(turn="{", version=9))
+        connection.execute(change(status="{", version=9))
     assert store.open_jobs()[0] == jobs[1:]
     assert store.open_jobs()[0] == jobs[1:]
     assert len(caplog.records) == 1
     with write_transaction(engine) as connection:
-        connection.execute(change(turn="{}"))
+        connection.execute(change(status="{}"))
     assert [job.id for job in store.open_jobs()[0]] == [job.id for job in jobs]
 
 
