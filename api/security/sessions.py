@@ -1,7 +1,7 @@
 """Signs and verifies session cookies and login links.
 
-Invariants: every replica with the same token accepts a session until it signs out; a cookie does
-not reveal the token; changing the token ends all sessions.
+Invariants: a session survives a restart of the server; a cookie does not reveal the token; changing
+the token ends all sessions.
 """
 
 from __future__ import annotations

@@ -92,7 +92,7 @@ async def audit_export(
                 return
 
     headers = {"Content-Disposition": 'attachment; filename="audit.jsonl"'}
-    # ``lines`` blocks on the database, so it runs in the thread pool for exports.
+    # ``lines`` blocks on the database, so it runs in a thread.
     return StreamingResponse(
         _EXPORTS.iterate(lines()), media_type="application/jsonl", headers=headers
     )

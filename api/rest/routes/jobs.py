@@ -403,6 +403,7 @@ def cancel_all(
 
 
 @router.delete("", summary="Delete all jobs with a label", responses=error_responses(404, 409, 422))
+@threads.in_own_lane
 def delete_all(
     use_cases: InjectedUseCases,
     label: Annotated[list[LabelFilter], LABEL_QUERY],
