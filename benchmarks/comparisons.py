@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import json
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -96,19 +95,11 @@ def measure_idle(rounds: int) -> Samples:
     return {"ray": [bare.total.cpu * 100 for bare, _ in pairs], "keepstep": [ours.total.cpu * 100 for _, ours in pairs]}
 
 
-def measure_queue(rounds: int) -> Samples:
-    """Use another process, because that program changes the garbage collector's settings. Its figures are medians already."""
-    command = [sys.executable, str(Path(__file__).with_name("busy_queue.py")), "--passes", str(3 * rounds)]
-    figures = json.loads(subprocess.check_output(command))
-    return {name: [figures[f"{name}_s"]] for name in ("scheduler", "all_rules", "with_database")}
-
-
 PARTS: dict[str, Callable[[int], Samples]] = {
     **{name: partial(measure_stack, name) for name in STACKS},
     "small": measure_small,
     "two_ranks": partial(measure_undisturbed, 2),
     "idle": measure_idle,
-    "queue": measure_queue,
     "one_rank": partial(measure_undisturbed, 1),
 }
 

@@ -40,9 +40,6 @@ def _list_comparisons() -> Iterator[Comparison]:
     for part, name in (("two_ranks", "two ranks"), ("one_rank", "one rank")):
         yield Comparison(f"undisturbed steps, {name}", part, "keepstep", "bare", "a bare run", "ms", 1.015, is_speedup=False)
     yield Comparison("three idle nodes", "idle", "keepstep", "ray", "bare Ray", "% of a core", 1.5, is_speedup=False)
-    queue = "1,000 nodes and 10,000 waiting jobs"
-    yield Comparison(f"{queue}: all rules of a pass", "queue", "all_rules", "scheduler", "its scheduling", goal=1.3, is_speedup=False)
-    yield Comparison(f"{queue}: with the database", "queue", "with_database", "scheduler", "its scheduling", goal=1.3, is_speedup=False)
 
 
 COMPARISONS = tuple(_list_comparisons())

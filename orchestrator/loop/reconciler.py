@@ -45,6 +45,7 @@ SOON_S = 0.02  # a job changed its state
 UNSETTLED_S = 0.25  # a group is starting, recovering or ending
 WAITING_S = 1.0  # a job waits for its start
 SETTLED_S = 2.0  # all groups train, or only the health of nodes is watched; news ends the pause
+MANY_JOBS = 500  # with more, a pass each second would cost too much, so they wait SETTLED_S
 IDLE_S = 5.0  # no groups
 RETRY_S = 1.0  # the pass failed
 # For actions; half of the parallel calls to Ray, so that observing always has free slots.
@@ -332,7 +333,7 @@ def _choose_pause_s(plan: ReconcilePlan, cluster: ClusterView, now: float) -> fl
     else:
         pause_s = UNSETTLED_S
     if any(job.state is JobState.PENDING for job in cluster.jobs):
-        pause_s = min(pause_s, WAITING_S)
+        pause_s = min(pause_s, SETTLED_S if len(cluster.jobs) > MANY_JOBS else WAITING_S)
     # The rules may have a deadline of their own, such as the end of a backoff.
     if plan.look_again_at is None:
         return pause_s

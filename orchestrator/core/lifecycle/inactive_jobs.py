@@ -154,4 +154,4 @@ def is_waiting_for_nodes(job: Job) -> bool:
 def waiting_since(job: Job, attempt: Attempt | None) -> float:
     """Return when a PENDING job began to wait for nodes (Unix seconds)."""
     ended_at = attempt.ended_at if attempt is not None else None
-    return max(at for at in (job.created_at, ended_at, job.resumed_at) if at is not None)
+    return max(job.created_at, ended_at or 0.0, job.resumed_at or 0.0)

@@ -64,7 +64,9 @@ class NodeSelector:
     def allows(self, name: str, value: str) -> bool:
         """Return whether a node may have this ``value`` of a label. Empty: it lacks the label."""
         # ``labels`` may have several entries for one name, and the value must be in each of them.
-        if any(name == other and value not in values for other, values in self.labels):
+        if self.labels and any(
+            name == other and value not in values for other, values in self.labels
+        ):
             return False
         if name == GPU_TYPE:  # GPUs of unknown type count as one type
             return not self.gpu_types or any(

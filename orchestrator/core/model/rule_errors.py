@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 NO_JOB = ""  # in place of a job's id, for a rule that decides about all jobs at once
 
 
-@contextmanager
-def guard_rule(broken: dict[str, str], job_id: str, task: str) -> Iterator[None]:
-    """If the block raises, skip its rest, and keep the job's first error in ``broken``."""
-    try:
-        yield
-    except Exception as error:
-        broken.setdefault(job_id, f"KeepStep cannot {task}: {type(error).__name__}: {error}")
+class guard_rule:
+    """If the block raises, skip its rest, and keep the job's first error in ``broken``.
+
+    It is a class because ``contextmanager`` costs too much for each job of a long queue.
+    """
+
+    def __init__(self, broken: dict[str, str], job_id: str, task: str) -> None:
+        self._broken = broken
+        self._job_id = job_id
+        self._task = task
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
+        text = f"KeepStep cannot {self._task}: {type(error).__name__}: {error}"
+        self._broken.setdefault(self._job_id, text)
+        return True

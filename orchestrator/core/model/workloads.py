@@ -81,11 +81,12 @@ class SchedulerConfig:
         return level
 
 
-@dataclass(frozen=True, kw_only=True, eq=False)
+@dataclass(kw_only=True, eq=False)
 class SchedulerWorkload:
     """What the scheduler knows about any job, waiting or running.
 
-    ``level``, ``overdue``: see ``SchedulerConfig``.
+    ``level``, ``overdue``: see ``SchedulerConfig``. Never change one. It is not frozen only because
+    each pass builds one per job, and that would take three times as long.
     """
 
     id: str
@@ -96,10 +97,10 @@ class SchedulerWorkload:
     level: int = 0
     overdue: bool = False
     preemptible: bool = False
+    key: QueueKey = field(init=False)
 
-    @cached_property
-    def key(self) -> QueueKey:
-        return QueueKey(-self.priority, self.level, self.created_at, self.id)
+    def __post_init__(self) -> None:
+        self.key = QueueKey(-self.priority, self.level, self.created_at, self.id)
 
 
 class RequestShape(NamedTuple):
@@ -115,7 +116,7 @@ class RequestShape(NamedTuple):
     only_spares: bool
 
 
-@dataclass(frozen=True, kw_only=True, eq=False)
+@dataclass(kw_only=True, eq=False)
 class PlacementRequest(SchedulerWorkload):
     """A job that wants ``nodes`` more nodes, and can use as few as ``min_nodes``."""
 
@@ -129,10 +130,11 @@ class PlacementRequest(SchedulerWorkload):
     claim: CapacityClaim | None = None
     is_replacement: bool = False  # it needs them in place of lost or draining nodes
     only_spares: bool = False  # it only wants spares, and no job makes room for those
+    shape: RequestShape = field(init=False)
 
-    @property
-    def shape(self) -> RequestShape:
-        return RequestShape(
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.shape = RequestShape(
             self.project,
             self.requirements,
             self.nodes,
@@ -145,11 +147,13 @@ class PlacementRequest(SchedulerWorkload):
 
     def holding(self, nodes: Iterable[str]) -> RunningJob:
         """Return the job as if it had just got these nodes, so that it cannot yield them yet."""
-        workload = {one.name: getattr(self, one.name) for one in fields(SchedulerWorkload)}
+        workload = {
+            one.name: getattr(self, one.name) for one in fields(SchedulerWorkload) if one.init
+        }
         return RunningJob(**workload, nodes=tuple(nodes), cannot_yield=True)
 
 
-@dataclass(frozen=True, kw_only=True, eq=False)
+@dataclass(kw_only=True, eq=False)
 class RunningJob(SchedulerWorkload):
     """A job that holds nodes."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from keepstep.protocol.reasons import Reason
@@ -46,7 +46,7 @@ class QueueDecision:
         return self.schedule.claims if self.schedule else {}
 
 
-def decide_queue(cluster: ClusterView, waiting: Iterable[Job], now: float) -> QueueDecision:
+def decide_queue(cluster: ClusterView, waiting: Sequence[Job], now: float) -> QueueDecision:
     """Schedule the queue, and return for each waiting job its nodes or why it must wait.
 
     The scheduler sees the ``waiting`` jobs, and the running jobs of ``cluster`` that want more
@@ -54,16 +54,19 @@ def decide_queue(cluster: ClusterView, waiting: Iterable[Job], now: float) -> Qu
     """
     # A job must not get a second group while a stray one exists.
     orphaned = {job_id for job_id, _ in cluster.orphaned_groups}
-    queue = [job for job in waiting if job.id not in orphaned]
-    jobs = {job.id: job for job in (*cluster.jobs, *queue)}
-    answers: QueueResponses = {
-        job.id: WaitExplanation(Reason.SECRETS_LOCKED, cluster.secret_problems[job.id])
-        for job in queue
-        if job.id in cluster.secret_problems
-    }
+    jobs = {job.id: job for job in (*cluster.jobs, *waiting)}
     without_turn = explain_parallel_limits(jobs.values())
-    answers |= {job.id: without_turn[job.id] for job in queue if job.id in without_turn}
-    queue = [job for job in queue if job.id not in answers]
+    answers: QueueResponses = {}
+    queue = []
+    for job in waiting:
+        if job.id in orphaned:
+            continue
+        if job.id in without_turn:
+            answers[job.id] = without_turn[job.id]
+        elif problem := cluster.secret_problems.get(job.id):
+            answers[job.id] = WaitExplanation(Reason.SECRETS_LOCKED, problem)
+        else:
+            queue.append(job)
     # Ray does not answer, so nothing can be scheduled. A job that has a reason from the scheduler
     # keeps it, because that says more.
     if cluster.nodes is None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import Enum, auto
+from enum import IntEnum, auto
 from typing import NamedTuple
 
 from keepstep.protocol.reasons import Reason
@@ -11,7 +11,7 @@ from orchestrator.core.model.claims import CapacityClaim
 from workers.contract.messages import NodePlace
 
 
-class Obstacle(Enum):
+class Obstacle(IntEnum):
     """Why a request gets no nodes. ``obstacles.MESSAGES`` has the words for each."""
 
     # The scheduler finds these.

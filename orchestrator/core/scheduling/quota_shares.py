@@ -68,7 +68,7 @@ def cap_request(
 class _QuotaUsage(NamedTuple):
     """How a project's quota is shared out among its jobs."""
 
-    left_after: list[GpuCounts]  # item N: what the first N jobs leave, by the name of the quota
+    left_after: list[GpuCounts]  # item N: what the first N jobs leave, by GPU type
     borrowers: set[RunningJob]
 
 
@@ -143,7 +143,7 @@ class QuotaAccount:
         Without one, it is for a job that cannot be preempted, which goes before all others.
         """
         jobs_ahead = bisect_right(self.running_jobs, key, key=_KEY) if key else 0
-        return self.by_type(self._get_usage().left_after[jobs_ahead])
+        return self._get_usage().left_after[jobs_ahead]
 
     def by_type(self, by_quota: GpuCounts) -> GpuCounts:
         """Return how many GPUs of each type fit into these amounts of the project's quotas."""
@@ -169,16 +169,18 @@ class QuotaAccount:
         left: GpuCounts = self.project.quota
         for gpu_type, gpus in self.unpreemptible_gpus.items():
             left = subtract_capacity(left, {self._quota_name(gpu_type): gpus})
-        usage = _QuotaUsage([left], set())
+        left_by_type = self.by_type(left)
+        usage = _QuotaUsage([left_by_type], set())
         for job in self.running_jobs:
             if job.preemptible:
                 charge = self._get_charge(job)
                 # A quota guarantees only GPUs, so it covers no job without any.
                 if job.gpus and has_capacity(left, charge):
                     left = subtract_capacity(left, charge)
+                    left_by_type = self.by_type(left)
                 else:
                     usage.borrowers.add(job)
-            usage.left_after.append(left)
+            usage.left_after.append(left_by_type)
         return usage
 
     def _get_charge(self, job: RunningJob) -> GpuCounts:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from sqlalchemy import Connection, Engine, Text, and_, bindparam, func, select, union
+from sqlalchemy import Connection, Engine, Text, and_, bindparam, func, select, union_all
 
 from orchestrator.adapters.db.engine import snapshot_transaction
 from orchestrator.adapters.db.repositories.queries import OPEN_STATES
@@ -27,7 +27,7 @@ BATCH = 1000  # ids in a statement
 _LIVE_STATES = [state.value for state in AttemptState if state is not AttemptState.ENDED]
 _KEY = JOBS.c.id + " " + JOBS.c.version.cast(Text)
 _KEYS = select(_KEY.label("key"))
-_OPEN_KEYS = union(
+_OPEN_KEYS = union_all(
     _KEYS.where(JOBS.c.state.in_(OPEN_STATES)),
     # The group of a final job may still have to be removed.
     _KEYS.where(JOBS.c.id.in_(select(ATTEMPTS.c.job_id).where(ATTEMPTS.c.state.in_(_LIVE_STATES)))),
