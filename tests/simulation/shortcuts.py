@@ -46,7 +46,7 @@ def checked_read(store: SqlStore) -> tuple[list[Job], dict[str, Attempt]]:
     found = _open_jobs(store)
     attempts = {(one.job_id, one.number): one for one in decode_readable_rows(Attempt, ATTEMPTS, store._rows(select(ATTEMPTS)))}
     live = {one.job_id for one in attempts.values() if one.state is not AttemptState.ENDED}
-    jobs = decode_readable_rows(Job, JOBS, store._rows(select(JOBS).filter_by(kind="job").order_by(JOBS.c.created_at, JOBS.c.id)))
+    jobs = decode_readable_rows(Job, JOBS, store._rows(select(JOBS).order_by(JOBS.c.created_at, JOBS.c.id)))
     jobs = [job for job in jobs if job.id in live or not job.state.final]
     stored = jobs, {job.id: attempts[job.id, job.attempt] for job in jobs if (job.id, job.attempt) in attempts}
     if found != stored and repr(found) != repr(stored):  # NaN differs from itself
