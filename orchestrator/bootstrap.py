@@ -398,17 +398,12 @@ def _assemble_for_ray(
 @contextmanager
 def run_control_loops(control: ControlPlane, keep_days: float | None) -> Iterator[None]:
     """Run the threads for the control loops and retention until the context ends."""
-
-    def leads() -> bool:
-        return not control.leadership.is_lost
-
     with ExitStack() as stack:
         retention = RetentionLoop(
             control.deletion,
             control.store,
             control.bundles,
             control.clock,
-            leads,
             keep_days,
         )
         stack.enter_context(retention.running(STOP_S))

@@ -2,7 +2,7 @@
 
 Also finishes interrupted deletions.
 
-- Only the leading server deletes. Whatever fails is tried again every ``INTERVAL_S``.
+- Whatever fails is tried again every ``INTERVAL_S``.
 - Jobs are deleted like with ``keepstep delete``, so a pinned checkpoint or a reference keeps a job.
 - A bundle stays for ``UNUSED_S`` after its last upload or check, because its job may not be
   submitted yet.
@@ -13,7 +13,6 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
 from contextlib import AbstractContextManager
 
 from orchestrator.adapters.db.store import SqlStore
@@ -32,8 +31,7 @@ DAY = 24 * 3600.0
 class RetentionLoop:
     """Deletes old jobs and unused bundles.
 
-    ``keep_days``: None keeps ended jobs forever. ``leads`` returns whether this server is the
-    leader.
+    ``keep_days``: None keeps ended jobs forever.
     """
 
     def __init__(
@@ -42,21 +40,17 @@ class RetentionLoop:
         store: SqlStore,
         bundles: BundleStore,
         clock: WallClock,
-        leads: Callable[[], bool],
         keep_days: float | None,
     ) -> None:
         self._deletion = deletion
         self._store = store
         self._bundles = bundles
         self._clock = clock
-        self._is_leader = leads
         self._keep_days = keep_days
         self._stopping = threading.Event()
 
     def once(self) -> None:
         """Delete everything that is due. Raises Unavailable, OSError."""
-        if not self._is_leader():
-            return
         # Our steady clock does not follow a corrected system clock. Take the earlier of the two, so
         # that new jobs never count as old.
         now = min(self._clock.now(), time.time())

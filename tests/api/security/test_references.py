@@ -72,7 +72,6 @@ def expire(server: Running) -> None:
         control.store,
         control.bundles,
         control.clock,
-        lambda: True,
         1,
     ).once()
 

@@ -35,11 +35,10 @@ class Yard:
     """A server whose retention runs only when the test calls it."""
 
     server: Running
-    leads: bool = True
 
     def look(self, keep_days: float | None) -> None:
         control = self.server.control
-        RetentionLoop(control.deletion, control.store, control.bundles, SteadyClock(), lambda: self.leads, keep_days).once()
+        RetentionLoop(control.deletion, control.store, control.bundles, SteadyClock(), keep_days).once()
 
     def ended_job(self, days_ago: float, **spec: object) -> str:
         job_id = str(self.server.submit(**spec)["id"])
@@ -83,10 +82,6 @@ def test_old_jobs_are_deleted_with_their_data(yard: Yard) -> None:
     old, young, open_job = yard.ended_job(8), yard.ended_job(6), str(yard.server.submit()["id"])
     yard.look(None)
     assert yard.ids() == {old, young, open_job}
-    yard.leads = False
-    yard.look(7)
-    assert yard.ids() == {old, young, open_job}
-    yard.leads = True
     yard.look(7)
     assert yard.ids() == {young, open_job}
     assert (yard.folder(old).exists(), yard.folder(young).exists()) == (False, True)

@@ -1,4 +1,4 @@
-"""A user's `keepstep up` becomes root's service by the commands that the refusal names. Its job continues."""
+"""A user's `keepstep up` becomes root's service by the commands that the refusal names. Her job continues in the moved storage."""
 
 from __future__ import annotations
 
@@ -39,6 +39,7 @@ def test_a_users_job_continues_in_the_service() -> None:
         down, chown, option, _ = re.findall(r"`(.*?)`", cluster.run(1, "! SUDO_USER=ann keepstep up --service 2>&1"))
         as_ann(down)
         cluster.run(1, chown.removeprefix("sudo "))
+        cluster.run(1, "mv ~ann/.local/state/keepstep/storage /srv/storage")
         cluster.start_server("SUDO_USER=ann", option)
         assert job.id in cluster.run(1, "keepstep ls")
         job.wait_step(job.get()["best_step"] + 3, 120)
