@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import runpy
+import sys
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -204,3 +207,27 @@ def test_bad_options_of_a_sweep(server: Running, tmp_path: Path, options: str, f
     done = keepstep("submit", "-d", str(job_file(tmp_path, **TUNE)), *options.split())
     assert done.returncode == 2
     assert f"{field}: " in done.stderr
+
+
+@pytest.mark.slow
+def test_the_example_with_optuna_cancels_jobs_that_fall_behind(
+    server: Running, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    losses = {"0": 2.0, "1": 3.0, "2": 1.0}  # by the trial's number
+
+    def train(seconds: float) -> None:
+        """Give the newest job its curve. End it if the example has already seen that."""
+        (job,) = Client().list(limit=1)
+        if Client().metrics(job["id"]):
+            end(server, job["name"])
+            return
+        steps = np.arange(1.0, 11)
+        SegmentStore(job["folder"]).write(1, 0, 1, {"loss": build_series(steps, steps, np.full(10, losses[job["name"][-1]]))})
+
+    main = runpy.run_path(str(Path(__file__).parents[3] / "examples/char_lm/halving.py"))["main"]
+    monkeypatch.setitem(main.__globals__, "time", SimpleNamespace(sleep=train))
+    monkeypatch.setattr(sys, "argv", ["halving.py", "--trials", "3", "--parallel", "1", "--first-rung", "5"])
+    main()
+    server.control.reconciler.once()
+    assert list_field("state") == ["SUCCEEDED", "CANCELLED", "SUCCEEDED"]
+    assert f"The best job is {list_field('id')[2]}" in capsys.readouterr().out
