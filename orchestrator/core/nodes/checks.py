@@ -160,6 +160,8 @@ def _record_shared_storage(change: NodeChange, result: CheckResult) -> None:
             HealthAction.WARN, kind.value, result.message, remedy, change.now
         )
         change.set_condition(kind, condition)
+        # The monitor's own test of the storage says the same, less clearly.
+        change.set_condition(ServerCondition.CHECK_FAILED, None, "storage")
         change.set(strikes=tuple(s for s in change.record.strikes if s.cause not in STORAGE_CAUSES))
 
 

@@ -62,6 +62,13 @@ def test_a_node_without_the_storage_gets_no_job(unmounted: Fleet) -> None:
     assert answer.message.startswith("node n0 is left out, because the storage is not shared")
 
 
+def test_a_read_only_mount_is_one_condition() -> None:
+    fleet = Fleet()
+    fleet.blame("a", cause="cannot_start")
+    fleet.checked((CheckResult("storage", CheckStatus.FAILED, "read-only"), *NOT_SHARED))
+    assert [condition.type for condition in fleet.n0.conditions] == ["StorageNotShared"]
+
+
 def test_a_lost_mount_leaves_no_strike(unmounted: Fleet) -> None:
     unmounted.blame(*"cde", cause="cannot_start")
     assert unmounted.n0.strikes == ()
