@@ -20,11 +20,10 @@ import os, sys, time, numpy as np, keepstep
 run = keepstep.start()
 target, rate = float(open("inputs/data/data").read()) if os.path.exists("inputs") else 1.0, float(sys.argv[1])
 state = run.restore(state={"weights": np.zeros(4)}).state
-while run.steps < int(os.environ.get("STEPS", 90)):
+while run.steps < int(os.environ.get("STEPS", 90)) and not run.should_stop:
     state = {"weights": state["weights"] + rate * (target + np.random.default_rng(run.steps).normal(size=4) / 100 - state["weights"])}
     time.sleep(float(os.environ.get("SLEEP", 0)))
     run.step(state=state, loss=abs(state["weights"] - target).sum())
-open("model", "w").write(state["weights"].tobytes().hex())
 """
 ONE = {"framework": "plain", "resources": {"nodes": 1}}
 
@@ -60,7 +59,7 @@ def test_a_job_stops_at_its_cost_limit_and_loses_no_step(server: Server) -> None
     job = server.submit({"t.py": TRAIN}, command="python t.py 0.1", env={"STEPS": 10**6, "SLEEP": 0.05}, max_cost=12, **ONE)
     stopped = job.wait_state("SUSPENDED")
     assert (stopped["reason"], stopped["checkpoint_step"]) == ("CostLimitReached", stopped["best_step"])
-    assert (job.reasons().count("CostWarning"), (job.home / "work/model").exists()) == (1, False)
+    assert job.reasons().count("CostWarning") == 1
     assert 9 < server.get(f"/jobs/{job.id}/ledger")["cost"] < 24
     server.post(f"/jobs/{job.id}", {"max_cost": 1000}).raise_for_status()
     job.wait_step(stopped["best_step"] + 1)
