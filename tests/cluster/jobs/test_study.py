@@ -77,6 +77,7 @@ def study(server: Server, folder: Path, kind: str, specs: list[dict[str, Any]], 
 def answer_of(call: list[str]) -> dict[str, Any]:
     done = subprocess.run(call, capture_output=True, text=True, check=False)
     assert done.stdout, done.stderr
+    print(json.loads(done.stdout)["message"])
     return json.loads(done.stdout)
 
 
