@@ -9,8 +9,9 @@ from __future__ import annotations
 import json
 import shlex
 import tempfile
+import zipfile
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import IO, Any
@@ -23,6 +24,7 @@ from starlette.datastructures import FormData, UploadFile
 
 from api.http import body, threads
 from api.http.errors import HttpError, validation_error
+from api.rest.dependencies import InjectedUseCases
 from api.rest.examples import BODIES
 from keepstep.client.errors import BadInput
 from keepstep.client.submission import job_file
@@ -33,12 +35,15 @@ from orchestrator.adapters.storage.code_archives import StagedBundle, stage_bund
 from orchestrator.core.spec.errors import InvalidSpecError, list_field_errors
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.spec.value_types import SUBMITTED
+from orchestrator.core.submission.default_framework import choose_framework_fields
 from orchestrator.use_cases import UseCases
+from workers.preparation.bundle import open_bundle
 
 LIMITS = (
     f"{MAX_PACKED // 1024**2} MiB packed, {MAX_UNPACKED // 1024**2} MiB unpacked, "
     f"{MAX_ENTRIES} entries"
 )
+ADMISSION = threads.Lane("admission")
 STORE_S = 240.0  # to check or store a bundle; the client gives up after 300 s
 USAGE = "send `-F spec=@job.yaml -F code=@code.zip`"
 TOO_LARGE = f"has more than {body.MAX_JSON_BYTES} bytes; put long text into a file of the code"
@@ -77,7 +82,9 @@ def describe_body() -> dict[str, Any]:
     return {"requestBody": {"required": True, "content": content}}
 
 
-async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
+async def read_submission(
+    request: Request, use_cases: InjectedUseCases
+) -> AsyncIterator[JobSubmission]:
     """Yield the validated submission, as a dependency.
 
     The body is a spec alone, a form with a spec, or a form with a spec and code. Code is kept as a
@@ -86,7 +93,7 @@ async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
     """
     if body.media_type(request) != body.MULTIPART:
         fields = await run_in_threadpool(_parse_job_file, await request.body())
-        yield JobSubmission(await run_in_threadpool(validate_spec, fields))
+        yield JobSubmission(await ADMISSION.run(validate_spec, use_cases, fields))
         return
     form = await body.read_form(request, max_files=len(PARTS))
     try:
@@ -95,13 +102,14 @@ async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
         fields = await run_in_threadpool(_parse_job_file, job_file_bytes)
         upload = form.get("code")
         if not isinstance(upload, UploadFile):
-            yield JobSubmission(await run_in_threadpool(validate_spec, fields))
+            yield JobSubmission(await ADMISSION.run(validate_spec, use_cases, fields))
             return
         if fields.get("bundle") is not None:
             raise _field_error("bundle", "give either bundle or the form's `code`, not both")
         fields.pop("working_dir", None)  # the uploaded code takes its place
         async with stage_code(upload.file) as code:
-            spec = await run_in_threadpool(validate_spec, fields | {"bundle": code.sha256})
+            fields["bundle"] = code.sha256
+            spec = await ADMISSION.run(validate_spec, use_cases, fields, code)
             # All viewers of a job can download its code. So if the job file has a secret value, the
             # code must not contain that file.
             secret_field = find_written_secret(fields)
@@ -129,8 +137,34 @@ async def store_code(use_cases: UseCases, code: StagedBundle) -> None:
     await run_in_threadpool(use_cases.ownership.add_sender_as_owner, code.sha256)
 
 
-def validate_spec(fields: dict[str, Any]) -> JobSpec:
-    """Validate a parsed job file. Raises HttpError, InvalidSpecError."""
+def validate_spec(
+    use_cases: UseCases, fields: dict[str, Any], code: StagedBundle | None = None
+) -> JobSpec:
+    """Validate a parsed job file, after choosing its framework if it names none.
+
+    ``code``: the job's bundle, if that is not stored yet. Raises HttpError, InvalidSpecError,
+    OSError.
+    """
+    if fields.get("framework") is not None:
+        return _validate_fields(fields)
+    with _open_code(use_cases, fields.get("bundle"), code) as archive:
+        chosen = choose_framework_fields(fields, archive)
+    spec = _validate_fields(fields | chosen)
+    spec.model_fields_set.difference_update(chosen)  # the job shows them as the server's choice
+    return spec
+
+
+def _open_code(
+    use_cases: UseCases, sha256: object, staged: StagedBundle | None
+) -> AbstractContextManager[zipfile.ZipFile | None]:
+    if staged is not None:
+        return open_bundle(staged.path)
+    if isinstance(sha256, str) and use_cases.validator.has_bundle(sha256):
+        return use_cases.bundles.open(sha256)
+    return nullcontext()
+
+
+def _validate_fields(fields: dict[str, Any]) -> JobSpec:
     data = bytearray()
     # Encode the fields as JSON piece by piece, and stop at the size limit. YAML aliases can repeat
     # a long text so often that the whole JSON would fill the memory.

@@ -112,7 +112,11 @@ async def _handle_stage(
         draft.bundle = await _choose_bundle(use_cases, draft, forms.get_uploaded_file(request))
         draft.code_of = ""  # from now on, ``bundle`` names that code
         spec = await THREADS.run(
-            spec_form.parse_spec, draft.spec, draft.bundle, parent.spec if parent else None
+            spec_form.parse_spec,
+            use_cases,
+            draft.spec,
+            draft.bundle,
+            parent.spec if parent else None,
         )
         if spec.bundle is not None:
             # Renewing the bundle keeps it from being removed before the job is saved.

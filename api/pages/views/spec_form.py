@@ -15,6 +15,7 @@ from keepstep.common.validation.secret_detection import find_secrets
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
 from orchestrator.core.spec.job_spec import JobSpec, dump_spec, split_secret_values
 from orchestrator.core.spec.sections import FOLLOW_GPUS
+from orchestrator.use_cases import UseCases
 
 EXAMPLE = """\
 name: my-training
@@ -51,7 +52,7 @@ def format_spec(spec: JobSpec) -> str:
     return yaml.safe_dump(fields, sort_keys=False, allow_unicode=True, width=120)
 
 
-def parse_spec(text: str, bundle: str, parent: JobSpec | None) -> JobSpec:
+def parse_spec(use_cases: UseCases, text: str, bundle: str, parent: JobSpec | None) -> JobSpec:
     """Validate a spec as the REST API does.
 
     ``bundle``: the SHA-256 of stored code that replaces the spec's own, unless it is empty.
@@ -69,7 +70,7 @@ def parse_spec(text: str, bundle: str, parent: JobSpec | None) -> JobSpec:
     # A null secret would fail validation. So it gets a stand-in, and becomes null again afterward.
     stand_ins = dict.fromkeys(parent.secrets if parent else (), STAND_IN)
     kept_secrets = _fill_nulls(fields, "secrets", stand_ins)
-    spec = validate_spec(fields)
+    spec = validate_spec(use_cases, fields)
     return spec.model_copy(update={"secrets": spec.secrets | dict.fromkeys(kept_secrets)})
 
 

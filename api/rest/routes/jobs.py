@@ -22,7 +22,13 @@ from api.http.errors import error_responses, validation_error
 from api.http.pagination import Page
 from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
 from api.rest.serializers.jobs import serialize_job, serialize_plan
-from api.rest.submissions import JobSubmission, describe_body, read_submission, store_code
+from api.rest.submissions import (
+    ADMISSION,
+    JobSubmission,
+    describe_body,
+    read_submission,
+    store_code,
+)
 from keepstep import schemas
 from keepstep.schemas.drills import DrillFault
 from orchestrator.core.model.entities import Job
@@ -35,7 +41,6 @@ from orchestrator.services.secrets import masking_warnings
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/jobs", tags=["jobs"])
-ADMISSION = threads.Lane("admission")
 LABELS = TypeAdapter(dict[LabelName, LabelValue])
 LabelFilter = Annotated[str, StringConstraints(max_length=264)]
 LABEL_QUERY = Query(

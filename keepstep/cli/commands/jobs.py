@@ -175,13 +175,13 @@ def submit_and_follow(
     upload = _report_upload(loaded.upload, as_json)
     if loaded.spec.get("sweep") is not None:
         jobs = _submit_sweep(client, loaded)
-        _show_choices(jobs[0], as_json, loaded.guessed)
+        _show_choices(jobs[0], as_json)
         _print_spec_advice(loaded)
         _print_submit_warnings(jobs[0], as_json)
         sweeps.follow_sweep(client, loaded, jobs, detach and not wait_for, as_json)
         return
     job = client.submit(loaded)
-    _show_choices(job, as_json, loaded.guessed)
+    _show_choices(job, as_json)
     _print_spec_advice(loaded)
     _print_and_follow(client, job, upload, detach, wait_for, as_json)
 
@@ -259,13 +259,12 @@ def show_plan_warnings(job_plan: Plan, loaded: LoadedJobSpec) -> None:
     _print_spec_advice(loaded)
 
 
-def _show_choices(answer: Job | Plan, as_json: bool, guessed: dict[str, str] | None = None) -> None:
+def _show_choices(answer: Job | Plan, as_json: bool) -> None:
     """Print the values that KeepStep chose for fields that the spec left out, and its caveat.
 
-    A caveat is a limit that the user's script must respect. ``guessed``: the values that this
-    client chose.
+    A caveat is a limit that the user's script must respect.
     """
-    chosen = (guessed or {}) | answer["chosen"]
+    chosen = answer["chosen"]
     if chosen and not as_json:
         show.print_remark(f"chose {format_settings(chosen)}; change that with --set FIELD=VALUE")
         if chosen.get("resources.processes_per_node", 1) != 1:
@@ -303,7 +302,7 @@ def _print_spec_advice(loaded: LoadedJobSpec) -> None:
             "database and masked in logs"
         )
     # The command uses a launch tool, such as torchrun.
-    if find_tool(command) and base_framework(spec.get("framework", "plain")) != "pytorch":
+    if find_tool(command) and base_framework(spec.get("framework") or "pytorch") != "pytorch":
         show.print_remark(
             "command: starts its own ranks. "
             "With `framework: pytorch`, KeepStep takes their number from it and restarts faster"
@@ -382,7 +381,7 @@ def plan(
     """
     loaded = _load_job_file(choose_file(file, file_option), settings)
     answer = connect(state_dir).plan(loaded)
-    _show_choices(answer, as_json, loaded.guessed)
+    _show_choices(answer, as_json)
     show_plan_warnings(answer, loaded)
     upload = _report_upload(loaded.upload, as_json)
     if as_json:

@@ -22,7 +22,6 @@ from keepstep.client.errors import BadInput
 from keepstep.client.submission.bundle import check_bundle_limits
 from keepstep.client.submission.default_folder import needs_folder, refuse_written_secrets
 from keepstep.client.submission.file_selection import FolderSurvey, survey_folder
-from keepstep.client.submission.framework_detection import guess_fields
 from keepstep.client.submission.yaml_text import (
     RestrictedYamlLoader,
     explain_yaml_error,
@@ -78,8 +77,6 @@ class LoadedJobSpec:
     upload: FolderSurvey | None
     # The file names no code, and the default of ``working_dir`` uploads none.
     skips_folder: bool = False
-    # The fields of ``spec`` that come from the script's imports.
-    guessed: dict[str, str] | None = None
 
 
 def read_job_file(
@@ -123,11 +120,7 @@ def read_job_file(
     if problems:
         raise BadInput(*problems)
     upload = None if folder is None else survey_working_dir(folder, base_folder)
-    # If the spec names no framework, guess it from the script's imports.
-    guessed = guess_fields(
-        spec, None if folder is None else base_folder / Path(folder).expanduser()
-    )
-    return LoadedJobSpec(spec | guessed, upload, skips_folder, guessed)
+    return LoadedJobSpec(spec, upload, skips_folder)
 
 
 def apply_changes(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:

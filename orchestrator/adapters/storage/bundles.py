@@ -12,7 +12,8 @@ import threading
 import time
 import uuid
 import zipfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import fsspec
@@ -75,13 +76,19 @@ class BundleStore:
                 f"{self._root}/{_file_name(sha)}", lambda part: self._fs.put_file(str(file), part)
             )
 
+    @contextmanager
+    def open(self, sha: str) -> Iterator[zipfile.ZipFile]:
+        """Open a stored bundle for reading. Raises OSError, BadZipFile."""
+        with (
+            self._fs.open(f"{self._root}/{_file_name(sha)}", "rb") as file,
+            open_bundle(file) as archive,
+        ):
+            yield archive
+
     def list_files(self, sha: str) -> list[str] | None:
         """Return the names of a bundle's entries; None if it cannot be read."""
         try:
-            with (
-                self._fs.open(f"{self._root}/{_file_name(sha)}", "rb") as file,
-                open_bundle(file) as archive,
-            ):
+            with self.open(sha) as archive:
                 return archive.namelist()
         except (OSError, zipfile.BadZipFile):
             return None

@@ -118,7 +118,7 @@ class JobSpec(SpecSection):
             f"{format_choices(FRAMEWORKS)}. The last two are pytorch. "
             "KeepStep preloads it and sets its cluster variables. "
             "Trainers get their callback with every value. "
-            "If you leave it out, the CLI chooses the one that the script imports."
+            "Default: the one that the script imports, or else plain."
         ),
     )
     strategy: Strategy | None = Field(

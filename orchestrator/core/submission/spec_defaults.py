@@ -51,9 +51,11 @@ _ASSIGNMENT = re.compile(r"\w+=")
 
 
 def list_unset_fields(spec: JobSpec) -> tuple[str, ...]:
-    """Return the dotted names of the fields that ``apply_defaults`` chooses."""
+    """Return the dotted names of the fields that the server chooses."""
     names = [] if spec.name else ["name"]
-    if spec.needs_strategy:
+    if "framework" not in spec.model_fields_set:
+        names.append("framework")
+    if spec.needs_strategy or (spec.strategy == "auto" and "strategy" not in spec.model_fields_set):
         names.append("strategy")
     return (*names, *(f"resources.{name}" for name in spec.resources.left_open))
 
@@ -106,7 +108,7 @@ def chosen_values(spec: JobSpec, chosen: Collection[str]) -> dict[str, Any]:
     ``chosen`` names the fields that the user has left out. For a job without GPUs, the result omits
     resources that just have their fixed default.
     """
-    values = {"name": spec.name, "strategy": spec.strategy}
+    values = {"name": spec.name, "framework": spec.framework, "strategy": spec.strategy}
     constants = Resources()
     for name in FOLLOW_GPUS:
         value = getattr(spec.resources, name)

@@ -152,7 +152,7 @@ class SpecValidator(ScopedService):
         if start_from.path is None:  # it names a job
             return self._origins.resolve_start_from(start_from, project.name)
         if start_from.in_working_dir:
-            if planning and not (spec.bundle and self._has_bundle(spec.bundle)):
+            if planning and not (spec.bundle and self.has_bundle(spec.bundle)):
                 return None
             self.check_bundle(spec)
         return find_origin_at_path(
@@ -179,13 +179,14 @@ class SpecValidator(ScopedService):
             self.starts_from(job.spec)  # raises if that checkpoint is gone
         return references
 
-    def _has_bundle(self, sha256: str) -> bool:
+    def has_bundle(self, sha256: str) -> bool:
+        """Return whether a bundle is stored, and the principal may use it."""
         return self._ownership.may_use(sha256) and self._bundle_exists(sha256)
 
     def check_bundle(self, spec: JobSpec) -> None:
         """Raise RefusedError ``bundle_not_found`` unless the principal has the job's code."""
         bundle = spec.bundle
-        if bundle and not self._has_bundle(bundle):
+        if bundle and not self.has_bundle(bundle):
             text = f"{bundle} was not uploaded; PUT /api/v1/bundles/{bundle} first"
             raise RefusedError("bundle_not_found", text, "bundle")
 

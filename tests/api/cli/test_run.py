@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import subprocess
+import zipfile
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +12,10 @@ import pytest
 
 from keepstep.cli.commands.run import parse_gpus
 from keepstep.client.errors import BadInput
-from keepstep.client.submission import framework_detection
 from keepstep.launcher.command.command_line import SHELL, split_command
+from orchestrator.core.submission.default_framework import guess_framework
 from orchestrator.core.submission.spec_defaults import derive_name
+from tests.api.archives import zip_of
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 
@@ -116,7 +119,9 @@ def test_name_and_framework_follow_the_script(tmp_path: Path, command: str, name
     (tmp_path / "lab" / "__main__.py").write_text("from . import model")
     (tmp_path / "lab" / "readers.py").write_text("def read(): from . import model")
     (tmp_path / "lab" / "model.py").write_text("import main, jax.numpy")
-    assert (derive_name(split_command(command)), framework_detection.guess_framework(split_command(command), tmp_path)) == (name, framework)
+    code = zipfile.Path(io.BytesIO(zip_of(*((str(file.relative_to(tmp_path)), file.read_bytes()) for file in tmp_path.rglob("*.py")))))
+    assert derive_name(split_command(command)) == name
+    assert guess_framework(split_command(command), code) == framework
 
 
 def test_a_job_file_needs_no_framework(server: Running, tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import json
 import subprocess
 import tarfile
 import tempfile
@@ -230,3 +231,23 @@ def test_a_repeated_request_finds_its_job_although_it_would_be_refused_now(serve
     again = send(headers={"Idempotency-Key": "k"})
     assert again.status_code == 200
     assert again.json()["id"] == first.json()["id"]
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_curl_and_the_cli_get_the_same_defaults(server: Running, tmp_path: Path, is_stored: bool) -> None:
+    text = "command: python train.py\nresources: {gpus_per_node: 2}\n"
+    (tmp_path / "code").mkdir()
+    (tmp_path / "code/job.yaml").write_text(text)
+    (tmp_path / "code/train.py").write_text("import torch")
+    if is_stored:
+        keepstep("submit", "-d", "-f", str(tmp_path / "code/job.yaml"))
+    by_cli = json.loads(keepstep("submit", "-d", "--json", "-f", str(tmp_path / "code/job.yaml")).stdout)
+    by_curl = post(server, text, zipped("train.py", "import torch")).json()
+    assert by_curl["world_size"] == 2
+    assert by_curl["chosen"]["framework"] == "pytorch"
+    assert by_cli["chosen"] == by_curl["chosen"]
+
+
+def test_the_choice_of_a_framework_reads_no_file_of_the_server(server: Running, tmp_path: Path) -> None:
+    (tmp_path / "private.py").write_text("import torch")
+    assert post(server, f"command: python {tmp_path}/private.py").json()["spec"]["framework"] == "plain"

@@ -1,10 +1,11 @@
-"""Guesses which framework to preload for a script.
+"""Chooses the framework of a job whose spec names none, from the imports of its script.
 
-A job's protection does not depend on the guess.
+A job's protection does not depend on that choice.
 """
 
 from __future__ import annotations
 
+import zipfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -19,13 +20,13 @@ FRAMEWORK_BY_MODULE = {row.module: name for name, row in BASES.items() if row.mo
 FRAMEWORK_BY_LIBRARY = {library: name for name, row in BASES.items() for library in row.implied_by}
 
 
-def guess_fields(spec: Mapping[str, Any], folder: Path | None) -> dict[str, str]:
+def choose_framework_fields(
+    spec: Mapping[str, Any], code: zipfile.ZipFile | None
+) -> dict[str, str]:
     """Return the framework and the strategy for a spec that names no framework.
 
-    ``folder`` has the job's code, if there is any.
+    ``spec`` is not validated yet. ``code``: the job's bundle, if it has one.
     """
-    if spec.get("framework") is not None:
-        return {}
     try:
         if spec.get("strategy"):
             return {"framework": registry.framework_of_strategy(spec["strategy"])}
@@ -37,8 +38,8 @@ def guess_fields(spec: Mapping[str, Any], folder: Path | None) -> dict[str, str]
         # A launch tool, such as torchrun, implies PyTorch.
         if find_tool(command):
             return {"framework": "pytorch"}
-        framework = guess_framework(command, folder) if folder else "plain"
-    except (ValueError, LookupError, TypeError, OSError):  # the server explains a bad spec
+        framework = guess_framework(command, zipfile.Path(code)) if code else "plain"
+    except (ValueError, LookupError, TypeError, OSError):  # validation explains a bad spec
         return {}
     if framework == "pytorch":
         # With this strategy, a single rank runs as it would without KeepStep.
@@ -46,7 +47,7 @@ def guess_fields(spec: Mapping[str, Any], folder: Path | None) -> dict[str, str]
     return {"framework": framework}
 
 
-def guess_framework(command: Sequence[str], folder: Path) -> str:
+def guess_framework(command: Sequence[str], folder: zipfile.Path) -> str:
     """Return the only framework that the script imports, directly or through modules in ``folder``.
 
     Else return "plain".
@@ -59,20 +60,20 @@ def guess_framework(command: Sequence[str], folder: Path) -> str:
     return frameworks.pop() if len(frameworks) == 1 else "plain"
 
 
-def _find_frameworks(command: Sequence[str], folder: Path, with_optional: bool) -> set[str]:
+def _find_frameworks(command: Sequence[str], folder: zipfile.Path, with_optional: bool) -> set[str]:
     """Return the frameworks that the command's program imports.
 
     This reads the source of the program and of its own modules in ``folder``. ``with_optional``:
     also count those modules' imports inside a function, a ``try`` or another block.
     """
     program = find_python_program(command)
-    script = next((folder / word for word in command if word.endswith(".py")), None)
+    script = next((Path(word) for word in command if word.endswith(".py")), None)
     # Python runs a module (-m) or inline code (-c). Otherwise, read the first script that the
     # command names.
     if program is not None and program.kind != "script":
-        imports = ImportScan([str(folder)], with_optional).read_program(program)
-    elif script is not None and script.is_file():
-        imports = ImportScan([str(script.parent), str(folder)], with_optional).read_file(script)
+        imports = ImportScan(["."], with_optional, folder).read_program(program)
+    elif script is not None:
+        imports = ImportScan([str(script.parent), "."], with_optional, folder).read_file(script)
     else:
         return set()
     modules = {found.package for found in imports}
