@@ -103,6 +103,8 @@ def build_openapi(app: FastAPI) -> dict[str, Any]:
     # These models accept fields that the schema hides, so it must not forbid extra ones.
     for name in ("JobSpec", "Success"):
         del components["schemas"][name]["additionalProperties"]
+    # Generators name this type after its model and its title, and "JobSpec" is taken.
+    components["schemas"]["Job"]["properties"]["spec"]["title"] = "Accepted Spec"
     describe_fields(components["schemas"])
     components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer"}}
     schema["security"] = [{"token": []}]

@@ -44,6 +44,9 @@ ENUMS = (
     Verification,
     DesiredNodeState,
 )
+# The contents of bodies that are not JSON. Generated clients read a body only if it has a schema.
+TEXT_CONTENT = {"schema": {"type": "string"}}
+BINARY_CONTENT = {"schema": {"type": "string", "format": "binary"}}
 _ENUM_NAMES = {frozenset(enum): enum.__name__ for enum in ENUMS}
 _ANSWER_TYPES = {name: kind for name, kind in vars(schemas).items() if is_typeddict(kind)}
 

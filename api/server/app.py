@@ -106,7 +106,11 @@ def create_app(
     None admits none.
     """
     app = FastAPI(
-        title="KeepStep", version=version("keepstep"), description=ABOUT, openapi_url=None
+        title="KeepStep",
+        version=version("keepstep"),
+        description=ABOUT,
+        openapi_url=None,
+        generate_unique_id_function=lambda route: route.name,
     )
     app.state.control = control
     app.state.credentials = CredentialVerifier(token, control)

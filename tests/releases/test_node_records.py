@@ -11,7 +11,7 @@ from pydantic import TypeAdapter
 
 from orchestrator.core.nodes.records import NodeRecord
 from tests.orchestrator.core.nodes.fleet import fault
-from tests.releases.test_removed_values import upgrade_with
+from tests.releases.upgrades import upgrade_with
 
 pytestmark = pytest.mark.slow
 

@@ -3,27 +3,13 @@
 from __future__ import annotations
 
 import json
-import shutil
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from orchestrator import maintenance
-from orchestrator.settings import ServerSettings
+from tests.releases.upgrades import upgrade_with
 
 pytestmark = pytest.mark.slow
-
-
-def upgrade_with(folder: Path, change: str, query: str) -> list[str]:
-    """Change the database of 0.3, upgrade it, and return a column."""
-    path = shutil.copyfile(Path(__file__).parent / "0.3/backup.db", folder / "keepstep.db")
-    with closing(sqlite3.connect(path)) as database:
-        database.executescript(change)
-    maintenance.upgrade_database(ServerSettings(state_dir=folder))
-    with closing(sqlite3.connect(path)) as database:
-        return [value for (value,) in database.execute(query)]
 
 
 def test_a_claim_with_a_moving_victim_is_dropped(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ def drop_empty_filters(**wanted: str) -> dict[str, str]:
 
 
 @router.get("/audit", summary="List the audit log")
-def audit(
+def list_audit_entries(
     use_cases: InjectedUseCases,
     user: AuditFilterParam = "",
     action: AuditFilterParam = "",

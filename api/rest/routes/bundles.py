@@ -14,6 +14,7 @@ from api.http import threads
 from api.http.body import CODE_LIMIT, set_limit
 from api.http.errors import HttpError, error_responses
 from api.rest.dependencies import InjectedUseCases
+from api.rest.openapi import BINARY_CONTENT
 from api.rest.submissions import LIMITS, store_code
 from orchestrator.adapters.storage.code_archives import BadBundleError, check_bundle
 
@@ -42,11 +43,13 @@ class StoredBundle(BaseModel):
     openapi_extra={
         "requestBody": {
             "required": True,
-            "content": {"application/zip": {"schema": {"type": "string", "format": "binary"}}},
+            "content": {"application/octet-stream": BINARY_CONTENT},
         }
     },
 )
-async def put(use_cases: InjectedUseCases, request: Request, sha256: Sha256Param) -> StoredBundle:
+async def upload_bundle(
+    use_cases: InjectedUseCases, request: Request, sha256: Sha256Param
+) -> StoredBundle:
     set_limit(request, CODE_LIMIT)
     with tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
         async for chunk in request.stream():
@@ -64,7 +67,7 @@ async def put(use_cases: InjectedUseCases, request: Request, sha256: Sha256Param
 @router.head(
     "/{sha256}", summary="Check whether a bundle exists", responses=error_responses(404, 422)
 )
-async def head(use_cases: InjectedUseCases, sha256: Sha256Param) -> Response:
+async def check_bundle_exists(use_cases: InjectedUseCases, sha256: Sha256Param) -> Response:
     """Returns 200 if the bundle exists and you may use it, else 404.
 
     KeepStep then keeps it long enough for you to submit a job.

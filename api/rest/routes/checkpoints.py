@@ -12,6 +12,7 @@ from api.http.errors import error_responses
 from api.http.pagination import Page
 from api.http.streaming import GuardedStreamResponse
 from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
+from api.rest.openapi import BINARY_CONTENT
 from api.rest.serializers.jobs import serialize_checkpoint
 from keepstep import schemas
 from orchestrator.use_cases import UseCases
@@ -41,7 +42,7 @@ def _resolve_job_and_step(use_cases: UseCases, ref: str, step: StepParam) -> tup
 
 
 @router.get("", summary="List a job's checkpoints")
-def checkpoints(
+def list_checkpoints(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
     limit: LimitParam = 50,
@@ -55,7 +56,7 @@ def checkpoints(
 
 
 @router.get("/{step}", summary="Get a checkpoint")
-def checkpoint(
+def get_checkpoint(
     use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam
 ) -> schemas.Checkpoint:
     """If a step has several checkpoints, all calls use the newest."""
@@ -93,12 +94,12 @@ def act_on_checkpoint(
     responses={
         200: {
             "description": "A tar file with the manifest and the safetensors files",
-            "content": {"application/x-tar": {}},
+            "content": {"application/x-tar": BINARY_CONTENT},
         },
         **error_responses(409),
     },
 )
-async def download(
+async def download_checkpoint(
     use_cases: InjectedUseCases, ref: JobRefParam, step: StepParam
 ) -> GuardedStreamResponse:
     """Verifies the data while sending it.

@@ -28,7 +28,7 @@ HOUR_HELP = "A date or a full hour in UTC, such as `2026-03-01` or `2026-03-01T1
     summary="Get where a job's time and money went",
     responses=error_responses(404, 409, 422),
 )
-def ledger(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Ledger:
+def get_ledger(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Ledger:
     """Every second in which the job held nodes is in exactly one bucket.
 
     While the job runs, its newest seconds may still change their
@@ -40,7 +40,7 @@ def ledger(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Ledger:
 
 
 @router.get("/usage", summary="Sum up the ledgers of all jobs", responses=error_responses(422))
-def usage(
+def get_usage(
     use_cases: InjectedUseCases,
     since: Annotated[
         str | None, Query(alias="from", description=f"Start of the time to sum up. {HOUR_HELP}")

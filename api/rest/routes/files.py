@@ -14,6 +14,7 @@ from api.http.errors import error_responses, problem_response, validation_error
 from api.http.pagination import Page
 from api.http.streaming import GuardedStreamResponse
 from api.rest.dependencies import InjectedUseCases, JobRefParam
+from api.rest.openapi import BINARY_CONTENT
 from keepstep import schemas
 from orchestrator.services.jobs.results.files import JobFileEntry, JobFileReader
 
@@ -54,7 +55,7 @@ STORAGE = threads.Lane("files")
 
 
 @router.get("", summary="List a job's files")
-async def files(
+async def list_files(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
     path: PathPrefixParam = "",
@@ -118,8 +119,11 @@ def _decode_cursor(cursor: str | None) -> str:
     summary="Download a file or a folder",
     response_class=GuardedStreamResponse,
     responses={
-        200: {"description": "The file, or the folder as a tar", "content": {BINARY: {}, TAR: {}}},
-        206: {"description": "The range", "content": {BINARY: {}}},
+        200: {
+            "description": "The file, or the folder as a tar",
+            "content": {BINARY: BINARY_CONTENT, TAR: BINARY_CONTENT},
+        },
+        206: {"description": "The range", "content": {BINARY: BINARY_CONTENT}},
         **error_responses(416),
     },
 )

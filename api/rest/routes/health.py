@@ -45,7 +45,7 @@ class Version(BaseModel):
 
 
 @router.get("/healthz", summary="Check whether the server responds")
-async def healthz() -> Health:
+async def get_health() -> Health:
     """Does not check the database or the cluster. Needs no token."""
     return Health(status="ok")
 
@@ -55,7 +55,7 @@ async def healthz() -> Health:
     summary="Check whether jobs are managed",
     responses={503: {"model": Ready, "description": "Not ready"}},
 )
-def readyz(status: ServerStatus) -> JSONResponse:
+def get_readiness(status: ServerStatus) -> JSONResponse:
     """Returns 200 if the database accepts writes and the control loop finished a pass within the
     last 30 s. Otherwise returns 503. Needs no token.
     """
@@ -91,5 +91,5 @@ def _find_problem(status: ServerStatus) -> str | None:
 
 
 @router.get("/version", summary="Get the server's version", responses=error_responses())
-async def version() -> Version:
+async def get_version() -> Version:
     return Version(version=installed("keepstep"), schema_version=SCHEMA)

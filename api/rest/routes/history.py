@@ -35,7 +35,7 @@ router = APIRouter(
 
 
 @router.get("/attempts", summary="List a job's attempts")
-def attempts(
+def list_attempts(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
     limit: LimitParam = 50,
@@ -51,7 +51,7 @@ def attempts(
 
 
 @router.get("/ranks", summary="List a job's ranks")
-def ranks(
+def list_ranks(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
     limit: LimitParam = 50,
@@ -69,7 +69,7 @@ def ranks(
 
 
 @router.get("/incidents", summary="List a job's incidents")
-def incidents(
+def list_incidents(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
     limit: LimitParam = 50,
@@ -97,7 +97,7 @@ def incidents(
         }
     },
 )
-async def events(
+async def list_events(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
     limit: LimitParam = 50,

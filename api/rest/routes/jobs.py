@@ -245,7 +245,7 @@ IdempotencyKeyHeader = Annotated[
     openapi_extra=describe_body(),
 )
 @threads.in_own_lane
-def submit(
+def submit_job(
     use_cases: InjectedUseCases,
     request: Request,
     response: Response,
@@ -318,7 +318,7 @@ def fingerprint_spec(spec: JobSpec) -> str:
     openapi_extra=describe_body(),
 )
 @threads.in_own_lane
-def plan(use_cases: InjectedUseCases, submitted: SubmissionBody) -> schemas.Plan:
+def plan_job(use_cases: InjectedUseCases, submitted: SubmissionBody) -> schemas.Plan:
     """Takes the same body as a submit, and checks it.
 
     Returns where the job would run now, or why it would wait. Stores nothing.
@@ -341,7 +341,7 @@ def plan(use_cases: InjectedUseCases, submitted: SubmissionBody) -> schemas.Plan
 
 
 @router.get("", summary="List jobs", responses=error_responses(404, 409, 422))
-def jobs(
+def list_jobs(
     use_cases: InjectedUseCases,
     limit: LimitParam = 50,
     cursor: CursorParam = None,
@@ -391,7 +391,7 @@ def jobs(
     summary="Cancel all jobs with a label",
     responses=error_responses(404, 409, 413, 422),
 )
-def cancel_all(
+def cancel_jobs(
     use_cases: InjectedUseCases,
     label: Annotated[list[LabelFilter], LABEL_QUERY],
     asked: Annotated[CancelRequest, Body(default_factory=CancelRequest)],
@@ -409,7 +409,7 @@ def cancel_all(
 
 @router.delete("", summary="Delete all jobs with a label", responses=error_responses(404, 409, 422))
 @threads.in_own_lane
-def delete_all(
+def delete_jobs(
     use_cases: InjectedUseCases,
     label: Annotated[list[LabelFilter], LABEL_QUERY],
     project: ProjectParam = "",
@@ -447,7 +447,7 @@ def _is_valid_label(name: str, value: str) -> bool:
 
 
 @router.get("/{ref}", summary="Get a job", responses=error_responses(404, 409, 422))
-def job(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
+def get_job(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
     """Returns the job with this id or name."""
     return _job_response(use_cases, use_cases.jobs.job(ref))
 
@@ -457,7 +457,7 @@ def job(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
     summary="Change an active job",
     responses=error_responses(404, 409, 413, 422),
 )
-def change(
+def change_job(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
     asked: ChangeRequest,
@@ -484,7 +484,7 @@ def change(
     summary="Cancel a job",
     responses=error_responses(404, 409, 413, 422),
 )
-def cancel(
+def cancel_job(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
     asked: Annotated[CancelRequest, Body(default_factory=CancelRequest)],
@@ -503,7 +503,7 @@ def cancel(
     summary="Suspend a job",
     responses=error_responses(404, 409, 413, 422),
 )
-def suspend(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
+def suspend_job(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
     """Ends the job's ranks, saves their newest state to storage and frees the nodes until you
     resume the job.
 
@@ -520,7 +520,7 @@ def suspend(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
     summary="Resume a suspended job",
     responses=error_responses(404, 409, 413, 422),
 )
-def resume(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
+def resume_job(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
     """Puts a suspended job back into the queue.
 
     It continues from its newest checkpoint. Does nothing if the job is not suspended. Returns 409
@@ -541,7 +541,7 @@ def resume(use_cases: InjectedUseCases, ref: JobRefParam) -> schemas.Job:
     },
 )
 @threads.in_own_lane
-def retry(
+def retry_job(
     use_cases: InjectedUseCases,
     request: Request,
     response: Response,
@@ -565,7 +565,7 @@ def retry(
     "/{ref}", status_code=204, summary="Delete a job", responses=error_responses(404, 409, 422)
 )
 @threads.in_own_lane
-def delete(use_cases: InjectedUseCases, ref: JobRefParam) -> None:
+def delete_job(use_cases: InjectedUseCases, ref: JobRefParam) -> None:
     """Deletes an ended job with its checkpoints, logs and history.
 
     You cannot undo this, so it needs the job's id, not its name. Returns 409 if the job is still
@@ -580,7 +580,7 @@ def delete(use_cases: InjectedUseCases, ref: JobRefParam) -> None:
     responses=error_responses(404, 409, 413, 422),
 )
 @threads.in_own_lane
-def drill(
+def start_drill(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
     asked: DrillRequest,

@@ -111,7 +111,7 @@ def _to_terminal(asked: TerminalRequest | None) -> Terminal | None:
 
 @router.get("/stacks", summary="Get the stacks of all ranks", responses=error_responses(409))
 @threads.in_own_lane
-def stacks(use_cases: InjectedUseCases, ref: JobRefParam) -> Page[schemas.Stack]:
+def list_stacks(use_cases: InjectedUseCases, ref: JobRefParam) -> Page[schemas.Stack]:
     """Shows what each rank does now, without pausing it.
 
     Ranks with equal stacks share one item. There is only one page.

@@ -12,6 +12,7 @@ from api.http.errors import HttpError, error_responses, validation_error
 from api.http.streaming import EVENT_STREAM_TYPE, GuardedStreamResponse
 from api.rest import log_stream
 from api.rest.dependencies import InjectedUseCases, JobRefParam
+from api.rest.openapi import TEXT_CONTENT
 from keepstep import schemas
 from orchestrator.adapters.storage.logs import read_preparation_log
 from orchestrator.core.model.entities import Job
@@ -29,11 +30,14 @@ ANSWER = (
     summary="Read or follow a job's logs",
     response_class=GuardedStreamResponse,
     responses={
-        200: {"description": ANSWER, "content": {"text/plain": {}, EVENT_STREAM_TYPE: {}}},
+        200: {
+            "description": ANSWER,
+            "content": {"text/plain": TEXT_CONTENT, EVENT_STREAM_TYPE: {}},
+        },
         **error_responses(404, 409, 422),
     },
 )
-async def logs(
+async def get_logs(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
     rank: Annotated[

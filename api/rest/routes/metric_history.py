@@ -32,7 +32,7 @@ FromStep = Annotated[
 
 
 @router.get("", summary="Get a job's metrics as curves", response_model=Page[schemas.Metric])
-async def metric_curves(
+async def list_metrics(
     use_cases: InjectedUseCases,
     ref: JobRefParam,
     names: MetricNamesParam = None,

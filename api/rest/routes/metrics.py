@@ -17,6 +17,7 @@ from prometheus_client.registry import Collector
 
 from api.http.errors import error_responses
 from api.rest.dependencies import InjectedUseCases
+from api.rest.openapi import TEXT_CONTENT
 from orchestrator.core.insights.metrics import JobMetrics
 from orchestrator.core.ledger.totals import LedgerTotals
 from orchestrator.core.nodes.advice import NodeStatus
@@ -29,7 +30,10 @@ from workers.contract.timesheet import Bucket
 
 router = APIRouter(tags=["health"])
 TEXT: dict[int | str, dict[str, Any]] = {
-    200: {"description": "Metrics in Prometheus text format", "content": {"text/plain": {}}}
+    200: {
+        "description": "Metrics in Prometheus text format",
+        "content": {"text/plain": TEXT_CONTENT},
+    }
 }
 
 
@@ -39,7 +43,7 @@ TEXT: dict[int | str, dict[str, Any]] = {
     response_class=Response,
     responses={**TEXT, **error_responses()},
 )
-def metrics(use_cases: InjectedUseCases) -> Response:
+def get_prometheus_metrics(use_cases: InjectedUseCases) -> Response:
     """Counters and histograms start at zero when the server starts. The gauges of jobs and nodes
     are missing while the database does not respond.
     """

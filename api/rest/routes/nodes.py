@@ -98,7 +98,7 @@ BODIES = (NodeRequest, DrainRequest, UncordonRequest, CheckRequest)  # for the O
 
 
 @router.get("/nodes", summary="List nodes", responses=error_responses(422))
-def nodes(
+def list_nodes(
     use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Node]:
     """Sorted by name.
@@ -112,7 +112,7 @@ def nodes(
 
 
 @router.get("/nodes/{name}", summary="Get a node", responses=error_responses(404, 422))
-def node(use_cases: InjectedUseCases, name: NodeRefParam) -> schemas.Node:
+def get_node(use_cases: InjectedUseCases, name: NodeRefParam) -> schemas.Node:
     """Returns the node with its history."""
     return serialize_node(use_cases.nodes, use_cases.nodes.node(name))
 
@@ -122,7 +122,9 @@ def node(use_cases: InjectedUseCases, name: NodeRefParam) -> schemas.Node:
     summary="Cordon a node",
     responses=error_responses(404, 413, 422),
 )
-def cordon(use_cases: InjectedUseCases, name: NodeRefParam, asked: NodeRequest) -> schemas.Node:
+def cordon_node(
+    use_cases: InjectedUseCases, name: NodeRefParam, asked: NodeRequest
+) -> schemas.Node:
     """Keeps new jobs off the node until a person uncordons it.
 
     Running jobs stay. This also stops a drain that a person asked for.
@@ -137,7 +139,7 @@ def cordon(use_cases: InjectedUseCases, name: NodeRefParam, asked: NodeRequest) 
     summary="Drain a node",
     responses=ACCEPTED | error_responses(404, 413, 422),
 )
-def drain(
+def drain_node(
     use_cases: InjectedUseCases,
     name: NodeRefParam,
     asked: DrainRequest,
@@ -159,7 +161,7 @@ def drain(
     summary="Uncordon a node",
     responses=error_responses(404, 409, 413, 422),
 )
-def uncordon(
+def uncordon_node(
     use_cases: InjectedUseCases,
     name: NodeRefParam,
     asked: UncordonRequest,
@@ -180,7 +182,9 @@ def uncordon(
     status_code=202,
     responses=error_responses(404, 409, 413, 422),
 )
-def check(use_cases: InjectedUseCases, name: NodeRefParam, asked: CheckRequest) -> schemas.Node:
+def check_node(
+    use_cases: InjectedUseCases, name: NodeRefParam, asked: CheckRequest
+) -> schemas.Node:
     """Starts an active check.
 
     A cordoned node without jobs is checked under load, and KeepStep lifts its own cordon if it
@@ -193,7 +197,7 @@ def check(use_cases: InjectedUseCases, name: NodeRefParam, asked: CheckRequest) 
 
 
 @router.get("/cluster", summary="Get the cluster's alarms", responses=error_responses())
-def cluster(use_cases: InjectedUseCases) -> schemas.Cluster:
+def get_cluster(use_cases: InjectedUseCases) -> schemas.Cluster:
     """An alarm needs a person: the circuit breaker has stopped automatic cordons, cordons leave no
     node for jobs, or the cluster's head has a problem.
     """
@@ -211,4 +215,4 @@ def reset_breaker(use_cases: InjectedUseCases, asked: NodeRequest) -> schemas.Cl
     Does nothing unless the breaker has tripped.
     """
     asked.node_service_for(use_cases).reset_breaker(asked.reason)
-    return cluster(use_cases)
+    return get_cluster(use_cases)

@@ -36,7 +36,7 @@ class ProjectRequest(RequestBody):
     """The fields to change. Those that you leave out stay as they are."""
 
     quota: dict[GpuName, GpuCount] = Field(
-        {},
+        default_factory=dict,
         max_length=32,
         description=(
             "Guaranteed GPUs, 0 to 1000000: a number, or up to 32 numbers by type, such as "
@@ -118,7 +118,7 @@ class ProjectRequest(RequestBody):
 
 
 @router.get("/projects", summary="List projects")
-def projects(
+def list_projects(
     use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Project]:
     """By name. Every user sees all projects, because their quotas explain why jobs wait."""

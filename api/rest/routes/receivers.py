@@ -77,7 +77,7 @@ def _serialize_receiver(receiver: NotificationReceiver, waiting: int) -> schemas
 
 
 @router.get("/targets", summary="List the targets of notifications")
-def targets(
+def list_targets(
     use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Target]:
     """By name, with when each last failed and why. Only operators see more than their own.

@@ -91,7 +91,7 @@ def require_token(request: Request) -> None:
 
 
 @router.get("/me", summary="Get the user of this request")
-async def me(use_cases: InjectedUseCases) -> schemas.User:
+async def get_current_user(use_cases: InjectedUseCases) -> schemas.User:
     """The server's own token belongs to the user `admin`."""
     principal = use_cases.principal
     return schemas.User(
@@ -103,7 +103,7 @@ async def me(use_cases: InjectedUseCases) -> schemas.User:
 
 
 @router.get("/users", summary="List users")
-def users(
+def list_users(
     use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.User]:
     """By name, without the first admin."""
@@ -165,7 +165,7 @@ def remove_user(use_cases: InjectedUseCases, name: UserNameParam) -> None:
 
 
 @router.get("/tokens", summary="List tokens")
-def tokens(
+def list_tokens(
     use_cases: InjectedUseCases, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Token]:
     """Your own, oldest first. An admin gets those of all users."""

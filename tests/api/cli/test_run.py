@@ -77,7 +77,7 @@ def test_run_uploads_the_folder_and_says_what_it_chose(server: Running, tmp_path
     spec, said = submitted(
         server, "run", "--nodes", "2", "--gpus", "H100:8", "--with", "datasets", "--", "python", "train.py", "--lr", "0.10"
     )
-    assert "chose framework=pytorch, strategy=auto, name=train, resources.processes_per_node=8" in said
+    assert "chose name=train, framework=pytorch, strategy=auto, resources.processes_per_node=8" in said
     assert (spec["name"], spec["framework"], spec["command"]) == ("train", "pytorch", ["python", "train.py", "--lr", "0.10"])
     assert [spec["resources"][name] for name in ("nodes", "gpus_per_node", "processes_per_node", "gpu_type")] == [2, 8, 8, ["H100"]]
     assert (spec["runtime"]["packages"], spec["runtime"]["inherit"], bool(spec["bundle"])) == (["datasets"], True, True)

@@ -49,11 +49,6 @@ STATES = {
 STEP = 17
 
 
-@schemathesis.serializer("application/zip")
-def _zip(_: schemathesis.SerializationContext, value: Any) -> bytes:
-    return value if isinstance(value, bytes) else str(value).encode()
-
-
 @pytest.fixture
 def cluster() -> SimCluster:
     return SimCluster(SimClock(), Dice(1, faults=False), nodes=3)
@@ -140,6 +135,13 @@ def _caller(operation: Any, refs: list[str], token: str | None) -> Callable[[Any
         case.validate_response(answer, checks=CHECKS)
 
     return call
+
+
+def test_operation_ids_are_plain_and_unique(server: Running) -> None:
+    paths = server.http.get("/openapi.json").json()["paths"]
+    ids = [call["operationId"] for calls in paths.values() for call in calls.values()]
+    assert paths["/api/v1/jobs"]["post"]["operationId"] == "submit_job"
+    assert len(set(ids)) == len(ids)
 
 
 def test_what_asks_the_cluster_is_answered(ready: Running, cluster: SimCluster) -> None:
