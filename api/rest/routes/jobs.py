@@ -288,7 +288,7 @@ def _submission_response(
     use_cases: UseCases, request: Request, response: Response, job: Job, created: bool
 ) -> schemas.Job:
     response.status_code = 201 if created else 200
-    response.headers["Location"] = str(request.app.url_path_for("job", ref=job.id))
+    response.headers["Location"] = str(request.app.url_path_for("get_job", ref=job.id))
     return _job_response(use_cases, job)
 
 
