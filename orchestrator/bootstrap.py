@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.db.engine import FAILURES, open_engine
+from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.repositories.leases import (
     ServerLease,
     require_same_cluster,
@@ -32,20 +32,17 @@ from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.storage.location_check import require_home, require_marker
 from orchestrator.adapters.storage.node_check import SharedStorageCheck
 from orchestrator.adapters.vault import FernetVault
+from orchestrator.clock import WallClock
 from orchestrator.core.access.isolation import DEFAULT_UIDS
 from orchestrator.core.access.user_limits import UserLimits
-from orchestrator.core.lifecycle.group_spec import StorageLayout, build_storage_layout, bundle_url
+from orchestrator.core.lifecycle.group_spec import StorageLayout, build_storage_layout
 from orchestrator.core.model.workloads import SchedulerConfig
+from orchestrator.health import ServerHealth
 from orchestrator.loop.cost_pass import CostPass
 from orchestrator.loop.node_pass import NodePass
-from orchestrator.loop.reconciler import Reconciler, ReconcilerStats
+from orchestrator.loop.reconciler import Reconciler
 from orchestrator.maintenance import end_cluster_at_other_host, upgrade_database
-from orchestrator.ports import (
-    GroupBackend,
-    MonitorBackend,
-    NodeBackend,
-    WallClock,
-)
+from orchestrator.ports import GroupBackend, MonitorBackend, NodeBackend
 from orchestrator.principal import Principal
 from orchestrator.saved_options import load_storage, save_storage
 from orchestrator.services.accounts.job_users import JobUsers
@@ -113,6 +110,10 @@ class ControlPlane:
     def user_limits(self) -> UserLimits:
         return self.submission.user_limits
 
+    @property
+    def health(self) -> ServerHealth:
+        return ServerHealth(self.store, self.reconciler, self.clock, self.cluster_problem)
+
     def use_cases(self, principal: Principal) -> UseCases:
         """Return the use cases, each acting for ``principal``."""
         service = self.service.acting_for(principal)
@@ -132,7 +133,7 @@ class ControlPlane:
             bundles=self.bundles,
             layout=self.layout,
             clock=self.clock,
-            health=self,
+            health=self.health,
             use_ticket=self.store.use_ticket,
             inspection=LiveJobService(service, self.groups, self.clock),
             users=self.users.acting_for(principal),
@@ -141,23 +142,6 @@ class ControlPlane:
             audit=self.store.audit.page,
             receivers=self.receivers.acting_for(principal),
         )
-
-    def pass_age_s(self) -> float | None:
-        """Return the seconds since the reconciler's last complete pass, or None before one."""
-        passed_at = self.reconciler.last_pass_at
-        return None if passed_at is None else max(0.0, self.clock.now() - passed_at)
-
-    def work(self) -> ReconcilerStats:
-        return self.reconciler.work
-
-    def database_writable(self) -> bool:
-        """Return whether the database accepts writes. Raises Unavailable if it does not respond."""
-        self.store.ping()
-        return self.store.writable()
-
-    def database_failures(self) -> int:
-        """Return how many of this process's transactions found the database unavailable."""
-        return FAILURES["unavailable"]
 
 
 def assemble_control_plane(
@@ -188,8 +172,7 @@ def assemble_control_plane(
     - ``ranks_may_outlive_ray``: nodes may be on other machines.
     - ``closed``: folders that only an admin's jobs may name.
     - ``uids``, ``isolate_admins``: how projects get Unix users; see ``ProjectUsers``.
-    - Without ``monitors`` or ``proofs`` (that nodes share the storage), the reconciler skips that
-      part of its work.
+    - Without ``monitors`` or ``storage_check``, the reconciler skips that part of its work.
     """
     secrets = JobSecrets(store, FernetVault(keys))
     layout = build_storage_layout(storage)
@@ -211,8 +194,8 @@ def assemble_control_plane(
         inputs=InputChecks(layout, one_machine=not ranks_may_outlive_ray),
         references=references,
         bundle_exists=bundles.exists,
-        bundle_url=lambda sha256: bundle_url(sha256, layout),
         bundle_files=bundles.list_files,
+        layout=layout,
         closed=(storage, *closed),
     )
     submission = SubmissionService(

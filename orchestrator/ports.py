@@ -1,32 +1,16 @@
-"""Interfaces to the outside world.
-
-``adapters`` implements them; the simulation has its own GroupBackend and NodeBackend.
-"""
+"""What the server needs of a cluster. Ray provides it, and so does the simulation."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
-from orchestrator.core.actions import JobUpdate
-from orchestrator.core.model.entities import Attempt, AwaitedJob, GroupView, Job, Node
-from orchestrator.core.model.projects import Project
-from orchestrator.core.nodes.records import NodeRecord
+from orchestrator.core.model.entities import GroupView, Node
 from workers.contract.assignment import Assignment
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.health import CheckLevel, CheckResult, HealthReport, MonitorOrders
-from workers.contract.messages import CheckpointRecord
 from workers.contract.secrets import Secrets
-
-
-class WallClock(Protocol):
-    """The source of the current time."""
-
-    def now(self) -> float:
-        """Return Unix time in seconds."""
-        ...
 
 
 class GroupBackend(Protocol):
@@ -100,17 +84,6 @@ class GroupBackend(Protocol):
         ...
 
 
-@dataclass(frozen=True)
-class ArchiveStream:
-    """A download of ``size`` bytes.
-
-    ``chunks`` raises OSError if storage fails, or if a checkpoint turns out to be damaged.
-    """
-
-    size: int
-    chunks: Generator[bytes]
-
-
 class NodeBackend(Protocol):
     """The cluster's nodes."""
 
@@ -157,75 +130,5 @@ class MonitorBackend(Protocol):
 
         A node fails only if it also fails with a partner that works. ``partners``: other nodes that
         may help.
-        """
-        ...
-
-
-class NodeStore(Protocol):
-    """What the control loop reads of the stored nodes."""
-
-    def records(self) -> dict[str, NodeRecord]: ...
-
-
-class ProjectStore(Protocol):
-    """The projects in the database."""
-
-    def all(self) -> dict[str, Project]:
-        """Return all projects by name. Raises Unavailable."""
-        ...
-
-
-class JobStore(Protocol):
-    """What the control loop needs of the database.
-
-    Every method is one transaction. Raises Unavailable if the database does not respond,
-    UnreadableRecordError if a requested record is damaged. Lists skip such records.
-    """
-
-    @property
-    def nodes(self) -> NodeStore: ...
-
-    @property
-    def projects(self) -> ProjectStore: ...
-
-    def find_awaited_jobs(self, jobs: Sequence[Job]) -> dict[str, AwaitedJob]: ...
-
-    def save_update(self, update: JobUpdate, fence: int) -> Job:
-        """Save one decision with all its records, and return the job with its new version.
-
-        Raises VersionConflictError, LeaseLost.
-        """
-        ...
-
-    def save_explanations(self, jobs: Sequence[Job], fence: int) -> None:
-        """Save why each job waits.
-
-        Jobs that have changed since they were read are skipped. Raises LeaseLost.
-        """
-        ...
-
-    def open_jobs(self) -> tuple[list[Job], dict[str, Attempt]]:
-        """Return the jobs that the reconciler still handles, and their newest attempts by job id.
-
-        These jobs are not final, or their newest attempt has not ENDED.
-        """
-        ...
-
-    def job(self, ref: str) -> Job | None:
-        """Return the job with this id, else the newest job with this name; active jobs win."""
-        ...
-
-    def sealed(self, job_id: str) -> str | None:
-        """Return the job's encrypted secrets; None: it has none."""
-        ...
-
-    def checkpoint_urls(self, job_id: str) -> set[str]:
-        """Return the URLs of all listed checkpoints of a job."""
-        ...
-
-    def relist(self, job_id: str, new: Sequence[CheckpointRecord], gone: Collection[str]) -> None:
-        """Update a job's list of checkpoints.
-
-        ``new``: the checkpoints to add, oldest first. ``gone``: the URLs of those to remove.
         """
         ...

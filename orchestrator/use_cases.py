@@ -7,16 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Protocol
 
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.storage.bundles import BundleStore
 from orchestrator.adapters.storage.logs import LogStore
+from orchestrator.clock import WallClock
 from orchestrator.core.access.permissions import AuditRecord
 from orchestrator.core.lifecycle.group_spec import StorageLayout, storage_url
 from orchestrator.core.model.entities import Job
-from orchestrator.loop.reconciler import ReconcilerStats
-from orchestrator.ports import WallClock
+from orchestrator.health import ServerHealth
 from orchestrator.principal import Principal
 from orchestrator.services.accounts.ownership import OwnershipService
 from orchestrator.services.accounts.projects import ProjectService
@@ -35,23 +34,6 @@ from orchestrator.services.jobs.submission import SubmissionService
 from orchestrator.services.jobs.validation import SpecValidator
 from orchestrator.services.node_service import NodeService
 from orchestrator.services.notifications.receivers import ReceiverService
-
-
-class ServerHealth(Protocol):
-    """The health of the server itself.
-
-    It reveals nothing about jobs or nodes, so it needs no principal.
-    """
-
-    def pass_age_s(self) -> float | None: ...
-
-    def work(self) -> ReconcilerStats: ...
-
-    def cluster_problem(self) -> str | None: ...
-
-    def database_writable(self) -> bool: ...
-
-    def database_failures(self) -> int: ...
 
 
 @dataclass(frozen=True)

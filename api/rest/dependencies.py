@@ -12,7 +12,8 @@ from api.security import auth
 from keepstep.schemas import FieldProblem
 from orchestrator.bootstrap import ControlPlane
 from orchestrator.core.spec.errors import MAX_PROBLEMS
-from orchestrator.use_cases import ServerHealth, UseCases
+from orchestrator.health import ServerHealth
+from orchestrator.use_cases import UseCases
 
 
 # Async, because FastAPI runs other dependencies in a thread.
@@ -23,7 +24,7 @@ async def _use_cases(request: Request) -> UseCases:
 
 
 async def _status(request: Request) -> ServerHealth:
-    return cast(ControlPlane, request.app.state.control)
+    return cast(ControlPlane, request.app.state.control).health
 
 
 InjectedUseCases = Annotated[UseCases, Depends(_use_cases)]

@@ -17,7 +17,7 @@ from starlette.requests import Request
 from starlette.types import Scope
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.ports import WallClock
+from orchestrator.clock import WallClock
 from orchestrator.principal import Principal
 
 SESSION_S = 7 * 24 * 3600

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.clock import WallClock
 from orchestrator.core.actions import AssignGroup, JobUpdate
 from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.lifecycle.report_validation import validate_views
@@ -26,7 +28,7 @@ from orchestrator.core.model.entities import Attempt, ClusterView, GroupPresence
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.plan import plan_jobs
 from orchestrator.errors import Unavailable, VersionConflictError
-from orchestrator.ports import GroupBackend, JobStore, WallClock
+from orchestrator.ports import GroupBackend
 from workers.contract.assignment import Assignment
 from workers.contract.secrets import Secrets
 from workers.policy.checkpoints.final_checkpoint import SAVE_STALL_S
@@ -35,7 +37,7 @@ RESPONSE_S = 15.0  # for a group to report; its coordinator may be restarting
 POLL_INTERVAL_S = 0.25
 
 
-def list_live_jobs(store: JobStore) -> tuple[tuple[Job, ...], dict[str, Attempt]]:
+def list_live_jobs(store: SqlStore) -> tuple[tuple[Job, ...], dict[str, Attempt]]:
     """Return jobs with running groups, and all newest attempts by job id. Raises Unavailable."""
     jobs, attempts = store.open_jobs()
     ended_states = (AttemptState.REMOVING, AttemptState.ENDED)
@@ -46,7 +48,7 @@ def list_live_jobs(store: JobStore) -> tuple[tuple[Job, ...], dict[str, Attempt]
 
 
 def stop_jobs(
-    store: JobStore,
+    store: SqlStore,
     groups: GroupBackend,
     fence: int,
     clock: WallClock,
@@ -85,7 +87,7 @@ def stop_jobs(
 
 
 def _decide_once(
-    store: JobStore, groups: GroupBackend, fence: int, now: float, layout: StorageLayout, save: bool
+    store: SqlStore, groups: GroupBackend, fence: int, now: float, layout: StorageLayout, save: bool
 ) -> list[GroupView]:
     """Make one pass of the control loop that starts nothing, and only ends groups.
 
@@ -143,14 +145,14 @@ def _is_awaited(update: JobUpdate, view: GroupView, save: bool) -> bool:
     )
 
 
-def mark_taken_down(store: JobStore, fence: int, clock: WallClock) -> list[Job]:
+def mark_taken_down(store: SqlStore, fence: int, clock: WallClock) -> list[Job]:
     """Mark all jobs that have not finished as taken down, and return them. Raises Unavailable."""
     jobs, attempts = store.open_jobs()
     updates = [record_takedown(job, attempts.get(job.id), clock.now()) for job in jobs]
     return _save_updates(store, fence, updates)
 
 
-def _save_updates(store: JobStore, fence: int, updates: list[JobUpdate | None]) -> list[Job]:
+def _save_updates(store: SqlStore, fence: int, updates: list[JobUpdate | None]) -> list[Job]:
     """Save the updates that are not None, and return the jobs that were saved."""
     saved = []
     for update in filter(None, updates):

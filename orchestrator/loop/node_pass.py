@@ -18,6 +18,7 @@ from typing import Any
 
 from orchestrator.adapters.db.repositories.nodes import SqlNodes
 from orchestrator.adapters.storage.node_check import SharedStorageCheck
+from orchestrator.clock import WallClock
 from orchestrator.core.model.entities import ClusterView, Node
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.nodes.availability import apply_cordons
@@ -26,7 +27,7 @@ from orchestrator.core.nodes.plan import NodePlanInput, plan_nodes
 from orchestrator.core.nodes.records import DAY, CheckTrigger, NodeRecord, PendingCheck
 from orchestrator.errors import Unavailable
 from orchestrator.loop.usage_meter import UsageMeter
-from orchestrator.ports import MonitorBackend, WallClock
+from orchestrator.ports import MonitorBackend
 from orchestrator.services.event_log import log_node_events
 from workers.contract.health import (
     CheckLevel,

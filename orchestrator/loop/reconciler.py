@@ -20,6 +20,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
 from orchestrator.adapters.db.repositories.leases import ServerLease
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.clock import WallClock
 from orchestrator.core.actions import JobUpdate, ReconcilePlan
 from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.lifecycle.report_validation import refuse_report
@@ -33,7 +35,7 @@ from orchestrator.loop.cost_pass import CostPass
 from orchestrator.loop.executor import ActionExecutor, TaskSubmitter, UserAssigner
 from orchestrator.loop.job_counters import JobCounters
 from orchestrator.loop.node_pass import NodePass
-from orchestrator.ports import GroupBackend, JobStore, NodeBackend, WallClock
+from orchestrator.ports import GroupBackend, NodeBackend
 from orchestrator.services.event_log import log_events
 from orchestrator.services.observer import ClusterObserver
 from orchestrator.services.secrets import JobSecrets
@@ -72,7 +74,7 @@ class Reconciler:
 
     def __init__(
         self,
-        store: JobStore,
+        store: SqlStore,
         groups: GroupBackend,
         nodes: NodeBackend,
         clock: WallClock,

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from orchestrator.adapters.db.repositories.nodes import SqlNodes
+from orchestrator.clock import WallClock
 from orchestrator.core.insights.gpu_use import GpuSample
 from orchestrator.core.model.entities import DesiredNodeState, Node
 from orchestrator.core.nodes import operator_requests
@@ -27,7 +28,7 @@ from orchestrator.core.nodes.records import (
     NodeRecord,
 )
 from orchestrator.errors import NotFoundError, Unavailable, VersionConflictError
-from orchestrator.ports import NodeBackend, WallClock
+from orchestrator.ports import NodeBackend
 from orchestrator.principal import ScopedService
 from orchestrator.services.event_log import log_node_events
 from workers.contract.health import Usage

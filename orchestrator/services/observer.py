@@ -15,6 +15,8 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
 
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.clock import WallClock
 from orchestrator.core.lifecycle.report_validation import validate_views
 from orchestrator.core.model.absence import AbsenceKind, GroupAbsence
 from orchestrator.core.model.entities import (
@@ -29,7 +31,7 @@ from orchestrator.core.model.entities import (
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.model.workloads import SchedulerConfig
 from orchestrator.errors import ClusterGone, Unavailable
-from orchestrator.ports import GroupBackend, JobStore, NodeBackend, WallClock
+from orchestrator.ports import GroupBackend, NodeBackend
 from orchestrator.services.group_stopwatch import AttemptKey, GroupStopwatch
 from orchestrator.services.secrets import JobSecrets
 from workers.contract.messages import GroupReport
@@ -48,7 +50,7 @@ class ClusterObserver:
 
     def __init__(
         self,
-        store: JobStore,
+        store: SqlStore,
         groups: GroupBackend,
         nodes: NodeBackend,
         secrets: JobSecrets,

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from keepstep.common.validation.secret_masking import MIN_BYTES
+from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.model.entities import Job
 from orchestrator.errors import Locked, Unavailable
-from orchestrator.ports import JobStore
 from workers.contract.secrets import Secrets
 
 REMEDY = (
@@ -38,7 +38,7 @@ def masking_warnings(values: Mapping[str, str]) -> list[str]:
 class JobSecrets:
     """Encrypts, decrypts and merges the secrets of jobs."""
 
-    def __init__(self, store: JobStore, vault: FernetVault) -> None:
+    def __init__(self, store: SqlStore, vault: FernetVault) -> None:
         self._store = store
         self._vault = vault
         # (waiting job, revision): why its secrets cannot be decrypted. A server's keys never

@@ -66,7 +66,7 @@ class Place:
             inputs=InputChecks(ROOTS, one_machine=True),
             references=references,
             bundle_exists=lambda sha: sha == "a" * 64,
-            bundle_url=str,
+            layout=ROOTS,
             closed=["/storage"],
         )
         self.submission = SubmissionService(

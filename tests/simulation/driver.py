@@ -108,7 +108,7 @@ class Run:
             inputs=InputChecks(ROOTS, one_machine=True),
             references=references,
             bundle_exists=lambda sha: True,
-            bundle_url=str,
+            layout=ROOTS,
         )
         self.submission = SubmissionService(
             self.service,

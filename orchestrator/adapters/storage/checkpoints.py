@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Generator
+from dataclasses import dataclass
 from typing import TypeVar
 
 from keepstep.state.tree import StateError
 from orchestrator.errors import Unavailable
-from orchestrator.ports import ArchiveStream
 from workers.checkpoint import archive as archives
 from workers.checkpoint import catalog
 from workers.contract.agent_messages import RestoreRejection
@@ -24,6 +24,17 @@ from workers.system.file_rights import FileUser, file_rights_of
 READERS = 4
 LISTING_S = 10.0  # the control loop waits for it when jobs end
 T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class ArchiveStream:
+    """A download of ``size`` bytes.
+
+    ``chunks`` raises OSError if storage fails, or if a checkpoint turns out to be damaged.
+    """
+
+    size: int
+    chunks: Generator[bytes]
 
 
 class StoredCheckpoints:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from orchestrator.adapters.db.repositories.accounts import SqlAccounts
+from orchestrator.clock import WallClock
 from orchestrator.core.access.permissions import (
     FIRST_ADMIN,
     Permission,
@@ -20,7 +21,6 @@ from orchestrator.core.access.permissions import (
 from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.nodes.records import DAY, KEEPSTEP
 from orchestrator.errors import ForbiddenError, NotFoundError, RefusedError, Unavailable
-from orchestrator.ports import WallClock
 from orchestrator.principal import Principal, ScopedService
 
 SECRET = re.compile(r"ks_[A-Za-z0-9_-]{43}")  # the prefix lets scanners find a leaked token

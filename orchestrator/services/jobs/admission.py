@@ -11,7 +11,7 @@ from urllib.parse import unquote
 from keepstep.common.formatting.units import format_quantity
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.core.access.permissions import ALL_PROJECTS, Permission
-from orchestrator.core.lifecycle.group_spec import StorageLayout, build_storage_layout, storage_url
+from orchestrator.core.lifecycle.group_spec import StorageLayout, storage_url
 from orchestrator.core.model.node_labels import matches_gpu_type
 from orchestrator.core.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
@@ -26,12 +26,15 @@ _SCHEME_ALIASES = {"s3a": "s3", "gcs": "gs", "az": "abfs", "abfss": "abfs"}
 
 
 def admit_job(
-    spec: JobSpec, projects: Mapping[str, Project], queries: JobQueries, closed: Sequence[str]
+    spec: JobSpec,
+    projects: Mapping[str, Project],
+    queries: JobQueries,
+    layout: StorageLayout,
+    closed: Sequence[str],
 ) -> JobSpec:
     """Choose a new job's project, check its quota and paths, and return the spec with it.
 
-    ``closed``: the server's own folders, its storage first. Raises InvalidSpecError,
-    ForbiddenError.
+    ``closed``: the server's own folders. Raises InvalidSpecError, ForbiddenError.
     """
     project = _choose_project(spec.project, projects, queries.principal)
     problems = list(_find_quota_problems(spec, project))
@@ -40,8 +43,8 @@ def admit_job(
         foreign_paths = [
             path for other in projects.values() if other is not project for path in other.paths
         ]
-        for field, url in _list_places(spec, build_storage_layout(closed[0])):
-            problem = _explain_forbidden_place(url, project, closed, foreign_paths, queries)
+        for field, url in _list_places(spec, layout):
+            problem = _explain_forbidden_place(url, project, layout, closed, foreign_paths, queries)
             if not problem and field == "checkpoint.storage":
                 problem = _explain_forbidden_storage(url, project, queries)
             if problem:
@@ -148,6 +151,7 @@ def _list_places(spec: JobSpec, layout: StorageLayout) -> Iterator[tuple[str, st
 def _explain_forbidden_place(
     url: str,
     project: Project,
+    layout: StorageLayout,
     server_folders: Sequence[str],
     foreign_paths: Sequence[str],
     queries: JobQueries,
@@ -158,7 +162,7 @@ def _explain_forbidden_place(
 
     1. The URL must be plain, so that we can see where it leads.
     2. A path with a job id must be inside the folder of that job, which must be of this project.
-    3. ``server_folders``, the first of which is the server's storage, are closed.
+    3. ``server_folders`` are closed.
     4. The paths that an admin has given the project are open.
     5. A project without such paths may use any place outside ``foreign_paths``, those of other
        projects.
@@ -173,7 +177,7 @@ def _explain_forbidden_place(
     if job_ids:
         job = queries.job(job_ids[0]) if len(job_ids) == 1 else None
         if job and job.project == project.name:
-            job_folder = storage_url(job.id, job.spec, build_storage_layout(server_folders[0]))
+            job_folder = storage_url(job.id, job.spec, layout)
             if _is_within(place, _canonicalize_url(job_folder)):
                 return None
         return (

@@ -10,10 +10,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.core.model.entities import Job
 from orchestrator.errors import Unavailable
-from orchestrator.ports import JobStore
 
 _log = logging.getLogger(__name__)
 
@@ -22,7 +22,7 @@ class InventoryUpdater:
     """Updates the list of a job's checkpoints from storage."""
 
     def __init__(
-        self, store: JobStore, stored: StoredCheckpoints, folder_of: Callable[[Job], str]
+        self, store: SqlStore, stored: StoredCheckpoints, folder_of: Callable[[Job], str]
     ) -> None:
         self._store = store
         self._stored = stored

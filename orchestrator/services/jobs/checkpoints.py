@@ -8,10 +8,10 @@ from typing import TypeVar
 from keepstep.protocol.reasons import EventReason
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
+from orchestrator.adapters.storage.checkpoints import ArchiveStream, StoredCheckpoints
+from orchestrator.clock import WallClock
 from orchestrator.core.model.entities import Job, JobEvent, TrackedCheckpoint
 from orchestrator.errors import NotFoundError, RefusedError
-from orchestrator.ports import ArchiveStream, WallClock
 from orchestrator.principal import ScopedService
 from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from orchestrator.services.jobs.references import DataReferences

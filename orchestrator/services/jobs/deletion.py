@@ -8,13 +8,13 @@ from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
+from orchestrator.clock import WallClock
 from orchestrator.core.access.permissions import AuditRecord
 from orchestrator.core.lifecycle.allowed_requests import JobVerb
 from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.states import AttemptState
 from orchestrator.core.spec.job_spec import JOB_ID
 from orchestrator.errors import RefusedError, Unavailable
-from orchestrator.ports import WallClock
 from orchestrator.principal import SERVER, ScopedService
 from orchestrator.services.event_log import log_events
 from orchestrator.services.jobs.references import DataReferences

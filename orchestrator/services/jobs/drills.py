@@ -9,12 +9,13 @@ from keepstep.protocol.reasons import EventReason
 from keepstep.schemas.drills import DrillFault
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
+from orchestrator.clock import WallClock
 from orchestrator.core.access.permissions import Permission
 from orchestrator.core.lifecycle.report_validation import validate_response
 from orchestrator.core.model.entities import Job, JobEvent, attempt_source
 from orchestrator.core.model.states import JobState
 from orchestrator.errors import RefusedError
-from orchestrator.ports import GroupBackend, WallClock
+from orchestrator.ports import GroupBackend
 from orchestrator.principal import ScopedService
 from orchestrator.services.jobs.references import DataReferences
 from orchestrator.services.jobs.service import JobService

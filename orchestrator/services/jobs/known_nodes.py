@@ -6,6 +6,7 @@ Reads the saved nodes, so a submit never waits for Ray.
 from __future__ import annotations
 
 from orchestrator.adapters.db.store import SqlStore
+from orchestrator.clock import WallClock
 from orchestrator.core.model.entities import Node
 from orchestrator.core.model.resources import node_requirements
 from orchestrator.core.placement.node_capacity import idle_pool
@@ -13,7 +14,6 @@ from orchestrator.core.scheduling.obstacles import explain_unschedulable
 from orchestrator.core.scheduling.outcomes import WaitExplanation
 from orchestrator.core.scheduling.pool import NodePool
 from orchestrator.core.spec.sections import Resources
-from orchestrator.ports import WallClock
 
 CACHE_S = 5.0  # so that a burst of submits reads the nodes once
 

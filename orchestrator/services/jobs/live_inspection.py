@@ -16,12 +16,13 @@ from typing import Annotated, Any
 
 from keepstep.protocol.reasons import EventReason
 from keepstep.protocol.sanitizing import ValueLimits, escape_text
+from orchestrator.clock import WallClock
 from orchestrator.core.access.permissions import Permission
 from orchestrator.core.lifecycle.report_validation import validate_response
 from orchestrator.core.model.entities import Job, JobEvent
 from orchestrator.core.model.states import JobState
 from orchestrator.errors import NotFoundError, RefusedError
-from orchestrator.ports import GroupBackend, WallClock
+from orchestrator.ports import GroupBackend
 from orchestrator.services.jobs.service import JobService
 from workers.contract.execs import ExecInput, ExecOrder, ExecOutput, Terminal
 

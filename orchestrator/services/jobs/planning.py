@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from keepstep.protocol.reasons import Reason
 from orchestrator.adapters.db.store import SqlStore
+from orchestrator.clock import WallClock
 from orchestrator.core.lifecycle import chains
 from orchestrator.core.lifecycle.inactive_jobs import is_waiting_for_nodes
 from orchestrator.core.lifecycle.stopping import describe_stop, find_cost_stop
@@ -15,7 +16,6 @@ from orchestrator.core.placement.queue import decide_queue, with_newest_reports
 from orchestrator.core.scheduling.explanations import PLANNED_JOB_ID
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from orchestrator.core.spec.job_spec import JobSpec, split_secret_values
-from orchestrator.ports import WallClock
 from orchestrator.principal import ScopedService
 from orchestrator.services.jobs.submission import new_job
 from orchestrator.services.jobs.validation import SpecValidator

@@ -17,8 +17,8 @@ from contextlib import AbstractContextManager
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.bundles import BundleStore
+from orchestrator.clock import WallClock
 from orchestrator.errors import NotFoundError, RefusedError, Unavailable, UnreadableRecordError
-from orchestrator.ports import WallClock
 from orchestrator.services.jobs.deletion import DeletionService
 from workers.system.background import background_loop
 

@@ -20,6 +20,7 @@ from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
+from orchestrator.clock import WallClock
 from orchestrator.core.access.permissions import Permission
 from orchestrator.core.lifecycle.allowed_requests import (
     REFUSALS,
@@ -46,7 +47,6 @@ from orchestrator.errors import (
     RefusedError,
     VersionConflictError,
 )
-from orchestrator.ports import WallClock
 from orchestrator.principal import SERVER, ScopedService
 from orchestrator.services.event_log import log_events
 from orchestrator.services.jobs.results.costs import CostService

@@ -19,6 +19,7 @@ from typing import Any
 from keepstep.protocol.reasons import EventReason, Reason
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
+from orchestrator.clock import WallClock
 from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.lifecycle.allowed_requests import JobVerb
 from orchestrator.core.model.cost_limits import CostLimit
@@ -29,7 +30,6 @@ from orchestrator.core.spec.changes import with_changes
 from orchestrator.core.spec.job_spec import JobSpec, dump_spec, split_secret_values
 from orchestrator.core.submission.spec_defaults import list_unset_fields, reopen_resources
 from orchestrator.errors import KeyReusedError, Locked, RefusedError, SourceDeletedError
-from orchestrator.ports import WallClock
 from orchestrator.principal import ScopedService
 from orchestrator.services.accounts.ownership import OwnershipService
 from orchestrator.services.event_log import log_events

@@ -7,6 +7,8 @@ from collections.abc import Callable, Sequence
 from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
+from orchestrator.clock import WallClock
+from orchestrator.core.lifecycle.group_spec import StorageLayout, bundle_url
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
@@ -15,7 +17,6 @@ from orchestrator.core.submission.missing_script import explain_missing, find_sc
 from orchestrator.core.submission.references import DataReference, explain_unknown_job, list_paths
 from orchestrator.core.submission.spec_defaults import apply_defaults
 from orchestrator.errors import RefusedError
-from orchestrator.ports import WallClock
 from orchestrator.principal import ScopedService
 from orchestrator.services.accounts.ownership import OwnershipService
 from orchestrator.services.jobs.admission import admit_job
@@ -46,7 +47,7 @@ class SpecValidator(ScopedService):
         inputs: InputChecks,
         references: DataReferences,
         bundle_exists: Callable[[str], bool],
-        bundle_url: Callable[[str], str],
+        layout: StorageLayout,
         bundle_files: Callable[[str], list[str] | None] = lambda sha256: None,
         closed: Sequence[str] = (),
     ) -> None:
@@ -58,7 +59,7 @@ class SpecValidator(ScopedService):
         self._inputs = inputs
         self._references = references
         self._bundle_exists = bundle_exists
-        self._bundle_url = bundle_url
+        self._layout = layout
         self._bundle_files = bundle_files
         self._server_folders = closed
         self._ownership = OwnershipService(store.projects)
@@ -92,6 +93,7 @@ class SpecValidator(ScopedService):
             self.with_defaults(spec),
             self._store.projects.all(),
             self._queries,
+            self._layout,
             self._server_folders,
         )
         if new_storage and spec.checkpoint.storage is not None:
@@ -147,7 +149,7 @@ class SpecValidator(ScopedService):
             return None
         projects = self._store.projects.all()
         # Find the job's project, and refuse a path that the user may not name before we read it.
-        admitted = admit_job(spec, projects, self._queries, self._server_folders)
+        admitted = admit_job(spec, projects, self._queries, self._layout, self._server_folders)
         project = projects[admitted.project or DEFAULT_PROJECT]
         if start_from.path is None:  # it names a job
             return self._origins.resolve_start_from(start_from, project.name)
@@ -156,7 +158,7 @@ class SpecValidator(ScopedService):
                 return None
             self.check_bundle(spec)
         return find_origin_at_path(
-            spec, project, spec.bundle and self._bundle_url(spec.bundle), self._stored
+            spec, project, spec.bundle and bundle_url(spec.bundle, self._layout), self._stored
         )
 
     def resolve_paths(self, job: Job) -> set[DataReference]:

@@ -16,13 +16,13 @@ from functools import partial
 
 from orchestrator.adapters.db.repositories.notifications import SqlOutbox
 from orchestrator.adapters.senders import DeliveryError
+from orchestrator.clock import WallClock
 from orchestrator.core.notifications.receivers import (
     GIVE_UP_S,
     MESSAGE_INTERVAL_S,
     NotificationReceiver,
 )
 from orchestrator.errors import Unavailable
-from orchestrator.ports import WallClock
 from orchestrator.services.notifications.receivers import ReceiverService
 from workers.system.background import background_loop, start_thread
 

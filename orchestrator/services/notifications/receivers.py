@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from orchestrator.adapters import senders
 from orchestrator.adapters.db.repositories.notifications import SqlOutbox
 from orchestrator.adapters.vault import FernetVault
+from orchestrator.clock import WallClock
 from orchestrator.core.access.permissions import ALL_PROJECTS, Permission
 from orchestrator.core.notifications.messages import TEST, Notification
 from orchestrator.core.notifications.receivers import (
@@ -24,7 +25,6 @@ from orchestrator.core.notifications.receivers import (
     url_scheme,
 )
 from orchestrator.errors import ForbiddenError, Locked, NotFoundError, RefusedError, Unavailable
-from orchestrator.ports import WallClock
 from orchestrator.principal import ScopedService
 from workers.system.background import BoundedExecutor
 

@@ -10,9 +10,9 @@ import ray
 from ray._private.state import available_resources_per_node
 
 from orchestrator.adapters.ray.session import call_with_timeout
+from orchestrator.clock import WallClock
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.core.nodes.names import name_of_raylet
-from orchestrator.ports import WallClock
 from workers.system.shutdown_notices import connected_notices
 
 SHOW_LOST_S = 600.0

@@ -17,6 +17,7 @@ from functools import lru_cache, partial
 
 from keepstep import schemas
 from orchestrator.adapters.db.store import SqlStore
+from orchestrator.clock import WallClock
 from orchestrator.core.access.permissions import Permission
 from orchestrator.core.insights.bottleneck import BottleneckKind, BottleneckVerdict, find_bottleneck
 from orchestrator.core.ledger.advice import advise_on_speed, advise_on_waste
@@ -37,7 +38,6 @@ from orchestrator.core.model.entities import Attempt, Job
 from orchestrator.core.model.periods import HOUR, HardwareShare, WaitTimes
 from orchestrator.core.model.projects import Project
 from orchestrator.core.spec.errors import FieldError, InvalidSpecError
-from orchestrator.ports import WallClock
 from orchestrator.principal import Principal, ScopedService
 
 SLOW_SUM_S = 0.1  # a sum over all jobs that takes longer is reused

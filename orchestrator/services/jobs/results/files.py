@@ -19,8 +19,8 @@ import xxhash
 
 from keepstep.common.validation.file_paths import is_plain_path
 from keepstep.state.tree import StateError
+from orchestrator.adapters.storage.checkpoints import ArchiveStream
 from orchestrator.errors import NotFoundError, RefusedError
-from orchestrator.ports import ArchiveStream
 from workers.files import index, outputs
 from workers.files.script_files import SCRIPT_TOPS
 from workers.files.tree import MAX_DEPTH, is_below, locate_file, walk_files
