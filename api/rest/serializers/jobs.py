@@ -1,4 +1,7 @@
-"""Answers about jobs and their history."""
+"""Answers about jobs and their history.
+
+Each function lists only the fields that it derives. ``copy_fields`` copies all others by name.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from api.http.timestamps import format_optional_utc, format_utc
+from api.rest.serializers.fields import copy_fields
 from keepstep import schemas
 from keepstep.protocol.reasons import Reason
 from keepstep.protocol.report import StepTimes
@@ -15,7 +18,6 @@ from orchestrator.core.insights.bottleneck import mean_step
 from orchestrator.core.insights.failure_advice import advise_after_failure
 from orchestrator.core.insights.recovery_advice import advise_on_recovery
 from orchestrator.core.insights.work_at_risk import (
-    WorkAtRisk,
     describe_cost,
     estimate_work_at_risk,
 )
@@ -36,57 +38,34 @@ def serialize_job(job: Job, warnings: Sequence[JobEvent], folder: str, now: floa
     """Return a job as the REST API shows it."""
     # The work that the job would lose now if a rank failed, and if a node failed.
     rank_loss, node_loss = estimate_work_at_risk(job) or (None, None)
-    protection = describe_protection(job)
-    suspended_at = job.suspended_at if job.state is JobState.SUSPENDED else None
-    return schemas.Job(
-        project=job.project,
-        user=job.user,
-        preemptible=job.preemptible,
+    return copy_fields(
+        schemas.Job,
+        job,
         max_cost=job.cost_limit.amount if job.cost_limit else None,
-        id=job.id,
-        name=job.name,
-        state=job.state.value,
-        reason=job.reason,
-        message=job.message,
         spec=dump_redacted_spec(job.spec),
         priority=job.spec.priority,
         labels=job.spec.labels,
-        attempt=job.attempt,
-        generation=job.generation,
-        step=job.step,
-        best_step=job.best_step,
         metrics={name: _serialize_number(value) for name, value in job.metrics.items()},
-        restarts=job.restarts,
         budgets={
             kind.value: schemas.Budget(used=used, limit=limit)
             for kind, (used, limit) in count_budget_use(job, now).items()
         },
         world_size=job.spec.resources.world_size,
-        created_at=format_utc(job.created_at),
-        started_at=format_optional_utc(job.started_at),
-        ended_at=format_optional_utc(job.ended_at),
-        suspended_at=format_optional_utc(suspended_at),
-        checkpoint_step=job.checkpoint_step,
-        parent=job.parent,
+        suspended_at=job.suspended_at if job.state is JobState.SUSPENDED else None,
         origin=_serialize_origin(job.origin),
         folder=folder,
         steps_per_second=steps_per_second(job),
         warnings=[
             serialize_event(warning) for warning in job_warnings.select_job_warnings(job, warnings)
         ],
-        unreachable_since=format_optional_utc(job.unreachable_since),
         checkpoint_progress=_serialize_progress(job),
-        rank_loss=_serialize_loss(rank_loss),
-        node_loss=_serialize_loss(node_loss),
+        rank_loss=rank_loss and copy_fields(schemas.Loss, rank_loss),
+        node_loss=node_loss and copy_fields(schemas.Loss, node_loss),
         next_step=advise_after_failure(job),
-        estimated_end_at=format_optional_utc(estimated_end(job, now)),
+        estimated_end_at=estimated_end(job, now),
         chosen=chosen_values(job.spec, job.chosen),
         caveat=job.spec.caveat,
-        message_source=job.message_source,
-        protection=protection["protection"],
-        protection_reason=protection["protection_reason"],
-        protection_cost=protection["protection_cost"],
-        protection_remedy=protection["protection_remedy"],
+        **describe_protection(job),
     )
 
 
@@ -143,31 +122,12 @@ def serialize_plan(
 
 
 def serialize_event(event: JobEvent) -> schemas.Event:
-    return schemas.Event(
-        id=event.id,
-        at=format_utc(event.at),
-        reason=event.reason,
-        message=event.message,
-        source=event.source,
-        attempt=event.attempt,
-        generation=event.generation,
-        rank=event.rank,
-    )
+    return copy_fields(schemas.Event, event)
 
 
 def serialize_attempt(attempt: Attempt) -> schemas.Attempt:
-    return schemas.Attempt(
-        attempt=attempt.number,
-        state=attempt.state.value,
-        outcome=attempt.outcome.value if attempt.outcome else None,
-        reason=attempt.reason,
-        message=attempt.message,
-        nodes=_serialize_nodes(attempt.nodes),
-        generation=attempt.generation,
-        created_at=format_utc(attempt.created_at),
-        started_at=format_optional_utc(attempt.started_at),
-        ended_at=format_optional_utc(attempt.ended_at),
-    )
+    nodes = _serialize_nodes(attempt.nodes)
+    return copy_fields(schemas.Attempt, attempt, attempt=attempt.number, nodes=nodes)
 
 
 def serialize_rank(rank: RankReport) -> schemas.Rank:
@@ -177,28 +137,13 @@ def serialize_rank(rank: RankReport) -> schemas.Rank:
         error = {
             name: getattr(rank.error, name) for name in ("type", "message", "traceback", "place")
         }
-    return schemas.Rank(
-        rank=rank.rank,
-        role=rank.role,
-        local_rank=rank.local_rank,
-        node_index=rank.node_index,
-        node_id=rank.node_id,
+    return copy_fields(
+        schemas.Rank,
+        rank,
         node_name=rank.place.label,
-        generation=rank.generation,
-        pid=rank.pid,
-        state=rank.state.value,
-        phase=rank.phase.value if rank.phase else None,
-        phase_at=format_optional_utc(rank.phase_at),
-        step=rank.step,
-        step_at=format_optional_utc(rank.step_at),
-        step_seconds=rank.step_seconds,
         mean_step_seconds=_mean_step_seconds(rank.times),
-        exit_code=rank.exit_code,
-        signal=rank.signal,
         own_work_seconds=step.own_work if step else None,
         shares=_serialize_shares(rank.recent_times),
-        started_at=format_optional_utc(rank.started_at),
-        ended_at=format_optional_utc(rank.ended_at),
         error=error,
     )
 
@@ -213,55 +158,20 @@ def serialize_incident(
     incident_warnings = job_warnings.select_incident_warnings(incident, warnings)
     # If the incident has warnings, its message ends with "the resume may be wrong: see ...".
     doubt = describe_doubt(warning.reason for warning in incident_warnings)
-    return {
-        "attempt": incident.attempt,
-        "generation": incident.generation,
-        "at": format_utc(incident.at),
-        "cause": incident.cause,
-        "class": incident.kind.value,
-        "action": incident.action,
-        "warnings": [serialize_event(warning) for warning in incident_warnings],
-        "message": "; ".join(text for text in (incident.message, doubt) if text),
-        "blamed_rank": incident.blamed_rank,
-        "blamed_node": incident.blamed_node,
-        "blamed_node_name": incident.blamed_node_name,
-        "exit_code": incident.exit_code,
-        "signal": incident.signal,
-        "excerpt": incident.excerpt,
-        "drill": incident.drill,
-        "stacks": {str(rank): stack for rank, stack in incident.stacks.items()},
-        "last_step": incident.last_step,
-        "resumed_step": incident.resumed_step,
-        "lost_steps": incident.lost_steps,
-        "restored_from": incident.restored_from.value,
-        "phases_ms": incident.phases_ms,
-        "recovery_seconds": incident.recovery_seconds,
-        "recovered_at": format_optional_utc(incident.recovered_at),
-        "advice": advise_on_recovery(incident),
-        "verification": incident.verification.value if incident.verification else None,
-        "verification_detail": incident.verification_detail,
-        "at_least": incident.at_least,
-        "cost": cost,
-    }
+    return copy_fields(
+        schemas.Incident,
+        incident,
+        warnings=[serialize_event(warning) for warning in incident_warnings],
+        message="; ".join(text for text in (incident.message, doubt) if text),
+        stacks={str(rank): stack for rank, stack in incident.stacks.items()},
+        advice=advise_on_recovery(incident),
+        cost=cost,
+        **{"class": incident.kind},
+    )
 
 
 def serialize_checkpoint(record: TrackedCheckpoint) -> schemas.Checkpoint:
-    return schemas.Checkpoint(
-        step=record.step,
-        attempt=record.attempt,
-        generation=record.generation,
-        url=record.url,
-        bytes=record.bytes,
-        files=record.files,
-        world_size=record.world_size,
-        committed_at=format_utc(record.committed_at),
-        write_seconds=record.write_seconds,
-        verified_at=format_optional_utc(record.verified_at),
-        problem=record.problem,
-        pinned=record.pinned_at is not None,
-        finite=record.finite,
-        ruined=record.ruined,
-    )
+    return copy_fields(schemas.Checkpoint, record, pinned=record.pinned_at is not None)
 
 
 def _serialize_number(value: float) -> float | str:
@@ -270,36 +180,18 @@ def _serialize_number(value: float) -> float | str:
 
 
 def _serialize_origin(origin: Origin | None) -> schemas.Origin | None:
-    if origin is None:
-        return None
-    return schemas.Origin(job_id=origin.job_id, step=origin.step, url=origin.url)
+    return copy_fields(schemas.Origin, origin) if origin else None
 
 
 def _serialize_nodes(places: Iterable[NodePlace]) -> list[schemas.NodeRef]:
-    return [
-        schemas.NodeRef(index=place.index, node_id=place.node_id, name=place.label)
-        for place in places
-    ]
+    return [copy_fields(schemas.NodeRef, place, name=place.label) for place in places]
 
 
 def _serialize_progress(job: Job) -> schemas.CheckpointProgress | None:
     """Return the progress of the checkpoint that a running or recovering job is writing, if any."""
     if job.saving is None or job.state not in (JobState.RUNNING, JobState.RECOVERING):
         return None
-    return schemas.CheckpointProgress(
-        step=job.saving.step, bytes=job.saving.bytes, total_bytes=job.saving.total_bytes
-    )
-
-
-def _serialize_loss(loss: WorkAtRisk | None) -> schemas.Loss | None:
-    if loss is None:
-        return None
-    return schemas.Loss(
-        steps=loss.steps,
-        seconds=loss.seconds,
-        source=loss.source.value,
-        shares_machine=loss.shares_machine,
-    )
+    return copy_fields(schemas.CheckpointProgress, job.saving)
 
 
 def _mean_step_seconds(times: StepTimes | None) -> float | None:

@@ -2,17 +2,86 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from enum import Enum
+from types import UnionType
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+
+import pytest
+from pydantic import TypeAdapter
 from typing_extensions import is_typeddict
 
+from api.rest.serializers import jobs
+from api.rest.serializers.fields import copy_fields
 from api.rest.serializers.jobs import serialize_rank
 from api.rest.serializers.nodes import MAX_HISTORY_EVENTS
 from keepstep import schemas as answers
 from keepstep.protocol.report import ErrorReport
+from keepstep.schemas.formats import Time
+from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.errors import MAX_PROBLEMS
 from orchestrator.core.spec.job_spec import JobSpec
 from tests.api.conftest import Running
+from tests.orchestrator.adapters.db import values
 from workers.contract.messages import RankReport, RankState
 from workers.contract.timesheet import Bucket
+
+
+def serialize_full_values() -> list[tuple[type, Any]]:
+    """Return the shape and the answer for a value of each kind, with its optional parts set."""
+    update = values.full_step(values.retried(values.new_job()))
+    assert update.attempt
+    training = replace(update.job, state=JobState.RUNNING, unreachable_since=None)
+    return [
+        (answers.Job, jobs.serialize_job(training, [], "/folder", values.T0)),
+        (answers.Event, jobs.serialize_event(update.events[0])),
+        (answers.Attempt, jobs.serialize_attempt(update.attempt)),
+        (answers.Rank, jobs.serialize_rank(values.rank(0))),
+        (answers.Incident, jobs.serialize_incident(update.incidents[0], [], 1.5)),
+        (answers.Checkpoint, jobs.serialize_checkpoint(values.known(training, 7, verified_at=values.T0))),
+    ]
+
+
+def list_alternatives(hint: Any) -> set[Any]:
+    """Return the types and the literal values that a hint permits. An enum counts as its values."""
+    if get_origin(hint) in (Union, UnionType):
+        return set().union(*map(list_alternatives, get_args(hint)))
+    if isinstance(hint, type) and issubclass(hint, Enum):
+        return {member.value for member in hint}
+    return {*get_args(hint)} if get_origin(hint) is Literal else {hint}
+
+
+def test_answers_have_the_types_of_their_shapes() -> None:
+    for shape, answer in serialize_full_values():
+        assert TypeAdapter(shape).validate_python(answer, strict=True) == answer
+
+
+def test_a_copied_field_has_the_same_type_on_both_sides(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This also covers the fields that are None in our values."""
+    mismatches = []
+
+    def compare_and_copy(shape: type, source: object, /, **derived: Any) -> Any:
+        for name, hint in get_type_hints(shape).items():
+            if name in derived:
+                continue
+            member = getattr(type(source), name, None)
+            given = get_type_hints(member.fget)["return"] if isinstance(member, property) else get_type_hints(type(source))[name]
+            permitted = list_alternatives(hint)
+            if get_type_hints(shape, include_extras=True)[name] in (Time, Time | None):
+                permitted ^= {str, float}
+            strange = {one for one in list_alternatives(given) if one not in permitted and type(one) not in permitted}
+            if strange:
+                mismatches.append((shape.__name__, name, strange))
+        return copy_fields(shape, source, **derived)
+
+    monkeypatch.setattr(jobs, "copy_fields", compare_and_copy)
+    serialize_full_values()
+    assert mismatches == []
+
+
+def test_a_derived_field_that_the_answer_lacks_is_an_error() -> None:
+    with pytest.raises(TypeError, match="Budget has no field limt"):
+        copy_fields(answers.Budget, None, used=1, limit=2, limt=2)
 
 
 def test_a_ranks_exception_is_shown_as_text() -> None:
