@@ -130,11 +130,10 @@ def _load_backup(file: Path, staged: Engine) -> int:
 
 
 def _describe_cause(error: Exception) -> str:
-    """Return what went wrong, without advice that is meant for a running server."""
+    """Return what went wrong, in the words of the database driver if it has any."""
     # SQLAlchemy keeps the driver's own error in ``orig``.
     original = getattr(error, "orig", None) or getattr(error.__cause__, "orig", None) or error
-    cause, _, _advice = str(original).partition("; ")
-    return cause.strip()
+    return str(original).strip()
 
 
 def _replace_database(path: Path, new: Path) -> str | None:

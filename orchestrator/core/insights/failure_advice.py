@@ -7,7 +7,8 @@ from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import JobState
 from workers.contract.messages import FailureClass
 
-USER_REASONS = (Reason.USER_ERROR, Reason.INCOMPLETE, Reason.NON_FINITE, Reason.PROTECTION_TOO_LOW)
+# NON_FINITE gets no advice: its message has a better command, with the step to go back to.
+USER_REASONS = (Reason.USER_ERROR, Reason.INCOMPLETE, Reason.PROTECTION_TOO_LOW)
 REPEATED_FAILURE_REASONS = (Reason.NO_PROGRESS, Reason.BUDGET_SPENT)
 USER_CLASSES = (FailureClass.USER, FailureClass.OUT_OF_MEMORY)
 
@@ -17,10 +18,6 @@ def advise_after_failure(job: Job) -> str | None:
     if job.state is not JobState.FAILED:
         return None
     retry = f"keepstep retry {job.id}"
-    # After a NaN or an infinity, the job's message may already have a retry command. That one is
-    # better than ours, because it also names the step to go back to.
-    if job.reason == Reason.NON_FINITE and retry in job.message:
-        return None
     if job.reason == Reason.RUN_TIMEOUT:
         return f"To give the job all of `timeouts.run_hours` again, run `{retry}`"
     if job.reason == Reason.INTERNAL_ERROR:

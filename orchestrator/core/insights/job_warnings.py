@@ -97,23 +97,38 @@ def _is_over(warning: JobEvent, job: Job, warnings: Sequence[JobEvent]) -> bool:
     return warning.reason == EventReason.SAVING_OVERDUE and (since is None or warning.at < since)
 
 
-def select_incident_warnings(incident: Incident, warnings: Iterable[JobEvent]) -> list[JobEvent]:
-    """Return those of a job's warnings that put the resume after ``incident`` in doubt."""
+def select_incident_warnings(incident: Incident, warnings: Sequence[JobEvent]) -> list[JobEvent]:
+    """Return those of a job's warnings that put the resume after ``incident`` in doubt.
+
+    ``warnings``: oldest first.
+    """
     if incident.action in (FollowUp.STOP, FollowUp.RESTART_RANK):  # nothing was restored
         return []
+    difference = _find_differing_resume(incident, warnings)
     return deduplicate_warnings(
-        warning for warning in warnings if _concerns_incident(warning, incident)
+        warning
+        for warning in warnings
+        if warning is difference or _concerns_incident(warning, incident)
     )
 
 
+def _find_differing_resume(incident: Incident, warnings: Sequence[JobEvent]) -> JobEvent | None:
+    """Return the RESUME_DIFFERS of the resume that has closed ``incident``, if it has one."""
+    if incident.verification is not Verification.DIFFERS:
+        return None
+    # One resume may close the incidents of several generations, so it need not be the next one.
+    failed = (incident.attempt, incident.generation)
+    for warning in warnings:
+        resumed = (warning.attempt or 0, warning.generation or 0)
+        if warning.reason == EventReason.RESUME_DIFFERS and resumed > failed:
+            return warning
+    return None
+
+
 def _concerns_incident(warning: JobEvent, incident: Incident) -> bool:
-    """Return whether a warning puts the resume after this incident in doubt."""
-    # RESUME_DIFFERS is matched by its text instead of its generation, because one resume may close
-    # the incidents of several generations.
-    if warning.reason == EventReason.RESUME_DIFFERS:
-        return incident.verification is Verification.DIFFERS and warning.message.startswith(
-            incident.verification_detail
-        )
+    """Return whether the scope of a warning's reason includes the resume after this incident."""
+    if warning.reason == EventReason.RESUME_DIFFERS:  # it has the generation that resumed
+        return False
     # Each reason puts in doubt all resumes, none, or only the one that follows the warning's
     # generation.
     scope = WARNINGS[warning.reason]

@@ -80,7 +80,8 @@ def _attempt(job: Job, number: int, ranks: tuple[RankReport, ...], text: str) ->
 
 def warn(server: Running, job: Job, *events: tuple[str, str, int]) -> Job:
     """Save events, given as (reason, message, generation)."""
-    saved = tuple(JobEvent(job.id, server.control.clock.now(), reason, text, generation=generation) for reason, text, generation in events)
+    now = server.control.clock.now()
+    saved = tuple(JobEvent(job.id, now, reason, text, attempt=job.attempt, generation=generation) for reason, text, generation in events)
     return server.control.store.save_update(JobUpdate(job, None, saved), server.control.leadership.require())
 
 

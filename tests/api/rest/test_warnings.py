@@ -73,7 +73,7 @@ def test_every_view_of_an_incident_shows_its_verification(server: Running) -> No
 
 def test_a_differing_resume_puts_the_incident_before_it_in_doubt(server: Running) -> None:
     job = succeeded(server, ("ResumeDiffers", "Step 9 differs. Pass the state", 2), ("ResumeDiffers", "Step 70 differs", 5)).id
-    verdict = {"verification": Verification.DIFFERS, "verification_detail": "Step 9 differs"}
+    verdict = {"verification": Verification.DIFFERS, "verification_detail": "other words than the warning"}
     with write_transaction(server.control.store._engine) as connection:
         connection.execute(update(INCIDENTS).filter_by(job_id=job, generation=1).values(verdict))
     assert [incident["warnings"] for incident in Client().incidents(job)] == [Client().get(job)["warnings"][:1], []]

@@ -32,12 +32,6 @@ def test_the_advice_ends_with_the_command(facts: dict[str, Any], options: str) -
     assert str(advise_after_failure(failed)).endswith(f"`keepstep retry {failed.id}{options}`")
 
 
-@pytest.mark.parametrize("facts", [repeated(FailureClass.INFRASTRUCTURE), {"reason": "NoValidCheckpoint"}])
+@pytest.mark.parametrize("facts", [repeated(FailureClass.INFRASTRUCTURE), {"reason": "NoValidCheckpoint"}, {"reason": "NonFinite"}])
 def test_other_failures_get_none(facts: dict[str, Any]) -> None:
     assert advise_after_failure(job(JobState.FAILED, **facts)) is None
-
-
-@pytest.mark.parametrize("message", ["To continue, run `keepstep retry job-x --step 20`", "this message names no command"])
-def test_nan_gets_one_command(message: str) -> None:
-    failed = job(JobState.FAILED, "job-x", reason="NonFinite", message=message)
-    assert f"{message} {advise_after_failure(failed)}".count("keepstep retry") == 1
