@@ -29,10 +29,14 @@ def plural(value: int, noun: str) -> str:
     return f"{count(value)} {noun}{suffix}"
 
 
-def number(value: float | None) -> str:
-    """Return a measured value with about four digits: 2.281, 12,346, NaN."""
+def number(value: float | str | None) -> str:
+    """Return a measured value with about four digits: 2.281, 12,346, NaN.
+
+    REST answers have NaN and infinity as text.
+    """
     if value is None:
         return ""
+    value = float(value)
     if math.isnan(value):
         return "NaN"
     return count(value) if 1000 <= abs(value) < 1e12 else f"{value:.4g}"

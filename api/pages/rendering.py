@@ -10,8 +10,10 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from api.pages import assets, formats
 from api.security import auth, sessions
+from keepstep.common.formatting.speed import format_speed
 from keepstep.common.formatting.units import format_amount
 from orchestrator.core.access.permissions import Permission
+from orchestrator.core.model.states import FINAL
 
 POLL = "KeepStep-Poll"  # request header of the script's polls
 FILTERS = (
@@ -36,6 +38,8 @@ TEMPLATES = Environment(
 )
 TEMPLATES.filters.update({each.__name__: each for each in FILTERS})
 TEMPLATES.filters["amount"] = format_amount
+TEMPLATES.filters["speed"] = format_speed
+TEMPLATES.tests["ended"] = lambda job: job["state"] in FINAL
 TEMPLATES.globals["static"] = assets.asset_url
 
 

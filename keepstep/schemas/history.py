@@ -25,14 +25,25 @@ class Incident(_Blame):
     attempt: int
     generation: int
     """The generation in which the failure happened."""
+    number: int
+    """0, except for the restarts of single ranks by KeepStep 0.3. They count from 1 in each
+    generation.
+    """
     at: Time
     cause: str
     """What failed, as a stable code: signal, oom_killed, exception, exit_code, disk_full, hang,
     agent_lost, node_lost, ...
     """
     message: str
+    """The incident in one line, with its `evidence`, `hint` and `action_reason`."""
+    evidence: str
+    """What shows the failure, and who is to blame. The text may come from the job."""
+    hint: str
+    """More facts, and the setting to change. May be empty."""
     action: str
     """What KeepStep did: restart_in_place, replace_node, resize, relaunch or stop."""
+    action_reason: str
+    """Why it did that. Empty if `evidence` explains it."""
     blamed_rank: int | None
     """The rank that caused the failure, if known."""
     blamed_node: str | None

@@ -148,10 +148,16 @@ class Job(TypedDict):
     """The last step that all ranks have finished."""
     best_step: int | None
     """The highest step that any rank has ever finished."""
+    counted_step: int | None
+    """The optimizer's updates that KeepStep has counted, if the script reports no steps. null for
+    all other jobs.
+    """
     steps_per_second: float | None
     """Speed of recent steps, without pauses and restarts. null unless the job is training and has
     made a few steps.
     """
+    last_steps_per_second: float | None
+    """The same, but it stays when the job stops training."""
     metrics: dict[str, float | str]
     """Latest metrics from rank 0 and the last rank. NaN and infinity are strings."""
     restarts: int
@@ -262,6 +268,8 @@ class Rank(TypedDict):
     pid: int | None
     """Process id on the node."""
     state: RankState
+    reports_steps: bool
+    """true once the script has called `keepstep.start`."""
     phase: RankPhase | None
     phase_at: Time | None
     step: int | None
@@ -278,6 +286,10 @@ class Rank(TypedDict):
     """null until the second step."""
     exit_code: int | None
     signal: int | None
+    signaled_by_us: bool
+    """true if KeepStep has sent the rank a signal to end it."""
+    failed: bool
+    """true if the rank has ended with an error, or by a signal that KeepStep did not send."""
     started_at: Time | None
     ended_at: Time | None
     error: dict[str, str] | None

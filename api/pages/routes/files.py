@@ -5,7 +5,7 @@ from __future__ import annotations
 from fastapi import APIRouter, Request, Response
 
 from api.http.pagination import paginate
-from api.pages import rendering
+from api.pages.routes.job import render_job_list
 from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam
 from api.rest.routes.files import STORAGE
 
@@ -20,8 +20,6 @@ async def files_page(
     def render() -> Response:
         job = use_cases.jobs.job(ref)
         rows, next_cursor = paginate(use_cases.files_of(job).list_files_below(), PAGE, cursor)
-        return rendering.render_page(
-            request, "job/list.html", job=job, kind="files", rows=rows, following=next_cursor
-        )
+        return render_job_list(request, use_cases, job, "files", rows, next_cursor)
 
     return await STORAGE.run_with_timeout(render)

@@ -21,10 +21,10 @@ from api.http.pagination import paginate
 from api.pages import rendering
 from api.pages.charts import bars, strips
 from api.pages.charts.timeline import SHAPES, TimelinePoint, draw_timeline
+from api.pages.views import incidents as incident_words
 from api.pages.views import performance
 from api.pages.views.gpu_chart import build_gpu_chart
-from api.pages.views.headline import build_headline
-from api.pages.views.incidents import IncidentView, find_longest_recovery, find_most_blamed_node
+from api.pages.views.job_actions import list_job_actions
 from api.pages.views.timeline import (
     TimelineCurve,
     TimeRange,
@@ -34,14 +34,16 @@ from api.pages.views.timeline import (
 )
 from api.rest.dependencies import CursorParam, IncidentNumberParam, InjectedUseCases, JobRefParam
 from api.rest.serializers.costs import serialize_totals
-from orchestrator.core.insights import job_warnings
-from orchestrator.core.insights.failure_advice import advise_after_failure
-from orchestrator.core.insights.work_at_risk import (
-    describe_cost,
+from api.rest.serializers.jobs import (
+    serialize_attempt,
+    serialize_checkpoint,
+    serialize_event,
+    serialize_incidents,
+    serialize_jobs,
+    serialize_rank,
 )
-from orchestrator.core.model.entities import Job, JobEvent
+from orchestrator.core.model.entities import Attempt, Job
 from orchestrator.core.model.states import JobState
-from orchestrator.core.submission.spec_defaults import chosen_values
 from orchestrator.errors import RefusedError, Unavailable
 from orchestrator.services.jobs.results.costs import JobLedger
 from orchestrator.services.jobs.results.files import JobFileEntry
@@ -58,9 +60,40 @@ TIMELINE_CHECKPOINTS = 200
 FIRST_WAIT_S = 0.5
 POLL_WAIT_S = 3.0
 router = APIRouter(prefix="/jobs/{ref}")
-_render_job_page = partial(
-    rendering.render_page, few=OVERVIEW_ROWS, bars=bars, shapes=SHAPES, performance=performance
-)
+
+
+def render_job_page(
+    request: Request, use_cases: UseCases, job: Job, template: str, /, **values: Any
+) -> Response:
+    """Render a page about one job. The template sees the job as the REST API shows it."""
+    [answer] = serialize_jobs(use_cases, [job])
+    return rendering.render_page(
+        request,
+        template,
+        job=answer,
+        actions=list_job_actions(job),
+        currency=use_cases.costs.currency,
+        few=OVERVIEW_ROWS,
+        bars=bars,
+        shapes=SHAPES,
+        performance=performance,
+        words=incident_words,
+        **values,
+    )
+
+
+def render_job_list(
+    request: Request,
+    use_cases: UseCases,
+    job: Job,
+    kind: str,
+    rows: Sequence[object],
+    next_cursor: str | None,
+    **values: Any,
+) -> Response:
+    """Render one page of a job's list. ``kind`` names a macro in ``job/tables.html``."""
+    values |= {"kind": kind, "rows": rows, "following": next_cursor}
+    return render_job_page(request, use_cases, job, "job/list.html", **values)
 
 
 @router.get("")
@@ -124,10 +157,10 @@ def incidents_page(
     request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
     job = use_cases.jobs.job(ref)
-    incidents = use_cases.queries.brief_incidents(job.id)
-    warnings = _read_warnings(use_cases, job)
-    rows, next_cursor = _list_incident_views(use_cases, job, incidents, warnings, LIST_ROWS, cursor)
-    return _render_list(request, use_cases, job, "incidents", rows, next_cursor)
+    newest_first = use_cases.queries.brief_incidents(job.id)[::-1]
+    page, next_cursor = paginate(newest_first, LIST_ROWS, cursor)
+    rows = serialize_incidents(use_cases, job.id, page)
+    return render_job_list(request, use_cases, job, "incidents", rows, next_cursor)
 
 
 @router.get("/attempts")
@@ -136,8 +169,12 @@ def attempts_page(
 ) -> Response:
     job = use_cases.jobs.job(ref)
     newest_first = use_cases.costs.ledger(job).attempts[::-1]
-    rows, next_cursor = paginate(newest_first, LIST_ROWS, cursor)
-    return _render_list(request, use_cases, job, "attempts", rows, next_cursor)
+    page, next_cursor = paginate(newest_first, LIST_ROWS, cursor)
+    rows = [
+        (serialize_attempt(attempt), serialize_totals(totals, use_cases.costs.currency))
+        for attempt, totals in page
+    ]
+    return render_job_list(request, use_cases, job, "attempts", rows, next_cursor)
 
 
 @router.get("/ranks")
@@ -145,10 +182,9 @@ def ranks_page(
     request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
     job = use_cases.jobs.job(ref)
-    newest = use_cases.queries.attempt(job.id, job.attempt)
-    all_rows = performance.build_rank_rows(newest.ranks if newest else ())
-    rows, next_cursor = paginate(all_rows, 2 * LIST_ROWS, cursor)
-    return _render_list(request, use_cases, job, "ranks", rows, next_cursor, newest=newest)
+    values = _describe_ranks(use_cases.queries.attempt(job.id, job.attempt))
+    rows, next_cursor = paginate(values["ranks"], 2 * LIST_ROWS, cursor)
+    return render_job_list(request, use_cases, job, "ranks", rows, next_cursor, **values)
 
 
 @router.get("/checkpoints")
@@ -156,8 +192,9 @@ def checkpoints_page(
     request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
     job = use_cases.jobs.job(ref)
-    rows, next_cursor = use_cases.queries.checkpoints(job.id, LIST_ROWS, cursor)
-    return _render_list(request, use_cases, job, "checkpoints", rows, next_cursor)
+    page, next_cursor = use_cases.queries.checkpoints(job.id, LIST_ROWS, cursor)
+    rows = [serialize_checkpoint(checkpoint) for checkpoint in page]
+    return render_job_list(request, use_cases, job, "checkpoints", rows, next_cursor)
 
 
 @router.get("/events")
@@ -165,8 +202,9 @@ def events_page(
     request: Request, use_cases: InjectedUseCases, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
     job = use_cases.jobs.job(ref)
-    rows, next_cursor = use_cases.queries.events(job.id, LIST_ROWS, cursor, newest_first=True)
-    return _render_list(request, use_cases, job, "events", rows, next_cursor)
+    page, next_cursor = use_cases.queries.events(job.id, LIST_ROWS, cursor, newest_first=True)
+    rows = [serialize_event(event) for event in page]
+    return render_job_list(request, use_cases, job, "events", rows, next_cursor)
 
 
 @router.get("/incidents/{attempt}/{generation}")
@@ -182,27 +220,12 @@ def incident_page(
     # ``number`` counts the restarts of single ranks, from 1. 0 is the failure that ended the
     # generation.
     incident = use_cases.jobs.incident(job.id, attempt, generation, number)
-    view = IncidentView(
-        incident,
-        use_cases.costs.price_incidents(job.id).get(incident.key),
-        job_warnings.select_incident_warnings(incident, _read_warnings(use_cases, job)),
-    )
-    return _render_job_page(
-        request,
-        "job/incident.html",
-        job=job,
-        incident=incident,
-        view=view,
-        currency=use_cases.costs.currency,
-    )
+    [answer] = serialize_incidents(use_cases, job.id, [incident])
+    return render_job_page(request, use_cases, job, "job/incident.html", incident=answer)
 
 
 def _read_records(use_cases: UseCases, job: Job) -> tuple[JobLedger, list[Incident]]:
     return use_cases.costs.ledger(job), use_cases.queries.brief_incidents(job.id)
-
-
-def _read_warnings(use_cases: UseCases, job: Job) -> list[JobEvent]:
-    return use_cases.queries.warnings([job.id])[job.id]
 
 
 def _read_curve(history: MetricHistory, wanted_metric: str, since: float | None) -> TimelineCurve:
@@ -245,12 +268,10 @@ def _render_overview(
     """Render a job's main page. ``span``: the key of the time range that the charts show."""
     now = use_cases.clock.now()
     attempts = [attempt for attempt, _ in ledger.attempts]
-    rank_reports = ledger.newest.ranks if ledger.newest else ()
-    ranks = performance.build_rank_rows(rank_reports)
+    incident_answers = serialize_incidents(use_cases, job.id, incidents)
     checkpoints, _ = use_cases.queries.checkpoints(job.id, TIMELINE_CHECKPOINTS, None)
     # One extra event tells the template that there are more.
     events, _ = use_cases.queries.events(job.id, OVERVIEW_ROWS + 1, None, newest_first=True)
-    warnings = _read_warnings(use_cases, job)
     gpu_chart = None
     if attempts and job.spec.resources.gpus_per_node:
         since = time_ranges[span].axis.low
@@ -258,19 +279,14 @@ def _render_overview(
     timeline = None
     if attempts:
         axis = time_ranges[span].axis
-        timeline = build_timeline(axis, attempts, incidents, checkpoints, curve, now)
-    latest_incidents, _ = _list_incident_views(
-        use_cases, job, incidents, warnings, OVERVIEW_ROWS, cursor=None
-    )
-    return _render_job_page(
+        timeline = build_timeline(axis, attempts, incident_answers, checkpoints, curve, now)
+    return render_job_page(
         request,
+        use_cases,
+        job,
         "job/page.html",
-        job=job,
         ledger=ledger,
-        uses=performance.split_held_time(serialize_totals(ledger.totals, use_cases.costs.currency)),
-        newest=ledger.newest,
-        currency=use_cases.costs.currency,
-        headline=build_headline(job, ledger.totals, rank_reports, now),
+        totals=serialize_totals(ledger.totals, use_cases.costs.currency),
         rail=strips.draw_progress_bar,
         main_metric=choose_main_metric(job.metrics),
         run=timeline,
@@ -278,64 +294,21 @@ def _render_overview(
         curve=curve,
         ranges=time_ranges,
         span=span,
-        incidents=incidents,
-        latest=latest_incidents,
-        warnings=job_warnings.select_job_warnings(job, warnings),
-        frequent_node=find_most_blamed_node(incidents),
-        longest=find_longest_recovery(incidents),
-        ranks=ranks,
-        deviations={row.report.rank: row.deviation for row in ranks if row.deviation is not None},
-        checkpoints=checkpoints,
-        events=events,
+        incidents=incident_answers,
+        checkpoints=[serialize_checkpoint(checkpoint) for checkpoint in checkpoints],
+        events=[serialize_event(event) for event in events],
         outputs=outputs,
-        failure_advice=advise_after_failure(job),
         gpu_chart=gpu_chart,
-        chosen=chosen_values(job.spec, job.chosen),
-        protection_cost=describe_cost(job),
+        **_describe_ranks(ledger.newest),
     )
 
 
-def _list_incident_views(
-    use_cases: UseCases,
-    job: Job,
-    incidents: list[Incident],
-    warnings: list[JobEvent],
-    limit: int,
-    cursor: str | None,
-) -> tuple[list[IncidentView], str | None]:
-    """Return a page of incidents, newest first, and the next cursor.
-
-    Each has its warnings, and its cost if there are prices.
-    """
-    page, next_cursor = paginate(incidents[::-1], limit, cursor)
-    costs = use_cases.costs.price_incidents(job.id) if page else {}
-    views = [
-        IncidentView(
-            incident,
-            costs.get(incident.key),
-            job_warnings.select_incident_warnings(incident, warnings),
-        )
-        for incident in page
-    ]
-    return views, next_cursor
-
-
-def _render_list(
-    request: Request,
-    use_cases: UseCases,
-    job: Job,
-    kind: str,
-    rows: Sequence[object],
-    next_cursor: str | None,
-    **more: Any,
-) -> Response:
-    return _render_job_page(
-        request,
-        "job/list.html",
-        job=job,
-        kind=kind,
-        rows=rows,
-        following=next_cursor,
-        currency=use_cases.costs.currency,
-        **more,
-    )
+def _describe_ranks(attempt: Attempt | None) -> dict[str, Any]:
+    """Return what a table of ranks needs: all ranks in their order, and how they compare."""
+    reports = sorted(attempt.ranks if attempt else (), key=lambda report: report.rank)
+    ranks = [serialize_rank(report) for report in reports]
+    return {
+        "ranks": ranks,
+        "deviations": performance.compare_ranks(ranks),
+        "has_attempt_ended": attempt is not None and attempt.outcome is not None,
+    }

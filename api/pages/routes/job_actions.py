@@ -11,13 +11,13 @@ from pydantic import Field
 from api.http import threads
 from api.http.errors import HttpError
 from api.pages.forms import CheckedForm, validate_form
-from api.pages.rendering import TEMPLATES, redirect, render_page
-from api.pages.views.job_actions import FAULTS, list_job_actions
+from api.pages.rendering import redirect
+from api.pages.routes.job import render_job_page
+from api.pages.views.job_actions import FAULTS
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 from api.rest.routes.jobs import ChangeRequest, DrillRequest
 
 router = APIRouter(prefix="/jobs/{ref}")
-TEMPLATES.globals["actions_of"] = list_job_actions
 
 
 class DrillForm(DrillRequest):
@@ -30,10 +30,11 @@ def _make_confirmation_route(action: str) -> Callable[..., Response]:
     """Return the GET handler for the page that asks the user to confirm ``action``."""
 
     def confirm(use_cases: InjectedUseCases, request: Request, ref: JobRefParam) -> Response:
-        return render_page(
+        return render_job_page(
             request,
+            use_cases,
+            use_cases.jobs.job(ref),
             "job/confirm.html",
-            job=use_cases.jobs.job(ref),
             action=action,
             # These are for a drill's form: the faults to choose from, and a one-time key that keeps
             # a form that is sent twice from injecting two faults.
@@ -65,13 +66,7 @@ def resume(use_cases: InjectedUseCases, ref: JobRefParam) -> Response:
 
 @router.get("/limit")
 def confirm_limit(use_cases: InjectedUseCases, request: Request, ref: JobRefParam) -> Response:
-    job = use_cases.jobs.job(ref)
-    return render_page(
-        request,
-        "job/limit.html",
-        job=job,
-        currency=use_cases.costs.currency,
-    )
+    return render_job_page(request, use_cases, use_cases.jobs.job(ref), "job/limit.html")
 
 
 @router.post("/limit")

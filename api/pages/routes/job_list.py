@@ -9,11 +9,13 @@ from fastapi import APIRouter, Query, Request, Response
 
 from api.http.errors import HttpError
 from api.http.pagination import PAGE_SIZE
-from api.pages.charts.strips import USES, draw_capacity_strip
+from api.pages.charts.strips import USES, draw_capacity_strip, draw_progress_bar
 from api.pages.rendering import render_page
-from api.pages.views import job_list, nodes
+from api.pages.views import nodes
 from api.rest.dependencies import CursorParam, InjectedUseCases
 from api.rest.routes.jobs import parse_labels
+from api.rest.serializers.costs import serialize_totals
+from api.rest.serializers.jobs import serialize_jobs
 from api.rest.serializers.nodes import serialize_alarms, serialize_nodes
 from orchestrator.core.model.states import ACTIVE, JobState
 from orchestrator.use_cases import UseCases
@@ -54,6 +56,7 @@ def jobs_page(
     jobs, next_cursor = use_cases.queries.jobs(
         state, labels, PAGE_SIZE, cursor, q, active_first=True, project=project, user=user
     )
+    currency = use_cases.costs.currency
     totals = use_cases.costs.sum_by_job([job.id for job in jobs])
     incidents = use_cases.queries.incident_steps([job.id for job in jobs if not job.state.final])
     # Count the jobs in each state: in the whole cluster, and among those that match the filters.
@@ -63,16 +66,11 @@ def jobs_page(
     return render_page(
         request,
         "jobs/list.html",
-        rows=[
-            job_list.build_job_row(
-                job,
-                totals[job.id],
-                incidents.get(job.id, ()),
-                use_cases.clock.now(),
-            )
-            for job in jobs
-        ],
-        currency=use_cases.costs.currency,
+        jobs=serialize_jobs(use_cases, jobs),
+        totals_by_job={job.id: serialize_totals(totals[job.id], currency) for job in jobs},
+        incident_steps=incidents,
+        rail=draw_progress_bar,
+        currency=currency,
         states=STATES,
         all_counts=all_counts,
         counts=counts,

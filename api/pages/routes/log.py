@@ -7,7 +7,7 @@ from typing import Annotated
 from fastapi import APIRouter, Query, Request, Response
 from pydantic import BeforeValidator, NonNegativeInt
 
-from api.pages.rendering import render_page
+from api.pages.routes.job import render_job_page
 from api.rest.dependencies import InjectedUseCases, JobRefParam
 
 router = APIRouter()
@@ -27,6 +27,5 @@ def log(
     generation: OptionalNumberParam = None,
 ) -> Response:
     filters = {"rank": rank, "generation": generation}
-    return render_page(
-        request, "job/log_page.html", job=use_cases.jobs.job(ref), log_wanted=filters
-    )
+    job = use_cases.jobs.job(ref)
+    return render_job_page(request, use_cases, job, "job/log_page.html", log_wanted=filters)

@@ -5,13 +5,11 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import NamedTuple
 
+from keepstep import schemas
 from keepstep.protocol.report import Source
-from orchestrator.core.insights.recovery_advice import advise_on_recovery
-from orchestrator.core.model.entities import JobEvent
-from workers.contract.messages import FailureClass, FollowUp, Incident
+from workers.contract.messages import FailureClass, FollowUp
 
 TITLES = {
     "exception": "{who} raised an exception",
@@ -91,117 +89,65 @@ class RecoveryPhaseRow(NamedTuple):
     ms: float
 
 
-@dataclass(frozen=True)
-class IncidentView:
-    """An incident as the pages show it."""
-
-    record: Incident
-    cost: float | None = None
-    warnings: Sequence[JobEvent] = ()  # about its resume
-
-    @property
-    def href(self) -> str:
-        attempt, generation, number = self.record.key
-        path = f"/jobs/{self.record.job_id}/incidents/{attempt}/{generation}"
-        return f"{path}?number={number}" if number else path
-
-    @property
-    def title(self) -> str:
-        cause = self.record.cause
-        rank = self.record.blamed_rank
-        title = TITLES.get(cause, cause).replace(
-            "{who}", "Training" if rank is None else f"Rank {rank}"
-        )
-        return f"Drill: {title}" if self.record.drill else title
-
-    @property
-    def shape(self) -> str:
-        """The symbol of the incident on the timeline."""
-        if self.record.drill:
-            return "drill"
-        shape, _ = ACTIONS[self.record.action]
-        return shape
-
-    @property
-    def response(self) -> str:
-        """What KeepStep did about the failure, such as "Restart in place"."""
-        _, words = ACTIONS[self.record.action]
-        return words
-
-    @property
-    def source(self) -> str:
-        """Where the restored state came from."""
-        return SOURCES[self.record.restored_from]
-
-    @property
-    def kind(self) -> str:
-        """The name of the failure's class, such as "Infrastructure"."""
-        name, _ = CLASSES[self.record.kind]
-        return name
-
-    @property
-    def next_step(self) -> str:
-        """What the user should do about the failure. A drill needs nothing."""
-        if self.record.drill:
-            return ""
-        _, next_step = CLASSES[self.record.kind]
-        return next_step
-
-    @property
-    def advice(self) -> str:
-        return advise_on_recovery(self.record)
-
-    @property
-    def phases(self) -> list[RecoveryPhaseRow]:
-        """The measured phases of the recovery. Each starts where the previous one ends."""
-        has_recovered = self.record.recovery_seconds is not None
-        rows: list[RecoveryPhaseRow] = []
-        for phase, (name, color, result) in PHASES.items():
-            if phase not in self.record.phases_ms:
-                continue
-            if phase == "first_step" and not has_recovered:  # its text says that training continues
-                continue
-            start_ms = sum(row.ms for row in rows)
-            rows.append(
-                RecoveryPhaseRow(name, color, result, start_ms, self.record.phases_ms[phase])
-            )
-        return rows
-
-    @property
-    def stacks(self) -> list[tuple[list[int], str]]:
-        """Return each distinct stack with its ranks: first the blamed rank's, then the rarest."""
-        blamed_rank = self.record.blamed_rank
-        blamed_first = sorted(self.record.stacks, key=lambda rank: (rank != blamed_rank, rank))
-        ranks_by_stack = defaultdict[str, list[int]](list)
-        for rank in blamed_first:
-            stack_without_pid = re.sub(r"process \d+", "", self.record.stacks[rank])
-            ranks_by_stack[stack_without_pid].append(rank)
-        groups = sorted(
-            ranks_by_stack.values(), key=lambda ranks: (blamed_rank not in ranks, len(ranks))
-        )
-        return [(ranks, self.record.stacks[ranks[0]]) for ranks in groups]
+def link_incident(job_id: str, incident: schemas.Incident) -> str:
+    path = f"/jobs/{job_id}/incidents/{incident['attempt']}/{incident['generation']}"
+    return f"{path}?number={incident['number']}" if incident["number"] else path
 
 
-def find_most_blamed_node(incidents: Sequence[Incident]) -> tuple[str, int] | None:
+def name_incident(incident: schemas.Incident) -> str:
+    """Return a title such as "Rank 1 hung"."""
+    rank = incident["blamed_rank"]
+    who = "Training" if rank is None else f"Rank {rank}"
+    title = TITLES.get(incident["cause"], incident["cause"]).replace("{who}", who)
+    return f"Drill: {title}" if incident["drill"] else title
+
+
+def choose_shape(incident: schemas.Incident) -> str:
+    """Return the symbol of an incident on the timeline."""
+    shape, _ = ACTIONS[FollowUp(incident["action"])]
+    return "drill" if incident["drill"] else shape
+
+
+def list_phases(incident: schemas.Incident) -> list[RecoveryPhaseRow]:
+    """Return the measured phases of the recovery. Each starts where the previous one ends."""
+    has_recovered = incident["recovery_seconds"] is not None
+    rows: list[RecoveryPhaseRow] = []
+    for phase, (name, color, result) in PHASES.items():
+        if phase not in incident["phases_ms"]:
+            continue
+        if phase == "first_step" and not has_recovered:  # its text says that training continues
+            continue
+        start_ms = sum(row.ms for row in rows)
+        rows.append(RecoveryPhaseRow(name, color, result, start_ms, incident["phases_ms"][phase]))
+    return rows
+
+
+def group_stacks(incident: schemas.Incident) -> list[tuple[list[int], str]]:
+    """Return each distinct stack with its ranks: first the blamed rank's, then the rarest."""
+    blamed_rank = incident["blamed_rank"]
+    stacks = {int(rank): stack for rank, stack in incident["stacks"].items()}
+    ranks_by_stack = defaultdict[str, list[int]](list)
+    for rank in sorted(stacks, key=lambda rank: (rank != blamed_rank, rank)):
+        stack_without_pid = re.sub(r"process \d+", "", stacks[rank])
+        ranks_by_stack[stack_without_pid].append(rank)
+    groups = sorted(
+        ranks_by_stack.values(), key=lambda ranks: (blamed_rank not in ranks, len(ranks))
+    )
+    return [(ranks, stacks[ranks[0]]) for ranks in groups]
+
+
+def find_most_blamed_node(incidents: Sequence[schemas.Incident]) -> tuple[str, int] | None:
     """Return the node with the most infrastructure failures, and how many it has.
 
     Return None unless it has several, and at least half of all.
     """
     blamed_nodes = [
-        incident.blamed_node_name
+        incident["blamed_node_name"]
         for incident in incidents
-        if incident.kind is FailureClass.INFRASTRUCTURE and not incident.drill
+        if incident["class"] == "infrastructure" and not incident["drill"]
     ]
     counts = Counter(name for name in blamed_nodes if name)
     if not counts:
         return None
     [(node, count)] = counts.most_common(1)
     return (node, count) if count >= max(2, len(blamed_nodes) / 2) else None
-
-
-def find_longest_recovery(incidents: Sequence[Incident]) -> IncidentView | None:
-    """Return the longest recovery, if there are several."""
-    recovered = [incident for incident in incidents if incident.recovery_seconds is not None]
-    if len(recovered) < 2:
-        return None
-    return IncidentView(max(recovered, key=lambda incident: incident.recovery_seconds or 0))

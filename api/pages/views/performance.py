@@ -11,15 +11,18 @@ from collections.abc import Sequence
 from statistics import median_low
 from typing import NamedTuple
 
+from api.pages.formats import unix
 from keepstep import schemas
 from keepstep.common.formatting.ledger_buckets import BUCKETS
+from keepstep.common.formatting.speed import find_last_step_time
 from keepstep.protocol.report import RankPhase
-from orchestrator.core.insights.bottleneck import BottleneckKind, mean_step
+from orchestrator.core.insights.bottleneck import BottleneckKind
 from orchestrator.core.ledger.totals import FAILURES, WASTES
-from workers.contract.messages import RankReport, RankState
 from workers.contract.timesheet import Bucket
-from workers.policy.diagnosis.verdict import has_failed
 
+# A pause must exceed both to be mentioned.
+QUIET_S = 60.0
+QUIET_STEPS = 5
 # By color: the name, and the ledger's rows that it covers.
 USES = {
     "compute": (BUCKETS[Bucket.PRODUCTIVE], (Bucket.PRODUCTIVE,)),
@@ -61,18 +64,6 @@ class TimeShareRow(NamedTuple):
     share: float
 
 
-class RankRow(NamedTuple):
-    """One row of the table that compares a job's ranks.
-
-    ``own_work``: seconds per step. ``deviation``: its distance from the median, as a share of the
-    median.
-    """
-
-    report: RankReport
-    own_work: float | None
-    deviation: float | None
-
-
 def split_held_time(totals: schemas.Totals) -> list[TimeShareRow]:
     """Return what jobs did while they held nodes, by color. The shares add up to 1."""
     shares = totals["share_by_bucket"]
@@ -90,51 +81,55 @@ def split_held_time(totals: schemas.Totals) -> list[TimeShareRow]:
     ]
 
 
-def build_rank_rows(ranks: Sequence[RankReport]) -> list[RankRow]:
-    """Compare each rank's own work per step with the median of all ranks."""
-    work_s_by_rank = {}
-    for report in ranks:
-        step = mean_step(report.recent_times)
-        if step:
-            work_s_by_rank[report.rank] = step.own_work
+def compare_ranks(ranks: Sequence[schemas.Rank]) -> dict[int, float]:
+    """Return by rank how far its own work per step is from the median, as a share of the median."""
+    work_s_by_rank = {
+        rank["rank"]: rank["own_work_seconds"]
+        for rank in ranks
+        if rank["own_work_seconds"] is not None
+    }
     # A single rank has nothing to be compared with.
     median_s = median_low(work_s_by_rank.values()) if len(work_s_by_rank) > 1 else 0
-    rows = []
-    for report in ranks:
-        work_s = work_s_by_rank.get(report.rank)
-        deviation = work_s / median_s - 1 if median_s and work_s is not None else None
-        rows.append(RankRow(report, work_s, deviation))
-    return sorted(rows, key=lambda row: row.report.rank)
+    return {rank: work_s / median_s - 1 for rank, work_s in work_s_by_rank.items() if median_s}
 
 
-def pick_notable_ranks(rows: Sequence[RankRow], limit: int) -> Sequence[RankRow]:
-    """Return all rows if they fit. Else prefer failed ranks, then slow ones."""
-    if len(rows) <= limit:
-        return rows
-    worst_first = sorted(rows, key=lambda row: (not has_failed(row.report), -(row.own_work or 0)))
+def pick_notable_ranks(ranks: Sequence[schemas.Rank], limit: int) -> Sequence[schemas.Rank]:
+    """Return all ranks if they fit. Else prefer failed ranks, then slow ones."""
+    if len(ranks) <= limit:
+        return ranks
+    worst_first = sorted(
+        ranks, key=lambda rank: (not rank["failed"], -(rank["own_work_seconds"] or 0))
+    )
     return worst_first[:limit]
 
 
+def measure_silence(job: schemas.Job, ranks: Sequence[schemas.Rank], now: float) -> float | None:
+    """Return the seconds since a running job's last step, if that is unusually long ago."""
+    last_step_at = find_last_step_time(job, ranks)
+    if last_step_at is None:
+        return None
+    silent_s = now - unix(last_step_at)
+    step_s = max(rank["step_seconds"] or 0 for rank in ranks)
+    return silent_s if silent_s > max(QUIET_S, QUIET_STEPS * step_s) else None
+
+
 def describe_rank_state(
-    rank: RankReport, attempt_ended: bool, unreachable: bool
+    rank: schemas.Rank, attempt_ended: bool, unreachable: bool
 ) -> tuple[str, str]:
     """Return the symbol and the label that show a rank's state.
 
     The last report of a lost rank still says that it trains, so ``attempt_ended`` and
     ``unreachable`` overrule its phase.
     """
-    if has_failed(rank):
-        return (
-            "failed",
-            f"Exit code {rank.exit_code}" if rank.signal is None else f"Signal {rank.signal}",
-        )
-    if rank.exit_code == 0 and not rank.signaled_by_us:
+    if rank["failed"]:
+        signal = rank["signal"]
+        return "failed", f"Exit code {rank['exit_code']}" if signal is None else f"Signal {signal}"
+    if rank["exit_code"] == 0 and not rank["signaled_by_us"]:
         return "succeeded", "Done"
-    if attempt_ended or rank.state is RankState.EXITED:
+    if attempt_ended or rank["state"] == "EXITED":
         return "cancelled", "Stopped"
     if unreachable:
         return "unreachable", "Unreachable"
-    # Show the phase only for a script that has called ``keepstep.start``.
-    if rank.phase is not None and rank.reports_steps:
-        return PHASES[rank.phase]
-    return ("running", "Running") if rank.state is RankState.RUNNING else PHASES[RankPhase.START]
+    if rank["phase"] is not None and rank["reports_steps"]:
+        return PHASES[RankPhase(rank["phase"])]
+    return ("running", "Running") if rank["state"] == "RUNNING" else PHASES[RankPhase.START]

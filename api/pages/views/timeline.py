@@ -16,7 +16,8 @@ from markupsafe import escape
 from api.pages import formats
 from api.pages.charts.axes import AxisScale
 from api.pages.charts.timeline import IncidentMarker, JobTimeline, TimelinePoint
-from api.pages.views.incidents import IncidentView
+from api.pages.views.incidents import choose_shape, link_incident, name_incident
+from keepstep import schemas
 from orchestrator.core.model.entities import Attempt, Job, TrackedCheckpoint
 from orchestrator.core.model.states import JobState
 from workers.contract.messages import Incident
@@ -103,7 +104,7 @@ def list_time_ranges(
 def build_timeline(
     axis: AxisScale,
     attempts: Sequence[Attempt],
-    incidents: Sequence[Incident],
+    incidents: Sequence[schemas.Incident],
     checkpoints: Sequence[TrackedCheckpoint],
     curve: TimelineCurve,
     now: float,
@@ -122,7 +123,11 @@ def build_timeline(
     startups = [
         (each.created_at, each.started_at or each.ended_at or axis.high) for each in attempts
     ]
-    recoveries = [(each.at, each.recovered_at or axis.high) for each in incidents]
+    marks = [_build_marker(attempts[0].job_id, each, now) for each in incidents]
+    recoveries = [
+        (mark.at, formats.unix(each["recovered_at"]) if each["recovered_at"] else axis.high)
+        for mark, each in zip(marks, incidents, strict=True)
+    ]
     saves = [each for each in checkpoints if each.committed_at >= axis.low]
     return JobTimeline(
         axis,
@@ -132,7 +137,7 @@ def build_timeline(
         recoveries=[span for span in recoveries if _is_visible(axis, *span)],
         saves=[each.committed_at for each in saves if each.problem is None],
         damaged=[each.committed_at for each in saves if each.problem is not None],
-        marks=[_build_marker(each, now) for each in incidents if each.at >= axis.low],
+        marks=[mark for mark in marks if mark.at >= axis.low],
         points=curve.points,
     )
 
@@ -142,13 +147,13 @@ def _is_visible(axis: AxisScale, start: float, end: float) -> bool:
     return axis.share(end) - axis.share(start) > 0.002
 
 
-def _build_marker(incident: Incident, now: float) -> IncidentMarker:
-    view = IncidentView(incident)
-    seconds = incident.recovery_seconds
-    text = f"{formats.when(incident.at, now)}: {view.title}."
+def _build_marker(job_id: str, incident: schemas.Incident, now: float) -> IncidentMarker:
+    at = formats.unix(incident["at"])
+    seconds = incident["recovery_seconds"]
+    text = f"{formats.when(at, now)}: {name_incident(incident)}."
     if seconds is not None:
         text += f" Back after {formats.duration(seconds)}."
     # Of overlapping markers, only the one with the highest weight is drawn. That is the longest
     # outage, and one from which the job has not recovered counts as endless.
-    weight = float("inf") if incident.recovered_at is None else seconds or 0.0
-    return IncidentMarker(incident.at, view.shape, view.href, text, weight)
+    weight = float("inf") if incident["recovered_at"] is None else seconds or 0.0
+    return IncidentMarker(at, choose_shape(incident), link_incident(job_id, incident), text, weight)

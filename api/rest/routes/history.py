@@ -21,7 +21,7 @@ from api.rest.dependencies import (
 from api.rest.serializers.jobs import (
     serialize_attempt,
     serialize_event,
-    serialize_incident,
+    serialize_incidents,
     serialize_rank,
 )
 from keepstep import schemas
@@ -78,11 +78,8 @@ def list_incidents(
     """Each incident is one failure and its recovery. Oldest first."""
     job_id = use_cases.jobs.job(ref).id
     items, next_cursor = use_cases.queries.incidents(job_id, limit, cursor)
-    warnings = use_cases.queries.warnings([job_id])[job_id]
-    costs = use_cases.costs.price_incidents(job_id) if items else {}
     return Page[schemas.Incident](
-        items=[serialize_incident(one, warnings, costs.get(one.key)) for one in items],
-        next_cursor=next_cursor,
+        items=serialize_incidents(use_cases, job_id, items), next_cursor=next_cursor
     )
 
 

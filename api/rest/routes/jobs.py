@@ -21,7 +21,7 @@ from api.http.body import RequestBody
 from api.http.errors import error_responses, validation_error
 from api.http.pagination import Page
 from api.rest.dependencies import CursorParam, InjectedUseCases, JobRefParam, LimitParam
-from api.rest.serializers.jobs import serialize_job, serialize_plan
+from api.rest.serializers.jobs import serialize_jobs, serialize_plan
 from api.rest.submissions import (
     ADMISSION,
     JobSubmission,
@@ -268,20 +268,7 @@ def submit_job(
 
 
 def _job_response(use_cases: UseCases, job: Job) -> schemas.Job:
-    return _job_responses(use_cases, [job])[0]
-
-
-def _job_responses(use_cases: UseCases, jobs: list[Job]) -> list[schemas.Job]:
-    warnings = use_cases.queries.warnings([job.id for job in jobs])
-    return [
-        serialize_job(
-            job,
-            warnings[job.id],
-            use_cases.folder_of(job),
-            use_cases.clock.now(),
-        )
-        for job in jobs
-    ]
+    return serialize_jobs(use_cases, [job])[0]
 
 
 def _submission_response(
@@ -383,7 +370,7 @@ def list_jobs(
         project,
         user,
     )
-    return Page[schemas.Job](items=_job_responses(use_cases, page), next_cursor=next_cursor)
+    return Page[schemas.Job](items=serialize_jobs(use_cases, page), next_cursor=next_cursor)
 
 
 @router.post(

@@ -28,10 +28,19 @@ from orchestrator.core.placement.end_time import estimated_end, steps_per_second
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from orchestrator.core.spec.job_spec import JobSpec, dump_redacted_spec
 from orchestrator.core.submission.spec_defaults import chosen_values
+from orchestrator.use_cases import UseCases
 from workers.contract.messages import Incident, NodePlace, Origin, RankReport
 from workers.policy.diagnosis.incidents import describe_doubt
+from workers.policy.diagnosis.verdict import has_failed
 
 FEWEST_TIMED_STEPS = 5
+
+
+def serialize_jobs(use_cases: UseCases, jobs: Sequence[Job]) -> list[schemas.Job]:
+    """Read the warnings of jobs, and return the jobs as the REST API shows them."""
+    warnings = use_cases.queries.warnings([job.id for job in jobs])
+    now = use_cases.clock.now()
+    return [serialize_job(job, warnings[job.id], use_cases.folder_of(job), now) for job in jobs]
 
 
 def serialize_job(job: Job, warnings: Sequence[JobEvent], folder: str, now: float) -> schemas.Job:
@@ -54,7 +63,9 @@ def serialize_job(job: Job, warnings: Sequence[JobEvent], folder: str, now: floa
         suspended_at=job.suspended_at if job.state is JobState.SUSPENDED else None,
         origin=_serialize_origin(job.origin),
         folder=folder,
+        counted_step=job.pace.counted_step,
         steps_per_second=steps_per_second(job),
+        last_steps_per_second=job.pace.steps_per_second,
         warnings=[
             serialize_event(warning) for warning in job_warnings.select_job_warnings(job, warnings)
         ],
@@ -144,8 +155,20 @@ def serialize_rank(rank: RankReport) -> schemas.Rank:
         mean_step_seconds=_mean_step_seconds(rank.times),
         own_work_seconds=step.own_work if step else None,
         shares=_serialize_shares(rank.recent_times),
+        failed=has_failed(rank),
         error=error,
     )
+
+
+def serialize_incidents(
+    use_cases: UseCases, job_id: str, incidents: Sequence[Incident]
+) -> list[schemas.Incident]:
+    """Read the warnings and costs of a job's incidents, and return them as the API shows them."""
+    if not incidents:
+        return []
+    warnings = use_cases.queries.warnings([job_id])[job_id]
+    costs = use_cases.costs.price_incidents(job_id)
+    return [serialize_incident(one, warnings, costs.get(one.key)) for one in incidents]
 
 
 def serialize_incident(

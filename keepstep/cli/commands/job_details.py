@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from keepstep.cli.commands import costs
 from keepstep.cli.output import show
-from keepstep.common.formatting.speed import format_speed
+from keepstep.common.formatting.speed import find_last_step_time, format_speed
 
 if TYPE_CHECKING:
     from keepstep.schemas import Job, Ledger, Rank
@@ -71,21 +71,10 @@ def _describe_progress(job: Job, ranks: Sequence[Rank]) -> FactRows:
             text += f"; it had reached {best_step:,}"
         yield "step", text
     # The speed is an average, so only the time of the last step shows that a job has stalled.
-    last_step_at = _find_last_step_time(job, ranks)
+    last_step_at = find_last_step_time(job, ranks)
     last_step_age = f"last step {show.format_age(last_step_at)} ago" if last_step_at else None
     yield "speed", ", ".join(filter(None, (format_speed(job["steps_per_second"]), last_step_age)))
     yield "metrics", job["metrics"]
-
-
-def _find_last_step_time(job: Job, ranks: Sequence[Rank]) -> str | None:
-    """Return when a running job finished its newest step; None if the ranks don't show that."""
-    if job["state"] != "RUNNING":
-        return None
-    # A large job reports its ranks less often than its step, so their times may be outdated.
-    step = job["step"]
-    if step is not None and all((rank["step"] or 0) < step for rank in ranks):
-        return None
-    return max((rank["step_at"] for rank in ranks if rank["step_at"]), default=None)
 
 
 def _describe_times(job: Job) -> FactRows:

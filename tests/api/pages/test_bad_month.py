@@ -45,7 +45,7 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
         incidents.append(incident(job, n, at=at, cause="signal" if n % 4 else "node_lost", action=FollowUp.RESTART, **figures))
         losses += [NodeEventRecord(f"n{n}", at, "NodeLost", "gone")] * (n % 4 == 0)
     incidents[-1] = replace(incidents[-1], verification=Verification.DIFFERS, verification_detail="`model` differs")
-    events.append(JobEvent(job.id, at, "ResumeDiffers", "`model` differs. Check it", attempt=1, generation=400))
+    events.append(JobEvent(job.id, at, "ResumeDiffers", "`model` differs. Check it", attempt=2, generation=400))
     events.append(JobEvent(job.id, at - 1, "ReplicasDiffer", "", attempt=1, generation=9))
     repair = Rollback("replicas_differ", 1, 9, good_step=50, bad_step=60, is_done=True)
     events += [JobEvent(job.id, at - 2, "GroupLost", text, attempt=n) for n in (1, 2, 3) for text in ("lost", "waiting")]

@@ -11,11 +11,9 @@ import pytest
 from api.pages.charts.axes import DAY, AxisScale, choose_time_ticks, choose_value_ticks, fit_value_scale
 from api.pages.charts.timeline import IncidentMarker, JobTimeline, TimelinePoint, draw_timeline
 from api.pages.views import incidents, performance
-from api.pages.views.headline import build_headline
 from api.pages.views.timeline import choose_main_metric
+from api.rest.serializers.jobs import serialize_incident, serialize_job, serialize_rank
 from keepstep.protocol.report import RankPhase, Source
-from orchestrator.core.ledger.totals import LedgerTotals
-from orchestrator.core.model.pace import JobPace, ProgressTotals
 from orchestrator.core.model.states import JobState
 from tests.api.pages.histories import incident, rank
 from tests.orchestrator import make
@@ -80,7 +78,8 @@ def test_main_metric(names: str, main: str | None) -> None:
     ],
 )
 def test_frequent_node(nodes: str, changes: dict[str, Any], found: object) -> None:
-    assert incidents.find_most_blamed_node([incident(blamed_node_name=name, **changes) for name in nodes]) == found
+    answers = [serialize_incident(incident(blamed_node_name=name, **changes), [], None) for name in nodes]
+    assert incidents.find_most_blamed_node(answers) == found
 
 
 @pytest.mark.parametrize(
@@ -96,15 +95,16 @@ def test_frequent_node(nodes: str, changes: dict[str, Any], found: object) -> No
     ],
 )
 def test_rank_state(changes: dict[str, Any], ended: bool, unreachable: bool, word: str) -> None:
-    assert performance.describe_rank_state(rank(0, **changes), ended, unreachable)[1] == word
+    assert performance.describe_rank_state(serialize_rank(rank(0, **changes)), ended, unreachable)[1] == word
 
 
 def test_failed_and_slow_ranks_come_first() -> None:
-    rows = performance.build_rank_rows([*map(rank, range(30)), rank(30, exit_code=1, recent_times=None)])
-    assert [row.report.rank for row in performance.pick_notable_ranks(rows, 2)] == [30, 22]
+    ranks = [serialize_rank(report) for report in (*map(rank, range(30)), rank(30, exit_code=1, recent_times=None))]
+    assert [notable["rank"] for notable in performance.pick_notable_ranks(ranks, 2)] == [30, 22]
 
 
 @pytest.mark.parametrize(("step_s", "silent_s", "quiet_s"), [(1, 30, None), (1, 90, 90), (60, 90, None)])
 def test_only_an_unusual_pause_is_mentioned(step_s: float, silent_s: float, quiet_s: float | None) -> None:
-    job = make.job(JobState.RUNNING, pace=JobPace(recent=ProgressTotals(1, step_s)))
-    assert build_headline(job, LedgerTotals(), [rank(0, step_at=make.NOW - silent_s)], make.NOW).quiet_s == quiet_s
+    job = serialize_job(make.job(JobState.RUNNING, step=7), [], "", make.NOW)
+    ranks = [serialize_rank(rank(0, step=7, step_at=make.NOW - silent_s, step_seconds=step_s))]
+    assert performance.measure_silence(job, ranks, make.NOW) == quiet_s

@@ -13,7 +13,7 @@ import pytest
 from markupsafe import Markup
 
 from api.pages.charts.strips import draw_capacity_strip, draw_progress_bar
-from api.pages.views import job_list, nodes
+from api.pages.views import nodes
 from api.rest.serializers.nodes import serialize_nodes
 from keepstep import schemas
 from orchestrator.core.model.entities import DesiredNodeState, NodeState
@@ -68,7 +68,7 @@ def test_filters_hold_across_pages(server: Running, visitor: Visitor, monkeypatc
     first = visitor.get("/jobs", params={"q": "R&D", "label": "team=a"})
     pages = [first, visitor.get(link(first, "Next page")), visitor.get("/jobs?state=CANCELLED")]
     assert [re.findall(r"(?:r&d|other)-(\d)", text(page)) for page in pages] == [["1", "2"], ["5", "0"], ["0"]]
-    assert all(words in text(first) for words in ("2 of 4 jobs", "Needs 9 nodes", "Position 2 in the queue"))
+    assert all(words in text(first) for words in ("2 of 4 jobs", "Needs 9 nodes", "position 2 in the queue"))
     assert "hides 6 jobs" in text(visitor.get("/jobs?q=nothing"))
     assert "must be name=value" in text(visitor.get("/jobs?label=team"))
     listed = server.http.get("/api/v1/jobs", params={"q": "R&D", "active_first": True}).json()["items"]
@@ -150,18 +150,21 @@ def test_hostile_text_stays_text(server: Running, visitor: Visitor, cluster: Sim
 
 
 @pytest.mark.parametrize(
-    ("state", "facts", "progress", "why"),
+    ("state", "reason", "step", "shown"),
     [
-        ("RUNNING", {"step": 999}, "99% · step 999 of 1,000", ""),
-        ("RUNNING", {}, "", "It has reported no steps."),
-        ("RUNNING", {"step": 0, "unreachable_since": 1.0}, "0% · step 0 of 1,000", "One. Two."),
-        ("FAILED", {"step": 2000}, "100% · step 2,000 of 1,000", "One. Two."),
-        ("SUCCEEDED", {"step": 1000}, "Step 1,000", ""),
+        ("RUNNING", "Training", 1999, "99% · step 1,999 of 2,000 · 3.6 s/step"),
+        ("RUNNING", "Training", None, "It has reported no steps."),
+        ("RUNNING", "Unreachable", 0, "0% · step 0 of 2,000 · 3.6 s/step One; two."),
+        ("FAILED", "UserError", 4000, "100% · step 4,000 of 2,000 One; two."),
+        ("SUCCEEDED", "Completed", 2000, "Step 2,000"),
+        ("CANCELLED", "Cancelled", None, ""),
+        ("CANCELLED", "ParentEnded", None, "One; two."),
     ],
 )
-def test_what_a_row_says(state: str, facts: dict[str, Any], progress: str, why: str) -> None:
-    job = make.job(JobState(state), message="one; two", spec=make.spec(success={"steps": 1000}), **facts)
-    assert (job_list.describe_progress(job), job_list.explain_state(job)) == (progress, why)
+def test_what_a_row_says(server: Running, state: str, reason: str, step: int | None, shown: str) -> None:
+    trained(server, attempts=1, ranks=1, state=JobState(state), reason=reason, message="one; two", step=step)
+    (cell,) = re.findall(r'<td class="prog">(.*?)</td>', server.http.get("/jobs").text, re.DOTALL)
+    assert Markup(cell.replace("<", " <")).striptags() == shown
 
 
 def serialize(*records: NodeRecord, usage: Usage | None = None) -> list[schemas.Node]:
