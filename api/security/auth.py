@@ -207,7 +207,7 @@ async def _identify(request: Request) -> Principal | Response:
         return _redirect_to_login(request)
     await verifier.refuse(request, "the token is unknown, revoked or expired" if scheme else "")
     problem = "that token is unknown, revoked or expired" if scheme else "the request has no token"
-    remedy = "run `keepstep login`, or send `Authorization: Bearer <token>`"
+    remedy = "run `keepstep user login`, or send `Authorization: Bearer <token>`"
     detail = (
         f"{problem}: {remedy}. Get one from an admin, or from the file `token` of the server's "
         "state folder"

@@ -41,35 +41,11 @@ from keepstep.cli.output import show, terminal
 from keepstep.client.errors import BadInput, ClientError, StillRunning
 
 SECTIONS = {
-    "Jobs": (
-        "run",
-        "submit",
-        "plan",
-        "ls",
-        "wait",
-        "cancel",
-        "suspend",
-        "resume",
-        "set",
-        "retry",
-        "delete",
-        "open",
-    ),
-    "Decide with numbers": ("study", "usage"),
-    "Look inside a job": (
-        "get",
-        "logs",
-        "events",
-        "incidents",
-        "checkpoints",
-        "metrics",
-        "stacks",
-        "exec",
-        "drill",
-    ),
-    "Data and results": ("files", "download"),
-    "Nodes": ("node", "join", "top"),
-    "Team": ("login", "logout", "project", "user", "token", "target", "audit"),
+    "Jobs": ("run", "submit", "ls", "wait", "cancel", "suspend", "resume", "retry", "job"),
+    "Look inside a job": ("get", "logs", "events", "incidents", "exec", "drill", "open"),
+    "Results and numbers": ("download", "usage", "study"),
+    "Nodes": ("node", "join"),
+    "Team": ("project", "user"),
     "Server": ("up", "down", "demo", "doctor", "db"),
 }
 
@@ -137,11 +113,13 @@ def insert_separator(
 
 def suggest_command(word: str, summaries: Mapping[str, str]) -> str | None:
     """Return the command that ``word`` misspells, or else the first one whose summary has that
-    word.
+    word. ``summaries``: by name, such as "ls" or "job plan". Earlier ones win.
     """
+    by_last_word = {name.split()[-1]: name for name in reversed(list(summaries))}
     # Compare only names with the same first letter, or `export` would be a typo of `report`.
-    same_initial = [name for name in summaries if name[:1] == word[:1]]
-    misspelled = get_close_matches(word, same_initial, n=1, cutoff=0.75)
+    same_initial = [name for name in by_last_word if name[:1] == word[:1]]
+    close = get_close_matches(word, same_initial, n=1, cutoff=0.75)
+    misspelled = [by_last_word[name] for name in close]
     described = [
         name for name, summary in summaries.items() if word in re.findall(r"\w+", summary.lower())
     ]
@@ -157,8 +135,13 @@ class SectionedGroup(TyperGroup):
         word = args[0]
         if word in self.commands or word.startswith("-"):
             return super().resolve_command(ctx, args)
-        visible = [name for names in SECTIONS.values() for name in names if name in self.commands]
-        summaries = {name: self.commands[name].get_short_help_str(limit=200) for name in visible}
+        names = [name for section in SECTIONS.values() for name in section if name in self.commands]
+        commands = {name: self.commands[name] for name in names}
+        for group in names:
+            members = getattr(commands[group], "commands", {})
+            # Many groups have a `list`, but whoever types only that means `ls`.
+            commands |= {f"{group} {name}": members[name] for name in members if name != "list"}
+        summaries = {name: each.get_short_help_str(limit=200) for name, each in commands.items()}
         name = suggest_command(word.lower(), summaries)
         advice = (
             f"Did you mean `keepstep {name}`? {summaries[name]}"
@@ -185,8 +168,8 @@ class SectionedGroup(TyperGroup):
 HELP = """Run training jobs on a cluster, and keep them going when processes, GPUs and nodes fail.
 
 Commands find the server on this machine through --state-dir or KEEPSTEP_STATE_DIR. To use another
-server, run `keepstep login`, or set KEEPSTEP_SERVER and KEEPSTEP_TOKEN. Exit code 2 means that the
-input was invalid, the server refused the request, or it did not answer.
+server, run `keepstep user login`, or set KEEPSTEP_SERVER and KEEPSTEP_TOKEN. Exit code 2 means
+that the input was invalid, the server refused the request, or it did not answer.
 
 The commands that run a server or a node come with keepstep[server]."""
 
@@ -205,29 +188,32 @@ app = typer.Typer(
 )
 COMMANDS: list[Callable[..., None]] = [
     jobs.submit,
-    jobs.plan,
     jobs.ls,
     jobs.get,
     costs.usage,
     watch.logs,
     watch.events,
-    metrics.metrics,
     watch.incidents,
-    checkpoints.checkpoints,
     jobs.cancel,
     jobs.suspend,
     jobs.resume,
     jobs.retry,
-    jobs.delete,
     jobs.wait,
     jobs.drill,
-    top.top,
-    live.stacks,
-    files.files,
     files.download,
-    accounts.login,
-    accounts.logout,
-    accounts.audit,
+]
+job = typer.Typer(
+    help="Plan, change or delete a job; see its checkpoints and more.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
+)
+JOB_COMMANDS: list[Callable[..., None]] = [
+    jobs.plan,
+    jobs.delete,
+    checkpoints.checkpoints,
+    metrics.metrics,
+    files.files,
+    live.stacks,
 ]
 SERVER_COMMANDS = (
     "up",
@@ -244,13 +230,16 @@ for command in COMMANDS:
     app.command(command.__name__)(command)
 app.command("run", cls=ProgramCommand)(run.run)
 app.command("exec", cls=ProgramCommand)(live.exec_command)
-app.command("set")(jobs.set_job)
 app.command("open")(browser.open_pages)
+for command in JOB_COMMANDS:
+    job.command()(command)
+job.command("set")(jobs.set_job)
+nodes.node.command()(top.top)
+projects.project.add_typer(receivers.target, name="target")
+app.add_typer(job, name="job")
 app.add_typer(nodes.node, name="node")
 app.add_typer(accounts.user, name="user")
-app.add_typer(accounts.token, name="token")
 app.add_typer(projects.project, name="project")
-app.add_typer(receivers.target, name="target")
 app.add_typer(study.study, name="study")
 
 

@@ -78,7 +78,7 @@ def export_job(
         if step is None:
             raise BadInput(
                 f"job {job} has no checkpoint that is intact and free of NaN; "
-                f"run `keepstep checkpoints {job}` to list them"
+                f"run `keepstep job checkpoints {job}` to list them"
             )
         newest_step = checkpoints[0]["step"]
         if step != newest_step:
@@ -90,7 +90,7 @@ def export_job(
             # The server breaks a download off at a damaged file, which looks like an outage.
             text = (
                 f"{error.what}; if this happens again, check for damage with `keepstep "
-                f"checkpoints verify {job} {step}`"
+                f"job checkpoints verify {job} {step}`"
             )
             raise ServerDown(text, error.nothing_listens) from error
         result = export_file(tar, output, options)

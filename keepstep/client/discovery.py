@@ -138,7 +138,7 @@ def _read_stored_login(folder: Path) -> ServerAddress | None:
     except (ValueError, KeyError, TypeError) as error:
         raise SettingsError(
             f"{folder / LOGIN_FILE} cannot be read; "
-            "run `keepstep login` again, or `keepstep logout`"
+            "run `keepstep user login` again, or `keepstep user logout`"
         ) from error
 
 
@@ -156,7 +156,7 @@ def find_server(
     requested_origin = _normalize_address(address) if address else None
     if address and token:
         return ServerAddress(address, token, find_certificate(folder, address))
-    # Use what `keepstep login` has stored, unless the address names another server.
+    # Use what `keepstep user login` has stored, unless the address names another server.
     login = _read_stored_login(folder)
     if login is not None and requested_origin in (None, _normalize_address(login.address)):
         return ServerAddress(
@@ -172,7 +172,9 @@ def find_server(
         )
     # `keepstep join` has written this file.
     if record is None and (folder / MEMBERSHIP_FILE).exists():
-        remedy = "run this command on the first machine, or sign in here with `keepstep login URL`"
+        remedy = (
+            "run this command on the first machine, or sign in here with `keepstep user login URL`"
+        )
         raise ServerDown("this machine is a node, and has no login for its server", remedy=remedy)
     if record is None or not record.is_running:
         raise ServerDown(f"no server runs on the state folder {folder}")

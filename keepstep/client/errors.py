@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from keepstep.schemas import FieldProblem, Job, Problem
 
 HOW_TO_START = (
-    "start one with `keepstep up`, or use another with `keepstep login URL`, "
+    "start one with `keepstep up`, or use another with `keepstep user login URL`, "
     "or with KEEPSTEP_SERVER and KEEPSTEP_TOKEN"
 )
 

@@ -311,7 +311,7 @@ class HttpTransport:
                 remedy = (
                     "if your own authority signed it, set SSL_CERT_FILE to that authority's "
                     "certificate. If the server made it, copy server.crt from its state folder, "
-                    "and run `keepstep login URL --certificate server.crt`"
+                    "and run `keepstep user login URL --certificate server.crt`"
                 )
                 raise SettingsError(
                     f"the certificate of {self.address} is not trusted ({error}); {remedy}"

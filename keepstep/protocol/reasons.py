@@ -146,9 +146,9 @@ class EventReason(StrEnum):
 
     # User actions
     MADE_PREEMPTIBLE = "MadePreemptible"
-    """someone ran `keepstep set --preemptible`, so the job may borrow GPUs"""
+    """someone ran `keepstep job set --preemptible`, so the job may borrow GPUs"""
     SPEC_CHANGED = "SpecChanged"
-    """`keepstep set` changed budgets, priority or secrets"""
+    """`keepstep job set` changed budgets, priority or secrets"""
     RESUME_REQUESTED = "ResumeRequested"
     """you asked to resume the job"""
     DELETED = "Deleted"

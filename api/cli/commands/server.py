@@ -402,7 +402,7 @@ def doctor(
     from api.cli.doctor import examine_all
 
     settings = load_settings(state_dir)
-    # After `keepstep login`, other commands may talk to a remote server, but these checks stay
+    # After `keepstep user login`, other commands may talk to a remote server, but these checks stay
     # local.
     if (settings.state_dir / LOGIN_FILE).exists() and not as_json:
         show.print_remark(

@@ -1,4 +1,4 @@
-"""The commands `login`, `logout` and `audit`, and the groups `user` and `token`."""
+"""The group `user`: signing in, users, their tokens, and the audit log."""
 
 from __future__ import annotations
 
@@ -22,13 +22,14 @@ if TYPE_CHECKING:
 
 REMOTE_HTTP = re.compile(r"http://(?!(localhost|127[\d.]+|\[::1\])([:/]|$))", re.IGNORECASE)
 user = typer.Typer(
-    help="Add, change and remove users. Only for admins.",
+    help="Sign in, and manage tokens and users.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
 token = typer.Typer(
     help="Create, list and revoke tokens.", no_args_is_help=True, rich_markup_mode=None
 )
+user.add_typer(token, name="token")
 UserArgument = Annotated[
     str,
     typer.Argument(
@@ -44,6 +45,7 @@ ROLES = "viewer, submitter, operator or admin."
 AUDIT_ROWS = 50  # in a table
 
 
+@user.command()
 def login(
     server: Annotated[
         str | None,
@@ -71,10 +73,10 @@ def login(
     """
     address = (server or os.environ.get("KEEPSTEP_SERVER", "")).rstrip("/")
     if not address:
-        raise BadInput("URL: is missing; run `keepstep login https://your-server`")
+        raise BadInput("URL: is missing; run `keepstep user login https://your-server`")
     if server and "://" not in address:
         raise BadInput(
-            f"URL: must start with https:// or http://; try `keepstep login https://{address}`"
+            f"URL: must start with https:// or http://; try `keepstep user login https://{address}`"
         )
     if REMOTE_HTTP.match(address) and not as_json:
         show.print_remark(
@@ -100,6 +102,7 @@ def login(
         show.print_line(f"You are {_describe_user(me)} at {address}.")
 
 
+@user.command()
 def logout(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Forget the stored server and token. The token stays valid until it is revoked."""
     (discovery.state_folder(state_dir) / discovery.LOGIN_FILE).unlink(missing_ok=True)
@@ -160,7 +163,7 @@ def add_user(
     )
     show.print_remark(
         "KeepStep cannot show this token again. "
-        f"The user enters it after `keepstep login {client.address}`"
+        f"The user enters it after `keepstep user login {client.address}`"
     )
 
 
@@ -258,7 +261,9 @@ def list_tokens(as_json: AsJson = False, state_dir: StateDir = None) -> None:
 
 @token.command("revoke")
 def revoke_token(
-    token_id: Annotated[str, typer.Argument(metavar="ID", help="As in `keepstep token list`.")],
+    token_id: Annotated[
+        str, typer.Argument(metavar="ID", help="As in `keepstep user token list`.")
+    ],
     reason: ReasonOption = "",
     as_json: AsJson = False,
     state_dir: StateDir = None,
@@ -268,6 +273,7 @@ def revoke_token(
     _print_result(f"Token {token_id} is revoked.", as_json)
 
 
+@user.command()
 def audit(
     who: Annotated[str | None, typer.Option("--user", help="Only changes by this user.")] = None,
     action: Annotated[

@@ -82,7 +82,8 @@ def checkpoints(
     # These options are only for an export, so here they must have their defaults.
     if (part, format, stage, rank) != ("model", "safetensors", None, None):
         raise BadInput(
-            "--part, --format, --stage and --rank work only with `keepstep checkpoints export JOB`"
+            "--part, --format, --stage and --rank work only with "
+            "`keepstep job checkpoints export JOB`"
         )
     client = connect(state_dir)
     if len(words) == 1:
@@ -124,7 +125,7 @@ def parse_step(job: str, word: str) -> CheckpointStep:
     if not word.isdecimal():
         raise BadInput(
             f"STEP must be a whole number or `latest`, not {word!r}; "
-            f"`keepstep checkpoints {job}` lists the steps"
+            f"`keepstep job checkpoints {job}` lists the steps"
         )
     return int(word)
 
@@ -204,7 +205,7 @@ def _export(
 
     if len(words) > 2 or not output or output == "-":
         raise BadInput(
-            "write `keepstep checkpoints export JOB [STEP] -o PATH`, "
+            "write `keepstep job checkpoints export JOB [STEP] -o PATH`, "
             "where PATH is a file or a folder"
         )
     source = words[0]

@@ -42,7 +42,7 @@ def download(
         str | None,
         typer.Argument(
             metavar="[NAME|PATH]",
-            help="An output, or a path from `keepstep files`. Default: all outputs.",
+            help="An output, or a path from `keepstep job files`. Default: all outputs.",
         ),
     ] = None,
     output: Annotated[

@@ -15,7 +15,9 @@ if TYPE_CHECKING:
     from keepstep.schemas import Project
 
 project = typer.Typer(
-    help="Share the GPUs between projects.", no_args_is_help=True, rich_markup_mode=None
+    help="Share the GPUs between projects, and set up notifications.",
+    no_args_is_help=True,
+    rich_markup_mode=None,
 )
 ProjectArgument = Annotated[str, typer.Argument(help="The project's name.")]
 NONE = "none"

@@ -52,7 +52,7 @@ def add_target(
     if as_json:
         show.print_json(added)
         return
-    show.print_line(f"Target {name} is added. Try it with `keepstep target test {name}`.")
+    show.print_line(f"Target {name} is added. Try it with `keepstep project target test {name}`.")
     if added["secret"]:
         show.print_facts([("secret", added["secret"])])
         show.print_remark(

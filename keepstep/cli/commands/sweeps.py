@@ -77,7 +77,8 @@ def print_ranking(ranking: Sequence[RankedJob], metric: str) -> None:
     show.print_table(["ID", "NAME", *varied, metric, "STEP", "STATE"], rows)
     if ranking and ranking[0].score is None:
         show.print_remark(
-            f"no job has a finite value of {metric!r}; `keepstep metrics JOB` shows what one has"
+            f"no job has a finite value of {metric!r}; "
+            "`keepstep job metrics JOB` shows what one has"
         )
     elif ranking:
         for text in show.format_warnings(ranking[0].job["warnings"]):

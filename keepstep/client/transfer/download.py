@@ -41,7 +41,7 @@ def choose_files(
     if what is None and not outputs:
         raise BadInput(
             f"job {job} has no `outputs` in its spec. "
-            f"Name a path from `keepstep files {job}`, such as work"
+            f"Name a path from `keepstep job files {job}`, such as work"
         )
     name = (what or "").rstrip("/")
     # The job's files have its stored outputs below outputs/, and its working directory below work/.
@@ -69,10 +69,10 @@ def choose_files(
     if what is None or name in outputs:
         raise BadInput(
             f"job {job} has not stored its outputs. It does that when it succeeds; "
-            f"`keepstep files {job}` lists its other files"
+            f"`keepstep job files {job}` lists its other files"
         )
     raise BadInput(
-        f"job {job} has no output or path {what!r}; `keepstep files {job}` lists its files"
+        f"job {job} has no output or path {what!r}; `keepstep job files {job}` lists its files"
     )
 
 

@@ -57,7 +57,7 @@ def _continue_run(init: Callable[..., Any], /, *args: Any, **options: Any) -> An
         if is_restart():
             print(
                 "keepstep: If a rank was killed, W&B may lack its last values. "
-                "See `keepstep metrics`",
+                "See `keepstep job metrics`",
                 flush=True,
             )
     return run

@@ -31,7 +31,7 @@ from keepstep.state.tree import StateError, numpy_type
 def load(
     path: str | os.PathLike[str], *, stage: int | None = None, rank: int | None = None
 ) -> Checkpoint:
-    """Open a checkpoint: a tar from ``keepstep checkpoints download``, or a checkpoint's folder.
+    """Open a checkpoint: a tar from ``keepstep job checkpoints download``, or its folder.
 
     It reads no arrays yet.
 

@@ -96,7 +96,7 @@ class StoredFiles:
         self._locations = _locate_files(path)
         if MANIFEST not in self._locations:
             raise StateError(
-                f"it has no {MANIFEST}. Use a tar from `keepstep checkpoints download`, "
+                f"it has no {MANIFEST}. Use a tar from `keepstep job checkpoints download`, "
                 "or a folder whose name begins with step-"
             )
         with self._open(MANIFEST, 0) as opened:

@@ -149,7 +149,7 @@ def missing_frozen_error(name: str) -> StateError:
     return StateError(
         f"{name} is missing. It has the frozen arrays, which a job stores once, "
         f"in the folder {FROZEN}/ beside its checkpoints. "
-        "Copy that folder along with the checkpoint's, or use a tar from `keepstep checkpoints "
+        "Copy that folder along with the checkpoint's, or use a tar from `keepstep job checkpoints "
         "download`, which is complete"
     )
 

@@ -74,5 +74,5 @@ def _describe_time_to_limit(limit: CostLimit, spending: CurrentSpending) -> str:
 
 def _advise_raising_limit(owner: Job | Project) -> str:
     if isinstance(owner, Job):
-        return f"raise the limit with `keepstep set {owner.id} --max-cost AMOUNT`"
+        return f"raise the limit with `keepstep job set {owner.id} --max-cost AMOUNT`"
     return f"ask an admin to run `keepstep project set {owner.name} --max-cost AMOUNT`"

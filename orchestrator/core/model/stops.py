@@ -91,7 +91,7 @@ STOP_RULES: dict[StopCause, StopRule] = {
         JobState.SUSPENDED,
         Reason.COST_LIMIT_REACHED,
         "it has reached its max_cost of {stop.amount:,.10g}",
-        "raise the limit with `keepstep set {job.id} --max-cost AMOUNT`",
+        "raise the limit with `keepstep job set {job.id} --max-cost AMOUNT`",
     ),
     StopCause.PROJECT_COST_LIMIT: StopRule(
         Reason.SUSPEND_REQUESTED,

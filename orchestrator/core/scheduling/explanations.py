@@ -111,11 +111,11 @@ def _describe_quota(schedule: SchedulingResult, shape: RequestShape, in_quota: b
 
 def _advise_borrowing(job: Job) -> str:
     """Return the clauses on why a job does not borrow GPUs, and how to let it."""
-    # A planned job is not submitted yet, so `keepstep set` cannot change it.
+    # A planned job is not submitted yet, so `keepstep job set` cannot change it.
     how = (
         "add `--set preemptible=true`"
         if job.id == PLANNED_JOB_ID
-        else f"run `keepstep set {job.id} --preemptible`"
+        else f"run `keepstep job set {job.id} --preemptible`"
     )
     return (
         f"; {NO_BORROWING[job.spec.preemptible]}; a borrower stops when the owner needs the GPUs, "

@@ -256,7 +256,7 @@ class JobSpec(SpecSection):
         description=(
             "KeepStep suspends the job "
             "at this cost in the server's currency; above 0, up to 10^12; null: no limit. "
-            "`keepstep set` changes the limit later."
+            "`keepstep job set` changes the limit later."
         ),
     )
     project: ProjectName | None = Field(

@@ -77,7 +77,7 @@ def list_paths(spec: JobSpec, origin: Origin | None) -> Iterator[tuple[Reference
 def explain_missing_pin(job_id: str, state: str, step: int) -> str:
     return (
         f"job {job_id} is {state} and may remove this checkpoint before the new job reads it; "
-        f"pin it first: `keepstep checkpoints pin {job_id} {step}`"
+        f"pin it first: `keepstep job checkpoints pin {job_id} {step}`"
     )
 
 

@@ -102,7 +102,7 @@ class UserService(ScopedService):
             raise RefusedError(
                 "user_exists",
                 f"user {name} exists already. For another token, "
-                f"run `keepstep token add --user {name}`",
+                f"run `keepstep user token add --user {name}`",
             )
         return user, token, secret
 
@@ -189,7 +189,8 @@ class UserService(ScopedService):
         if token is None or not (self._is_admin or token.user == self.principal.user):
             raise NotFoundError(
                 "token_not_found",
-                f"there is no token with the id {token_id!r}; `keepstep token list` lists them",
+                f"there is no token with the id {token_id!r}; "
+                "`keepstep user token list` lists them",
             )
         self._store.remove_token(token_id)
         self.principal.audit(detail=f"token {token.name!r} of user {token.user}")

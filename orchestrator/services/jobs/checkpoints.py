@@ -64,7 +64,8 @@ class CheckpointService(ScopedService):
         if newest is None:
             raise NotFoundError(
                 "checkpoint_not_found",
-                f"job {job.id} has no intact checkpoint; `keepstep checkpoints {job.id}` lists all",
+                f"job {job.id} has no intact checkpoint; "
+                f"`keepstep job checkpoints {job.id}` lists all",
             )
         return newest.step
 

@@ -3,7 +3,8 @@
 Also finishes interrupted deletions.
 
 - Whatever fails is tried again every ``INTERVAL_S``.
-- Jobs are deleted like with ``keepstep delete``, so a pinned checkpoint or a reference keeps a job.
+- Jobs are deleted like with ``keepstep job delete``, so a pinned checkpoint or a reference keeps a
+  job.
 - A bundle stays for ``UNUSED_S`` after its last upload or check, because its job may not be
   submitted yet.
 """

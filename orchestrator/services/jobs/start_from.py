@@ -227,7 +227,7 @@ def _start_from_error(field: str, message: str) -> InvalidSpecError:
 def explain_no_checkpoint(job: Job, step: int) -> str:
     return (
         f"job {job.id} has no checkpoint of step {step}; "
-        f"run `keepstep checkpoints {job.id}` to list them"
+        f"run `keepstep job checkpoints {job.id}` to list them"
     )
 
 

@@ -178,7 +178,8 @@ class ReceiverService(ScopedService):
         receiver = next((receiver for receiver in self.all() if receiver.name == name), None)
         if receiver is None:
             raise NotFoundError(
-                "target_not_found", f"target {name!r} does not exist; see `keepstep target list`"
+                "target_not_found",
+                f"target {name!r} does not exist; see `keepstep project target list`",
             )
         self.principal.audit(project=receiver.project)
         return receiver

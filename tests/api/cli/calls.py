@@ -75,11 +75,11 @@ def server_commands(folder: Path, runs: str, ended: str) -> dict[str, list[str]]
     """A call of each command that asks a server."""
     file = str(job_file(folder))
     return {
-        "submit": ["-d", "-f", file], "plan": ["-f", file], "ls": [], "get": [runs], "logs": [ended], "events": [runs],
-        "incidents": [runs, "--stacks"], "checkpoints": [runs], "suspend": [runs], "resume": [runs],
-        "retry": [ended, "-d"], "wait": [ended], "drill": [runs, "kill"], "cancel": [runs], "delete": [ended],
-        "top": ["--once"], "metrics": [runs], "usage": [], "open": [runs, "--no-browser"],
-        "stacks": [runs], "exec": [runs, "true"], "run": ["-d", "--set", "working_dir=null", "true"],
-        "files": [runs], "download": [runs, "work", "-o", str(folder)],
-        "set": [runs, "--max-cost", "none"],
+        "submit": ["-d", "-f", file], "job plan": ["-f", file], "ls": [], "get": [runs], "logs": [ended], "events": [runs],
+        "incidents": [runs, "--stacks"], "job checkpoints": [runs], "suspend": [runs], "resume": [runs],
+        "retry": [ended, "-d"], "wait": [ended], "drill": [runs, "kill"], "cancel": [runs], "job delete": [ended],
+        "node top": ["--once"], "job metrics": [runs], "usage": [], "open": [runs, "--no-browser"],
+        "job stacks": [runs], "exec": [runs, "true"], "run": ["-d", "--set", "working_dir=null", "true"],
+        "job files": [runs], "download": [runs, "work", "-o", str(folder)],
+        "job set": [runs, "--max-cost", "none"],
     }  # fmt: skip

@@ -39,7 +39,7 @@ def test_submit_show_cancel_wait(server: Running, tmp_path: Path) -> None:
     assert f"no output found; {job_id} is PENDING: " in keepstep("logs", job_id).stderr
     timed_out = keepstep("wait", job_id, "--timeout", "0.1")
     assert (timed_out.returncode, "PENDING" in timed_out.stderr) == (4, True)
-    assert "cancel it first" in keepstep("delete", job_id).stderr
+    assert "cancel it first" in keepstep("job", "delete", job_id).stderr
     assert "error: force: use either" in keepstep("cancel", "--force", "--grace", "1", "--", "-rf").stderr
     assert keepstep("cancel", "--force", "--", "-rf").returncode == 0
     assert server.control.service.job(job_id).grace_s == 0
@@ -47,7 +47,7 @@ def test_submit_show_cancel_wait(server: Running, tmp_path: Path) -> None:
     ended = keepstep("wait", job_id)
     assert (ended.returncode, "CANCELLED" in ended.stdout) == (3, True)
     assert "Submitted" in keepstep("events", job_id).stdout
-    assert keepstep("delete", job_id).stdout == f"deleted {job_id}\n"
+    assert keepstep("job", "delete", job_id).stdout == f"deleted {job_id}\n"
     assert server.http.get(f"/api/v1/jobs/{job_id}").status_code == 404
 
 
@@ -78,7 +78,7 @@ def test_submit_and_plan_summarize_the_upload(server: Running, tmp_path: Path) -
 
 def test_plan_and_submit_name_the_limit_of_keras_3(server: Running, tmp_path: Path) -> None:
     path = str(job_file(tmp_path, framework="tensorflow", strategy="multi_worker_mirrored"))
-    planned, submitted = keepstep("plan", "--json", "-f", path), keepstep("submit", "-d", "-f", path)
+    planned, submitted = keepstep("job", "plan", "--json", "-f", path), keepstep("submit", "-d", "-f", path)
     events = server.http.get(f"/api/v1/jobs/{submitted.stdout.strip()}/events").text
     for text in (planned.stderr, json.loads(planned.stdout)["caveat"], submitted.stderr, events):
         assert "import tf_keras as keras" in text
@@ -86,7 +86,7 @@ def test_plan_and_submit_name_the_limit_of_keras_3(server: Running, tmp_path: Pa
 
 def test_a_launcher_in_the_command_gets_a_hint(server: Running, tmp_path: Path) -> None:
     for command in ("torchrun a.py", "accelerate launch a.py", "python -m torch.distributed.run a.py", "python torchrun.py"):
-        done = keepstep("plan", "-f", str(job_file(tmp_path, framework="plain", command=command.split())))
+        done = keepstep("job", "plan", "-f", str(job_file(tmp_path, framework="plain", command=command.split())))
         assert ("starts its own ranks" in done.stderr) == command.endswith("a.py")
 
 
@@ -223,8 +223,8 @@ def test_names_that_occur_twice_in_a_file(tmp_path: Path, text: str, fields: lis
 def test_errors_say_what_to_do(server: Running, tmp_path: Path) -> None:
     assert "no job has the id or name 'nobody'" in keepstep("get", "nobody").stderr
     assert "that token is unknown, revoked or expired" in keepstep("ls", KEEPSTEP_TOKEN="wrong-token-of-some-length").stderr
-    for verb, name in (("get", ""), ("logs", "."), ("cancel", ".."), ("delete", ""), ("events", ".")):
-        done = keepstep(verb, name)
+    for verb, name in (("get", ""), ("logs", "."), ("cancel", ".."), ("job delete", ""), ("events", ".")):
+        done = keepstep(*verb.split(), name)
         assert (done.returncode, done.stderr) == (2, f"error: no job has the id or name {name!r}; `keepstep ls` lists them\n")
     down = keepstep("ls", KEEPSTEP_SERVER="http://127.0.0.1:9")
     assert (down.returncode, "keepstep up" in down.stderr) == (2, True)

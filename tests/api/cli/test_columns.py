@@ -60,11 +60,11 @@ def jobs(server: Running) -> tuple[str, str]:
 @pytest.mark.slow
 def test_every_command_fits_and_breaks_nothing_that_is_copied(server: Running, jobs: tuple[str, str], tmp_path: Path) -> None:
     calls = server_commands(tmp_path, *jobs)
-    del calls["delete"], calls["retry"], calls["submit"], calls["run"]  # their output differs between two runs
+    del calls["job delete"], calls["retry"], calls["submit"], calls["run"]  # their output differs between two runs
     del calls["open"]  # its link is new each time, and must stay on one line
     for name, arguments in calls.items():
-        plain = keepstep(name, *arguments)
-        shown = in_terminal(name, *arguments)
+        plain = keepstep(*name.split(), *arguments)
+        shown = in_terminal(*name.split(), *arguments)
         assert [line for line in shown.splitlines() if cell_len(line) > 80 and " " in line.strip()] == [], name  # a path stays whole
         for text in WHOLE.findall(plain.stdout + plain.stderr):
             assert text in shown, (name, text)
@@ -101,9 +101,8 @@ def test_the_help_lists_every_command_once_by_subject() -> None:
     lines = ("Jobs:" + CliRunner().invoke(app, ["--help"]).output.partition("\nJobs:")[2]).splitlines()
     assert [line for line in lines if line[:1].strip()] == [
         "Jobs:",
-        "Decide with numbers:",
         "Look inside a job:",
-        "Data and results:",
+        "Results and numbers:",
         "Nodes:",
         "Team:",
         "Server:",

@@ -45,11 +45,11 @@ def stored(job: Stored) -> Stored:  # noqa: F811
 
 def test_export_takes_the_newest_intact_checkpoint(stored: Stored, tmp_path: Path) -> None:
     name, records = stored
-    done = CliRunner().invoke(app, ["checkpoints", "export", name, "--part", "w", "-o", f"{tmp_path}/new/", "--json"])
+    done = CliRunner().invoke(app, ["job", "checkpoints", "export", name, "--part", "w", "-o", f"{tmp_path}/new/", "--json"])
     assert json.loads(done.stdout)["path"] == f"{tmp_path}/new/w.safetensors"
     np.testing.assert_equal(load_file(tmp_path / "new/w.safetensors"), {"w": np.arange(70_000) + 20})
     corrupt_byte(records[1].url)
-    with pytest.raises(ServerDown, match=f"keepstep checkpoints verify {name} 20"):
+    with pytest.raises(ServerDown, match=f"keepstep job checkpoints verify {name} 20"):
         Client().export_checkpoint(name, tmp_path / "new", part="w")
     Client().verify_checkpoint(name, 20)
     older = Client().export_checkpoint(name, tmp_path / "new", part="w")
@@ -66,7 +66,7 @@ def test_only_dcp_needs_torch(server: Running, tmp_path: Path) -> None:
 
     weights = {"w": torch.randn(3, 2).bfloat16()}
     store_checkpoints(server, name := server.submit()["id"], [5], 0, model=weights | {"note": "text"})
-    command = [sys.executable, "-c", WITHOUT_TORCH, "checkpoints", "export", name, "5", "-o", str(tmp_path / "out")]
+    command = [sys.executable, "-c", WITHOUT_TORCH, "job", "checkpoints", "export", name, "5", "-o", str(tmp_path / "out")]
     refused = subprocess.run([*command, "--format", "dcp"], capture_output=True, text=True, check=False)
     assert (refused.returncode, "dcp needs PyTorch" in refused.stderr) == (2, True), refused.stderr
     assert "warning: 1 values are not arrays" in subprocess.run(command, capture_output=True, text=True, check=True).stderr
@@ -153,7 +153,7 @@ def test_a_planted_folder_does_not_stand_in_for_a_job(stored: Stored, tmp_path: 
     monkeypatch.chdir(tmp_path)
     Path(job_id).symlink_to(records[0].url)
     for source, step in ((job_id, 20), (f"./{job_id}", 10)):
-        done = CliRunner().invoke(app, ["checkpoints", "export", source, "--part", "w", "-o", "out", "--json"])
+        done = CliRunner().invoke(app, ["job", "checkpoints", "export", source, "--part", "w", "-o", "out", "--json"])
         assert json.loads(done.stdout)["step"] == step
 
 
@@ -182,5 +182,5 @@ def test_an_export_never_uses_a_swapped_scratch_folder(tmp_path: Path, monkeypat
 def test_a_download_says_that_it_skips_nan(stored: Stored, server: Running, tmp_path: Path) -> None:
     name, records = stored
     server.control.store.relist(name, [replace(records[1], ruined=True)], ())
-    done = CliRunner().invoke(app, ["checkpoints", "download", name, "latest", "-o", f"{tmp_path}/state.tar"])
+    done = CliRunner().invoke(app, ["job", "checkpoints", "download", name, "latest", "-o", f"{tmp_path}/state.tar"])
     assert (done.exit_code, "step 20 is ruined by NaN" in done.stderr) == (0, True)

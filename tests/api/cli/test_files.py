@@ -1,4 +1,4 @@
-"""`keepstep files` and `keepstep download`, and the routes behind them."""
+"""`keepstep job files` and `keepstep download`, and the routes behind them."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_an_output_a_path_or_all_outputs_are_downloaded(server: Running, tmp_pat
         done = keepstep("download", job, what, "-o", str(tmp_path / str(number)))
         assert (done.returncode, tree(tmp_path / str(number))) == (0, expected), done.stderr
     assert len(json.loads(done.stdout)["items"]) == 3
-    assert "outputs/model/config.json" in keepstep("files", job).stdout
+    assert "outputs/model/config.json" in keepstep("job", "files", job).stdout
     assert "has no output or path 'modle'" in keepstep("download", job, "modle").stderr
     assert "has not stored its outputs" in keepstep("download", server.submit(outputs={"a": "b"})["id"]).stderr
     first = server.http.get(f"/api/v1/jobs/{job}/files?limit=4").json()

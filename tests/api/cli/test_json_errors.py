@@ -21,7 +21,7 @@ CALLS = {  # a call -> status, code, and the field or a part of the sentence
     ("ls", "--limit", "x"): (422, "invalid_input", "--limit"),
     ("submit", "-f", "nowhere.yaml"): (422, "invalid_input", "nowhere.yaml"),
     ("submit", "-f", "BAD"): (422, "invalid_input", "priority"),
-    ("checkpoints", "verify", "a", "x"): (422, "invalid_input", "STEP must be a whole number"),
+    ("job", "checkpoints", "verify", "a", "x"): (422, "invalid_input", "STEP must be a whole number"),
     ("retry", "nobody", "-d", "--set", "priority"): (422, "invalid_input", "priority"),
     ("node", "list"): (503, "unavailable", "ray: no response"),
     ("demo",): (422, "invalid_input", "--json"),
@@ -45,7 +45,7 @@ def test_no_server(tmp_path: Path) -> None:
         done = keepstep(*command, "--json", "--state-dir", str(tmp_path))
         assert (done.returncode, json.loads(done.stderr)["status"]) == (2, 503)
         stderr = keepstep(*command, "--state-dir", str(tmp_path)).stderr
-        how = "start one with `keepstep up`, or use another with `keepstep login URL`, or with KEEPSTEP_SERVER and KEEPSTEP_TOKEN"
+        how = "start one with `keepstep up`, or use another with `keepstep user login URL`, or with KEEPSTEP_SERVER and KEEPSTEP_TOKEN"
         assert stderr == f"error: no server runs on the state folder {tmp_path}; {how}\n"
 
 
@@ -57,8 +57,8 @@ def test_a_node_is_not_told_to_start_a_second_server(tmp_path: Path) -> None:
 
 
 def test_a_login_without_a_scheme_gets_the_whole_url(tmp_path: Path) -> None:
-    done = keepstep("login", "10.0.0.1:8765", "--token", "t", "--state-dir", str(tmp_path))
-    assert "`keepstep login https://10.0.0.1:8765`" in done.stderr
+    done = keepstep("user", "login", "10.0.0.1:8765", "--token", "t", "--state-dir", str(tmp_path))
+    assert "`keepstep user login https://10.0.0.1:8765`" in done.stderr
 
 
 def test_no_incidents_is_no_error(server: Running) -> None:

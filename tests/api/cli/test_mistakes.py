@@ -112,7 +112,7 @@ def test_run_says_when_it_takes_an_option_after_the_program() -> None:
 
 
 @pytest.mark.usefixtures("server")
-@pytest.mark.parametrize("command", ["plan", "submit -d", "study resume --dry-run -f"])
+@pytest.mark.parametrize("command", ["job plan", "submit -d", "study resume --dry-run -f"])
 def test_a_job_file_that_uploads_nothing_says_so(tmp_path: Path, command: str) -> None:
     assert "add `working_dir: .`" in keepstep(*command.split(), str(job_file(tmp_path, command="make train"))).stderr
     assert "working_dir" not in keepstep(*command.split(), str(job_file(tmp_path, command="make train", working_dir=None))).stderr
@@ -133,7 +133,16 @@ def test_short_help(command: str) -> None:
 
 @pytest.mark.parametrize(
     ("word", "suggested"),
-    [("status", "get"), ("export", "checkpoints"), ("list", "ls"), ("stop", "cancel"), ("sumbit", "submit"), ("ledgr", "--help")],
+    [
+        ("status", "get"),
+        ("export", "job checkpoints"),
+        ("list", "ls"),
+        ("set", "job set"),
+        ("login", "user login"),
+        ("stop", "cancel"),
+        ("sumbit", "submit"),
+        ("ledgr", "--help"),
+    ],
 )
 def test_an_unknown_command_gets_one_suggestion(word: str, suggested: str) -> None:
     done = keepstep(word)
@@ -141,7 +150,7 @@ def test_an_unknown_command_gets_one_suggestion(word: str, suggested: str) -> No
 
 
 @pytest.mark.usefixtures("server")
-@pytest.mark.parametrize("command", [["plan"], ["submit"], ["study", "preflight"]], ids=" ".join)
+@pytest.mark.parametrize("command", [["job", "plan"], ["submit"], ["study", "preflight"]], ids=" ".join)
 def test_a_job_file_is_an_argument(tmp_path: Path, command: list[str]) -> None:
     file = str(job_file(tmp_path, comand="true"))
     assert keepstep(*command, file).stderr == "error: comand: unknown field; did you mean `command`?\n"

@@ -114,8 +114,8 @@ def test_a_start_from_another_job_in_submit_and_plan(server: Running, ended: str
         ({"job": ended, "step": 5}, "start_from.step"),
     ):
         path.write_text(json.dumps(server.spec(start_from=start)))
-        for command in ("submit", "plan"):
-            done = keepstep(command, "-f", str(path))
+        for command in ("submit", "job plan"):
+            done = keepstep(*command.split(), "-f", str(path))
             assert (done.returncode, done.stderr.startswith(f"error: {field}: ")) == (2, True), done.stderr
     for start, field in (
         ({}, "start_from.job"),

@@ -66,7 +66,7 @@ def test_set_changes_only_what_it_names(server: Running, tmp_path: Path) -> None
     assert (spec["resources"]["nodes"], spec["resources"]["memory_gb"], spec["checkpoint"]["every_steps"]) == (2, 3, 5)
     assert spec["inputs"] == spec["outputs"] == {}
     assert "env.NEW: does not exist" in keepstep("submit", "-f", file, "--set", "env.NEW=null").stderr
-    assert "name.x: cannot be set" in keepstep("plan", "-f", file, "--set", "name.x=1").stderr
+    assert "name.x: cannot be set" in keepstep("job", "plan", "-f", file, "--set", "name.x=1").stderr
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.cli.main import app
+from keepstep.cli.main import job as job_commands
 from keepstep.cli.output import show
 from keepstep.cli.output.terminal import RESET, LogPrinter, escape_controls
 from orchestrator.core.model.entities import Node, NodeState
@@ -81,8 +82,13 @@ def jobs(server: Running) -> tuple[str, str]:
 @pytest.mark.slow
 def test_no_command_lets_a_job_control_the_terminal(server: Running, jobs: tuple[str, str], tmp_path: Path) -> None:
     calls = server_commands(tmp_path, *jobs)
-    known = {command.name or command.callback.__name__ for command in app.registered_commands if command.callback is not None}
-    assert calls.keys() | ON_THIS_MACHINE | {"login", "logout", "audit", "join"} >= known, "how does the new command show what a job says?"
+    known = {
+        prefix + (command.name or command.callback.__name__)
+        for prefix, group in (("", app), ("job ", job_commands))
+        for command in group.registered_commands
+        if command.callback is not None
+    }
+    assert calls.keys() | ON_THIS_MACHINE | {"join"} >= known, "how does the new command show what a job says?"
     seen = 0
     calls = {"get --ranks": [jobs[0]], "get --attempts": [jobs[1]], f"usage {jobs[0]}": [], "node list": []} | calls
     for name, arguments in calls.items():
@@ -93,7 +99,7 @@ def test_no_command_lets_a_job_control_the_terminal(server: Running, jobs: tuple
             seen += "x1b]0;owned" in done.stdout + done.stderr or "u001b]0;owned" in done.stdout
             if form and done.returncode == 0:
                 json.loads(done.stdout)
-    assert seen >= len(calls) - 2  # `report` and `set` show no text of these jobs
+    assert seen >= len(calls) - 2  # `usage` and `job set` show no text of these jobs
 
 
 def test_a_name_from_before_it_was_refused_is_shown_as_text(jobs: tuple[str, str]) -> None:

@@ -38,13 +38,13 @@ def check_client(python: str, system: str, server: Running, folder: Path) -> Non
     spec = json.dumps({"name": "remote", "framework": "plain", "command": 'python "train.py"', "working_dir": "."})
     for name, text in {"job.json": spec, "train.py": "", ".gitignore": "*.log", "old.log": "x"}.items():
         (code / name).write_text(text)
-    commands = {name: f"{name} {job}" for name in ("get", "events", "logs", "files")} | {
+    commands = {name: f"{name} {job}" for name in ("get", "events", "logs", "job files")} | {
         "help": "run --help",
         "submit": f"submit -d -f {code}/job.json --set env.LR=1e-4",
         "run": "run -d --set working_dir=null ls -l",
         "ls": "ls",
         "download": f"download {job} model -o {folder}/got",
-        "export": f"checkpoints export {job} --part w -o {folder}/w.safetensors",
+        "export": f"job checkpoints export {job} --part w -o {folder}/w.safetensors",
         "mistake": "ls --json --limit many",
         "exec": f"exec {job} true",
     }

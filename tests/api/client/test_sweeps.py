@@ -160,7 +160,7 @@ def test_a_delete_by_label_needs_all_jobs_to_have_ended(server: Running) -> None
         Client().delete_all(["sweep=tune"])
     assert (refusal.value.code, len(list_field("id"))) == ("job_not_final", 5)
     end(server, "tune-0")
-    assert keepstep("delete", *LABEL).stdout == "deleted 4 jobs\n"
+    assert keepstep("job", "delete", *LABEL).stdout == "deleted 4 jobs\n"
     assert list_field("name") == ["other"]
 
 

@@ -58,7 +58,7 @@ def address(tmp_path_factory: pytest.TempPathFactory, upgraded: Path) -> Iterato
 @pytest.mark.parametrize("text", TEXTS, ids=lambda text: text[:30])
 def test_a_job_file(address: str, tmp_path: Path, text: str) -> None:
     (tmp_path / "job.yaml").write_text(text)
-    done = keepstep("plan", "-f", str(tmp_path / "job.yaml"), KEEPSTEP_SERVER=address, KEEPSTEP_TOKEN=TOKEN)
+    done = keepstep("job", "plan", "-f", str(tmp_path / "job.yaml"), KEEPSTEP_SERVER=address, KEEPSTEP_TOKEN=TOKEN)
     lines = done.stderr.splitlines()
     assert (done.returncode, done.stdout) == (2, "")
     assert all(line.startswith("error: ") and len(line) < 1000 for line in lines), lines

@@ -47,7 +47,7 @@ def test_a_job_that_no_node_can_run_says_so_and_starts_when_one_joins(server: Ru
     see_nodes(server, cluster)
     resources = {"gpus_per_node": 1, "gpu_type": "b200"}
     path = str(job_file(tmp_path, command=["train", "1000"], resources=resources))
-    planned, submitted = keepstep("plan", "-f", path), keepstep("submit", "-d", "-f", path)
+    planned, submitted = keepstep("job", "plan", "-f", path), keepstep("submit", "-d", "-f", path)
     assert submitted.returncode == 0
     for text in (planned.stdout, submitted.stderr):
         assert "no node matches; GPU types: NVIDIA H100 80GB HBM3 (1 node)" in " ".join(text.split())
@@ -66,7 +66,11 @@ def test_the_smallest_job_gets_the_same_defaults_everywhere(server: Running, clu
     file.parent.mkdir()
     file.with_name("train.py").touch()
     file.write_text("{framework: pytorch, command: python train.py, resources: {gpus_per_node: 2}}")
-    texts = [keepstep("plan", "-f", str(file)).stderr, keepstep("submit", "-d", "-f", str(file)).stderr, keepstep("get", "train").stdout]
+    texts = [
+        keepstep("job", "plan", "-f", str(file)).stderr,
+        keepstep("submit", "-d", "-f", str(file)).stderr,
+        keepstep("get", "train").stdout,
+    ]
     for text in (*texts, visitor.get("/jobs/train").text):
         for setting in ("name=train", "resources.processes_per_node=2", "resources.memory_gb=28"):
             assert setting in text

@@ -197,11 +197,11 @@ def test_all_commands_name_a_missing_script(server: Running, tmp_path: Path, mon
     typo = ["python", "trian.py"]
     file = str(job_file(tmp_path, command=typo, working_dir="code"))
     change_job(server, post(server).json()["id"], state=JobState.FAILED)
-    for words in (["submit", "-d", "-f", file], ["plan", "-f", file], ["run", "-d", "--", *typo], ["retry", "a", "-d", "--", *typo]):
+    for words in (["submit", "-d", "-f", file], ["job", "plan", "-f", file], ["run", "-d", "--", *typo], ["retry", "a", "-d", "--", *typo]):
         done = keepstep(*words)
         assert done.returncode == 2
         assert "trian.py is not in the job" in done.stderr
-    for words in (["submit", "-d"], ["plan"]):
+    for words in (["submit", "-d"], ["job", "plan"]):
         assert "will not find trian.py" in keepstep(*words, "-f", file, "--set", "working_dir=null").stderr
 
 

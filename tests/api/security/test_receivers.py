@@ -229,15 +229,15 @@ def test_an_operator_uses_the_commands(post: Post, team: Team, monkeypatch: pyte
     team.add("olga", "operator")
     monkeypatch.setenv("KEEPSTEP_TOKEN", team.tokens["olga"])
     monkeypatch.setattr(sys, "stdin", io.StringIO(f"http://{post.place}\n"))
-    secret = json.loads(keepstep("target", "add", "hook", "--project", "default", "--json").stdout)["secret"]
-    assert keepstep("target", "test", "hook").stdout == "Target hook accepted the test notice.\n"
+    secret = json.loads(keepstep("project", "target", "add", "hook", "--project", "default", "--json").stdout)["secret"]
+    assert keepstep("project", "target", "test", "hook").stdout == "Target hook accepted the test notice.\n"
     assert Webhook(secret).verify(*post.receiver.requests[0])["event"] == "Test"
     post.receiver.status = 400
-    assert keepstep("target", "test", "hook", "--json").returncode == 1
+    assert keepstep("project", "target", "test", "hook", "--json").returncode == 1
     post.fail()
     post.deliver()
-    assert all(words in keepstep("target", "list").stdout for words in ("failing", "hook last failed at", "status 400"))
-    assert keepstep("target", "remove", "hook").returncode == 0
-    assert json.loads(keepstep("target", "list", "--json").stdout)["items"] == []
+    assert all(words in keepstep("project", "target", "list").stdout for words in ("failing", "hook last failed at", "status 400"))
+    assert keepstep("project", "target", "remove", "hook").returncode == 0
+    assert json.loads(keepstep("project", "target", "list", "--json").stdout)["items"] == []
     entries = [(entry["action"], entry["target"], entry["project"]) for entry in team.audit(user="olga")]
     assert entries == [(f"Target{verb}", "hook", "default") for verb in ("Add", "Test", "Test", "Remove")]

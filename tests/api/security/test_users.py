@@ -72,18 +72,18 @@ def test_from_an_empty_server_to_a_user_who_has_logged_in(team: Team, tmp_path: 
     assert "limit: 1 is below the quota" in keepstep("project", "set", "vision", "--limit", "1").stderr
     token = as_json("user", "add", "ann", "--role", "submitter", "--project", "vision")["token"]
     laptop = {"KEEPSTEP_SERVER": "", "KEEPSTEP_TOKEN": "", "KEEPSTEP_STATE_DIR": str(tmp_path / "laptop")}
-    refused = keepstep("login", team.server.address, "--token", "ks_wrong", **laptop)
+    refused = keepstep("user", "login", team.server.address, "--token", "ks_wrong", **laptop)
     assert (refused.returncode, "in clear" in refused.stderr) == (2, False)
-    assert "in clear" in keepstep("login", "http://other.invalid", "--token", " ", **laptop).stderr
-    assert as_json("login", team.server.address, "--token", token, **laptop)["name"] == "ann"
+    assert "in clear" in keepstep("user", "login", "http://other.invalid", "--token", " ", **laptop).stderr
+    assert as_json("user", "login", team.server.address, "--token", token, **laptop)["name"] == "ann"
     assert stat.S_IMODE((tmp_path / "laptop" / "login.json").stat().st_mode) == 0o600
-    assert [one["user"] for one in as_json("token", "list", **laptop)["items"]] == ["ann"]
-    assert "user ann has the role submitter, and may not manage users" in keepstep("audit", **laptop).stderr
+    assert [one["user"] for one in as_json("user", "token", "list", **laptop)["items"]] == ["ann"]
+    assert "user ann has the role submitter, and may not manage users" in keepstep("user", "audit", **laptop).stderr
     assert "is not set" in keepstep("ls", **laptop | {"KEEPSTEP_SERVER": "http://other.invalid"}).stderr, "the token stays with its server"
-    as_json("logout", **laptop)
+    as_json("user", "logout", **laptop)
     assert keepstep("ls", **laptop).returncode == 2
     assert "still has the members ann" in keepstep("project", "remove", "vision").stderr
-    for command in ("project list", "user list", "token list", "audit", "user remove ann", "project remove vision"):
+    for command in ("project list", "user list", "user token list", "user audit", "user remove ann", "project remove vision"):
         assert keepstep(*command.split()).returncode == 0, command
 
 
@@ -109,7 +109,7 @@ def test_the_audit_log_has_who_what_and_why_and_outlives_job_and_user(team: Team
     assert [json.loads(line) for line in exported.splitlines()][::-1] == team.audit()
     assert not any(secret in exported for secret in ("hidden-value", team.tokens["ann"]))
     assert "für real" in admin.get("/audit", params={"action": "JobCancel"}).text
-    (row,) = csv.DictReader(keepstep("audit", "--csv", "--action", "JobCancel").stdout.splitlines())
+    (row,) = csv.DictReader(keepstep("user", "audit", "--csv", "--action", "JobCancel").stdout.splitlines())
     assert not row["reason"].startswith("="), "a spreadsheet would run it"
 
 

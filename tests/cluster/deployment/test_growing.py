@@ -103,7 +103,7 @@ def test_jobs_continue_when_the_cluster_opens_loses_its_head_and_is_taken_down(h
     assert get(f"/jobs/{first}/incidents")["items"] == []
     assert {one["url"].partition("/jobs/")[0] for one in get(f"/jobs/{first}/checkpoints")["items"]} == {"/srv/storage"}
 
-    hosts.run(2, f"{KEEPSTEP} login {server['address']} --certificate /srv/server.crt --token={server['token']}")
+    hosts.run(2, f"{KEEPSTEP} user login {server['address']} --certificate /srv/server.crt --token={server['token']}")
     second = submit(hosts, 2, "--set resources.node_labels.place=away --set checkpoint.every_seconds=2")
     wait_for("it trains on the second machine", lambda: (get(f"/jobs/{second}")["step"] or 0) > 10, 180)
     assert {node["name"]: node["gpus"] for node in get("/nodes")["items"]} == {"host-1": 2, "host-2": 0}

@@ -56,7 +56,10 @@ def test_a_job_without_a_file_can_be_inspected(server: Server, tmp_path: Path) -
     job, client = subprocess.check_output(run, cwd=tmp_path, text=True).strip(), Client(state_dir=server.state_dir)
     try:
         wait_for("both ranks", lambda: client.get(job)["state"] == "RUNNING" and client.logs(job).count("waiting") == 2)
-        assert subprocess.check_output(keepstep("stacks", "waits"), text=True) == "ranks 0-1\n  main thread\n    <module> (waits.py:2)\n"
+        assert (
+            subprocess.check_output(keepstep("job", "stacks", "waits"), text=True)
+            == "ranks 0-1\n  main thread\n    <module> (waits.py:2)\n"
+        )
         command = keepstep("exec", job, "--rank", "1", "--", "sh", "-c", f"cat; echo $RANK $KEY >&2; exit 7 # {SECRET}")
         done = subprocess.run(command, input=bytes(range(256)) * 1000, capture_output=True, check=False)
         assert (done.returncode, done.stderr, done.stdout == bytes(range(256)) * 1000) == (7, b"1 ***\n", True)

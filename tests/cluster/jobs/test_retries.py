@@ -47,7 +47,9 @@ def test_a_job_continues_from_another_with_other_settings(server: Server, tmp_pa
     )  # fmt: skip
     assert forked.wait()["state"] == "SUCCEEDED"
     assert forked.log(0) == "starts at 24 with 22\nends at 26 with 26\n", "from the newest job of that name"
-    assert keepstep(server, "checkpoints", "download", first.id, "20", "-o", str(tmp_path / "code" / "runs" / "a.tar")).returncode == 0
+    assert (
+        keepstep(server, "job", "checkpoints", "download", first.id, "20", "-o", str(tmp_path / "code" / "runs" / "a.tar")).returncode == 0
+    )
     moved = job_file(tmp_path, name="moved", env={"RATE": "3", "STEPS": "22"}, start_from={"path": "runs/a.tar"}, **common)
     carried = made(server, "submit", "-d", "-f", moved)
     assert carried.wait()["state"] == "SUCCEEDED", carried.get()["message"]

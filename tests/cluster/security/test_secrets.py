@@ -107,7 +107,7 @@ def test_set_gives_a_running_job_a_new_secret_and_budget(server: Server) -> None
     spec = {"framework": "plain", "checkpoint": {}, "resources": {"nodes": 1, "processes_per_node": 1}}
     job = server.submit({"train.py": EXPIRES}, secrets={"CANARY": f"old-{value}"}, **spec)
     wait_for("the first start", lambda: "token" in job.log(0))
-    done = keepstep("set", job.id, f"secrets.CANARY=new-{value}", "restart.max_user_errors=1", "--state-dir", str(server.state_dir))
+    done = keepstep("job", "set", job.id, f"secrets.CANARY=new-{value}", "restart.max_user_errors=1", "--state-dir", str(server.state_dir))
     assert "at their next start" in done.stdout + done.stderr
     wait_for("the coordinator has it", lambda: job.reasons().count("SpecChanged") == 2)
     job.let_finish()

@@ -25,7 +25,7 @@ def test_a_job_is_warned_and_suspended_and_resumes_with_a_higher_limit(lab: Lab)
     lab.look(5)
     assert (lab.get(job).attempt, job.checkpoint_step, lab.spent(job)) == (1, job.best_step, pytest.approx(64, abs=4))
     assert lab.notifications() == [("CostWarning", job.id), ("CostLimitReached", job.id)]
-    assert f"its last step; raise the limit with `keepstep set {job.id} --max-cost AMOUNT`" in job.message
+    assert f"its last step; raise the limit with `keepstep job set {job.id} --max-cost AMOUNT`" in job.message
     with pytest.raises(RefusedError, match="has reached its max_cost of 60"):
         lab.service.resume(job.id)
     with pytest.raises(RefusedError, match="give more than both"):

@@ -1,4 +1,4 @@
-"""What `keepstep set` may change in an active job, and who may do it."""
+"""What `keepstep job set` may change in an active job, and who may do it."""
 
 from __future__ import annotations
 

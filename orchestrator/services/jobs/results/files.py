@@ -157,7 +157,7 @@ class JobFileReader:
         return NotFoundError(
             "file_not_found",
             f"job {job} has no file {path!r}; "
-            f"`keepstep files {job}` and GET /api/v1/jobs/{job}/files list all",
+            f"`keepstep job files {job}` and GET /api/v1/jobs/{job}/files list all",
         )
 
     def pack_folder(self, folder: str, files: list[JobFileEntry], now: float) -> ArchiveStream:

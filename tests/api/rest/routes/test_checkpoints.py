@@ -64,7 +64,7 @@ def test_latest_is_the_newest_intact_checkpoint(ask: Ask, job: tuple[str, list[C
     assert ask("POST", "/latest/verify").json()["problem"]
     assert ask("GET", "/latest").json()["step"] == 10
     assert f"{job_id}-step-10.tar" in ask("GET", "/latest/download").headers["Content-Disposition"]
-    keepstep("checkpoints", "download", job_id, "latest", "-o", str(tmp_path))
+    keepstep("job", "checkpoints", "download", job_id, "latest", "-o", str(tmp_path))
     assert tarfile.is_tarfile(tmp_path / f"{job_id}-step-10.tar")
     corrupt_byte(older.url)
     ask("POST", "/latest/verify")
@@ -134,7 +134,7 @@ def test_a_step_without_checkpoint(ask: Ask, method: str, rest: str) -> None:
 
 
 def run(*arguments: str) -> Any:
-    return CliRunner().invoke(app, ["checkpoints", *arguments])
+    return CliRunner().invoke(app, ["job", "checkpoints", *arguments])
 
 
 @pytest.mark.slow
@@ -157,7 +157,7 @@ def test_the_command(job: tuple[str, list[CheckpointRecord]], tmp_path: Path) ->
     assert run("download", name, "10", "-o", str(tmp_path / "d.tar")).exit_code != 0
     assert not list(tmp_path.glob("*d.tar*"))
     for wrong in (("drop", name, "20"), ("verify", name), ("verify", name, "x")):
-        assert keepstep("checkpoints", *wrong).returncode == 2
+        assert keepstep("job", "checkpoints", *wrong).returncode == 2
 
 
 @pytest.mark.parametrize(("finite", "said"), [(True, "not verified yet"), (False, "not verified yet, with NaN or infinite metrics")])

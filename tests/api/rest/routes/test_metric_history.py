@@ -52,13 +52,13 @@ def test_a_link_does_not_show_the_metrics_of_another_job(server: Running, job: s
 
 
 def test_the_table_shows_the_last_value_and_not_a_mean(job: str) -> None:
-    _, hostile, loss = keepstep("metrics", job, "--points", "4").stdout.splitlines()
+    _, hostile, loss = keepstep("job", "metrics", job, "--points", "4").stdout.splitlines()
     assert loss.split() == ["loss", "100", "100", "0.1", "100", "▁▄▆█"]
     assert hostile.split()[1:] == ["1", "nan", "nan", "nan", "!"]
 
 
 def test_csv_has_every_step_once_and_no_formula(job: str) -> None:
-    hostile, *rows = csv.DictReader(keepstep("metrics", job, "--csv").stdout.splitlines())
+    hostile, *rows = csv.DictReader(keepstep("job", "metrics", job, "--csv").stdout.splitlines())
     assert (hostile["name"][:5], hostile["name"].isprintable(), hostile["value"]) == ("'=cmd", True, "nan")
     assert [(int(row["step"]), float(row["value"])) for row in rows] == [(1, 0.1), *((step, step) for step in range(2, 101))]
 
@@ -68,7 +68,7 @@ def test_tensorboard_reads_every_step_once_after_two_exports(job: str, tmp_path:
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     for _ in range(2):
-        done = keepstep("metrics", job, "--tensorboard", str(tmp_path / "runs"), "--from-step", "2", "--json")
+        done = keepstep("job", "metrics", job, "--tensorboard", str(tmp_path / "runs"), "--from-step", "2", "--json")
         assert json.loads(done.stdout) == {"folder": str(tmp_path / "runs" / job), "values": 99}
     found = EventAccumulator(str(tmp_path / "runs" / job)).Reload().Scalars("loss")
     assert [(event.step, event.wall_time, event.value) for event in found] == [(step, 1e9 + step / 4, step) for step in range(2, 101)]
@@ -76,13 +76,13 @@ def test_tensorboard_reads_every_step_once_after_two_exports(job: str, tmp_path:
 
 def test_errors_name_the_remedy(job: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "tensorboard.compat.proto.event_pb2", None)
-    assert "install keepstep[tensorboard]" in keepstep("metrics", job, "--tensorboard", str(tmp_path)).stderr
-    assert "1 to 10000" in keepstep("metrics", job, "--points", "0").stderr
-    assert "choose one" in keepstep("metrics", job, "--csv", "--json").stderr
+    assert "install keepstep[tensorboard]" in keepstep("job", "metrics", job, "--tensorboard", str(tmp_path)).stderr
+    assert "1 to 10000" in keepstep("job", "metrics", job, "--points", "0").stderr
+    assert "choose one" in keepstep("job", "metrics", job, "--csv", "--json").stderr
 
 
 def test_a_mistyped_name_lists_the_real_ones(job: str) -> None:
-    done = keepstep("metrics", job, "--name", "loss", "--name", "los", "--csv")
+    done = keepstep("job", "metrics", job, "--name", "loss", "--name", "los", "--csv")
     assert (done.returncode, done.stdout) == (2, "")
     assert f"--name: the job has no metric 'los'; it has {HOSTILE!r}, 'loss'" in done.stderr
-    assert keepstep("metrics", job, "--name", "loss", "--from-step", "500").returncode == 0
+    assert keepstep("job", "metrics", job, "--name", "loss", "--from-step", "500").returncode == 0

@@ -172,7 +172,7 @@ def test_a_download_is_complete_and_a_lone_folder_names_the_remedy(shm: Path, tm
     job.check(f"{bundle}/{Path(url).relative_to(tmp_path)}")
     alone = shutil.copytree(url, tmp_path / "alone")
     for read in (lambda: keepstep.load(alone), lambda: inspect_checkpoint(str(alone), 1)):
-        with pytest.raises(StateError, match=r"is missing.*Copy that folder.*keepstep checkpoints download"):
+        with pytest.raises(StateError, match=r"is missing.*Copy that folder.*keepstep job checkpoints download"):
             read()
 
 

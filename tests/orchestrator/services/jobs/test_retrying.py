@@ -192,7 +192,7 @@ def test_only_a_pinned_checkpoint_of_a_running_job_is_taken(place: Place) -> Non
     while (place.service.job(source.id).checkpoint_step or 0) < 40:
         place.look()
     wanted = spec(start_from={"job": source.id})
-    with pytest.raises(InvalidSpecError, match=f"pin it first: `keepstep checkpoints pin {source.id} 40`"):
+    with pytest.raises(InvalidSpecError, match=f"pin it first: `keepstep job checkpoints pin {source.id} 40`"):
         place.validator.starts_from(wanted)
     (older,) = (c for c in place.store.checkpoints(source.id, 9, None)[0] if c.step == 20)
     place.store.save_pin(source.id, older.url, 1.0)
