@@ -58,8 +58,8 @@ def a_clock_tells_for_how_long(patch: pytest.MonkeyPatch) -> None:
         absence = view.absence and replace(view.absence, for_s=max(view.absence.for_s, d.now - since))
         return real(d, replace(view, absence=absence))
 
-    real = transitions._is_over
-    patch.setattr(transitions, "_is_over", is_over)
+    real = JobDecision.have_ranks_expired
+    patch.setattr(JobDecision, "have_ranks_expired", is_over)
 
 
 def a_lost_attempt_ends_the_job(patch: pytest.MonkeyPatch) -> None:

@@ -16,6 +16,7 @@ import pytest
 from keepstep.client import BadInput, Client
 from keepstep.client.submission import job_file as reader
 from keepstep.client.transport import CERTIFICATE_VARIABLES, PROXY_VARIABLES
+from orchestrator.core.model.stops import FORCED_CANCEL
 from tests.api.awkward_texts import ARGV
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import TOKEN, Running
@@ -42,7 +43,7 @@ def test_submit_show_cancel_wait(server: Running, tmp_path: Path) -> None:
     assert "cancel it first" in keepstep("job", "delete", job_id).stderr
     assert "error: force: use either" in keepstep("cancel", "--force", "--grace", "1", "--", "-rf").stderr
     assert keepstep("cancel", "--force", "--", "-rf").returncode == 0
-    assert server.control.service.job(job_id).grace_s == 0
+    assert server.control.service.job(job_id).stop == FORCED_CANCEL
     server.control.reconciler.once()
     ended = keepstep("wait", job_id)
     assert (ended.returncode, "CANCELLED" in ended.stdout) == (3, True)

@@ -174,12 +174,12 @@ def test_the_exit_code_shows_the_result(settings: ServerSettings) -> None:
     assert "state folder: run `chmod 600" in plain.stderr
 
 
-def test_jobs_that_are_not_kept_apart_are_a_problem_once_a_user_may_submit(settings: ServerSettings) -> None:
+def test_jobs_that_are_not_kept_apart_are_a_problem_once_a_user_is_no_admin(settings: ServerSettings) -> None:
     store = SqlStore(engine := open_engine(settings.database_url))
     users = UserService(store.accounts, SteadyClock())
-    users.add("vic", UserRole.VIEWER, (), 1)
+    users.add("ada", UserRole.ADMIN, (), 1)
     assert problems(settings) == {}
-    users.add("ann", UserRole.SUBMITTER, (), 1)
+    users.add("vic", UserRole.VIEWER, (), 1)
     engine.dispose()
     assert "Jobs of project default" in problems(settings)["isolation"]
 

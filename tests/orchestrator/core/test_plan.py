@@ -49,7 +49,7 @@ def test_an_earlier_reason_survives_a_pass_without_an_answer() -> None:
     waits = job(id=B, reason="WaitingForRoom", message="needs more")
     new = job(id=C)
     steps = {s.job.id: s for s in plan_jobs(ClusterView((waits, new), {}, {}, None), NOW, ROOTS).updates}
-    assert not steps[B].changed
+    assert B not in steps
     assert steps[C].job.reason == "Unreachable"
 
 
