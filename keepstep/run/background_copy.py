@@ -84,8 +84,6 @@ class BackgroundCopier:
         Only an optimizer's update changes them. ``shape_changes`` counts how often the state's
         layout has changed. Call it after ``wait_for_copy``.
         """
-        if os.getpid() != self._owner_pid:  # a fork has neither the thread nor the gate
-            return None
         # If no update has followed the previous copy, its check is still open.
         self._check_probation(before_update=False)
         # Block if the user has turned background copies off, if one has had a problem, or if the

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 import weakref
@@ -20,7 +19,6 @@ from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_conte
 
 from keepstep.run.api import Run
 from keepstep.run.snapshots import Snapshotter
-from keepstep.snapshot.formats.slots import list_snapshots
 from tests.keepstep.frameworks.torch_runs import torch_run
 
 BATCH = torch.ones(2, 8)
@@ -168,19 +166,6 @@ def take_first_snapshot(run: Run) -> Snapshotter:
     assert run._snapshots.background.async_copy
     run._snapshots.wait_for_copy()
     return run._snapshots
-
-
-@pytest.mark.filterwarnings("ignore:.*fork")
-def test_a_fork_does_not_leave_its_snapshots_to_the_thread_of_its_parent(run: Run, shm: Path) -> None:
-    take_first_snapshot(run)
-    if (child := os.fork()) == 0:
-        try:
-            torch.set_num_threads(1)  # OpenMP does not survive a fork
-            run.step()
-        finally:
-            os._exit(0)
-    os.waitpid(child, 0)
-    assert max(one.step for one in list_snapshots(shm, [0], verify=True) if one.valid) == 2
 
 
 def test_a_flight_ends_whatever_it_raises(run: Run) -> None:
